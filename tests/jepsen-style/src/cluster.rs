@@ -7,6 +7,7 @@
 //! Dropping the cluster ends every process; its folder goes too, unless the thread panics or
 //! [`Cluster::keep`] was called.
 
+mod gauges;
 mod homes;
 mod proxied;
 mod warm;
@@ -47,6 +48,8 @@ pub struct Layout {
     pub roles: Vec<String>,
     /// Whether nodes reach each other through a proxy ([`Cluster::proxy`]).
     pub proxied: bool,
+    /// The data folders of nodes that have them outside of the cluster's folder.
+    pub folders: BTreeMap<u16, PathBuf>,
 }
 
 impl Default for Layout {
@@ -60,7 +63,17 @@ impl Default for Layout {
             variables: Vec::new(),
             roles: Vec::new(),
             proxied: false,
+            folders: BTreeMap::new(),
         }
+    }
+}
+
+impl Layout {
+    /// The default, with other sizes of a log file and of the whole log.
+    pub(crate) fn with_log(segment_mib: u64, budget_mib: u64) -> Self {
+        let setting = |name: &str, mib: u64| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB"));
+        let variables = vec![setting("SEGMENT_BYTES", segment_mib), setting("BUDGET", budget_mib)];
+        Self { variables, ..Self::default() }
     }
 }
 
@@ -177,7 +190,8 @@ impl Cluster {
     /// The data folder of a node.
     #[must_use]
     pub fn data_dir(&self, node: u16) -> PathBuf {
-        self.folder.path().join(format!("node-{node}"))
+        let elsewhere = self.layout.folders.get(&node).cloned();
+        elsewhere.unwrap_or_else(|| self.folder.path().join(format!("node-{node}")))
     }
 
     /// The block with the ports of a node, and its number in it.

@@ -5,14 +5,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use annulus_types::limits::VALUE_BYTES;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::load;
 use crate::nemesis::Nemesis;
 use crate::run::Options;
+use crate::scenarios::flood::Volume;
 use crate::scenarios::{
     containers, cuts, dead, deposed, failover, flips, freshness, isolated, managerless, moves,
-    once, power, slow, stuck, upgrade,
+    once, power, refill, restarts, slow, stuck, upgrade,
 };
 use crate::workloads::{Kind, Shape};
 
@@ -38,6 +40,10 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
        annulus-harness managerless --program PATH [--seconds 60] [--clients 16] [--seed 1]
        annulus-harness dead --program PATH [--seed 1]
        annulus-harness power --program PATH [--kills 200] [--cuts 100] [--seed 1]
+       annulus-harness restarts --program PATH [--puts 86000] [--keys 5000] [--value-bytes 100000]
+                                [--clients 12] [--kills 6] [--segment-mib 16]
+       annulus-harness refill --program PATH [--puts 21600] [--keys 5000] [--value-bytes 100000]
+                              [--clients 12] [--rate 500] [--away-dir PATH]
        annulus-harness stuck --program PATH [--times 5] [--seed 1]
        annulus-harness flips --program PATH [--flips 1000] [--seed 1]
        annulus-harness upgrade --from PATH --program PATH [--clients 8] [--seed 1]
@@ -66,6 +72,8 @@ containers a cluster in containers: from the images through joins, a cut network
            --from to the last drain, under load; needs podman, podman-compose and `cargo xtask dist`
 power      all nodes killed, or without power, again and again, while logs are cut: every engine opens,
            nothing is lost
+restarts   nodes killed and started amid puts at full speed: time to the first answer, memory, size of the log
+refill     a node is down while more is overwritten than logs hold: what its snapshots cost the other nodes
 stuck      engines whose writes hang, then fail: no election; the nodes end, and serve again when started
 flips      bits flip in the files of a stopped node, 20 for each start: nothing wrong is returned, and it heals
 dead       a node killed for good is replaced; it returns with an empty folder and with its old one
@@ -87,6 +95,13 @@ impl Arguments<'_> {
             None => Ok(default),
             Some(text) => text.parse().with_context(|| format!("{name}: not a number: {text}")),
         }
+    }
+
+    /// A number that is not zero.
+    fn count(&self, name: &str, default: u64) -> Result<u64> {
+        let count = self.number(name, default)?;
+        ensure!(count >= 1, "{name}: at least 1, not 0");
+        Ok(count)
     }
 }
 
@@ -160,6 +175,18 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
             };
             runtime.block_on(power::run(&options))
         }
+        Some("restarts") => runtime.block_on(restarts::run(&restarts::Options {
+            program: program(&given)?,
+            volume: volume(&given, 86_000)?,
+            kills: given.number("--kills", 6)?,
+            segment_mib: given.count("--segment-mib", 16)?,
+        })),
+        Some("refill") => runtime.block_on(refill::run(&refill::Options {
+            program: program(&given)?,
+            volume: volume(&given, 21_600)?,
+            rate: given.count("--rate", 500)?,
+            away_dir: given.text("--away-dir")?.map(PathBuf::from),
+        })),
         Some("stuck") => {
             let (times, seed) = (given.number("--times", 5)?, given.number("--seed", 1)?);
             runtime.block_on(stuck::run(&program(&given)?, times, seed))
@@ -203,6 +230,20 @@ fn binary(given: &Arguments<'_>, name: &str) -> Result<PathBuf> {
     let path = given.text(name)?.with_context(|| format!("{name} is missing"))?;
     let path = PathBuf::from(path);
     path.canonicalize().with_context(|| format!("there is no binary at {}", path.display()))
+}
+
+fn volume(given: &Arguments<'_>, puts: u64) -> Result<Volume> {
+    let value_bytes = given.count("--value-bytes", 100_000)?;
+    ensure!(
+        value_bytes <= VALUE_BYTES as u64,
+        "--value-bytes: at most {VALUE_BYTES}, not {value_bytes}"
+    );
+    Ok(Volume {
+        puts: given.count("--puts", puts)?,
+        keys: given.count("--keys", 5_000)?,
+        value_bytes,
+        callers: given.count("--clients", 12)?,
+    })
 }
 
 fn fresh(given: &Arguments<'_>) -> Result<freshness::Options> {

@@ -1,6 +1,6 @@
 //! How long does any key wait when its leader is killed, and when it is stopped?
 //!
-//! An open loop of operations goes through one shared client (`failover/open_loop.rs`). A node that leads is killed
+//! An open loop of operations goes through one shared client (`open_loop.rs`). A node that leads is killed
 //! with SIGKILL, or stopped with SIGSTOP; once the others serve everything that it led, it is started again,
 //! or goes on. A stopped node is the harder case: its connections stay open, and nobody says that it is gone.
 //!
@@ -10,8 +10,6 @@
 //!   0.8 s (killed) or 1.5 s (stopped), counted from the moment it was due.
 //! - No operation fails. Nothing acknowledged is lost, nothing refused is there.
 
-mod open_loop;
-
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +18,7 @@ use annulus_client::Client;
 use annulus_runtime::{Env, Random};
 use anyhow::{Result, ensure};
 
-use self::open_loop::{OpenLoop, Wait};
+use super::open_loop::{OpenLoop, Wait};
 use crate::cluster::Cluster;
 use crate::kills::a_leader;
 

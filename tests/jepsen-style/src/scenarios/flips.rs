@@ -36,6 +36,7 @@ struct Class {
 
 const CLASSES: &[Class] = &[
     Class { name: "log", begins: "log/", ends: ".wal" },
+    Class { name: "log's outlines", begins: "log/", ends: ".outline" },
     Class { name: "tables", begins: "engine-fjall/keyspaces/1/tables/", ends: "" },
     Class { name: "lists of tables", begins: "engine-fjall/keyspaces/1/v", ends: "" },
     Class { name: "their names", begins: "engine-fjall/keyspaces/1/current", ends: "" },

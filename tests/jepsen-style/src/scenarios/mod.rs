@@ -10,8 +10,8 @@
 //!
 //! Shared tools are here too: [`wire`], a network that can be cut and listened to, [`lossy`], one that loses
 //! replies, [`cutting`], one that cuts connections inside messages, [`steady`], a load whose every answer is
-//! judged, `counters`, which show whether an increment took effect once, and `seats`, the replicas that nodes
-//! hold and should hold.
+//! judged, [`flood`], puts at full speed, `open_loop`, operations at a fixed rate, `counters`, which show whether an
+//! increment took effect once, and `seats`, the replicas that nodes hold and should hold.
 
 pub mod containers;
 mod counters;
@@ -21,6 +21,7 @@ pub mod dead;
 pub mod deposed;
 pub mod failover;
 pub mod flips;
+pub mod flood;
 pub mod freshness;
 mod http2;
 pub mod isolated;
@@ -28,7 +29,10 @@ pub mod lossy;
 pub mod managerless;
 pub mod moves;
 pub mod once;
+mod open_loop;
 pub mod power;
+pub mod refill;
+pub mod restarts;
 mod seats;
 pub mod slow;
 pub mod steady;

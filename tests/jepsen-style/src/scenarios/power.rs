@@ -54,10 +54,9 @@ pub async fn run(options: &Options) -> Result<()> {
 
 /// A cluster whose disks are followed, and whose logs are short.
 async fn start(program: &Path, unsynced: &Unsynced) -> Result<Cluster> {
-    let setting = |name: &str, mib: u64| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB"));
-    let mut variables = vec![setting("SEGMENT_BYTES", SEGMENT_MIB), setting("BUDGET", BUDGET_MIB)];
-    variables.extend(unsynced.variables(&std::env::temp_dir()));
-    Cluster::start_as(program, "power", &Layout { variables, ..Layout::default() }).await
+    let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
+    layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
+    Cluster::start_as(program, "power", &layout).await
 }
 
 async fn blows(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {

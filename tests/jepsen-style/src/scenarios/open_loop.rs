@@ -33,10 +33,11 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Failures that are spelled out.
 const TOLD_MOST: usize = 5;
 
-/// The longest wait of a span.
+/// The longest wait of a span, and the 99th percentile of its waits.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wait {
     pub(super) length: Duration,
+    pub(super) p99: Duration,
     /// Which operation, and what it took.
     about: String,
 }
@@ -64,6 +65,8 @@ struct Book {
     failures: Vec<String>,
     span_began_us: u64,
     longest: Wait,
+    /// All waits of this span.
+    waits: Vec<Duration>,
     /// Shards that have answered an operation that was due in this span.
     served: BTreeSet<ShardId>,
 }
@@ -72,7 +75,10 @@ impl Book {
     fn begin_span(&mut self, now_us: u64) -> Wait {
         self.span_began_us = now_us;
         self.served.clear();
-        std::mem::take(&mut self.longest)
+        let mut waits = std::mem::take(&mut self.waits);
+        waits.sort_unstable();
+        let p99 = waits.get(waits.len() * 99 / 100).copied().unwrap_or_default();
+        Wait { p99, ..std::mem::take(&mut self.longest) }
     }
 
     fn answered(&mut self, due: &Due, now_us: u64, kind: &str, receipt: &Receipt, attempts: u32) {
@@ -80,10 +86,11 @@ impl Book {
             self.served.insert(receipt.shard);
         }
         let length = self.end(due, now_us);
+        self.waits.push(length);
         if length > self.longest.length {
             let Receipt { shard, node, .. } = receipt;
             let about = format!("{kind}, shard {shard}, {attempts} attempts, node {node}");
-            self.longest = Wait { length, about };
+            self.longest = Wait { length, about, ..Wait::default() };
         }
     }
 
@@ -113,7 +120,7 @@ struct Shared {
 }
 
 fn key(number: u64) -> String {
-    format!("failover-{number}")
+    format!("open-loop-{number}")
 }
 
 fn value(number: u64) -> String {
