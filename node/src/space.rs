@@ -14,8 +14,8 @@ use crate::{Node, Options};
 
 /// Between two looks. A disk takes some hundred megabytes a second at most.
 const LOOK: Duration = Duration::from_millis(250);
-/// The largest tables of an engine.
-const COMPACTION_BYTES: u64 = 64 << 20;
+/// Compactions free their input only at their end: one of level 0 and a deeper one at the same time.
+const COMPACTION_BYTES: u64 = 768 << 20;
 /// The engine rewrites what is left when so much of it went, in parts of the whole.
 const WORTHWHILE_PART: u64 = 16;
 /// It tries again after this time: somebody may have been reading what was deleted, or it was not deleted yet.

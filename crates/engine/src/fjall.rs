@@ -16,7 +16,7 @@
 //! lock. Rows that are on the disk only are read after that, from the same state.
 //!
 //! fjall cannot say whether a row is in memory. So the engine keeps rows that are asked for often
-//! (`row_cache.rs`).
+//! (`row_cache.rs`). Its compactions are paced, so that the log gets its syncs through (`trickle`).
 //!
 //! Failures: the first failed write or sync, or one that hangs, ends the engine (`pace`). Every later
 //! batch is refused, whoever asked for it is told ([`Engine::on_failure`]), and reads go on from what is
@@ -30,16 +30,18 @@ mod check;
 mod journal;
 mod numbers;
 mod pace;
+mod trickle;
 mod writer;
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread::{JoinHandle, available_parallelism};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io, thread};
 
+use ::fjall::compaction::filter::Factory;
 use ::fjall::{
     Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, Readable, Snapshot,
 };
@@ -49,6 +51,7 @@ use parking_lot::RwLock;
 use self::buffer::{Buffer, Overlay, merged};
 use self::numbers::Numbers;
 use self::pace::Pace;
+use self::trickle::Trickle;
 use self::writer::{Newest, Shared};
 use crate::common::{
     LastChanges, OPEN, READ, cut, guarded, is_environment, last_changes, ordered, read_within,
@@ -63,8 +66,8 @@ const JOURNAL_BYTES_LEAST: u64 = 64 * 1024 * 1024;
 /// Smaller ones make too many tables; larger ones make starts slow.
 const MEMTABLE_BYTES_LEAST: u64 = 4 * 1024 * 1024;
 const MEMTABLE_BYTES_MOST: u64 = 64 * 1024 * 1024;
-/// With one worker a full queue blocks the only one that empties it.
-const WORKERS: RangeInclusive<usize> = 2..=4;
+/// The first worker only flushes, and spins while a request for a compaction finds all others busy.
+const WORKERS: usize = 5;
 /// Tables that are kept open: a node has other uses for its files.
 const TABLES_OPEN_MOST: usize = 200;
 /// The buffer becomes a batch before its time when it holds so much.
@@ -142,7 +145,7 @@ impl Drop for Closing {
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
         let (closed, is_closed) = mpsc::sync_channel(1);
         let close = move || {
-            drop(shared);
+            shared.trickle.clone().hurried(|| drop(shared));
             // Nobody waits any more if it took too long.
             let _ = closed.send(());
         };
@@ -164,7 +167,8 @@ impl FjallEngine {
         let watch = aborts::watch(dir).map_err(unusable)?.map_err(damaged)?;
         check::check(dir).map_err(unusable)?.map_err(damaged)?;
         guarded(dir, || {
-            let opened = open_database(dir, options);
+            let trickle = Trickle::default();
+            let opened = open_database(dir, options, &trickle);
             let (database, keyspace) = opened.map_err(|error| open_error(dir, &error))?;
             let tree = database.snapshot();
             let numbers = Numbers::read(&keyspace, &tree);
@@ -180,6 +184,7 @@ impl FjallEngine {
                 rows: RowCache::new(options.row_cache_bytes),
                 pace: Pace::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
+                trickle,
                 dir: dir.to_owned(),
                 keyspace,
                 database,
@@ -281,18 +286,24 @@ impl FjallEngine {
     }
 }
 
-fn open_database(dir: &Path, options: FjallOptions) -> ::fjall::Result<(Database, Keyspace)> {
+fn open_database(
+    dir: &Path,
+    options: FjallOptions,
+    trickle: &Trickle,
+) -> ::fjall::Result<(Database, Keyspace)> {
     journal::cut_torn(dir)?;
-    let workers = available_parallelism().map_or(*WORKERS.start(), usize::from);
+    let filter: Arc<dyn Factory> = Arc::new(trickle.clone());
     let database = Database::builder(dir)
         .cache_size(options.cache_bytes)
         .max_journaling_size(options.journal_bytes_most.max(JOURNAL_BYTES_LEAST))
-        .worker_threads(workers.clamp(*WORKERS.start(), *WORKERS.end()))
+        .worker_threads(WORKERS)
+        .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
         .max_cached_files(Some(TABLES_OPEN_MOST))
         .open()?;
     let keyspace = database.keyspace(KEYSPACE, || {
         KeyspaceCreateOptions::default().max_memtable_size(options.memtable_bytes)
     })?;
+    trickle.watch(&keyspace);
     Ok((database, keyspace))
 }
 
@@ -392,7 +403,10 @@ impl Engine for FjallEngine {
     fn give_back_space(&self) -> Result<(), EngineError> {
         let compacted = self.flush().and_then(|()| {
             // A compaction that runs out of room leaves files behind; the next opening removes them.
-            self.shared.keyspace.major_compact().map_err(|error| self.failed(&error))
+            self.shared
+                .trickle
+                .hurried(|| self.shared.keyspace.major_compact())
+                .map_err(|error| self.failed(&error))
         });
         // fjall removes the files of tables that were replaced when it flushes next.
         compacted.and_then(|()| self.flush())

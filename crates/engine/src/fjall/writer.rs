@@ -22,6 +22,7 @@ use parking_lot::RwLock;
 use super::buffer::{Buffer, Generation};
 use super::numbers::Numbers;
 use super::pace::Pace;
+use super::trickle::Trickle;
 use super::{check, is_of_machine};
 use crate::row_cache::RowCache;
 
@@ -45,6 +46,7 @@ pub(super) struct Shared {
     pub(super) pace: Pace,
     /// Bytes of tables and memtables, as the writer saw them last.
     pub(super) disk_bytes: AtomicU64,
+    pub(super) trickle: Trickle,
     pub(super) dir: PathBuf,
     pub(super) keyspace: Keyspace,
     pub(super) database: Database,
@@ -103,6 +105,7 @@ impl Writer {
                 }
                 shared.pace.written(number);
             }
+            shared.trickle.watch(&shared.keyspace);
             let bytes = bytes_held(&shared.database, &shared.keyspace);
             shared.disk_bytes.store(bytes, Ordering::Relaxed);
         }

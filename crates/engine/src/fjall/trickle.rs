@@ -1,0 +1,148 @@
+//! Compactions that leave the disk to the log.
+//!
+//! fjall writes a table of 64 MiB into the page cache and then syncs it. Every sync of the log waits behind that, for
+//! 100 ms on a fast disk. fjall has no setting against it, but calls a filter for each row that a compaction keeps. Ours
+//! changes no row: after each megabyte it syncs the tables that have grown, and rests.
+//!
+//! Invariants:
+//! - durability does not depend on it. fjall syncs each table through its own descriptor, which reports every failure;
+//! - compactions run at full speed long before fjall slows writers down, and while somebody waits for their end.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use ::fjall::compaction::filter::{
+    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+};
+use ::fjall::{AbstractTree as _, Keyspace};
+use annulus_runtime::{Disk as _, Open, RealDisk};
+
+const PIECE_BYTES: usize = 1 << 20;
+const REST: Duration = Duration::from_millis(4);
+/// With so many runs in level 0 compactions are behind. They begin at 4, and fjall slows writers down from 20 on.
+const RUNS_BEHIND: usize = 12;
+/// A table that is being written is among so many newest ones.
+const NEWEST_TABLES: usize = 8;
+
+/// See the module. Clones are the same.
+#[derive(Clone, Default)]
+pub(super) struct Trickle(Arc<Watched>);
+
+#[derive(Default)]
+struct Watched {
+    tables: OnceLock<PathBuf>,
+    runs: AtomicUsize,
+    /// Callers that wait for the end of compactions.
+    waiting: AtomicUsize,
+}
+
+impl Trickle {
+    /// Takes note of the tree: when it is open, and after each write.
+    pub(super) fn watch(&self, keyspace: &Keyspace) {
+        self.0.tables.get_or_init(|| keyspace.path().join("tables"));
+        self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
+    }
+
+    /// Lets compactions run at full speed during `work`.
+    pub(super) fn hurried<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.0.waiting.fetch_add(1, Ordering::Relaxed);
+        let done = work();
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+        done
+    }
+
+    fn has_time(&self) -> bool {
+        self.0.runs.load(Ordering::Relaxed) < RUNS_BEHIND
+            && self.0.waiting.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl Factory for Trickle {
+    fn name(&self) -> &'static str {
+        "trickle"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(Compaction { trickle: self.clone(), bytes: 0, synced: BTreeMap::new() })
+    }
+}
+
+struct Compaction {
+    trickle: Trickle,
+    /// Of the rows since the last piece.
+    bytes: usize,
+    /// The lengths up to which tables were synced, by their numbers.
+    synced: BTreeMap<u64, u64>,
+}
+
+impl Compaction {
+    /// Syncs the tables that have grown since the last call; returns how many.
+    fn sync_grown(&mut self) -> io::Result<usize> {
+        let Some(dir) = self.trickle.0.tables.get() else { return Ok(0) };
+        let mut tables: Vec<u64> =
+            RealDisk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect();
+        tables.sort_unstable();
+        let mut grown = 0;
+        for table in tables.into_iter().rev().take(NEWEST_TABLES) {
+            let file = RealDisk.open(&dir.join(table.to_string()), Open::Read)?;
+            let len = file.len()?;
+            if self.synced.insert(table, len).is_some_and(|before| before < len) {
+                file.sync_data()?;
+                grown += 1;
+            }
+        }
+        Ok(grown)
+    }
+}
+
+impl CompactionFilter for Compaction {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        self.bytes += item.key().len() + item.value()?.len();
+        if self.bytes >= PIECE_BYTES {
+            self.bytes = 0;
+            if self.trickle.has_time() {
+                // A table may be gone by now. Failures of the disk reach fjall as well.
+                let _ = self.sync_grown();
+                std::thread::sleep(REST);
+            }
+        }
+        Ok(Verdict::Keep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{FjallOptions, open_database};
+    use super::*;
+
+    #[test]
+    fn the_tables_of_a_real_tree_are_found_and_synced_when_they_grow() {
+        let (dir, trickle) = (tempfile::tempdir().unwrap(), Trickle::default());
+        let (_database, keyspace) =
+            open_database(dir.path(), FjallOptions::default(), &trickle).unwrap();
+        keyspace.insert("k", "v").unwrap();
+        keyspace.rotate_memtable_and_wait().unwrap();
+        let tables = trickle.0.tables.get().unwrap().clone();
+        let mut compaction = Compaction { trickle, bytes: 0, synced: BTreeMap::new() };
+        assert_eq!((compaction.sync_grown().unwrap(), compaction.synced.len()), (0, 1));
+
+        let growing = RealDisk.open(&tables.join("99"), Open::CreateNew).unwrap();
+        assert_eq!(compaction.sync_grown().unwrap(), 0);
+        growing.write_all_at(b"rows", 0).unwrap();
+        assert_eq!(compaction.sync_grown().unwrap(), 1);
+        assert_eq!(compaction.sync_grown().unwrap(), 0);
+    }
+
+    #[test]
+    fn compactions_hurry_when_they_are_behind_or_waited_for() {
+        let trickle = Trickle::default();
+        assert!(!trickle.hurried(|| trickle.has_time()));
+        assert!(trickle.has_time());
+        trickle.0.runs.store(RUNS_BEHIND, Ordering::Relaxed);
+        assert!(!trickle.has_time());
+    }
+}
