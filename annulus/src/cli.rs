@@ -236,7 +236,7 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
         );
     }
     let env = Env::real()?;
-    let starting = Box::pin(Node::start(env.clone(), config.node_options()));
+    let starting = Node::start(env.clone(), config.node_options());
     let node = tokio::select! {
         started = starting => started?,
         _ = terminate.recv() => return Ok(0),

@@ -118,11 +118,16 @@ settings! {
         /// The process needs about half as much again, and more with many connections.
         #[serde(with = "units::text")]
         memory: ByteSize = ByteSize(512 << 20),
-        /// How often this node has the replicas of a group that it leads compared, as `kvctl verify` does: a time in
-        /// ms, s or m, at most 1440m; 0ms for never. It takes a twentieth of the disk's time at most, and so
-        /// longer where there are many data.
+        /// How often this node reads its log back and has the replicas of a group that it leads compared, as
+        /// `kvctl verify` does: a time in ms, s or m, at most 1440m; 0ms for never. It takes a twentieth of the
+        /// disk's time at most, and so longer where there are many data.
         #[serde(with = "units::text")]
         verify_every: Duration = Duration::from_millis(10 * 60_000),
+        /// Bytes a second that this node spends on making, sending and installing snapshots, for moves and for nodes
+        /// that were away: a size in MiB or GiB, at least 8MiB; 0B for no limit. A step that takes longer than a
+        /// minute for one snapshot continues at full speed.
+        #[serde(with = "units::text")]
+        snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// How a line of the log on standard error looks: `text` or `json`.
         log_format: LogFormat = LogFormat::Text,
         /// Lets the node listen on addresses that are not loopback, although nothing is encrypted
@@ -258,6 +263,9 @@ pub struct Flags {
     /// How often replicas are compared, as in 10m; 0ms for never
     #[arg(long, value_name = "TIME")]
     pub verify_every: Option<Duration>,
+    /// Bytes a second for snapshots, as in 64MiB; 0B for no limit
+    #[arg(long, value_name = "SIZE")]
+    pub snapshot_rate: Option<ByteSize>,
     /// How a line of the log looks
     #[arg(long, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
@@ -299,6 +307,7 @@ impl Flags {
             engine,
             memory,
             verify_every,
+            snapshot_rate,
             log_format,
             unsafe_slow_apply_ms,
             unsafe_machine_version,
@@ -432,12 +441,25 @@ impl Config {
             log: annulus_wal::Options {
                 segment_bytes: self.wal.segment_bytes.0,
                 tail_bytes: memory.log_tail,
+                checked_bytes: self.checked_log_bytes(),
             },
+            snapshot_rate: self.snapshot_rate.0,
             log_driver: std::sync::Arc::new(annulus_node::LogThread),
             verify_every: (self.verify_every.get() > Default::default())
                 .then(|| self.verify_every.get()),
             slow_apply: std::time::Duration::from_millis(self.unsafe_slow_apply_ms),
             machine_goal: self.unsafe_machine_version,
+        }
+    }
+
+    /// The part of the log that a start reads whole.
+    fn checked_log_bytes(&self) -> u64 {
+        match self.engine {
+            EngineKind::Fjall => {
+                annulus_wal::Options::default().checked_bytes.min(self.wal.budget.0 / 4)
+            }
+            // Their logs are never cut, so a rotten file stays, and its replicas must be replaced.
+            EngineKind::Sled | EngineKind::Memory => u64::MAX,
         }
     }
 

@@ -50,6 +50,8 @@ pub struct Options {
     pub log: annulus_wal::Options,
     /// That log is cut when it is longer, bytes; `u64::MAX`: never.
     pub log_budget: u64,
+    /// The speed limit of snapshots, bytes a second; 0 for none.
+    pub snapshot_rate: u64,
     /// Runs that log's writer.
     pub log_driver: Arc<dyn LogDriver>,
     /// How often the replicas of a group are compared, at most; `None`: never by themselves.

@@ -13,6 +13,7 @@ use annulus_server::kv::ServingCell;
 use annulus_server::{Shards, Tables};
 use annulus_types::{ClusterId, NodeId, NodeInfo, RoutingTable};
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::birth::{self, adoption};
@@ -45,7 +46,18 @@ impl Node {
     ///
     /// # Errors
     /// When the folder, an address, the log or the engine cannot be used.
-    pub async fn start(env: Env, options: Options) -> anyhow::Result<Arc<Self>> {
+    pub fn start(env: Env, options: Options) -> BoxFuture<'static, anyhow::Result<Arc<Self>>> {
+        // An `async fn` is compiled again in each package that awaits it, here with the whole node.
+        Box::pin(Self::open(env, options))
+    }
+
+    async fn open(env: Env, options: Options) -> anyhow::Result<Arc<Self>> {
+        let mut since_us = env.clock.monotonic_us();
+        let clock = env.clock.clone();
+        let mut lap_ms = move || {
+            let began_us = std::mem::replace(&mut since_us, clock.monotonic_us());
+            (since_us - began_us) / 1_000
+        };
         let dir = options.data_dir.clone();
         let id = options.node_id;
         let folder = open_folder(&env, &dir, id).await?;
@@ -68,11 +80,15 @@ impl Node {
             storage: options.is_storage,
             manager: options.is_manager,
         };
+        let folder_ms = lap_ms();
         let log = stores::open_log(&env, &options)?;
+        let log_ms = lap_ms();
         let tables = Arc::new(Tables::open(&env, &dir)?);
         let is_only = stores::is_only_copy(&tables, &log.0);
         let engine = stores::open_engine(&env, &options, is_only)?;
+        let engine_ms = lap_ms();
         let shards = Shards::open(Arc::clone(&engine))?;
+        let shards_ms = lap_ms();
         let fences = Arc::new(Fences::open(Arc::clone(&env.disk), &dir)?);
         let book = Arc::new(AddressBook::default());
         if let Some(table) = tables.current() {
@@ -110,6 +126,7 @@ impl Node {
             let _changing = node.changing.lock().await;
             node.begin(identity.cluster).await?;
         }
+        tracing::info!(folder_ms, log_ms, engine_ms, shards_ms, replicas_ms = lap_ms(), "opened");
         node.env.tasks.spawn("discovery", OnEnd::StopNode, birth::discover(Arc::clone(&node)));
         node.env.tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat::run(Arc::clone(&node)));
         if let Some(every) = node.options.verify_every {
@@ -144,6 +161,7 @@ impl Node {
             slow_apply: self.options.slow_apply,
             machine_goal: self.options.machine_goal,
             log_budget: self.options.log_budget,
+            snapshot_rate: self.options.snapshot_rate,
             backlog_bytes: self.options.memory.backlog,
             queue_bytes: self.options.memory.queues,
         };

@@ -36,6 +36,8 @@ const VERIFY_EVERY: RangeInclusive<Duration> =
     Duration::from_millis(0)..=Duration::from_millis(24 * 60 * 60_000);
 /// With less the caches hold next to nothing, and large values do not fit into the queues.
 const MEMORY: RangeInclusive<ByteSize> = ByteSize(64 << 20)..=ByteSize(1 << 40);
+/// With less, the pause after a piece of large values is so long that a receiver gives its sender up.
+const SNAPSHOT_RATE_LEAST: ByteSize = ByteSize(8 << 20);
 /// A smaller part of the log would be cut while it is still needed to catch up.
 const SEGMENTS_PER_BUDGET: u64 = 4;
 
@@ -99,6 +101,10 @@ impl Config {
         checks.within("weight", self.weight, &WEIGHTS);
         checks.within("memory", self.memory, &MEMORY);
         checks.within("verify-every", self.verify_every, &VERIFY_EVERY);
+        let rate = self.snapshot_rate;
+        checks.that(rate.0 == 0 || rate >= SNAPSHOT_RATE_LEAST, "snapshot-rate", || {
+            format!("{rate} is too slow: give at least {SNAPSHOT_RATE_LEAST}, or 0B for no limit")
+        });
         checks.within("unsafe-slow-apply-ms", self.unsafe_slow_apply_ms, &SLOW_APPLIES_MS);
         checks.within("unsafe-machine-version", self.unsafe_machine_version, &MACHINE_VERSIONS);
     }

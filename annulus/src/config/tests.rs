@@ -59,6 +59,7 @@ fn unusual() -> Config {
         engine: EngineKind::Sled,
         memory: ByteSize(96 << 20),
         verify_every: ms(2_000),
+        snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
         insecure: true,
         unsafe_slow_apply_ms: 7,
@@ -420,7 +421,7 @@ fn every_flag_is_applied() {
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
         --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s --log-format json --insecure \
-        --unsafe-slow-apply-ms 7 --unsafe-machine-version 2";
+        --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2";
     let config = Config::load(None, std::iter::empty(), flags(line)).unwrap();
     let expected = Config {
         data_dir: PathBuf::from("d"),

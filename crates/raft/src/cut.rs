@@ -2,7 +2,8 @@
 //!
 //! While the node's log is within its budget nothing is cut, so that a follower that was away for a while finds in a
 //! leader's log what it missed. Above the budget every group gives up its entries in the oldest files, as far as its
-//! [checkpoints](crate::replica::Checkpoints) reach. A replica that needs more than is left gets a snapshot.
+//! [checkpoints](crate::replica::Checkpoints) reach. A replica that needs more than is left gets a snapshot. A file
+//! that has rotted goes in the same way, with those before it, whatever the budget.
 //!
 //! openraft cuts only what a snapshot covers. Ours is a statement: the engine holds everything that was applied. Files
 //! are made of it when a follower needs them.
@@ -77,7 +78,8 @@ impl Cutter {
         {
             return Ok(());
         }
-        let (written, cut_at) = (host.wal.stats().bytes_written, host.wal.cut_at(budget));
+        let written = host.wal.stats().bytes_written;
+        let cut_at = host.wal.cut_at(budget).max(host.wal.rotten().map(|number| number + 1));
         let since = written - self.taken_at;
         self.looks_since += 1;
         let is_due =
@@ -155,7 +157,11 @@ impl Group {
             self.log.purge(purged);
         }
         let held = self.log.last_below(segment)?;
-        let slowest = if spares { self.slowest(&membership) } else { u64::MAX };
+        let slowest = if spares {
+            self.slowest(&membership, purged.map_or(0, |id| id.index))
+        } else {
+            u64::MAX
+        };
         let upto = held.min(may_cut).min(slowest);
         if purged.is_some_and(|purged| purged.index >= upto) || upto == 0 {
             return None;
@@ -167,10 +173,10 @@ impl Group {
     }
 
     /// How far the slowest of the members has come that this leader reaches. openraft cuts nothing while somebody is
-    /// still being sent what shall go.
-    fn slowest(&self, membership: &MembershipView) -> u64 {
+    /// still being sent what shall go. A member below `purged` waits for a snapshot, and needs nothing before that.
+    fn slowest(&self, membership: &MembershipView, purged: u64) -> u64 {
         let others = membership.seats.iter().filter(|seat| seat.replica != self.replica());
-        let reached = others.filter(|seat| self.links.is_up(seat.node));
+        let reached = others.filter(|seat| self.links.is_up(seat.node) && seat.matched >= purged);
         let leads = self.replica.gate.view().leading.is_some();
         reached.map(|seat| seat.matched).min().filter(|_| leads).unwrap_or(u64::MAX)
     }

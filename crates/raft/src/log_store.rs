@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
 use annulus_types::limits::FRAME_BYTES;
@@ -155,18 +155,11 @@ impl LogStore {
         durable.await.map_err(|_| failed(WalError::Closed))?.map_err(failed)
     }
 
-    fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        // openraft's contract: what is absent at either end of a range is left out.
-        let state = self.log.state();
-        let to = to.min(state.last.map_or(0, |id| id.index + 1));
-        let mut from = from.max(state.purged.map_or(0, |id| id.index + 1));
-        while from < to && self.log.id_at(from).is_none() {
-            from += 1;
-        }
-        if from >= to {
+    fn read(&self, held: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        if held.is_empty() {
             return Ok(Vec::new());
         }
-        let entries = self.log.entries(from..to, max_bytes).map_err(failed)?;
+        let entries = self.log.entries(held, max_bytes).map_err(failed)?;
         entries.into_iter().map(|entry| entry_from_log(entry).map_err(io::Error::other)).collect()
     }
 }
@@ -176,17 +169,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let from = match range.start_bound() {
-            Bound::Included(index) => *index,
-            Bound::Excluded(index) => index + 1,
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(index) => index + 1,
-            Bound::Excluded(index) => *index,
-            Bound::Unbounded => self.log.state().last.map_or(0, |id| id.index + 1),
-        };
-        self.read(from, to, usize::MAX)
+        self.read(held(&self.log, range), usize::MAX)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -194,8 +177,50 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end, FRAME_BYTES)
+        self.read(held(&self.log, start..end), FRAME_BYTES)
     }
+
+    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
+        Identities(self.log.clone()).get_key_log_ids(range).await
+    }
+}
+
+/// A log whose entries are all blank. At a start openraft searches it for changes of leader, without the disk.
+struct Identities(GroupLog);
+
+impl RaftLogReader<TypeConfig> for Identities {
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
+    where
+        R: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        let ids = held(&self.0, range).map_while(|index| self.0.id_at(index));
+        Ok(ids.map(|id| Entry { log_id: log_id(id), payload: Payload::Blank }).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.0.state().vote.map(vote))
+    }
+}
+
+/// The part of a range that a log holds. openraft's contract: entries that are absent at either end are left out.
+fn held(log: &GroupLog, range: impl RangeBounds<u64>) -> Range<u64> {
+    let from = match range.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index + 1,
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(index) => index + 1,
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    let state = log.state();
+    let to = to.min(state.last.map_or(0, |id| id.index + 1));
+    let mut from = from.max(state.purged.map_or(0, |id| id.index + 1));
+    while from < to && log.id_at(from).is_none() {
+        from += 1;
+    }
+    from..to
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {

@@ -45,8 +45,9 @@ use tokio::time::Instant;
 
 use crate::replica::ReplicaState;
 use crate::seed::cut_held;
-use crate::send::SnapshotSending;
+use crate::send::{SendError, SnapshotSending};
 use crate::snapshot::Content;
+use crate::snapshot::store::SnapshotStore;
 use crate::types::{
     AppendRequest, LogId, Seat, TypeConfig, Vote, append_to_wire, log_id, log_id_from_wire,
     log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
@@ -72,6 +73,7 @@ fn unreachable(error: LinkError) -> Rpc {
 /// Makes the clients of one replica.
 #[derive(Clone)]
 pub(crate) struct NetworkFactory {
+    pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) links: Arc<Links>,
     pub(crate) replica: Arc<ReplicaState>,
     /// Numbers replication streams, so that the receiver keeps each in order.
@@ -451,6 +453,10 @@ impl NetSnapshot<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (links, replica) = (Arc::clone(&self.factory.links), Arc::clone(&self.factory.replica));
         let group = replica.group;
+        // A node that returns needs many snapshots. Files for all of them would double the data on this disk.
+        let Some(_turn) = self.factory.snapshots.may_send(self.node) else {
+            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Busy)));
+        };
         let sending =
             SnapshotSending { links, replica, node: self.node, target: self.target, vote };
         let sent = tokio::select! {
@@ -460,7 +466,10 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         };
         sent.map(SnapshotResponse::new).map_err(|error| {
             let (peer, replica) = (self.node, self.target);
-            tracing::info!(%group, %peer, %replica, reason = %error, "a snapshot was not sent");
+            // The link has reported a peer that is down.
+            if !matches!(error, SendError::Down) {
+                tracing::info!(%group, %peer, %replica, reason = %error, "a snapshot was not sent");
+            }
             // openraft tries again after a pause.
             StreamingError::Unreachable(Unreachable::new(&error))
         })

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_types::{GroupId, NodeId, ReplicaId};
-use annulus_wal::{StreamId, WalError};
+use annulus_wal::{Damage, StreamId, WalError};
+use futures_util::future::BoxFuture;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::sync::oneshot;
 
@@ -55,7 +56,16 @@ impl Host {
     /// # Errors
     /// When the replica was destroyed, another of its group has its place, or it is of a former manager;
     /// when its log is damaged, or log, engine or openraft refuse.
-    pub async fn open_group(
+    pub fn open_group(
+        &self,
+        spec: GroupSpec,
+        machine: Arc<dyn Machine>,
+    ) -> BoxFuture<'_, Result<Arc<Group>, HostError>> {
+        // An `async fn` is compiled in the package that awaits it, here with all of openraft.
+        Box::pin(self.open_in_turn(spec, machine))
+    }
+
+    async fn open_in_turn(
         &self,
         spec: GroupSpec,
         machine: Arc<dyn Machine>,
@@ -81,16 +91,20 @@ impl Host {
             self.wal.create(stream, Box::new(move |result| drop(done.send(result))));
             durable.await.map_err(|_| WalError::Closed)??;
         }
-        if let Some(damage) = self.wal.damage(stream) {
-            let (file, offset, reason) = (damage.file, damage.offset, damage.reason);
-            return Err(HostError::Damaged { file, offset, reason });
-        }
-        let group = self.build(&spec, machine, held).await?;
+        self.check_log(stream)?;
+        let built = self.build(&spec, machine, held).await;
+        // Old entries are checked only when they are read.
+        let group = built.or_else(|error| self.check_log(stream).and(Err(error)))?;
         self.roster.opened(&group);
         Seeded::scope(self.env.random.u64(), async { group.raft.run() }).await;
         self.tend(&group, held);
         Self::initialise(&group, &spec).await?;
         Ok(group)
+    }
+
+    fn check_log(&self, stream: StreamId) -> Result<(), HostError> {
+        let Some(Damage { file, offset, reason }) = self.wal.damage(stream) else { return Ok(()) };
+        Err(HostError::Damaged { file, offset, reason })
     }
 
     /// Founds a group that has no log yet, if this replica is told to.
@@ -160,6 +174,7 @@ impl Host {
         state_machine.backlog_most = self.options.backlog_bytes;
         state_machine.lag = Lag::of(self.options.slow_apply, &self.env.random);
         let network = NetworkFactory {
+            snapshots: Arc::clone(&self.snapshots),
             links: Arc::clone(&self.links),
             replica: Arc::clone(&replica),
             streams: Arc::new(std::sync::atomic::AtomicU64::new(1)),

@@ -16,6 +16,8 @@ pub struct Options {
     pub machine_goal: u16,
     /// The log is cut when it is longer, bytes; `u64::MAX`: never.
     pub log_budget: u64,
+    /// The speed limit of snapshots, bytes a second; 0 for none.
+    pub snapshot_rate: u64,
     /// No entry is applied while the engine has more than this in memory, bytes.
     pub backlog_bytes: usize,
     /// Of the operations that wait for all groups together.

@@ -35,6 +35,7 @@ use crate::host::Host;
 use crate::snapshot::Content;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, Folder, Manifest};
 use crate::snapshot::store::{Place, SnapshotStore};
+use crate::snapshot::throttle::Restraint;
 use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::Weaken;
 
@@ -56,6 +57,8 @@ enum Refusal {
     NotHere,
     #[error("{0}")]
     NotNow(&'static str),
+    #[error("other snapshots are on their way")]
+    Busy,
     #[error("it is not from the leader that sends it, or contradicts what is committed here")]
     Contradiction,
     #[error("file {0} differs from the manifest")]
@@ -75,12 +78,16 @@ impl Host {
     /// what was received; afterwards the installation goes on.
     ///
     /// # Errors
-    /// Whatever is wrong with it; nothing has changed then.
+    /// Whatever is wrong with it; nothing has changed then. `RESOURCE_EXHAUSTED` asks the sender to offer the
+    /// same files again.
     pub async fn accept_snapshot(
         &self,
         parts: Streaming<v1::SnapshotPart>,
     ) -> Result<v1::SnapshotReply, Status> {
         Box::pin(self.take_snapshot(parts)).await.map_err(|refusal| {
+            if matches!(refusal, Refusal::Busy) {
+                return Status::resource_exhausted(refusal.to_string());
+            }
             tracing::info!(reason = %refusal, "a snapshot is refused");
             Status::failed_precondition(refusal.to_string())
         })
@@ -100,7 +107,7 @@ impl Host {
             return Err(Refusal::NotNow("the disk is full"));
         }
         let Some(_permit) = self.snapshots.may_receive() else {
-            return Err(Refusal::NotNow("other snapshots are on their way"));
+            return Err(Refusal::Busy);
         };
         let mut reception = Reception::begin(&self.snapshots, manifest).await?;
         while let Some(part) = next_part(&mut parts).await? {
@@ -201,6 +208,7 @@ struct Reception {
     writer: Option<FileWriter>,
     /// Received and not written yet.
     buffer: BytesMut,
+    restraint: Restraint,
 }
 
 impl Reception {
@@ -213,7 +221,8 @@ impl Reception {
         if space.free / 2 < manifest.bytes() {
             return Err(Refusal::NotNow("the disk is too full"));
         }
-        Ok(Self { place, manifest, at: 0, writer: None, buffer: BytesMut::new() })
+        let restraint = store.throttle.begin();
+        Ok(Self { place, manifest, at: 0, writer: None, buffer: BytesMut::new(), restraint })
     }
 
     async fn take(&mut self, data: v1::SnapshotData) -> Result<(), Refusal> {
@@ -239,12 +248,16 @@ impl Reception {
         let (store, data) = (Arc::clone(self.place.store()), self.buffer.split());
         let (disk, dir) = (store.disk(), self.place.path().to_owned());
         let writer = self.writer.take();
+        let syncs = data.len() >= CHUNK_BYTES && self.restraint.holds();
         let write = move || -> io::Result<FileWriter> {
             let mut writer = match writer {
                 Some(writer) => writer,
                 None => FileWriter::create(disk.as_ref(), &dir, id)?,
             };
             writer.write(&data)?;
+            if syncs {
+                writer.sync()?;
+            }
             Ok(writer)
         };
         self.writer = Some(store.run(write).await?);

@@ -1,7 +1,8 @@
 //! The sending end of a snapshot.
 //!
 //! A call of its own on a connection of its own: whatever it carries, heartbeats do not wait behind
-//! it. Bytes are read from the files as fast as the receiver takes them; about a megabyte is in memory.
+//! it. Bytes are read from the files as fast as the receiver and the speed limit allow; about a megabyte is in
+//! memory. A receiver that is busy with other snapshots is offered the same files until it takes them.
 //!
 //! # Invariants
 //!
@@ -21,14 +22,18 @@ use annulus_proto::v1::snapshot_part::Part;
 use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{NodeId, ReplicaId};
 use bytes::{Bytes, BytesMut};
+use tonic::{Code, Status};
 
 use crate::replica::ReplicaState;
 use crate::snapshot::Content;
 use crate::snapshot::files::{FileReader, Folder};
+use crate::snapshot::throttle::Restraint;
 use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 
 /// Between two looks at the peer's link.
 const LOOK: Duration = Duration::from_millis(100);
+/// Between two offers to a receiver that is busy.
+const OFFER_PAUSE: Duration = Duration::from_millis(500);
 
 /// Why a snapshot did not arrive.
 #[derive(Debug, thiserror::Error)]
@@ -41,12 +46,23 @@ pub(crate) enum SendError {
     Older { known: u16, needed: u16 },
     #[error("no quorum answers, so that nothing is sent")]
     Silent,
+    #[error("other snapshots are on their way to the peer")]
+    Busy,
     #[error("its files: {0}")]
     Files(#[from] io::Error),
     #[error("the peer refused it: {0}")]
     Refused(String),
     #[error(transparent)]
     Malformed(#[from] Malformed),
+}
+
+impl From<Status> for SendError {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::ResourceExhausted => Self::Busy,
+            _ => Self::Refused(status.message().to_owned()),
+        }
+    }
 }
 
 /// Whether the program of `node` can take the group's state. Asked before files are made of it.
@@ -84,25 +100,33 @@ impl SnapshotSending {
         }
         check_receiver(&self.links, &self.replica, self.node)?;
         let folder = content.folder().await?;
+        loop {
+            match self.offer(&folder).await {
+                Err(SendError::Busy) => tokio::time::sleep(OFFER_PAUSE).await,
+                sent => return sent,
+            }
+        }
+    }
+
+    async fn offer(&self, folder: &Arc<Folder>) -> Result<Vote, SendError> {
         if !self.replica.gate.may_send(self.replica.clock.boot()) {
             return Err(SendError::Silent);
         }
         let channel = self.links.dial(self.node).await.ok_or(SendError::Down)?;
         let parts = Parts {
             replica: Arc::clone(&self.replica),
-            header: Some(self.header(&folder)),
-            folder: Arc::clone(&folder),
+            header: Some(self.header(folder)),
+            folder: Arc::clone(folder),
             file: 0,
             reader: None,
             piece: Bytes::new(),
+            restraint: folder.place().store().throttle.begin(),
         };
         let parts = futures_util::stream::unfold(parts, Parts::next);
         let mut client = PeerClient::new(channel);
         let reply = tokio::select! {
             biased;
-            reply = client.send_snapshot(parts) => {
-                reply.map_err(|status| SendError::Refused(status.message().to_owned()))?.into_inner()
-            }
+            reply = client.send_snapshot(parts) => reply?.into_inner(),
             () = self.link_lost() => return Err(SendError::Down),
         };
         let vote = vote_from_wire(reply.vote)?;
@@ -148,17 +172,21 @@ struct Parts {
     reader: Option<FileReader>,
     /// What was read and is not sent yet.
     piece: Bytes,
+    restraint: Restraint,
 }
 
 impl Parts {
     /// The next part. None at the end, and where going on is impossible: a receiver tells the two
     /// apart by what is missing.
     async fn next(mut self) -> Option<(v1::SnapshotPart, Self)> {
-        if !self.replica.gate.may_send(self.replica.clock.boot()) {
-            return None;
-        }
+        let part = self.read().await?;
+        let may_send = self.replica.gate.may_send(self.replica.clock.boot());
+        may_send.then_some((v1::SnapshotPart { part: Some(part) }, self))
+    }
+
+    async fn read(&mut self) -> Option<Part> {
         if let Some(header) = self.header.take() {
-            return Some((v1::SnapshotPart { part: Some(Part::Header(header)) }, self));
+            return Some(Part::Header(header));
         }
         while self.piece.is_empty() {
             let entry = *self.folder.manifest().files.get(self.file)?;
@@ -184,9 +212,10 @@ impl Parts {
             }
         }
         let data = self.piece.split_to(self.piece.len().min(PEER_PIECE_BYTES));
+        self.folder.place().store().throttle.pass(data.len() as u64, self.restraint).await;
         self.replica.meter.state_sent(data.len());
         let data = v1::SnapshotData { file: u32::try_from(self.file).ok()?, data };
-        Some((v1::SnapshotPart { part: Some(Part::Data(data)) }, self))
+        Some(Part::Data(data))
     }
 
     /// The same, unless a test wants it otherwise.

@@ -44,7 +44,8 @@ impl Host {
     ) -> Result<Arc<Self>, HostError> {
         options.own.timing.validate()?;
         let disk = Arc::clone(&env.disk);
-        let snapshots = SnapshotStore::open(disk, options.own.dir.join("snapshots"), env.blocking);
+        let dir = options.own.dir.join("snapshots");
+        let snapshots = SnapshotStore::open(disk, dir, env.blocking, options.snapshot_rate);
         // A replica whose birth damage may have swallowed is not known to be a stranger.
         let born = wal.streams();
         snapshots.forget_strangers(|stream| born.contains(&stream) || wal.damage(stream).is_some());

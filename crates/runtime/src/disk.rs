@@ -67,6 +67,10 @@ pub trait Disk: Send + Sync + Debug {
     fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DiskLock>>;
     /// Bytes of the device that are free, and its size.
     fn space(&self, dir: &Path) -> io::Result<Space>;
+    /// A hint that the first `bytes` of a file will be read soon. Does not wait for them.
+    fn read_ahead(&self, _path: &Path, _bytes: u64) {}
+    /// A hint that the next reads of a synced file should reach the device.
+    fn drop_cached(&self, _path: &Path) {}
 }
 
 /// Room on a device, bytes.
@@ -169,6 +173,22 @@ impl DiskFile for RealFile {
 
 #[expect(clippy::disallowed_methods, reason = "this is the seam that the ban points to")]
 impl Disk for RealDisk {
+    #[cfg(target_os = "linux")]
+    fn read_ahead(&self, path: &Path, bytes: u64) {
+        use rustix::fs::{Advice, fadvise};
+        if let Ok(file) = std::fs::File::open(path) {
+            // The read itself reports what is wrong.
+            let _ = fadvise(file, 0, std::num::NonZero::new(bytes), Advice::WillNeed);
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn drop_cached(&self, path: &Path) {
+        if let Ok(file) = std::fs::File::open(path) {
+            let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+        }
+    }
+
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let file = std::fs::OpenOptions::new()
             .read(true)

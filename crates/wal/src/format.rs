@@ -1,5 +1,5 @@
 //! The on-disk format, as pure functions over bytes: segment headers and sector tags here, batches
-//! in [`batch`], records in [`record`]. The crate's root text describes every field.
+//! in [`batch`], records in [`record`]. The crate's root text describes every field. [`outline`] is a cache of them.
 //!
 //! Nothing here touches a disk or decides what a failed check means; that is `recovery`'s job.
 //!
@@ -9,6 +9,7 @@
 //! - decoding answers `None` for any input that encoding did not make, and never panics.
 
 pub(crate) mod batch;
+pub(crate) mod outline;
 pub(crate) mod record;
 
 use crc32fast::Hasher;

@@ -120,6 +120,14 @@
 //! Recovery never writes into an old segment. Segments that count for nothing any more are removed
 //! when the new one is durable; one with damage in it is kept aside, as `….wal.damaged`.
 //!
+//! # Outlines
+//!
+//! A start needs to know which entries there are, but not their payloads. So a full segment gets an *outline*, a file
+//! beside it with its records less their payloads (`format/outline.rs`). Recovery reads the newest segments whole
+//! ([`Options::checked_bytes`]) and the outlines of older ones. Rot in those is found by [`Wal::scrub`], or when an entry
+//! is read, as it is in a running node. Votes and identities of entries are safe from it: the outline has them under a
+//! checksum of its own.
+//!
 //! # Format, versions 1 and 2
 //!
 //! Version 2 is version 1 under another number. A log begins with version 1, and goes over to version 2 when what
@@ -323,11 +331,13 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Payloads kept in memory when they are durable, bytes, over all replicas.
     pub tail_bytes: usize,
+    /// A start reads the newest segments whole, at least so many bytes of them, and the outlines of the others.
+    pub checked_bytes: u64,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, tail_bytes: 64 << 20 }
+        Self { segment_bytes: 16 << 20, tail_bytes: 64 << 20, checked_bytes: 32 << 20 }
     }
 }
 

@@ -6,6 +6,8 @@
 //! On failure of the writer every operation completes with the writer's error. An entry that fails
 //! its check when it is read back damages its replica, on record.
 
+mod scrub;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -17,7 +19,7 @@ use bytes::Bytes;
 use crate::format::record::{Change, Record};
 use crate::format::{BLOCK, NEWEST_VERSION, Place, Position, file_name, sectors_of};
 use crate::index::{Index, Picked, Source};
-use crate::recovery::Survey;
+use crate::recovery::{Files as _, Survey};
 use crate::segment::{ReadError, Segment, Store};
 use crate::shared::{Hook, Request, Shared, State};
 use crate::weaken::Weakened;
@@ -67,10 +69,20 @@ impl Wal {
         weakened: Weakened,
     ) -> Result<(Self, Writer), WalError> {
         let store = Store::open(disk, dir, Box::new(salt), weakened)?;
+        store.prepare_outlines()?;
         let mut survey = Survey::new(weakened);
         let mut found = BTreeMap::new();
-        store.load_each(&store.numbers()?, |number, data| {
+        let mut read_bytes = 0;
+        for number in store.numbers()? {
+            if read_bytes >= options.checked_bytes
+                && let Some((header, len)) = survey.add_outlined(number, &store)
+            {
+                found.insert(number, Arc::new(store.found(header, len)));
+                continue;
+            }
+            let data = store.segment(number)?;
             let len = data.len() as u64;
+            read_bytes += len;
             let header = survey.add(number, data).map_err(|error| WalError::Failed {
                 action: "read a segment",
                 reason: error.to_string(),
@@ -78,10 +90,9 @@ impl Wal {
             if let Some(header) = header {
                 found.insert(number, Arc::new(store.found(header, len)));
             }
-            Ok(())
-        })?;
+        }
         let index = Index::new(options.tail_bytes);
-        let (index, resume) = survey.finish(index, |number| store.load(number))?;
+        let (index, resume) = survey.finish(index, &store)?;
         let recovered_end = resume.end;
         let shared = Arc::new(Shared::new(index, &found));
         let segment_bytes = options.segment_bytes.next_multiple_of(BLOCK);

@@ -4,7 +4,8 @@
 //! Segments are looked at from the newest to the oldest ([`Survey::add`]), because a batch is
 //! judged by what later ones say about it: their durable marks (L3) and their seals (L2). Then all
 //! that counts is replayed, from the oldest to the newest ([`Survey::finish`]). Records of the first look are kept as
-//! long as they are few; segments with more are read once more, one at a time.
+//! long as they are few; segments with more are read once more, one at a time. An outline may stand for a segment
+//! about which nothing is left to judge ([`Survey::add_outlined`]).
 //!
 //! Invariants:
 //! - L2: nothing at or behind a seal counts; a file without a header is ignored only when nothing
@@ -18,13 +19,15 @@
 //! On failure: damage is a result, not an error; it stops the replicas that it concerns. Only a
 //! header of an unknown version stops the node.
 
+mod parts;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::batch::{Batch, Head, Manifest, Seal};
+use self::parts::{Bad, Part, examine, scan};
+use crate::format::batch::{Batch, Manifest, Seal};
 use crate::format::record::Change;
 use crate::format::{
-    BLOCK, BadHeader, HEADER_BYTES, Header, NEWEST_VERSION, Place, Position, SECTOR, file_name,
-    is_unwritten, slice,
+    BLOCK, BadHeader, HEADER_BYTES, Header, NEWEST_VERSION, Place, Position, file_name, outline,
 };
 use crate::index::Index;
 use crate::ledger::Ledger;
@@ -37,95 +40,20 @@ const TAKEN_UP_MOST: u64 = 1 << 20;
 /// Records that are kept from the first look at the segments: some 20 MB. Few in tests, so that they take both ways.
 const RECORDS_KEPT: usize = if cfg!(test) { 12 } else { 100_000 };
 
-/// A stretch of a segment.
-#[derive(Debug)]
-enum Part {
-    Whole(Batch),
-    Bad(Bad),
+/// The files of a log.
+pub(crate) trait Files {
+    /// All bytes of a segment.
+    fn segment(&self, number: u64) -> Result<Vec<u8>, WalError>;
+    /// The blocks of a segment's header and the length of its file, if they can be read.
+    fn header(&self, number: u64) -> Option<(Vec<u8>, u64)>;
+    /// All bytes of a segment's outline, if they can be read.
+    fn outline(&self, number: u64) -> Option<Vec<u8>>;
 }
 
-/// A stretch that does not hold a whole batch: the unwritten rest of a segment, a torn batch or a
-/// damaged one.
-#[derive(Debug)]
-struct Bad {
-    offset: u64,
-    end: u64,
-    mark: Option<Position>,
-    manifest: Option<Manifest>,
-    /// Whether a sector proves that the batch was never written whole.
-    has_unwritten: bool,
-}
-
-impl Part {
-    fn offset(&self) -> u64 {
-        match self {
-            Self::Whole(batch) => batch.head.offset,
-            Self::Bad(bad) => bad.offset,
-        }
-    }
-
-    fn end(&self) -> u64 {
-        match self {
-            Self::Whole(batch) => batch.head.end(),
-            Self::Bad(bad) => bad.end,
-        }
-    }
-
-    fn mark(&self) -> Option<Position> {
-        match self {
-            Self::Whole(batch) => Some(batch.head.mark),
-            Self::Bad(bad) => bad.mark,
-        }
-    }
-
-    fn manifest(&self) -> Option<&Manifest> {
-        match self {
-            Self::Whole(batch) => Some(&batch.manifest),
-            Self::Bad(bad) => bad.manifest.as_ref(),
-        }
-    }
-}
-
-/// Divides a segment up to `until` into parts. All bytes up to there are in `data`.
-fn scan(header: &Header, data: &[u8], until: u64) -> Vec<Part> {
-    let mut parts = Vec::new();
-    let mut at = HEADER_BYTES;
-    while at < until {
-        let part = match Batch::read(header, data, at) {
-            Some(batch) if batch.head.end() <= until => Part::Whole(batch),
-            _ => Part::Bad(examine(header, data, at, until)),
-        };
-        at = part.end();
-        parts.push(part);
-    }
-    parts
-}
-
-/// Finds out what there is to know about a stretch whose batch is not whole.
-fn examine(header: &Header, data: &[u8], at: u64, until: u64) -> Bad {
-    let blocks = move || (at..until).step_by(BLOCK as usize);
-    let last_heads = move || blocks().filter_map(move |block| Head::last(header, data, block));
-    let head = Head::first(header, data, at)
-        .or_else(|| last_heads().find(|head| head.offset == at))
-        .filter(|head| head.end() > at && head.end() <= until);
-    // Without an extent the stretch reaches to the next batch of which either end is readable.
-    let next = || {
-        let first = blocks().skip(1).find(|block| Head::first(header, data, *block).is_some());
-        let last = last_heads().map(|head| head.offset).find(|offset| *offset > at);
-        first.into_iter().chain(last).min().unwrap_or(until)
-    };
-    let end = head.map_or_else(next, |head| head.end());
-    let proof_end = if head.is_some() { end } else { at + BLOCK };
-    let has_unwritten = (at..proof_end).step_by(SECTOR as usize).any(|offset| {
-        slice(data, offset, SECTOR).is_none_or(|sector| is_unwritten(sector, offset, header.former))
-    });
-    Bad {
-        offset: at,
-        end,
-        mark: head.map(|head| head.mark),
-        manifest: head.and_then(|head| head.manifest(header, data)),
-        has_unwritten,
-    }
+/// The parts of a sealed segment as its outline tells them, if that is sound.
+fn outlined(files: &impl Files, header: &Header, seal: &Seal) -> Option<Vec<Part>> {
+    let batches = outline::decode(header, seal, &files.outline(header.number)?)?;
+    Some(batches.into_iter().map(Part::Whole).collect())
 }
 
 /// A segment that counts.
@@ -134,13 +62,32 @@ struct Recovered {
     header: Header,
     parts: Vec<Part>,
     /// The parts that are whole have lost their records.
-    is_outlined: bool,
+    is_emptied: bool,
+    /// Its seal, if the parts are those of its outline.
+    outlined_by: Option<Seal>,
     /// Bytes of the file that were looked at; those that it lacks were taken for zeros.
     until: u64,
 }
 
 impl Recovered {
-    /// A part with what it holds. One that does not read any more is damaged.
+    /// Visits the parts with their records. A batch that does not read any more is damaged.
+    fn visit(&self, files: &impl Files, mut visit: impl FnMut(&Part)) -> Result<(), WalError> {
+        if !self.is_emptied {
+            self.parts.iter().for_each(visit);
+        } else if let Some(parts) =
+            self.outlined_by.and_then(|seal| outlined(files, &self.header, &seal))
+        {
+            parts.iter().for_each(visit);
+        } else {
+            let mut data = files.segment(self.header.number)?;
+            data.resize((self.until as usize).max(data.len()), 0);
+            for part in &self.parts {
+                visit(self.read(&data, part).as_ref().unwrap_or(part));
+            }
+        }
+        Ok(())
+    }
+
     fn read(&self, data: &[u8], part: &Part) -> Option<Part> {
         let Part::Whole(batch) = part else { return None };
         let offset = batch.head.offset;
@@ -300,7 +247,34 @@ impl Survey {
             self.compare(&seal, &parts);
         }
         self.cut_torn(number, seal, &mut parts);
-        self.reach(number, parts.last().map_or(HEADER_BYTES, Part::end));
+        self.keep(header, parts, until, None);
+        Ok(Some(header))
+    }
+
+    /// As [`Survey::add`], without reading the batches; also returns the length of the file. `None`, and nothing has
+    /// changed, unless the segment is sealed, lies wholly below the durable mark, and has a sound header and outline.
+    pub(crate) fn add_outlined(
+        &mut self,
+        number: u64,
+        files: &impl Files,
+    ) -> Option<(Header, u64)> {
+        let is_durable = |seal: &Seal| self.mark >= Position { segment: number, offset: seal.end };
+        let seal = self.seals.get(&number).copied().filter(is_durable)?;
+        let (blocks, len) = files.header(number).filter(|(_, len)| *len >= seal.end)?;
+        let Ok(Birth::Born(header)) = birth(number, &blocks) else { return None };
+        self.keep(header, outlined(files, &header, &seal)?, seal.end, Some(seal));
+        Some((header, len))
+    }
+
+    /// Takes note of a segment that counts, and of what it says about older ones.
+    fn keep(
+        &mut self,
+        header: Header,
+        mut parts: Vec<Part>,
+        until: u64,
+        outlined_by: Option<Seal>,
+    ) {
+        self.reach(header.number, parts.last().map_or(HEADER_BYTES, Part::end));
         for part in &parts {
             self.named.extend(part.mark().map(|mark| mark.segment));
             for seal in part.manifest().into_iter().flat_map(|manifest| &manifest.seals) {
@@ -315,18 +289,17 @@ impl Survey {
             Part::Bad(_) => 0,
         };
         let records = parts.iter().map(records).sum::<usize>();
-        let is_outlined = self.records_kept + records > RECORDS_KEPT;
-        if is_outlined {
-            let outline = |part| match part {
-                Part::Whole(batch) => Part::Whole(batch.outline()),
+        let is_emptied = self.records_kept + records > RECORDS_KEPT;
+        if is_emptied {
+            let emptied = |part| match part {
+                Part::Whole(batch) => Part::Whole(batch.emptied()),
                 bad @ Part::Bad(_) => bad,
             };
-            parts = parts.into_iter().map(outline).collect();
+            parts = parts.into_iter().map(emptied).collect();
         } else {
             self.records_kept += records;
         }
-        self.segments.push(Recovered { header, parts, is_outlined, until });
-        Ok(Some(header))
+        self.segments.push(Recovered { header, parts, is_emptied, outlined_by, until });
     }
 
     /// Drops the first torn part and all that follows it (L3).
@@ -370,14 +343,14 @@ impl Survey {
         self.lost.push((number, damage));
     }
 
-    /// Replays all that counts into `index`, which is empty. `load` reads a segment file.
+    /// Replays all that counts into `index`, which is empty.
     ///
     /// # Errors
     /// When a file does not open any more.
     pub(crate) fn finish(
         mut self,
         index: Index,
-        load: impl Fn(u64) -> Result<Vec<u8>, WalError>,
+        files: &impl Files,
     ) -> Result<(Index, Resume), WalError> {
         self.segments.reverse();
         if let Some(oldest) = self.segments.first().map(|segment| segment.header.number) {
@@ -406,22 +379,17 @@ impl Survey {
         self.lost.sort_by_key(|(number, _)| *number);
         let mut lost = self.lost.iter().peekable();
         for segment in &self.segments {
-            let Recovered { header, parts, is_outlined, until } = segment;
-            let mut again = is_outlined.then(|| load(header.number)).transpose()?;
-            if let Some(data) = &mut again {
-                data.resize((*until as usize).max(data.len()), 0);
-            }
+            let Recovered { header, parts, .. } = segment;
             while let Some((_, damage)) = lost.next_if(|(number, _)| *number < header.number) {
                 replay.damage_all(damage);
             }
-            for part in parts {
+            segment.visit(files, |part| {
                 let position = Position { segment: header.number, offset: part.offset() };
                 if position >= self.mark {
                     replay.pass_mark();
                 }
-                let whole = again.as_ref().and_then(|data| segment.read(data, part));
-                replay.part(header.number, whole.as_ref().unwrap_or(part));
-            }
+                replay.part(header.number, part);
+            })?;
             let sealed = self.seals.get(&header.number).map(|seal| seal.end);
             let read = parts.last().map_or(HEADER_BYTES, Part::end);
             ends.insert(header.number, sealed.unwrap_or(read));

@@ -11,24 +11,27 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::sync_channel;
-use std::thread;
 
+use annulus_runtime::disk::read_file;
 use annulus_runtime::{Disk, DiskFile, Open};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::format::outline::{self, Outline};
 use crate::format::record::{Change, Decoded};
 use crate::format::{
     BLOCK, HEADER_BYTES, Header, Place, Salt, content, file_name, parse_file_name, record,
     sectors_of,
 };
+use crate::recovery::Files;
 use crate::spare::{self, Spare};
 use crate::weaken::{Weaken, Weakened};
 use crate::{EntryId, StreamId, WalError};
 
 /// Zeros are written in pieces of this many bytes.
 const ZEROS: usize = 1 << 20;
+/// An outline is shorter than its segment. A longer one than this is not read.
+const OUTLINE_BYTES_MOST: u64 = 128 << 20;
 
 /// Says what could not be done, as an error.
 pub(crate) fn failed(action: &'static str) -> impl Fn(io::Error) -> WalError {
@@ -106,14 +109,40 @@ impl Segment {
     ) -> Result<Bytes, ReadError> {
         let sectors = sectors_of(place.at, u64::from(place.len));
         let mut bytes = vec![0; (sectors.end - sectors.start) as usize];
-        let read = self.file().and_then(|file| file.read_exact_at(&mut bytes, sectors.start));
-        read.map_err(|error| match error.kind() {
+        let file = self.file().map_err(|error| match error.kind() {
             // Removed or recycled meanwhile, or it was taken away.
             ErrorKind::NotFound => ReadError::Wrong,
             _ => ReadError::Disk(error),
         })?;
+        // Sectors that the device refuses twice fail their check, as in `Folder::load`.
+        let mut read = || file.read_exact_at(&mut bytes, sectors.start);
+        read().or_else(|_| read()).map_err(|_| ReadError::Wrong)?;
+        self.payload(&bytes, stream, id, place)
+    }
+
+    /// All bytes of its file, from the device.
+    pub(crate) fn load(&self) -> Result<Vec<u8>, WalError> {
+        self.folder.disk.drop_cached(&self.folder.dir.join(self.name()));
+        self.folder.load(self.header.number)
+    }
+
+    /// Whether an entry is sound in `data`, which is what [`Segment::load`] returned.
+    pub(crate) fn holds(&self, data: &[u8], stream: StreamId, id: EntryId, place: Place) -> bool {
+        let sectors = sectors_of(place.at, u64::from(place.len));
+        let bytes = data.get(sectors.start as usize..sectors.end as usize);
+        bytes.is_some_and(|bytes| self.payload(bytes, stream, id, place).is_ok())
+    }
+
+    /// The payload of an entry, out of the sectors that it lies in.
+    fn payload(
+        &self,
+        sectors: &[u8],
+        stream: StreamId,
+        id: EntryId,
+        place: Place,
+    ) -> Result<Bytes, ReadError> {
         let Header { number, salt, .. } = self.header;
-        let content = content(&bytes, place.at, u64::from(place.len), salt);
+        let content = content(sectors, place.at, u64::from(place.len), salt);
         let content = content.ok_or(ReadError::Wrong)?;
         match record::decode(&content, number, salt) {
             Some(Decoded {
@@ -188,27 +217,38 @@ impl Store {
         Segment { header, len, folder: Arc::clone(&self.folder), written: Mutex::default() }
     }
 
-    /// All bytes of a segment file.
-    pub(crate) fn load(&self, number: u64) -> Result<Vec<u8>, WalError> {
-        self.folder.load(number)
+    /// Removes outlines whose segments are gone, and has the disk fetch the others with their segments' headers. One
+    /// after another, these small reads would take seconds on a busy disk.
+    pub(crate) fn prepare_outlines(&self) -> Result<(), WalError> {
+        let Folder { disk, dir } = &*self.folder;
+        let names = disk.list(dir).map_err(failed("list the folder"))?;
+        for number in names.iter().rev().filter_map(|name| outline::parse_file_name(name)) {
+            if names.binary_search(&file_name(number)).is_ok() {
+                disk.read_ahead(&dir.join(file_name(number)), HEADER_BYTES);
+                disk.read_ahead(&self.outline_path(number), OUTLINE_BYTES_MOST);
+            } else {
+                self.remove_outline(number);
+            }
+        }
+        Ok(())
     }
 
-    /// Loads these files, and has each one looked at while the next one is read.
-    pub(crate) fn load_each(
-        &self,
-        numbers: &[u64],
-        mut look: impl FnMut(u64, Vec<u8>) -> Result<(), WalError>,
-    ) -> Result<(), WalError> {
-        let folder = &self.folder;
-        thread::scope(|scope| {
-            // Nobody holds more than two of them.
-            let (loaded, next) = sync_channel(0);
-            scope.spawn(move || {
-                // Who looks may have seen enough.
-                numbers.iter().try_for_each(|number| loaded.send((*number, folder.load(*number))))
-            });
-            next.into_iter().try_for_each(|(number, data)| look(number, data?))
-        })
+    /// Stores the outline of a full segment. A failure only makes starts slower.
+    pub(crate) fn write_outline(&self, header: &Header, outline: Outline) {
+        let path = self.outline_path(header.number);
+        let file = self.folder.disk.open(&path, Open::CreateNew);
+        if let Err(error) = file.and_then(|file| file.write_all_at(&outline.finish(header), 0)) {
+            tracing::warn!(file = %path.display(), %error, "the outline of a log file is not written");
+        }
+    }
+
+    fn remove_outline(&self, number: u64) {
+        // Not every segment has one, and the next start removes one that stays.
+        let _ = self.folder.disk.remove_file(&self.outline_path(number));
+    }
+
+    fn outline_path(&self, number: u64) -> PathBuf {
+        self.folder.dir.join(outline::file_name(number))
     }
 
     /// A segment of zeros under a new number, of this version of the format.
@@ -251,6 +291,7 @@ impl Store {
                 self.folder.disk.open(&from, Open::Write).map_err(failed("open a segment"))?;
             self.zero(&*file, end, old.len)?;
         }
+        self.remove_outline(old.header.number);
         self.folder.disk.rename(&from, &to).map_err(failed("rename a segment"))?;
         self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))?;
         let file = self.folder.disk.open(&to, Open::Write).map_err(failed("open a segment"))?;
@@ -262,6 +303,7 @@ impl Store {
     /// Removes a segment, durably, so that segments vanish in the order of their removal.
     pub(crate) fn remove(&self, number: u64) -> Result<(), WalError> {
         let path = self.folder.dir.join(file_name(number));
+        self.remove_outline(number);
         self.folder.disk.remove_file(&path).map_err(failed("remove a segment"))?;
         self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))
     }
@@ -304,6 +346,24 @@ impl Store {
             return Salt::draw(0, None);
         }
         Salt::draw((self.salt)(), former)
+    }
+}
+
+impl Files for Store {
+    fn segment(&self, number: u64) -> Result<Vec<u8>, WalError> {
+        self.folder.load(number)
+    }
+
+    fn header(&self, number: u64) -> Option<(Vec<u8>, u64)> {
+        let path = self.folder.dir.join(file_name(number));
+        let file = self.folder.disk.open(&path, Open::Read).ok()?;
+        let mut blocks = vec![0; HEADER_BYTES as usize];
+        file.read_exact_at(&mut blocks, 0).ok()?;
+        Some((blocks, file.len().ok()?))
+    }
+
+    fn outline(&self, number: u64) -> Option<Vec<u8>> {
+        read_file(&*self.folder.disk, &self.outline_path(number), OUTLINE_BYTES_MOST).ok()
     }
 }
 

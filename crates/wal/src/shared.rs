@@ -50,6 +50,8 @@ pub(crate) struct State {
     pub(crate) hook: Option<Hook>,
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     pub(crate) newest_segment: u64,
+    /// The newest segment in which a scrub has found rot.
+    pub(crate) rotten: Option<u64>,
     /// Everything before this is durable.
     pub(crate) durable: Position,
     pub(crate) stats: WalStats,
@@ -107,6 +109,7 @@ impl Shared {
             hook: None,
             segments: found.clone(),
             newest_segment: 0,
+            rotten: None,
             durable: Position::default(),
             stats: WalStats::default(),
         };
@@ -208,7 +211,9 @@ impl Shared {
     }
 
     pub(crate) fn forget_segment(&self, number: u64) {
-        self.state.lock().segments.remove(&number);
+        let mut state = self.state.lock();
+        state.segments.remove(&number);
+        state.rotten.take_if(|rotten| *rotten == number);
     }
 
     pub(crate) fn count(&self, update: impl FnOnce(&mut WalStats)) {

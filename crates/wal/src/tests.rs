@@ -10,6 +10,7 @@ mod format;
 mod handles;
 mod memberships;
 mod model;
+mod outlines;
 mod positions;
 mod recycle;
 mod spare;

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::format::batch::{self, Manifest, Seal};
+use crate::format::outline::Outline;
 use crate::format::record::{Change, Frames, Record};
 use crate::format::{HEADER_BYTES, OLDEST_VERSION, Place, Position};
 use crate::ledger::Ledger;
@@ -52,6 +53,8 @@ pub struct Writer {
     sealed: BTreeMap<u64, Sealed>,
     /// The segment that is written; none before the first batch of this run.
     current: Option<Arc<Segment>>,
+    /// Of the current segment.
+    outline: Outline,
     /// Up to here the log is durable. In the current segment, the next batch goes here.
     durable: Position,
     /// What the next segment's first batch must seal.
@@ -100,6 +103,7 @@ impl Writer {
             ledger: resume.ledger,
             sealed: found.into_iter().map(seal).collect(),
             current: None,
+            outline: Outline::default(),
             durable: resume.mark,
             seals: resume.seals,
             next_number,
@@ -223,6 +227,7 @@ impl Writer {
         file.write_all_at(&written.bytes, offset).map_err(failed("write a batch"))?;
         self.store.sync(&*file)?;
 
+        self.outline.push(&written, &manifest.seals, hard_state.iter().chain(records));
         self.durable = position;
         self.shared.set_durable(position);
         self.seals = vec![Seal { segment: header.number, end, checksum: written.checksum }];
@@ -261,6 +266,7 @@ impl Writer {
         self.shared.add_segment(&segment);
         if let Some(full) = self.current.replace(Arc::clone(&segment)) {
             full.close();
+            self.store.write_outline(&full.header, std::mem::take(&mut self.outline));
             let sealed = Sealed { segment: full, end: self.durable.offset };
             self.sealed.insert(self.durable.segment, sealed);
         }
@@ -286,7 +292,9 @@ impl Writer {
 
     /// Removes old segments that nothing needs, except those that will be recycled.
     fn reclaim(&mut self) -> Result<(), WalError> {
-        while self.sealed.range(..self.needed_from).count() > SPARES {
+        // A rotten one must not wait there for the next start.
+        let spares = if self.shared.state.lock().rotten.is_some() { 0 } else { SPARES };
+        while self.sealed.range(..self.needed_from).count() > spares {
             let Some((number, _)) = self.sealed.pop_first() else { break };
             self.remove(number)?;
         }

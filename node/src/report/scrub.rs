@@ -1,10 +1,10 @@
-//! Compares the replicas of the groups that this node leads, one group after another (E5).
+//! Reads the log back, and compares the replicas of the groups that this node leads, one after another (E5).
 //!
 //! All rows are read back from the engines for it, also those that nobody asks for: a table that has rotted is found
 //! before it is needed, and before the other copies rot. A replica that differs from a majority is not trusted any
 //! more, and the manager replaces it.
 //!
-//! A comparison is followed by a rest of twenty times as long, so that it takes a twentieth of a disk at most.
+//! Each file and group is followed by a rest of twenty times as long, so that it takes a twentieth of a disk at most.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,21 +15,30 @@ use crate::Node;
 
 /// A comparison that takes longer is given up.
 const LIMIT: Duration = Duration::from_secs(60 * 60);
-/// Of the time that a comparison took.
+/// Of the time that a file or a comparison took.
 const REST: u32 = 20;
 
-/// Compares every group once in `every`, if the rests allow it, until the node stops.
+/// Checks the log and every group once in `every`, if the rests allow it, until the node stops.
 pub(crate) async fn run(node: Arc<Node>, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         let Some(host) = node.host() else { continue };
+        for number in host.wal().full_segments() {
+            let log = host.wal().clone();
+            with_rest(&node, node.env.blocking.run(move || log.scrub(number))).await;
+        }
         for group in host.groups().into_iter().filter(|group| group.status().gate_open) {
-            let began_us = node.env.clock.monotonic_us();
-            compare(&group).await;
-            let took_us = node.env.clock.monotonic_us().saturating_sub(began_us);
-            tokio::time::sleep(Duration::from_micros(took_us) * REST).await;
+            with_rest(&node, compare(&group)).await;
         }
     }
+}
+
+/// Does work that logs its own outcome, and rests.
+async fn with_rest(node: &Node, work: impl Future) {
+    let began_us = node.env.clock.monotonic_us();
+    work.await;
+    let took_us = node.env.clock.monotonic_us().saturating_sub(began_us);
+    tokio::time::sleep(Duration::from_micros(took_us) * REST).await;
 }
 
 async fn compare(group: &Group) {

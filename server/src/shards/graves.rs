@@ -5,11 +5,13 @@
 //! found again by looking for data without a record, before any group runs.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Weak;
 
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Engine, EngineError};
 use annulus_types::GroupId;
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::records::{HEAD, Place, place_of};
@@ -59,7 +61,7 @@ pub(super) struct Survey {
 }
 
 /// Compares the prefixes that have data with those that records name. Costs one look per shard and one
-/// per prefix: what a record holds beside its head is passed over.
+/// per gap between named prefixes: the data of shards are not read.
 pub(super) fn survey(engine: &dyn Engine) -> Result<Survey, EngineError> {
     let mut named = BTreeSet::new();
     // The manager's records are no shards; its group is the first.
@@ -73,19 +75,30 @@ pub(super) fn survey(engine: &dyn Engine) -> Result<Survey, EngineError> {
         named.insert(Head::decode(stored).map_err(unreadable)?.prefix);
         records.start = key::record_range(group, shard).end;
     }
-    let mut next = named.last().map_or(1, |last| last.0.saturating_add(1));
     let mut orphans = Vec::new();
-    let mut rest = key::data_range(Prefix(0)).start..key::data_range(Prefix(u64::MAX)).end;
-    while let Some((row, _)) = engine.rows(rest.clone(), 1)?.into_iter().next() {
+    let mut from = key::data_range(Prefix(0)).start;
+    for prefix in &named {
+        let own = key::data_range(*prefix);
+        orphans.extend(prefixes_in(engine, from..own.start)?);
+        from = own.end;
+    }
+    orphans.extend(prefixes_in(engine, from..key::data_range(Prefix(u64::MAX)).end)?);
+    let next = named.last().max(orphans.last()).map_or(1, |last| last.0.saturating_add(1));
+    Ok(Survey { orphans, next })
+}
+
+/// The prefixes that have data in a range, in order.
+fn prefixes_in(engine: &dyn Engine, mut rest: Range<Bytes>) -> Result<Vec<Prefix>, EngineError> {
+    let mut found = Vec::new();
+    while !rest.is_empty()
+        && let Some((row, _)) = engine.rows(rest.clone(), 1)?.into_iter().next()
+    {
         let number = row.get(1..9).and_then(|number| <[u8; 8]>::try_from(number).ok());
-        let Some(number) = number.map(u64::from_be_bytes) else {
+        let Some(prefix) = number.map(u64::from_be_bytes).map(Prefix) else {
             return Err(unreadable("a data key is cut short"));
         };
-        if !named.contains(&Prefix(number)) {
-            orphans.push(Prefix(number));
-        }
-        next = next.max(number.saturating_add(1));
-        rest.start = key::data_range(Prefix(number)).end;
+        found.push(prefix);
+        rest.start = key::data_range(prefix).end;
     }
-    Ok(Survey { orphans, next })
+    Ok(found)
 }

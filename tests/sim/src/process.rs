@@ -33,6 +33,8 @@ use crate::world::World;
 
 /// Small, so that entries are read back from the disk.
 const LOG_TAIL_BYTES: usize = 64 << 10;
+/// Bytes a second: few, so that the small snapshots here pause, too.
+const SNAPSHOT_RATE: u64 = 64 << 10;
 /// Replicas are compared often, so that faults meet that, too.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
 /// The least that is allowed.
@@ -72,7 +74,7 @@ impl Process {
         let options = self.options(world, machine);
         let (process, world) = (Arc::clone(self), Arc::clone(world));
         self.env.tasks.spawn("start", OnEnd::Ignore, async move {
-            let error = match Box::pin(Node::start(process.env.clone(), options)).await {
+            let error = match Node::start(process.env.clone(), options).await {
                 Ok(node) => {
                     // Set once: a process starts one node.
                     let _ = process.node.set(node);
@@ -110,6 +112,7 @@ impl Process {
             log: annulus_wal::Options {
                 segment_bytes: machine.plan.segment_bytes,
                 tail_bytes: LOG_TAIL_BYTES,
+                checked_bytes: if machine.plan.keeps_engine { 0 } else { u64::MAX },
             },
             verify_every: machine.plan.keeps_engine.then_some(VERIFY_EVERY),
             log_driver: Arc::new(LogTask {
@@ -121,6 +124,7 @@ impl Process {
                 // It has no checkpoints.
                 false => u64::MAX,
             },
+            snapshot_rate: SNAPSHOT_RATE,
             memory: Memory::usual(),
             engine_at_hand: machine.open_engine(),
             slow_apply: Duration::ZERO,

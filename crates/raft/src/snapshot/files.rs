@@ -227,6 +227,10 @@ impl FileWriter {
         Ok(())
     }
 
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
     /// Bytes written so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

@@ -23,8 +23,9 @@ use std::sync::Arc;
 use annulus_engine::{Batch, Engine};
 use annulus_types::GroupId;
 
-use super::files::{FileEntry, FileReader, RowReader, invalid};
+use super::files::{CHUNK_BYTES, FileEntry, FileReader, RowReader, invalid};
 use super::store::SnapshotStore;
+use super::throttle::Restraint;
 use crate::machine::Import;
 use crate::state::GroupState;
 
@@ -44,13 +45,16 @@ struct Filling {
 
 impl Filling {
     /// Takes a piece of the file; returns whether it was the last.
-    fn step(&mut self) -> io::Result<bool> {
+    fn step(&mut self, syncs: bool) -> io::Result<bool> {
         let piece = self.file.chunk()?;
         let rows = self.rows.feed(&piece).map_err(invalid)?;
         self.bytes += rows.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         let mut batch = Batch::default();
         self.import.rows(self.id, rows, &mut batch).map_err(io::Error::other)?;
         self.engine.apply(batch).map_err(io::Error::other)?;
+        if syncs && piece.len() == CHUNK_BYTES {
+            self.engine.make_durable().map_err(io::Error::other)?;
+        }
         self.engine.wait_for_backlog(BACKLOG_MOST);
         if self.file.is_through() {
             self.rows.finish().map_err(invalid)?;
@@ -76,6 +80,7 @@ pub(crate) async fn fill(
     dir: &Path,
     files: &[FileEntry],
     mut import: Box<dyn Import>,
+    restraint: Restraint,
 ) -> io::Result<Filled> {
     let mut bytes = 0;
     for entry in files.iter().copied() {
@@ -88,8 +93,10 @@ pub(crate) async fn fill(
         let mut filling = store.run(begin).await?;
         let mut is_through = false;
         while !is_through {
-            let step = move || filling.step().map(|is_through| (filling, is_through));
+            let (before, syncs) = (filling.bytes, restraint.holds());
+            let step = move || filling.step(syncs).map(|is_through| (filling, is_through));
             (filling, is_through) = store.run(step).await?;
+            store.throttle.pass((filling.bytes - before) as u64, restraint).await;
         }
         bytes += filling.bytes;
         import = filling.import;

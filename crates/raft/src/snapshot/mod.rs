@@ -9,8 +9,8 @@
 //! 1. *Picture*: between two entries, views of everything that belongs to the group are taken, with
 //!    the group's own state (applied entry, membership, group time). This costs next to nothing, so
 //!    that openraft may also ask only for the description, as it does at every start.
-//! 2. *Folder* ([`files`]): the views are copied at the speed of the disk into checksummed files and
-//!    let go (E2). Slow work reads the files.
+//! 2. *Folder* ([`files`]): the views are copied into checksummed files and let go (E2). Work that waits
+//!    for another node reads the files.
 //! 3. *Transfer* (`crate::send`, `crate::receive`): a call of its own beside the peer link. The receiver checks
 //!    who sends what to whom (N2), and every file against the manifest, before openraft hears of it.
 //! 4. *Installation* ([`install`]): the rows go under new prefixes, where no reader sees them, then one
@@ -18,6 +18,8 @@
 //!    of the replica ([`keep`]).
 //! 5. *Refill* ([`refill`]): a replica whose engine is behind the beginning of its log, because an engine
 //!    was lost, gets the state of its kept files before its Raft is built, in the same way.
+//!
+//! Steps 2 to 4 keep to a speed limit ([`throttle`]).
 //!
 //! # Invariants
 //!
@@ -39,6 +41,7 @@ pub(crate) mod install;
 pub(crate) mod keep;
 pub(crate) mod refill;
 pub(crate) mod store;
+pub(crate) mod throttle;
 
 use std::fmt;
 use std::io;
@@ -55,6 +58,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use self::files::{CHUNK_BYTES, FileEntry, FileWriter, Folder, Manifest, file_head, put_row};
 use self::store::{Place, SnapshotStore};
+use self::throttle::Restraint;
 use crate::machine::Machine;
 use crate::state::GroupState;
 use crate::types::TypeConfig;
@@ -62,6 +66,8 @@ use crate::types::TypeConfig;
 /// Rows that are read from a view at once: few enough to be bounded by the longest values, many
 /// enough to make short ones cheap.
 const PAGE_ROWS: usize = 32;
+/// The first page is smaller, and tells how many rows of this length make a piece.
+const FIRST_PAGE_ROWS: usize = 4;
 
 /// What stands behind a snapshot that openraft handles.
 #[derive(Clone)]
@@ -184,8 +190,9 @@ impl Picture {
         let place = self.store.place(self.group, index);
         place.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
+        let restraint = self.store.throttle.begin();
         for part in &views.parts {
-            files.push(self.copy_part(&place, part).await?);
+            files.push(self.copy_part(&place, part, restraint).await?);
         }
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
         let folder = Folder::seal(place, manifest).await?;
@@ -193,7 +200,12 @@ impl Picture {
         Ok(Arc::new(folder))
     }
 
-    async fn copy_part(&self, place: &Place, part: &Part) -> io::Result<FileEntry> {
+    async fn copy_part(
+        &self,
+        place: &Place,
+        part: &Part,
+        restraint: Restraint,
+    ) -> io::Result<FileEntry> {
         let (disk, dir, id) = (self.store.disk(), place.path().to_owned(), part.id);
         let begin = move || -> io::Result<FileWriter> {
             let mut writer = FileWriter::create(disk.as_ref(), &dir, id)?;
@@ -204,11 +216,13 @@ impl Picture {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
+                let before = writer.bytes();
                 let copy = move || {
                     let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer);
                     rest.map(|rest| (writer, rest))
                 };
                 (writer, rest) = self.store.run(copy).await?;
+                self.store.throttle.pass(writer.bytes() - before, restraint).await;
             }
         }
         Ok(writer.finish(id))
@@ -237,9 +251,12 @@ pub(crate) fn read_rows(
     mut range: Range<Bytes>,
     out: &mut BytesMut,
 ) -> io::Result<Option<Range<Bytes>>> {
+    let mut page = FIRST_PAGE_ROWS;
     loop {
-        let rows = view.rows(range.clone(), PAGE_ROWS).map_err(io::Error::other)?;
-        let is_last = rows.len() < PAGE_ROWS;
+        let rows = view.rows(range.clone(), page).map_err(io::Error::other)?;
+        let is_last = rows.len() < page;
+        let longest = rows.iter().map(|(_, value)| value.len()).fold(1, usize::max);
+        page = (CHUNK_BYTES / longest).clamp(1, PAGE_ROWS);
         if let Some((key, _)) = rows.last() {
             range.start = key::after(key);
         }

@@ -30,6 +30,7 @@ use super::files::{Manifest, invalid};
 use super::install::{fill, switch};
 use super::keep;
 use super::store::SnapshotStore;
+use super::throttle::Restraint;
 use crate::error::HostError;
 use crate::machine::Machine;
 use crate::state::GroupState;
@@ -76,7 +77,7 @@ pub(crate) async fn load_or_refill(
     };
     let (dir, manifest) = kept(store, stream, purged, log).await.map_err(needs_refill)?;
     let import = Arc::clone(machine).import();
-    let filled = fill(store, engine, &dir, &manifest.files, import)
+    let filled = fill(store, engine, &dir, &manifest.files, import, Restraint::NONE)
         .await
         .map_err(|error| needs_refill(Unfilled::unusable(&dir, error)))?;
     let switched = switch(store, engine, stream.group, filled, &manifest.state).await;

@@ -8,23 +8,26 @@
 //! # Invariants
 //!
 //! - At most two groups hold views of the engine for a snapshot, at most two for a digest, and at most
-//!   two snapshots are being received (E2).
+//!   two snapshots are being received (E2). Followers on one node are sent one snapshot at a time.
 //! - A [`Place`] is removed when its last holder is gone, and its name is not used again by this
 //!   process: whoever still sends from an older snapshot is not disturbed. One whose files are kept has
 //!   been renamed by then.
 //! - No task waits for the disk on a thread that others need: see [`SnapshotStore::run`].
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use annulus_runtime::{Blocking, Disk};
-use annulus_types::GroupId;
+use annulus_types::{GroupId, NodeId};
 use annulus_wal::StreamId;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::keep;
+use super::throttle::Throttle;
 
 /// Groups whose views may be held at once (E2).
 const PICTURES: usize = 2;
@@ -41,6 +44,9 @@ pub(crate) struct SnapshotStore {
     pictures: Arc<Semaphore>,
     receptions: Arc<Semaphore>,
     digests: Arc<Semaphore>,
+    /// One permit for each node that followers have needed snapshots on.
+    turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    pub(crate) throttle: Throttle,
     /// Tells folders of one group and entry apart.
     next: AtomicU64,
     /// A bit of the next part that is sent will be wrong.
@@ -50,8 +56,13 @@ pub(crate) struct SnapshotStore {
 
 impl SnapshotStore {
     /// Removes what an earlier process left in `dir` and did not keep. A folder that cannot be removed
-    /// costs space and nothing else.
-    pub(crate) fn open(disk: Arc<dyn Disk>, dir: PathBuf, blocking: Blocking) -> Arc<Self> {
+    /// costs space and nothing else. `rate` is that of the [`Throttle`].
+    pub(crate) fn open(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        blocking: Blocking,
+        rate: u64,
+    ) -> Arc<Self> {
         keep::clear(disk.as_ref(), &dir, |kept| kept.is_some());
         Arc::new(Self {
             disk,
@@ -60,6 +71,8 @@ impl SnapshotStore {
             pictures: Arc::new(Semaphore::new(PICTURES)),
             receptions: Arc::new(Semaphore::new(RECEPTIONS)),
             digests: Arc::new(Semaphore::new(DIGESTS)),
+            turns: Mutex::default(),
+            throttle: Throttle::new(rate),
             next: AtomicU64::new(0),
             #[cfg(test)]
             spoils: std::sync::atomic::AtomicBool::new(false),
@@ -111,6 +124,13 @@ impl SnapshotStore {
     /// Leave to receive a snapshot; `None` while too many do.
     pub(crate) fn may_receive(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.receptions).try_acquire_owned().ok()
+    }
+
+    /// Leave to bring up a follower on `node`; `None` while another group of this node does.
+    pub(crate) fn may_send(&self, node: NodeId) -> Option<OwnedSemaphorePermit> {
+        let mut turns = self.turns.lock();
+        let turn = turns.entry(node).or_insert_with(|| Arc::new(Semaphore::new(1)));
+        Arc::clone(turn).try_acquire_owned().ok()
     }
 
     /// Leave to hold views for a digest; `None` while too many do.

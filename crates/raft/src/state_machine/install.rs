@@ -27,7 +27,9 @@ impl StateMachine {
         }
         keep::sync(&folder).await?;
         let (import, dir) = (Arc::clone(&self.machine).import(), folder.place().path());
-        let filled = fill(&self.store, &self.engine, dir, &manifest.files, import).await?;
+        let restraint = self.store.throttle.begin();
+        let filled =
+            fill(&self.store, &self.engine, dir, &manifest.files, import, restraint).await?;
         let (group, replica) = (self.replica.group, self.replica.me);
         keep::keep(&folder, StreamId { group, replica }).await?;
 

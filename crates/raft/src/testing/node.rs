@@ -218,7 +218,11 @@ impl TestNode {
             blocking: Blocking::Inline,
         };
         // Small segments: each start makes one, and memory is what they are made of.
-        let options = annulus_wal::Options { segment_bytes: 256 << 10, ..Default::default() };
+        let options = annulus_wal::Options {
+            segment_bytes: 256 << 10,
+            checked_bytes: 0,
+            ..Default::default()
+        };
         let (disk, salts) = (Arc::clone(&env.disk), random.clone());
         let (wal, writer) =
             Wal::open(disk, Path::new("/log"), options, move || salts.u64()).expect("a log opens");
@@ -243,8 +247,15 @@ impl TestNode {
         let (slow_apply, machine_goal) = (Duration::ZERO, MACHINE_PROPOSED);
         let log_budget = self.log_budget;
         let (backlog_bytes, queue_bytes) = (64 << 20, 64 << 20);
-        let options =
-            Options { own, slow_apply, machine_goal, log_budget, backlog_bytes, queue_bytes };
+        let options = Options {
+            own,
+            slow_apply,
+            machine_goal,
+            log_budget,
+            snapshot_rate: 64 << 20,
+            backlog_bytes,
+            queue_bytes,
+        };
         let host = Host::with_weaken(&env, options, engine.clone(), wal, book, weaken)
             .expect("the default times hold together");
         let listener =

@@ -30,7 +30,7 @@ fn versions(cluster: &TestCluster, node: u32) -> (Vec<u16>, usize) {
 fn log_formats(cluster: &TestCluster, node: u32) -> Vec<u8> {
     let (disk, folder) = (cluster.disk(node), Path::new("/log"));
     let mut names = disk.list(folder).expect("a folder");
-    names.sort();
+    names.retain(|name| name.ends_with(".wal"));
     let format = |name: &String| {
         let mut head = [0; 9];
         let file = disk.open(&folder.join(name), Open::Read).expect("a file");

@@ -5,6 +5,8 @@ use annulus_peers::channel;
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::snapshot_part::Part;
+use annulus_runtime::Disk as _;
+use annulus_types::NodeId;
 use annulus_wal::EntryId;
 use bytes::Bytes;
 use futures_util::stream;
@@ -95,6 +97,29 @@ async fn a_bit_is_flipped_in_transit() {
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_with_a_flipped_bit_is_refused_and_sent_again() {
     Box::pin(a_bit_is_flipped_in_transit()).await;
+}
+
+fn snapshot_folders(cluster: &TestCluster, node: u32) -> Vec<String> {
+    cluster.disk(node).list("/snapshots".as_ref()).unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_are_made_once_when_it_is_their_turn_and_wait_for_a_busy_receiver() {
+    let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(80)).await;
+    let turn = cluster.host(leader).snapshots.may_send(NodeId(3)).expect("node 3 is down");
+    cluster.restart(3, Rows::Kept).await.expect("its log is undamaged");
+    let busy: Vec<_> = std::iter::from_fn(|| cluster.host(3).snapshots.may_receive()).collect();
+    pass(ms(3_000)).await;
+    assert!(snapshot_folders(&cluster, leader).is_empty(), "another group has the turn");
+
+    drop(turn);
+    until("files are made", || !snapshot_folders(&cluster, leader).is_empty()).await;
+    let made = snapshot_folders(&cluster, leader);
+    pass(ms(3_000)).await;
+    assert_eq!(snapshot_folders(&cluster, leader), made);
+
+    drop(busy);
+    until_node_3_is_brought_up(&cluster, leader).await;
 }
 
 /// The header of a snapshot without files that node 3 could send to node 2, if it led.

@@ -22,7 +22,7 @@ use super::{
 use crate::{EntryId, LogState, StreamId};
 
 /// Bytes of a head.
-const HEAD_BYTES: u64 = 64;
+pub(super) const HEAD_BYTES: u64 = 64;
 /// Bytes of one seal in a manifest.
 const SEAL_BYTES: u64 = 20;
 /// Bytes of one replica in a manifest.
@@ -32,7 +32,7 @@ const COUNTS_BYTES: u64 = 8;
 
 /// Which end of a batch a head stands at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+pub(super) enum End {
     First,
     Last,
 }
@@ -65,6 +65,11 @@ impl Head {
     /// Where the batch ends, bytes from the start of the file.
     pub(crate) fn end(&self) -> u64 {
         self.offset + u64::from(self.blocks) * BLOCK
+    }
+
+    /// The content position of its first record.
+    pub(super) fn records_at(&self) -> u64 {
+        content_at(self.offset) + HEAD_BYTES + u64::from(self.manifest_bytes)
     }
 
     /// The head at `offset`, where a batch may begin.
@@ -117,7 +122,7 @@ impl Head {
         bytes.last_chunk::<4>().map_or(0, |crc| u32::from_le_bytes(*crc))
     }
 
-    fn decode(header: &Header, bytes: &[u8], end: End) -> Option<Self> {
+    pub(super) fn decode(header: &Header, bytes: &[u8], end: End) -> Option<Self> {
         let mut cursor = Cursor(bytes);
         if cursor.array::<4>()? != end.magic() || cursor.u64()? != header.number {
             return None;
@@ -153,6 +158,23 @@ impl Seal {
 
     pub(crate) fn is_void(&self) -> bool {
         self.end <= HEADER_BYTES
+    }
+
+    /// Their count, then each.
+    pub(super) fn put_all(out: &mut Vec<u8>, seals: &[Self]) {
+        out.put_u32_le(seals.len() as u32);
+        for seal in seals {
+            out.put_u64_le(seal.segment);
+            out.put_u64_le(seal.end);
+            out.put_u32_le(seal.checksum);
+        }
+    }
+
+    pub(super) fn take_all(cursor: &mut Cursor<'_>) -> Option<Vec<Self>> {
+        let count = cursor.u32()?;
+        let take =
+            |_| Some(Self { segment: cursor.u64()?, end: cursor.u64()?, checksum: cursor.u32()? });
+        (0..count).map(take).collect()
     }
 }
 
@@ -200,12 +222,7 @@ impl Manifest {
 
     fn encode(&self) -> Vec<u8> {
         let mut out: Vec<u8> = Vec::with_capacity(self.encoded_len() as usize);
-        out.put_u32_le(self.seals.len() as u32);
-        for seal in &self.seals {
-            out.put_u64_le(seal.segment);
-            out.put_u64_le(seal.end);
-            out.put_u32_le(seal.checksum);
-        }
+        Seal::put_all(&mut out, &self.seals);
         out.put_u32_le(self.items.len() as u32);
         for item in &self.items {
             put_stream(&mut out, item.stream);
@@ -218,11 +235,7 @@ impl Manifest {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut cursor = Cursor(bytes);
-        let mut manifest = Self::default();
-        for _ in 0..cursor.u32()? {
-            let (segment, end, checksum) = (cursor.u64()?, cursor.u64()?, cursor.u32()?);
-            manifest.seals.push(Seal { segment, end, checksum });
-        }
+        let mut manifest = Self { seals: Seal::take_all(&mut cursor)?, items: Vec::new() };
         for _ in 0..cursor.u32()? {
             manifest.items.push(Item {
                 stream: take_stream(&mut cursor)?,
@@ -281,7 +294,7 @@ pub(crate) fn encode(
     stream.extend_from_slice(&described);
     stream.extend_from_slice(&head.encode(header, End::Last));
 
-    let records_at = content_at(offset) + ends as u64;
+    let records_at = head.records_at();
     let place = |range: std::ops::Range<usize>| Place {
         segment: header.number,
         at: records_at + range.start as u64,
@@ -313,7 +326,7 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// What is left of it when only its place and its checksum are needed.
-    pub(crate) fn outline(self) -> Self {
+    pub(crate) fn emptied(self) -> Self {
         Self { manifest: Manifest::default(), records: Vec::new(), ..self }
     }
 
@@ -339,7 +352,7 @@ impl Batch {
         let checksum = first.last_chunk::<4>().map(|crc| u32::from_le_bytes(*crc))?;
         let manifest = Manifest::decode(described)?;
         let mut frames = body.get(..head.records_bytes as usize)?;
-        let mut at = content_at(offset) + HEAD_BYTES + described.len() as u64;
+        let mut at = head.records_at();
         let mut records = Vec::new();
         while !frames.is_empty() {
             let found = record::decode(frames, header.number, header.salt)?;

@@ -81,7 +81,7 @@ impl Change {
     }
 
     /// The kind, then the body.
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Create => out.put_u8(1),
             Self::Destroy => out.put_u8(2),
@@ -127,7 +127,7 @@ impl Change {
         }
     }
 
-    fn decode(kind: u8, body: &mut Cursor<'_>) -> Option<Self> {
+    pub(super) fn decode(kind: u8, body: &mut Cursor<'_>) -> Option<Self> {
         Some(match kind {
             1 => Self::Create,
             2 => Self::Destroy,

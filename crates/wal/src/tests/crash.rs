@@ -3,13 +3,18 @@
 use annulus_runtime::Random;
 
 use super::disk::TestDisk;
-use super::model::{Model, Op, Run, dice, observe, open_with, options, play, story};
+use super::model::{Model, Op, Run, dice, observe, open_with, options, outlining, play, story};
 use crate::weaken::{Weaken, Weakened};
 
 /// Opens what a crash left, and checks that it is a state between what was acknowledged and what
 /// was asked for, and that it stays when the power goes right after.
 fn check(left: &TestDisk, run: &Run, weakened: Weakened) -> Result<(), String> {
+    let outlined = open_with(&left.after_kill(), &outlining(), weakened);
+    let outlined = observe(&outlined.map_err(|error| error.to_string())?.0)?;
     let opened = recover(left, weakened)?;
+    if outlined != opened {
+        return Err(format!("found {opened:#?}\nbut by outlines {outlined:#?}"));
+    }
     if !run.allows(&opened) {
         let (acknowledged, last) = (&run.models[run.acknowledged], run.last());
         return Err(format!(

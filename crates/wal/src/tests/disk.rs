@@ -145,8 +145,12 @@ impl TestDisk {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Names of the files, sorted.
+    /// Names of the files but for outlines, sorted.
     pub(super) fn files(&self) -> Vec<String> {
+        self.all_files().into_iter().filter(|name| !name.ends_with(".outline")).collect()
+    }
+
+    pub(super) fn all_files(&self) -> Vec<String> {
         let inner = self.0.lock();
         let names = inner.names.keys().filter_map(|path| path.file_name());
         names.map(|name| name.to_str().unwrap().to_owned()).collect()

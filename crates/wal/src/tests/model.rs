@@ -42,7 +42,12 @@ pub(super) fn vote(term: u64) -> Vote {
 }
 
 pub(super) fn options() -> Options {
-    Options { segment_bytes: 32 << 10, tail_bytes: 1 << 20 }
+    Options { segment_bytes: 32 << 10, tail_bytes: 1 << 20, checked_bytes: u64::MAX }
+}
+
+/// A start reads as few segments as it can.
+pub(super) fn outlining() -> Options {
+    Options { checked_bytes: 0, ..options() }
 }
 
 pub(super) fn open_with(

@@ -43,7 +43,8 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
 
 fn store() -> (SimDisk, Arc<SnapshotStore>) {
     let disk = SimDisk::new(Random::seeded(3));
-    let store = SnapshotStore::open(Arc::new(disk.clone()), "/snapshots".into(), Blocking::Inline);
+    let store =
+        SnapshotStore::open(Arc::new(disk.clone()), "/snapshots".into(), Blocking::Inline, 0);
     (disk, store)
 }
 
@@ -131,7 +132,7 @@ async fn a_file_that_changed_on_the_disk_is_not_read_to_its_end() {
 async fn what_an_earlier_process_left_goes_at_the_start() {
     let (disk, store) = store();
     let left = folder(&store).await;
-    drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline));
+    drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline, 0));
     assert!(!disk.exists(left.place().path()).unwrap());
     // Its own end finds nothing to remove.
     drop(left);

@@ -19,7 +19,7 @@ const MINE: StreamId = StreamId { group: GroupId(5), replica: ReplicaId(13) };
 const OTHERS: StreamId = StreamId { group: GroupId(6), replica: ReplicaId(13) };
 
 fn store(disk: &SimDisk) -> Arc<SnapshotStore> {
-    SnapshotStore::open(Arc::new(disk.clone()), ROOT.into(), Blocking::Inline)
+    SnapshotStore::open(Arc::new(disk.clone()), ROOT.into(), Blocking::Inline, 0)
 }
 
 /// Writes a snapshot up to entry `index` and keeps its files.
