@@ -41,6 +41,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io, thread};
 
+use ::fjall::compaction::Leveled;
 use ::fjall::compaction::filter::Factory;
 use ::fjall::{
     Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, Readable, Snapshot,
@@ -66,8 +67,14 @@ const JOURNAL_BYTES_LEAST: u64 = 64 * 1024 * 1024;
 /// Smaller ones make too many tables; larger ones make starts slow.
 const MEMTABLE_BYTES_LEAST: u64 = 4 * 1024 * 1024;
 const MEMTABLE_BYTES_MOST: u64 = 64 * 1024 * 1024;
+/// A table has the size of four memtables up to this one: a compaction may hold a whole table in memory.
+const TABLE_BYTES_MOST: u64 = 64 * 1024 * 1024;
 /// The first worker only flushes, and spins while a request for a compaction finds all others busy.
 const WORKERS: usize = 5;
+/// An engine with so much cache can afford the memory of a compaction; one works in any case.
+const CACHE_PER_COMPACTION: u64 = 96 * 1024 * 1024;
+/// The reserve of a disk has room for so many.
+const COMPACTIONS_MOST: u64 = 2;
 /// Tables that are kept open: a node has other uses for its files.
 const TABLES_OPEN_MOST: usize = 200;
 /// The buffer becomes a batch before its time when it holds so much.
@@ -90,7 +97,8 @@ pub struct FjallOptions {
     pub cache_bytes: u64,
     /// Rows kept in memory, bytes.
     pub row_cache_bytes: u64,
-    /// A memtable is flushed when it is larger, bytes. Up to five exist at once. Kept in the folder
+    /// A memtable is flushed when it is larger, bytes. Two exist at once, and each compaction keeps those that it
+    /// began with. Kept in the folder
     /// from its creation on; another value here changes only new folders.
     pub memtable_bytes: u64,
     /// The oldest journals are flushed away when all are larger together, bytes; at least 64 MiB.
@@ -167,7 +175,8 @@ impl FjallEngine {
         let watch = aborts::watch(dir).map_err(unusable)?.map_err(damaged)?;
         check::check(dir).map_err(unusable)?.map_err(damaged)?;
         guarded(dir, || {
-            let trickle = Trickle::default();
+            let trickle =
+                Trickle::new((options.cache_bytes / CACHE_PER_COMPACTION).min(COMPACTIONS_MOST));
             let opened = open_database(dir, options, &trickle);
             let (database, keyspace) = opened.map_err(|error| open_error(dir, &error))?;
             let tree = database.snapshot();
@@ -301,7 +310,11 @@ fn open_database(
         .max_cached_files(Some(TABLES_OPEN_MOST))
         .open()?;
     let keyspace = database.keyspace(KEYSPACE, || {
-        KeyspaceCreateOptions::default().max_memtable_size(options.memtable_bytes)
+        let table_bytes = (4 * options.memtable_bytes).min(TABLE_BYTES_MOST);
+        let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
+        KeyspaceCreateOptions::default()
+            .max_memtable_size(options.memtable_bytes)
+            .compaction_strategy(strategy)
     })?;
     trickle.watch(&keyspace);
     Ok((database, keyspace))

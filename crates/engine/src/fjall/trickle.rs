@@ -1,8 +1,11 @@
 //! Compactions that leave the disk to the log.
 //!
-//! fjall writes a table of 64 MiB into the page cache and then syncs it. Every sync of the log waits behind that, for
+//! fjall writes up to 64 MiB into the page cache and then syncs it. Every sync of the log waits behind that, for
 //! 100 ms on a fast disk. fjall has no setting against it, but calls a filter for each row that a compaction keeps. Ours
 //! changes no row: after each megabyte it syncs the tables that have grown, and rests.
+//!
+//! The filter also makes compactions take turns. The index of a table that is being written keeps the blocks alive that
+//! its keys came from, so one compaction of large values holds a whole table in memory.
 //!
 //! Invariants:
 //! - durability does not depend on it. fjall syncs each table through its own descriptor, which reports every failure;
@@ -12,7 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ::fjall::compaction::filter::{
@@ -29,7 +32,7 @@ const RUNS_BEHIND: usize = 12;
 const NEWEST_TABLES: usize = 8;
 
 /// See the module. Clones are the same.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Trickle(Arc<Watched>);
 
 #[derive(Default)]
@@ -38,9 +41,33 @@ struct Watched {
     runs: AtomicUsize,
     /// Callers that wait for the end of compactions.
     waiting: AtomicUsize,
+    free_turns: Mutex<u64>,
+    turn_ended: Condvar,
+}
+
+/// Leave for one compaction to work.
+struct Turn(Arc<Watched>);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        *self.0.free_turns.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        self.0.turn_ended.notify_one();
+    }
 }
 
 impl Trickle {
+    /// So many compactions work at a time, and at least one.
+    pub(super) fn new(turns: u64) -> Self {
+        Self(Arc::new(Watched { free_turns: Mutex::new(turns.max(1)), ..Watched::default() }))
+    }
+
+    fn wait_turn(&self) -> Turn {
+        let free = self.0.free_turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let free = self.0.turn_ended.wait_while(free, |free| *free == 0);
+        *free.unwrap_or_else(PoisonError::into_inner) -= 1;
+        Turn(Arc::clone(&self.0))
+    }
+
     /// Takes note of the tree: when it is open, and after each write.
     pub(super) fn watch(&self, keyspace: &Keyspace) {
         self.0.tables.get_or_init(|| keyspace.path().join("tables"));
@@ -67,12 +94,19 @@ impl Factory for Trickle {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Compaction { trickle: self.clone(), bytes: 0, synced: BTreeMap::new() })
+        Box::new(Compaction {
+            trickle: self.clone(),
+            turn: None,
+            bytes: 0,
+            synced: BTreeMap::new(),
+        })
     }
 }
 
 struct Compaction {
     trickle: Trickle,
+    /// Taken with the first row: fjall holds its locks while it makes a filter.
+    turn: Option<Turn>,
     /// Of the rows since the last piece.
     bytes: usize,
     /// The lengths up to which tables were synced, by their numbers.
@@ -101,6 +135,7 @@ impl Compaction {
 
 impl CompactionFilter for Compaction {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        self.turn.get_or_insert_with(|| self.trickle.wait_turn());
         self.bytes += item.key().len() + item.value()?.len();
         if self.bytes >= PIECE_BYTES {
             self.bytes = 0;
@@ -121,13 +156,13 @@ mod tests {
 
     #[test]
     fn the_tables_of_a_real_tree_are_found_and_synced_when_they_grow() {
-        let (dir, trickle) = (tempfile::tempdir().unwrap(), Trickle::default());
+        let (dir, trickle) = (tempfile::tempdir().unwrap(), Trickle::new(1));
         let (_database, keyspace) =
             open_database(dir.path(), FjallOptions::default(), &trickle).unwrap();
         keyspace.insert("k", "v").unwrap();
         keyspace.rotate_memtable_and_wait().unwrap();
         let tables = trickle.0.tables.get().unwrap().clone();
-        let mut compaction = Compaction { trickle, bytes: 0, synced: BTreeMap::new() };
+        let mut compaction = Compaction { trickle, turn: None, bytes: 0, synced: BTreeMap::new() };
         assert_eq!((compaction.sync_grown().unwrap(), compaction.synced.len()), (0, 1));
 
         let growing = RealDisk.open(&tables.join("99"), Open::CreateNew).unwrap();
@@ -138,8 +173,25 @@ mod tests {
     }
 
     #[test]
+    fn a_compaction_waits_for_its_turn_and_holds_up_no_flush() {
+        let (dir, trickle) = (tempfile::tempdir().unwrap(), Trickle::new(1));
+        let (_database, keyspace) =
+            open_database(dir.path(), FjallOptions::default(), &trickle).unwrap();
+        let turn = trickle.wait_turn();
+        for value in 0..10_u8 {
+            keyspace.insert("k", [value]).unwrap();
+            keyspace.rotate_memtable_and_wait().unwrap();
+        }
+        assert_eq!(keyspace.tree.table_count(), 10, "no tables were merged");
+        drop(turn);
+        keyspace.major_compact().unwrap();
+        assert_eq!(keyspace.tree.table_count(), 1);
+        assert_eq!(keyspace.get("k").unwrap().as_deref(), Some(&[9][..]));
+    }
+
+    #[test]
     fn compactions_hurry_when_they_are_behind_or_waited_for() {
-        let trickle = Trickle::default();
+        let trickle = Trickle::new(1);
         assert!(!trickle.hurried(|| trickle.has_time()));
         assert!(trickle.has_time());
         trickle.0.runs.store(RUNS_BEHIND, Ordering::Relaxed);

@@ -23,7 +23,7 @@ use super::buffer::{Buffer, Generation};
 use super::numbers::Numbers;
 use super::pace::Pace;
 use super::trickle::Trickle;
-use super::{check, is_of_machine};
+use super::{FLUSH_LOOK, check, is_of_machine};
 use crate::row_cache::RowCache;
 
 /// Between two looks at a writer that makes no progress.
@@ -95,6 +95,7 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         let _ending = Ending(&shared.pace);
         while shared.pace.wait_for_work() {
+            wait_for_flush(&shared);
             let (closing, number) = {
                 let mut newest = shared.newest.write();
                 (newest.buffer.close(), newest.buffer.newest())
@@ -134,6 +135,14 @@ impl Writer {
         // Closing a snapshot may run fjall's bookkeeping: not under the lock that readers take.
         drop(former);
         Ok(())
+    }
+}
+
+/// Lets changes wait in the buffer, which is bounded, while a memtable is flushed. fjall would let four of them queue up,
+/// and every compaction that begins then keeps all four in memory until it ends.
+fn wait_for_flush(shared: &Shared) {
+    while shared.keyspace.sealed_memtable_count() > 0 && shared.pace.check().is_ok() {
+        thread::sleep(FLUSH_LOOK);
     }
 }
 
