@@ -100,15 +100,16 @@ impl Writer {
                 let mut newest = shared.newest.write();
                 (newest.buffer.close(), newest.buffer.newest())
             };
-            if let Some(closing) = closing {
-                if let Err(error) = self.write(&closing) {
-                    return shared.fail(&error);
-                }
-                shared.pace.written(number);
+            if let Some(Err(error)) = closing.as_ref().map(|closing| self.write(closing)) {
+                return shared.fail(&error);
             }
             shared.trickle.watch(&shared.keyspace);
+            // First, so that a caller who waits for the batch finds it counted.
             let bytes = bytes_held(&shared.database, &shared.keyspace);
             shared.disk_bytes.store(bytes, Ordering::Relaxed);
+            if closing.is_some() {
+                shared.pace.written(number);
+            }
         }
     }
 
