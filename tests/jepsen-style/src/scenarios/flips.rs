@@ -95,6 +95,7 @@ async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
     for place in 0..KEYS {
         client.put(key(place), value(place)).deadline(WHOLE_WITHIN).await?;
     }
+    settle(cluster, &client).await?;
     let mut tallies: BTreeMap<&str, Tally> = BTreeMap::new();
     for start in 0..flips.div_ceil(FLIPS_PER_START) {
         let class = &CLASSES[usize::try_from(start)? % CLASSES.len()];
@@ -128,6 +129,20 @@ async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
     println!(
         "nothing wrong was returned, and no key was missing; every node was whole again by itself"
     );
+    Ok(())
+}
+
+/// Waits until every log says that the keys are committed. Before that a follower may rightly lack the last ones.
+async fn settle(cluster: &Cluster, client: &Client) -> Result<()> {
+    let marks = client.routes().await?.key_in_each_shard("settled");
+    // The commit index reaches the disk with later entries.
+    for mark in marks.iter().chain(&marks) {
+        client.put(mark.clone(), "").deadline(WHOLE_WITHIN).await?;
+        for node in cluster.nodes() {
+            let read = client.get(mark.clone()).strict(true).from_node(NodeId(node.into()));
+            read.deadline(WHOLE_WITHIN).await?;
+        }
+    }
     Ok(())
 }
 
