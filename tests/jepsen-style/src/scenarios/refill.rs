@@ -1,4 +1,4 @@
-//! A node is down while more is overwritten than the logs hold. What does its return cost the others?
+//! A node is down while more is overwritten than the logs hold. The run measures the cost of its return.
 //!
 //! An open loop of puts and gets runs through three spans: before the node starts, while it is refilled, and afterwards.
 //! The node leads no group meanwhile, so that the waits are not those of a change of leader.
@@ -33,7 +33,7 @@ const CALM_MIB: u64 = 20;
 /// Between two looks at the nodes during the refill.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// What is asked.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary.

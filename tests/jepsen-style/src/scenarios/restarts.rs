@@ -31,7 +31,7 @@ const BUDGET_MIB: u64 = 512;
 const SPARE_SEGMENTS: u64 = 2;
 const KEY: &str = "restarted";
 
-/// What is asked.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary.
