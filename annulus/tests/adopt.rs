@@ -387,6 +387,37 @@ async fn when_no_manager_works_it_needs_no_force_but_a_node_with_that_role() {
 }
 
 #[tokio::test]
+async fn a_new_folder_that_the_others_have_not_heard_of_founds_the_new_manager() {
+    let mut cluster = Cluster::start_in_lanes(program(), 4, "adopt-wiped", 1).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    write(&client).await;
+    let cluster_id = wait_era(&client, 1).await.cluster_id;
+    let peer_addr = own_status(&cluster, 1).await.unwrap().info.unwrap().peer_addr;
+    let env = Env::real().unwrap();
+
+    // Node 1 is let into the cluster with an empty folder, and no manager is left to tell the others.
+    cluster.kill(1).unwrap();
+    cluster.kill(2).unwrap();
+    cluster.put_aside(1, "lost").unwrap();
+    cluster.start_node(1).unwrap();
+    wait_until("node 1 belongs to the cluster", LONG, || async {
+        let request = v1::AdoptRequest { cluster_id: cluster_id.clone(), founder: 3 };
+        let Ok(channel) = annulus_peers::channel(&env, &peer_addr).await else { return false };
+        PeerClient::new(channel).adopt(request).await.is_ok()
+    })
+    .await
+    .unwrap();
+
+    let adopted = adopt_at(&cluster, 3, &["--yes", "--force"]).await;
+    let told = text(&adopted.stdout);
+    assert!(adopted.status.success(), "{told}{}", text(&adopted.stderr));
+    assert!(told.contains("the manager's group: nodes 1, 3, 4\n"), "{told}");
+    cluster.start_node(2).unwrap();
+    wait_one_manager(&cluster, &client, 2).await;
+    check_keys(&client).await;
+}
+
+#[tokio::test]
 async fn a_maker_that_dies_goes_on_when_it_is_back_or_gives_way_to_another_one() {
     let mut cluster = Cluster::start_in_lanes(program(), 3, "adopt-killed", 1).await.unwrap();
     let client = cluster.client().await.unwrap();

@@ -36,7 +36,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_types::{NodeId, RoutingTable, ShardRoute};
+use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
 use crate::plan::FIRST_COUNTER;
 use crate::state::{
@@ -309,7 +309,8 @@ fn admitted_life(told: &[Told], from: Option<&v1::ManagerState>, node: u32) -> u
 
 /// Refuses a folder that was given up: another life of its node was admitted by a table that is no older
 /// than its own. The life that was admitted last holds no table from before its admission. One that holds
-/// no table and no replica is new, and comes in place of a folder that was lost.
+/// no table and no data is new, and comes in place of a folder that was lost. An adoption that did not finish may have
+/// left it a replica of a manager.
 fn check_lives(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), AdoptError> {
     for answering in told {
         let (id, version) = (teller_of(answering), version_of(answering));
@@ -322,8 +323,8 @@ fn check_lives(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), Ado
         let exported = exported.filter(|node| node.state() != v1::NodeState::Removed);
         let is_former = exported.is_some_and(|node| node.former.contains(&life));
         let tells = &answering.heartbeat;
-        let is_new =
-            answering.table.is_none() && tells.groups.is_empty() && tells.absent.is_empty();
+        let mut held = tells.groups.iter().chain(&tells.absent);
+        let is_new = answering.table.is_none() && held.all(|it| it.group == GroupId::MANAGER.0);
         if (!is_new && newest.is_some_and(is_other)) || is_former {
             return Err(AdoptError::GivenUp(id));
         }

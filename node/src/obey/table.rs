@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use annulus_peers::Reign;
 use annulus_proto::v1;
-use annulus_raft::{GroupSpec, HostError};
+use annulus_raft::{GroupSpec, Host, HostError};
 use annulus_types::{Error, ErrorKind, NodeId, RoutingTable};
 
 use super::replicas;
@@ -39,10 +39,7 @@ pub(crate) async fn take(
     }
     // Before the table is stored: the manager does not say it a second time to a node that holds it. In
     // order, for what is older by era, term or version has ended above.
-    let lives = request.admitted.iter().map(|life| (NodeId(life.node), life.incarnation));
-    let lives: Vec<(NodeId, u64)> = lives.collect();
-    let admitted = host.admit(&lives).await;
-    admitted.map_err(|error| Error::not_ready(format!("storing who is admitted: {error}")))?;
+    admit(&host, &request.admitted).await?;
     node.book.from_table(&table.nodes);
     for route in table.groups.iter().filter(|route| replicas::founds(reign.era, route)) {
         let own = route.members.iter().find(|member| member.node == node.info.id);
@@ -69,6 +66,13 @@ pub(crate) async fn take(
         .map_err(|error| Error::not_ready(error.to_string()))?
         .map_err(|error| Error::not_ready(format!("storing the table: {error}")))?;
     Ok(v1::PushReply { table_version: node.tables.version().0 })
+}
+
+/// Hears these data folders from now on, and no others of their nodes (N1). Called under `changing`.
+pub(crate) async fn admit(host: &Host, lives: &[v1::AdmittedLife]) -> Result<(), Error> {
+    let lives: Vec<_> = lives.iter().map(|life| (NodeId(life.node), life.incarnation)).collect();
+    let admitted = host.admit(&lives).await;
+    admitted.map_err(|error| Error::not_ready(format!("storing who is admitted: {error}")))
 }
 
 /// A manager that is behind another one, by its reign or in its reign by its term, is not listened to (H6).

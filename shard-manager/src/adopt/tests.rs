@@ -177,6 +177,13 @@ fn an_empty_folder_comes_in_place_of_one_that_was_lost() {
     let after = adopt(&all, None, 4, 6).unwrap();
     let node = after.node(3).unwrap();
     assert_eq!((node.incarnation, &node.lost), (8, &seats_on(&after, 3)));
+
+    // That adoption got as far as appointing it.
+    let replica = after.manager.unwrap().members[2].replica;
+    all[2].heartbeat.groups.push(v1::GroupReport { replica, ..Default::default() });
+    assert_eq!(adopt(&all, None, 5, 7).unwrap().node(3).unwrap().incarnation, 8);
+    all[2].heartbeat.groups[0].group = before.groups[0].id;
+    assert_eq!(adopt(&all, None, 5, 7), Err(AdoptError::GivenUp(3)));
 }
 
 #[test]

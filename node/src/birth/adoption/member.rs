@@ -4,6 +4,8 @@
 //! Invariants: the era is durable before what the node knows is told, and nothing that a former manager says
 //! changes it after that (`eras`). A replica is created only for the reign that the node obeys, in the life
 //! of its folder that is meant (N1), and after the state is durable here: whichever member leads first has it.
+//! Before that it admits the folders that the state names: members that refused each other would elect no leader,
+//! and only a leader sends tables.
 //!
 //! Failure: every call may be repeated; one that is done finds its effect.
 
@@ -14,9 +16,11 @@ use std::time::Duration;
 use annulus_peers::Reign;
 use annulus_proto::v1;
 use annulus_raft::GroupSpec;
+use annulus_shard_manager::state::StateExt as _;
 use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId, NodeInfo, ReplicaId};
 
 use super::{Node, reign_of, store};
+use crate::obey::table;
 
 /// A leader that cannot show within this that it still leads has no majority. Less than who asks waits.
 const LEAD_LIMIT: Duration = Duration::from_secs(1);
@@ -58,6 +62,10 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     Box::pin(node.enter_reign(reign_of(&adoption))).await?;
     if node.folder.lock().adoption().as_ref() != Some(&adoption) {
         store(node, &adoption)?;
+    }
+    // A repeated call must not undo what the new manager's tables have admitted since.
+    if node.tables.version().0 < state.table_version {
+        table::admit(&host, &state.admitted()).await?;
     }
     let listed = state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed);
     let infos: Vec<NodeInfo> =
