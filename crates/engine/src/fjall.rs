@@ -85,8 +85,6 @@ const OVERLAY_LEAST: usize = 64;
 const DELETE_KEYS: usize = 1_000;
 /// A range delete waits while the buffer holds more.
 const DELETE_BACKLOG: usize = 16 * 1024 * 1024;
-/// Between two looks at a flush that somebody waits for.
-const FLUSH_LOOK: Duration = Duration::from_millis(10);
 /// A closing engine gives up what its disk does not take for so long.
 const CLOSING: Duration = Duration::from_secs(2);
 
@@ -126,6 +124,10 @@ impl FjallOptions {
             memtable_bytes,
             journal_bytes_most: (8 * memtable_bytes).max(JOURNAL_BYTES_LEAST),
         }
+    }
+
+    fn table_bytes(self) -> u64 {
+        (4 * self.memtable_bytes).min(TABLE_BYTES_MOST)
     }
 }
 
@@ -194,6 +196,7 @@ impl FjallEngine {
                 pace: Pace::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 trickle,
+                table_bytes: options.table_bytes(),
                 dir: dir.to_owned(),
                 keyspace,
                 database,
@@ -273,14 +276,8 @@ impl FjallEngine {
         // fjall keeps what the newest snapshot sees, and that of the last batch only ends with another one.
         self.merge(LastChanges::from([(numbers::never_there(), None)]))?;
         self.drain()?;
-        let Shared { keyspace, database, .. } = &*self.shared;
-        keyspace.rotate_memtable().map_err(|error| self.failed(&error))?;
-        while keyspace.sealed_memtable_count() > 0 {
-            // A flush that has failed leaves its memtable for ever, and tells whoever writes.
-            database.persist(PersistMode::Buffer).map_err(|error| self.failed(&error))?;
-            thread::sleep(FLUSH_LOOK);
-        }
-        Ok(())
+        let rotated = self.shared.keyspace.rotate_memtable();
+        rotated.and_then(|_| self.shared.wait_for_flush()).map_err(|error| self.failed(&error))
     }
 
     fn failed(&self, error: &::fjall::Error) -> EngineError {
@@ -310,8 +307,7 @@ fn open_database(
         .max_cached_files(Some(TABLES_OPEN_MOST))
         .open()?;
     let keyspace = database.keyspace(KEYSPACE, || {
-        let table_bytes = (4 * options.memtable_bytes).min(TABLE_BYTES_MOST);
-        let strategy = Arc::new(Leveled::default().with_table_target_size(table_bytes));
+        let strategy = Arc::new(Leveled::default().with_table_target_size(options.table_bytes()));
         KeyspaceCreateOptions::default()
             .max_memtable_size(options.memtable_bytes)
             .compaction_strategy(strategy)
@@ -416,10 +412,7 @@ impl Engine for FjallEngine {
     fn give_back_space(&self) -> Result<(), EngineError> {
         let compacted = self.flush().and_then(|()| {
             // A compaction that runs out of room leaves files behind; the next opening removes them.
-            self.shared
-                .trickle
-                .hurried(|| self.shared.keyspace.major_compact())
-                .map_err(|error| self.failed(&error))
+            self.shared.compact_all().map_err(|error| self.failed(&error))
         });
         // fjall removes the files of tables that were replaced when it flushes next.
         compacted.and_then(|()| self.flush())

@@ -9,7 +9,7 @@
 //!
 //! Invariants:
 //! - durability does not depend on it. fjall syncs each table through its own descriptor, which reports every failure;
-//! - compactions run at full speed long before fjall slows writers down, and while somebody waits for their end.
+//! - the compaction whose turn it is runs at full speed long before writers wait, and while somebody waits for its end.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,6 +28,8 @@ const PIECE_BYTES: usize = 1 << 20;
 const REST: Duration = Duration::from_millis(4);
 /// With so many runs in level 0 compactions are behind. They begin at 4, and fjall slows writers down from 20 on.
 const RUNS_BEHIND: usize = 12;
+/// With so many the engine's writer waits for compactions, before fjall halts it at 30.
+const RUNS_CROWDED: usize = 24;
 /// A table that is being written is among so many newest ones.
 const NEWEST_TABLES: usize = 8;
 
@@ -39,6 +41,8 @@ pub(super) struct Trickle(Arc<Watched>);
 struct Watched {
     tables: OnceLock<PathBuf>,
     runs: AtomicUsize,
+    /// Rows that compactions have kept.
+    rows: AtomicUsize,
     /// Callers that wait for the end of compactions.
     waiting: AtomicUsize,
     free_turns: Mutex<u64>,
@@ -68,7 +72,7 @@ impl Trickle {
         Turn(Arc::clone(&self.0))
     }
 
-    /// Takes note of the tree: when it is open, and after each write.
+    /// Takes note of the tree: when it is open, and before each write.
     pub(super) fn watch(&self, keyspace: &Keyspace) {
         self.0.tables.get_or_init(|| keyspace.path().join("tables"));
         self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
@@ -80,6 +84,16 @@ impl Trickle {
         let done = work();
         self.0.waiting.fetch_sub(1, Ordering::Relaxed);
         done
+    }
+
+    /// Whether level 0 must shrink before anything more is written.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.0.runs.load(Ordering::Relaxed) >= RUNS_CROWDED
+    }
+
+    /// A number that grows with the progress of compactions, while the writer waits for them.
+    pub(super) fn awaited_rows(&self) -> Option<usize> {
+        self.is_crowded().then(|| self.0.rows.load(Ordering::Relaxed))
     }
 
     fn has_time(&self) -> bool {
@@ -136,6 +150,7 @@ impl Compaction {
 impl CompactionFilter for Compaction {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         self.turn.get_or_insert_with(|| self.trickle.wait_turn());
+        self.trickle.0.rows.fetch_add(1, Ordering::Relaxed);
         self.bytes += item.key().len() + item.value()?.len();
         if self.bytes >= PIECE_BYTES {
             self.bytes = 0;

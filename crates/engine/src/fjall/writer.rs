@@ -7,7 +7,8 @@
 //!   when it ends;
 //! - nothing waits for the disk under the lock of the newest state.
 //!
-//! On failure of a batch, or when one takes longer than [`PATIENCE`], the engine has failed for good.
+//! On failure of a batch, or when one takes longer than [`PATIENCE`], the engine has failed for good. Waiting for
+//! compactions that make progress does not count.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,16 +17,18 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, mem, thread};
 
-use ::fjall::{Database, Keyspace, PersistMode, Snapshot};
+use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
 use parking_lot::RwLock;
 
 use super::buffer::{Buffer, Generation};
 use super::numbers::Numbers;
 use super::pace::Pace;
 use super::trickle::Trickle;
-use super::{FLUSH_LOOK, check, is_of_machine};
+use super::{check, is_of_machine};
 use crate::row_cache::RowCache;
 
+/// Between two looks at a flush or compaction that somebody waits for.
+const WORK_LOOK: Duration = Duration::from_millis(10);
 /// Between two looks at a writer that makes no progress.
 const LOOK: Duration = Duration::from_secs(1);
 /// So many looks may find the writer at the same batch.
@@ -47,6 +50,7 @@ pub(super) struct Shared {
     /// Bytes of tables and memtables, as the writer saw them last.
     pub(super) disk_bytes: AtomicU64,
     pub(super) trickle: Trickle,
+    pub(super) table_bytes: u64,
     pub(super) dir: PathBuf,
     pub(super) keyspace: Keyspace,
     pub(super) database: Database,
@@ -60,6 +64,48 @@ impl Shared {
             check::doubt(&self.dir);
         }
         self.pace.fail(&error.to_string());
+    }
+
+    /// Waits while a memtable is flushed.
+    pub(super) fn wait_for_flush(&self) -> ::fjall::Result<()> {
+        while self.keyspace.sealed_memtable_count() > 0 {
+            self.pause()?;
+        }
+        Ok(())
+    }
+
+    /// Lets changes wait in the buffer, which is bounded, until the tree can take a batch.
+    ///
+    /// fjall would let four memtables queue up, which every compaction that begins then keeps in memory. And it starts
+    /// compactions only after a flush: a writer that it halts for a crowded level 0 might wait for ever.
+    fn make_room(&self) -> ::fjall::Result<()> {
+        self.wait_for_flush()?;
+        loop {
+            self.trickle.watch(&self.keyspace);
+            if !self.trickle.is_crowded() {
+                return Ok(());
+            }
+            let strategy = Arc::clone(&self.keyspace.config.compaction_strategy);
+            self.keyspace.tree.compact(strategy, self.unseen_below())?;
+            self.pause()?;
+        }
+    }
+
+    /// Rewrites all tables. fjall's own call would make tables of 64 MB, whatever the memory.
+    pub(super) fn compact_all(&self) -> ::fjall::Result<()> {
+        let compact = || self.keyspace.tree.major_compact(self.table_bytes, self.unseen_below());
+        Ok(self.trickle.hurried(compact)?)
+    }
+
+    /// No snapshot sees rows that were replaced below this sequence number.
+    fn unseen_below(&self) -> u64 {
+        self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+    }
+
+    /// Lets fjall's threads work. One that has failed leaves its work undone for ever, and tells only writers.
+    fn pause(&self) -> ::fjall::Result<()> {
+        thread::sleep(WORK_LOOK);
+        self.database.persist(PersistMode::Buffer)
     }
 }
 
@@ -95,7 +141,9 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         let _ending = Ending(&shared.pace);
         while shared.pace.wait_for_work() {
-            wait_for_flush(&shared);
+            if let Err(error) = shared.make_room() {
+                return shared.fail(&error);
+            }
             let (closing, number) = {
                 let mut newest = shared.newest.write();
                 (newest.buffer.close(), newest.buffer.newest())
@@ -103,7 +151,6 @@ impl Writer {
             if let Some(Err(error)) = closing.as_ref().map(|closing| self.write(closing)) {
                 return shared.fail(&error);
             }
-            shared.trickle.watch(&shared.keyspace);
             // First, so that a caller who waits for the batch finds it counted.
             let bytes = bytes_held(&shared.database, &shared.keyspace);
             shared.disk_bytes.store(bytes, Ordering::Relaxed);
@@ -139,14 +186,6 @@ impl Writer {
     }
 }
 
-/// Lets changes wait in the buffer, which is bounded, while a memtable is flushed. fjall would let four of them queue up,
-/// and every compaction that begins then keeps all four in memory until it ends.
-fn wait_for_flush(shared: &Shared) {
-    while shared.keyspace.sealed_memtable_count() > 0 && shared.pace.check().is_ok() {
-        thread::sleep(FLUSH_LOOK);
-    }
-}
-
 /// Bytes of the tables, and of what has not reached them yet. fjall's own count has the whole length of a journal that
 /// is nearly empty.
 pub(super) fn bytes_held(database: &Database, keyspace: &Keyspace) -> u64 {
@@ -157,6 +196,7 @@ pub(super) fn bytes_held(database: &Database, keyspace: &Keyspace) -> u64 {
 fn watch(shared: &Arc<Shared>) {
     let (mut last, mut looks) = (None, 0);
     while let Some(busy_with) = shared.pace.look(LOOK) {
+        let busy_with = busy_with.map(|turn| (turn, shared.trickle.awaited_rows()));
         looks = if busy_with.is_some() && busy_with == last { looks + 1 } else { 0 };
         last = busy_with;
         if looks == 1 {
@@ -180,3 +220,6 @@ fn probe(shared: &Arc<Shared>) {
         tracing::warn!(%error, "the engine is slow, and there is no thread to ask it why");
     }
 }
+
+#[cfg(test)]
+mod tests;
