@@ -362,22 +362,6 @@ impl Index {
         self.logs.get(&stream)?.slots.last_below(segment).map(|id| id.index)
     }
 
-    /// The entries of all logs that lie in a segment.
-    pub(crate) fn held_in(&self, segment: u64) -> Vec<(StreamId, EntryId, Place)> {
-        let mut held = Vec::new();
-        for (stream, Entries { slots, .. }) in &self.logs {
-            let below = |segment| {
-                slots
-                    .last_below(segment)
-                    .and_then(|id| slots.find(id.index))
-                    .map_or(0, |nth| nth + 1)
-            };
-            let placed = |nth| Some((*stream, slots.id(nth), slots.place(nth)?));
-            held.extend((below(segment)..below(segment + 1)).filter_map(placed));
-        }
-        held
-    }
-
     /// Whether the entries that are held take more than so many bytes. Looks at no more of them than it
     /// must.
     pub(crate) fn is_larger_than(&self, stream: StreamId, bytes: u64) -> bool {

@@ -10,7 +10,7 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use annulus_runtime::disk::read_file;
 use annulus_runtime::{Disk, DiskFile, Open};
@@ -38,6 +38,19 @@ pub(crate) fn failed(action: &'static str) -> impl Fn(io::Error) -> WalError {
     move |error| WalError::Failed { action, reason: error.to_string() }
 }
 
+/// Whether a failed read tells of the stored bytes. Lack of memory or a network disk that is away damages nothing.
+fn is_of_medium(error: &io::Error) -> bool {
+    !matches!(
+        error.kind(),
+        ErrorKind::OutOfMemory
+            | ErrorKind::TimedOut
+            | ErrorKind::WouldBlock
+            | ErrorKind::NotConnected
+            | ErrorKind::PermissionDenied
+            | ErrorKind::StaleNetworkFileHandle
+    )
+}
+
 /// A segment. Its file is held open only while it is written: a log has many.
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -46,6 +59,8 @@ pub(crate) struct Segment {
     pub(crate) len: u64,
     folder: Arc<Folder>,
     written: Mutex<Option<Arc<dyn DiskFile>>>,
+    /// The end of its content, once it is written no more.
+    end: OnceLock<u64>,
 }
 
 /// Where segments lie.
@@ -73,8 +88,9 @@ impl Folder {
         if file.read_exact_at(&mut data, 0).is_err() {
             // A block that the device refuses to read fails every check and proves nothing.
             for (nth, block) in data.chunks_mut(BLOCK as usize).enumerate() {
-                if file.read_exact_at(block, nth as u64 * BLOCK).is_err() {
-                    block.fill(0xff);
+                match file.read_exact_at(block, nth as u64 * BLOCK) {
+                    Err(error) if is_of_medium(&error) => block.fill(0xff),
+                    read => read.map_err(failed("read a segment"))?,
                 }
             }
         }
@@ -95,9 +111,15 @@ impl Segment {
         }
     }
 
-    /// It is written no more.
-    pub(crate) fn close(&self) {
+    /// It is written no more, and its content ends at `end`.
+    pub(crate) fn close(&self, end: u64) {
         *self.written.lock() = None;
+        self.end.get_or_init(|| end);
+    }
+
+    /// The end of its content; that of its header until it is closed.
+    pub(crate) fn end(&self) -> u64 {
+        self.end.get().copied().unwrap_or(HEADER_BYTES)
     }
 
     /// The payload of an entry.
@@ -116,7 +138,9 @@ impl Segment {
         })?;
         // Sectors that the device refuses twice fail their check, as in `Folder::load`.
         let mut read = || file.read_exact_at(&mut bytes, sectors.start);
-        read().or_else(|_| read()).map_err(|_| ReadError::Wrong)?;
+        read().or_else(|_| read()).map_err(|error| {
+            if is_of_medium(&error) { ReadError::Wrong } else { ReadError::Disk(error) }
+        })?;
         self.payload(&bytes, stream, id, place)
     }
 
@@ -124,13 +148,6 @@ impl Segment {
     pub(crate) fn load(&self) -> Result<Vec<u8>, WalError> {
         self.folder.disk.drop_cached(&self.folder.dir.join(self.name()));
         self.folder.load(self.header.number)
-    }
-
-    /// Whether an entry is sound in `data`, which is what [`Segment::load`] returned.
-    pub(crate) fn holds(&self, data: &[u8], stream: StreamId, id: EntryId, place: Place) -> bool {
-        let sectors = sectors_of(place.at, u64::from(place.len));
-        let bytes = data.get(sectors.start as usize..sectors.end as usize);
-        bytes.is_some_and(|bytes| self.payload(bytes, stream, id, place).is_ok())
     }
 
     /// The payload of an entry, out of the sectors that it lies in.
@@ -214,7 +231,13 @@ impl Store {
 
     /// A segment that is there and written no more.
     pub(crate) fn found(&self, header: Header, len: u64) -> Segment {
-        Segment { header, len, folder: Arc::clone(&self.folder), written: Mutex::default() }
+        Segment {
+            header,
+            len,
+            folder: Arc::clone(&self.folder),
+            written: Mutex::default(),
+            end: OnceLock::new(),
+        }
     }
 
     /// Removes outlines whose segments are gone, and has the disk fetch the others with their segments' headers. One
@@ -276,20 +299,19 @@ impl Store {
         self.begin(Header { version, number, salt, former: None }, file, len)
     }
 
-    /// A new life for the file of a segment that nothing needs; its content ended at `end`.
+    /// A new life for the file of a segment that nothing needs.
     pub(crate) fn recycle(
         &mut self,
         old: &Segment,
-        end: u64,
         version: u8,
         number: u64,
     ) -> Result<Segment, WalError> {
         let (from, to) =
             (self.folder.dir.join(old.name()), self.folder.dir.join(file_name(number)));
-        if end < old.len {
+        if old.end() < old.len {
             let file =
                 self.folder.disk.open(&from, Open::Write).map_err(failed("open a segment"))?;
-            self.zero(&*file, end, old.len)?;
+            self.zero(&*file, old.end(), old.len)?;
         }
         self.remove_outline(old.header.number);
         self.folder.disk.rename(&from, &to).map_err(failed("rename a segment"))?;
@@ -333,7 +355,7 @@ impl Store {
         }
         self.sync(&*file)?;
         let written = Mutex::new(Some(file));
-        Ok(Segment { header, len, folder: Arc::clone(&self.folder), written })
+        Ok(Segment { header, len, folder: Arc::clone(&self.folder), written, end: OnceLock::new() })
     }
 
     fn zero(&mut self, file: &dyn DiskFile, from: u64, to: u64) -> Result<(), WalError> {

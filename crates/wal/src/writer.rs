@@ -34,14 +34,6 @@ use crate::{Completion, WalError};
 /// Reclaimed segments that wait to be recycled; more are removed.
 const SPARES: usize = 1;
 
-/// A segment that is written no more.
-#[derive(Debug)]
-struct Sealed {
-    segment: Arc<Segment>,
-    /// Where its content ends.
-    end: u64,
-}
-
 /// Writes the log. There is one for each [`crate::Wal`].
 pub struct Writer {
     shared: Arc<Shared>,
@@ -50,7 +42,8 @@ pub struct Writer {
     segment_bytes: u64,
     /// The hard state as written.
     ledger: Ledger,
-    sealed: BTreeMap<u64, Sealed>,
+    /// Segments that are written no more.
+    sealed: BTreeMap<u64, Arc<Segment>>,
     /// The segment that is written; none before the first batch of this run.
     current: Option<Arc<Segment>>,
     /// Of the current segment.
@@ -91,17 +84,15 @@ impl Writer {
         let known = found.values().map(|segment| segment.header.version).max();
         let version = known.filter(|_| !weakened.is(Weaken::ForgetVersion));
         let again = load(&resume.again, &found)?;
-        let ends = resume.ends;
-        let seal = |(number, segment): (u64, Arc<Segment>)| {
-            let end = ends.get(&number).copied().unwrap_or(HEADER_BYTES);
-            (number, Sealed { segment, end })
-        };
+        for (number, segment) in &found {
+            segment.close(resume.ends.get(number).copied().unwrap_or(HEADER_BYTES));
+        }
         let mut writer = Self {
             shared,
             store,
             segment_bytes,
             ledger: resume.ledger,
-            sealed: found.into_iter().map(seal).collect(),
+            sealed: found,
             current: None,
             outline: Outline::default(),
             durable: resume.mark,
@@ -252,11 +243,11 @@ impl Writer {
         let number = self.next_number;
         let len = len.max(self.segment_bytes);
         let segment = match self.sealed.first_entry() {
-            Some(oldest) if *oldest.key() < self.needed_from && oldest.get().segment.len == len => {
-                let (old, Sealed { segment, end }) = oldest.remove_entry();
+            Some(oldest) if *oldest.key() < self.needed_from && oldest.get().len == len => {
+                let (old, segment) = oldest.remove_entry();
                 self.shared.forget_segment(old);
                 self.shared.count(|stats| stats.recycled += 1);
-                self.store.recycle(&segment, end, self.version, number)?
+                self.store.recycle(&segment, self.version, number)?
             }
             _ => self.store.create(self.version, number, len)?,
         };
@@ -265,10 +256,9 @@ impl Writer {
         self.next_number = number.saturating_add(1);
         self.shared.add_segment(&segment);
         if let Some(full) = self.current.replace(Arc::clone(&segment)) {
-            full.close();
+            full.close(self.durable.offset);
             self.store.write_outline(&full.header, std::mem::take(&mut self.outline));
-            let sealed = Sealed { segment: full, end: self.durable.offset };
-            self.sealed.insert(self.durable.segment, sealed);
+            self.sealed.insert(self.durable.segment, full);
         }
         Ok(segment)
     }

@@ -4,6 +4,7 @@
 //! behind the segment ([`Wal::rotten`]). Only an entry that is asked for before that damages its replica.
 
 use super::Wal;
+use crate::recovery::is_sound;
 
 impl Wal {
     /// The numbers of the segments that are written no more, oldest first.
@@ -13,23 +14,24 @@ impl Wal {
         state.segments.range(..state.newest_segment).map(|(number, _)| *number).collect()
     }
 
-    /// Checks all entries that are held in a full segment. Blocks.
+    /// Checks a full segment as a start without its outline would: rot in a purged entry spoils its whole batch. Blocks.
     pub fn scrub(&self, number: u64) {
         let Some(segment) = self.shared.state.lock().segments.get(&number).cloned() else { return };
-        let loaded = segment.load();
-        // The file may have been recycled meanwhile. It was not if it holds entries now.
-        let held = self.shared.state.lock().index.held_in(number);
-        let data = match loaded {
-            Ok(data) => data,
-            Err(_) if held.is_empty() => return,
-            Err(error) => {
-                return tracing::warn!(file = segment.name(), %error, "a file is not checked");
-            }
-        };
-        if !held.into_iter().all(|(stream, id, place)| segment.holds(&data, stream, id, place)) {
-            tracing::warn!(file = segment.name(), "a file of the log has rotted");
-            let mut state = self.shared.state.lock();
-            state.rotten = state.rotten.max(state.segments.contains_key(&number).then_some(number));
+        let end = segment.end();
+        let checked = segment.load().map(|data| is_sound(&segment.header, &data, end));
+        let mut state = self.shared.state.lock();
+        // The file may have been recycled meanwhile.
+        if !state.segments.contains_key(&number) {
+            return;
+        }
+        if checked == Ok(false) {
+            state.rotten = state.rotten.max(Some(number));
+        }
+        drop(state);
+        match checked {
+            Ok(true) => {}
+            Ok(false) => tracing::warn!(file = segment.name(), "a file of the log has rotted"),
+            Err(error) => tracing::warn!(file = segment.name(), %error, "a file is not checked"),
         }
     }
 

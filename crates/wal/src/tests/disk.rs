@@ -32,6 +32,7 @@ struct Inner {
     fail_sync: bool,
     /// Sectors that cannot be read.
     broken: BTreeSet<(u64, usize)>,
+    refusal: Option<io::ErrorKind>,
     during_sync: DuringSync,
     seeds: u64,
 }
@@ -182,6 +183,11 @@ impl TestDisk {
         let (file, _) = inner.content(name);
         inner.broken.insert((file, sector));
     }
+
+    /// All reads fail in this way from now on; `None` ends that.
+    pub(super) fn refuse_reads(&self, kind: Option<io::ErrorKind>) {
+        self.0.lock().refusal = kind;
+    }
 }
 
 #[derive(Debug)]
@@ -198,6 +204,9 @@ fn sectors(offset: u64, len: usize) -> std::ops::Range<usize> {
 impl DiskFile for TestFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let inner = self.disk.0.lock();
+        if let Some(kind) = inner.refusal {
+            return Err(kind.into());
+        }
         if sectors(offset, buf.len()).any(|sector| inner.broken.contains(&(self.file, sector))) {
             return Err(io::Error::other("the medium is broken"));
         }

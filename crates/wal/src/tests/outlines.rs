@@ -127,6 +127,38 @@ fn a_scrub_names_the_rotten_segment_until_its_entries_are_purged() {
 }
 
 #[test]
+fn a_scrub_finds_rot_in_a_purged_entry_whose_batch_is_still_needed() {
+    let (wal, mut writer) = open_outlined(&rotted());
+    wal.log(stream(1)).unwrap().purge(id(1, 7, 0));
+    writer.step().unwrap();
+    wal.scrub(1);
+    assert_eq!(wal.rotten(), Some(1));
+}
+
+#[test]
+fn a_scrub_finds_no_rot_in_sound_logs() {
+    for seed in 0..30 {
+        let disk = TestDisk::default();
+        play(&disk, &dice(seed, 150), Weakened::default());
+        let (wal, _writer) = open_outlined(&disk.after_kill());
+        wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
+        assert_eq!(wal.rotten(), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_read_that_fails_for_lack_of_memory_damages_nothing() {
+    let (disk, run) = written();
+    let (wal, _writer) = open_outlined(&disk);
+    disk.refuse_reads(Some(std::io::ErrorKind::OutOfMemory));
+    wal.scrub(1);
+    assert!(wal.log(stream(1)).unwrap().entries(0..1, 1).is_err());
+    assert_eq!((wal.rotten(), wal.damage(stream(1))), (None, None));
+    disk.refuse_reads(None);
+    assert_eq!(observe(&open(&disk.after_kill()).0).as_ref(), Ok(run.last()));
+}
+
+#[test]
 fn a_sector_that_the_device_refuses_is_rot() {
     let (disk, _) = written();
     disk.break_sector(&file_name(1), ((HEADER_BYTES + 2 * BLOCK) / SECTOR) as usize);
