@@ -20,6 +20,7 @@ use std::sync::Arc;
 use annulus_types::limits::FRAME_BYTES;
 use annulus_types::{NodeId, ReplicaId};
 use annulus_wal::{EntryId, GroupLog, WalError};
+use futures_util::{Stream, TryStreamExt as _, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -170,6 +171,26 @@ impl RaftLogReader<TypeConfig> for LogStore {
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
         self.read(held(&self.log, range), usize::MAX)
+    }
+
+    /// Entries to be applied, a frame at a time: a replica may be behind by more than fits into memory.
+    async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
+    where
+        R: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        let store = &*self;
+        let frames = stream::try_unfold(held(&store.log, range), move |left| async move {
+            if left.is_empty() {
+                return Ok(None);
+            }
+            let frame = store.read(left.clone(), FRAME_BYTES)?;
+            if frame.first().is_none_or(|first| first.log_id.index != left.start) {
+                return Err(io::Error::other(format!("entry {} has left the log", left.start)));
+            }
+            let left = left.start + frame.len() as u64..left.end;
+            Ok(Some((stream::iter(frame.into_iter().map(Ok)), left)))
+        });
+        frames.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

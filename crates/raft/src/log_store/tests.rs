@@ -1,4 +1,4 @@
-//! Which memberships a replica starts with (L6).
+//! Which memberships a replica starts with (L6), and how entries are read to be applied.
 
 use std::path::Path;
 use std::time::Duration;
@@ -163,4 +163,17 @@ fn an_entry_that_is_wrongly_said_to_be_a_membership_is_refused() {
     let entry = annulus_wal::Entry { id: id(0), membership: true, payload };
     log.append(vec![entry], Box::new(drop));
     is_refused(&log, None, "holds no membership");
+}
+
+#[tokio::test]
+async fn entries_to_be_applied_are_read_a_frame_at_a_time_and_without_gaps() {
+    let (log, _wal, _writer) = born();
+    let large = annulus_wal::Entry { payload: vec![u8::MAX; FRAME_BYTES].into(), ..unread(1) };
+    log.append(vec![change(0, [1, 2, 3]), large, change(2, [1, 2, 4])], Box::new(drop));
+    let mut store = open(&log, None).unwrap();
+    let mut entries = std::pin::pin!(store.entries_stream(0..3).await);
+    let first = entries.try_next().await.expect("the large entry is not read yet");
+    assert_eq!(first.map(|entry| entry.log_id.index), Some(0));
+    log.purge(id(1));
+    assert_eq!(entries.try_next().await.unwrap_err().to_string(), "entry 1 has left the log");
 }
