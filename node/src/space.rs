@@ -1,7 +1,7 @@
 //! Looks at the node's disk, and has the engine let go of what was deleted when it is nearly full (N4).
 //!
 //! The reserve is as much as the node may still need when nothing grows any more: two files of the log, the engine's
-//! unwritten rows, a flush, and a compaction. It is free space, no file: other programs on the same disk can
+//! unwritten rows, a flush, and two compactions. It is free space, no file: other programs on the same disk can
 //! take it.
 
 use std::sync::Arc;

@@ -289,7 +289,8 @@ fn version_of(told: &Told) -> u64 {
 }
 
 /// The lives of a node that others remember to be admitted, each with the version of the table that the
-/// memory came with: admissions come with tables. The nodes' memories come last.
+/// memory came with: admissions come with tables, or just before the first one of a new manager.
+/// The nodes' memories come last.
 fn remembered(
     told: &[Told],
     from: Option<&v1::ManagerState>,
