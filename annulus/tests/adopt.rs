@@ -407,6 +407,9 @@ async fn a_new_folder_that_the_others_have_not_heard_of_founds_the_new_manager()
     })
     .await
     .unwrap();
+    let folder = survey(&cluster, 1).await.unwrap().heartbeat.unwrap().incarnation;
+    let admitted = survey(&cluster, 3).await.unwrap().admitted;
+    assert!(admitted.iter().any(|life| life.node == 1 && life.incarnation != folder));
 
     let adopted = adopt_at(&cluster, 3, &["--yes", "--force"]).await;
     let told = text(&adopted.stdout);

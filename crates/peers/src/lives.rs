@@ -29,7 +29,7 @@
 //! This module takes admissions in the order in which they come. That a late one never undoes a newer
 //! one is the work of the node that takes the table: it listens to no era, term or table version that is
 //! lower than one that it obeyed (H6), and every admission raises the table's version. Members of a new
-//! manager take the admissions of its first table early, when they are appointed.
+//! manager admit each other before its first table, when they are appointed.
 //!
 //! # No sound node is refused
 //!

@@ -126,7 +126,7 @@ fn birth(number: u64, data: &[u8]) -> Result<Birth, UnknownVersion> {
     Ok(if unborn { Birth::Unborn } else { Birth::Unreadable })
 }
 
-/// Whether a start that reads these bytes of a sealed segment finds no damage up to `end`.
+/// Whether the bytes of a sealed segment have a header, and only whole batches up to `end`.
 pub(crate) fn is_sound(header: &Header, data: &[u8], end: u64) -> bool {
     data.len() as u64 >= end
         && matches!(birth(header.number, data), Ok(Birth::Born(_)))

@@ -38,7 +38,7 @@ pub(crate) fn failed(action: &'static str) -> impl Fn(io::Error) -> WalError {
     move |error| WalError::Failed { action, reason: error.to_string() }
 }
 
-/// Whether a failed read tells of the stored bytes. Lack of memory or a network disk that is away damages nothing.
+/// Whether a failed read may tell of the stored bytes: all do that name no other cause.
 fn is_of_medium(error: &io::Error) -> bool {
     !matches!(
         error.kind(),
@@ -46,6 +46,11 @@ fn is_of_medium(error: &io::Error) -> bool {
             | ErrorKind::TimedOut
             | ErrorKind::WouldBlock
             | ErrorKind::NotConnected
+            | ErrorKind::ConnectionAborted
+            | ErrorKind::ConnectionReset
+            | ErrorKind::HostUnreachable
+            | ErrorKind::NetworkDown
+            | ErrorKind::NetworkUnreachable
             | ErrorKind::PermissionDenied
             | ErrorKind::StaleNetworkFileHandle
     )

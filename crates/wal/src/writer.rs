@@ -254,12 +254,12 @@ impl Writer {
         self.expect_next();
         let segment = Arc::new(segment);
         self.next_number = number.saturating_add(1);
-        self.shared.add_segment(&segment);
         if let Some(full) = self.current.replace(Arc::clone(&segment)) {
             full.close(self.durable.offset);
             self.store.write_outline(&full.header, std::mem::take(&mut self.outline));
             self.sealed.insert(self.durable.segment, full);
         }
+        self.shared.add_segment(&segment);
         Ok(segment)
     }
 

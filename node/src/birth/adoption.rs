@@ -16,7 +16,7 @@
 //!    anything there. So what is adopted is what holds, and a former manager has lost every voter that
 //!    answered.
 //! 4. The maker makes the state from these answers, and stores it, synced.
-//! 5. It appoints the members of the new group: each stores the state, synced, admits the folders that it names
+//! 5. It appoints the members of the new group: each stores the state, synced, admits the others' folders
 //!    and creates its replica; the first member comes last, and initialises the group.
 //! 6. The group's leader makes the state its first entry. The maker has done its part when it gets the new
 //!    manager's table.

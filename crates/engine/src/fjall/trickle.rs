@@ -198,8 +198,12 @@ mod tests {
             keyspace.rotate_memtable_and_wait().unwrap();
         }
         assert_eq!(keyspace.tree.table_count(), 10, "no tables were merged");
+        assert_eq!(trickle.awaited_rows(), None, "compactions hide no writer that hangs");
+        trickle.0.runs.store(RUNS_CROWDED, Ordering::Relaxed);
+        assert_eq!(trickle.awaited_rows(), Some(0));
         drop(turn);
         keyspace.major_compact().unwrap();
+        assert!(trickle.awaited_rows() > Some(0));
         assert_eq!(keyspace.tree.table_count(), 1);
         assert_eq!(keyspace.get("k").unwrap().as_deref(), Some(&[9][..]));
     }

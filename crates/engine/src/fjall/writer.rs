@@ -8,7 +8,7 @@
 //! - nothing waits for the disk under the lock of the newest state.
 //!
 //! On failure of a batch, or when one takes longer than [`PATIENCE`], the engine has failed for good. Waiting for
-//! compactions that make progress does not count.
+//! compactions does not count as long as they keep rows.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -105,6 +105,7 @@ impl Shared {
     /// Lets fjall's threads work. One that has failed leaves its work undone for ever, and tells only writers.
     fn pause(&self) -> ::fjall::Result<()> {
         thread::sleep(WORK_LOOK);
+        self.pace.check().map_err(|_| ::fjall::Error::Poisoned)?;
         self.database.persist(PersistMode::Buffer)
     }
 }
@@ -141,8 +142,11 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         let _ending = Ending(&shared.pace);
         while shared.pace.wait_for_work() {
-            if let Err(error) = shared.make_room() {
-                return shared.fail(&error);
+            match shared.make_room() {
+                Ok(()) => {}
+                // The first failure has said who is to blame.
+                Err(_) if shared.pace.check().is_err() => return,
+                Err(error) => return shared.fail(&error),
             }
             let (closing, number) = {
                 let mut newest = shared.newest.write();

@@ -14,7 +14,7 @@ impl Wal {
         state.segments.range(..state.newest_segment).map(|(number, _)| *number).collect()
     }
 
-    /// Checks a full segment as a start without its outline would: rot in a purged entry spoils its whole batch. Blocks.
+    /// Checks all batches of a full segment: to a start, rot in a purged entry spoils its whole batch. Blocks.
     pub fn scrub(&self, number: u64) {
         let Some(segment) = self.shared.state.lock().segments.get(&number).cloned() else { return };
         let end = segment.end();

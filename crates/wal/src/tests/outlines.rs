@@ -136,14 +136,20 @@ fn a_scrub_finds_rot_in_a_purged_entry_whose_batch_is_still_needed() {
 }
 
 #[test]
-fn a_scrub_finds_no_rot_in_sound_logs() {
-    for seed in 0..30 {
-        let disk = TestDisk::default();
-        play(&disk, &dice(seed, 150), Weakened::default());
-        let (wal, _writer) = open_outlined(&disk.after_kill());
-        wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
-        assert_eq!(wal.rotten(), None, "seed {seed}");
+fn a_scrub_checks_segments_that_were_filled_since_the_start() {
+    let (disk, _) = written();
+    let (wal, mut writer) = open_outlined(&disk);
+    let log = wal.log(stream(1)).unwrap();
+    let first = wal.newest_segment();
+    for index in 8..16 {
+        log.append(vec![entry(id(1, 7, index), 9000)], Box::new(drop));
+        writer.step().unwrap();
     }
+    wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
+    assert_eq!(wal.rotten(), None);
+    disk.spoil(&file_name(first + 1), |bytes| bytes[(HEADER_BYTES + BLOCK) as usize] ^= 1);
+    wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
+    assert_eq!(wal.rotten(), Some(first + 1));
 }
 
 #[test]

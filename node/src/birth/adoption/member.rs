@@ -4,8 +4,8 @@
 //! Invariants: the era is durable before what the node knows is told, and nothing that a former manager says
 //! changes it after that (`eras`). A replica is created only for the reign that the node obeys, in the life
 //! of its folder that is meant (N1), and after the state is durable here: whichever member leads first has it.
-//! Before that it admits the folders that the state names: members that refused each other would elect no leader,
-//! and only a leader sends tables.
+//! The node first admits the folders of the other members: members that refused each other would elect no leader,
+//! and only a leader sends tables. Their former folders are given up with that, also if the adoption never ends.
 //!
 //! Failure: every call may be repeated; one that is done finds its effect.
 
@@ -65,7 +65,9 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     }
     // A repeated call must not undo what the new manager's tables have admitted since.
     if node.tables.version().0 < state.table_version {
-        table::admit(&host, &state.admitted()).await?;
+        let mut lives = state.admitted();
+        lives.retain(|life| group.members.iter().any(|member| member.node == life.node));
+        table::admit(&host, &lives).await?;
     }
     let listed = state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed);
     let infos: Vec<NodeInfo> =
