@@ -35,8 +35,9 @@ struct Class {
 }
 
 const CLASSES: &[Class] = &[
-    Class { name: "log", begins: "log/", ends: ".wal" },
+    // Before the log: a spoilt outline would uncover the rot that is left there.
     Class { name: "log's outlines", begins: "log/", ends: ".outline" },
+    Class { name: "log", begins: "log/", ends: ".wal" },
     Class { name: "tables", begins: "engine-fjall/keyspaces/1/tables/", ends: "" },
     Class { name: "lists of tables", begins: "engine-fjall/keyspaces/1/v", ends: "" },
     Class { name: "their names", begins: "engine-fjall/keyspaces/1/current", ends: "" },
@@ -97,7 +98,11 @@ async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
     }
     settle(cluster, &client).await?;
     let mut tallies: BTreeMap<&str, Tally> = BTreeMap::new();
-    for start in 0..flips.div_ceil(FLIPS_PER_START) {
+    for start in 0.. {
+        // A start may find no file of its class.
+        if tallies.values().map(|tally| tally.flips).sum::<u64>() >= flips {
+            break;
+        }
         let class = &CLASSES[usize::try_from(start)? % CLASSES.len()];
         let node = 1 + u16::try_from(start / CLASSES.len() as u64)? % 3;
         let tally = tallies.entry(class.name).or_default();
