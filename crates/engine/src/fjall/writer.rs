@@ -102,7 +102,7 @@ impl Shared {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
-    /// Lets fjall's threads work. One that has failed leaves its work undone for ever, and tells only writers.
+    /// Sleeps briefly, then checks for failure: fjall reports a failed flush or compaction only to the next write.
     fn pause(&self) -> ::fjall::Result<()> {
         thread::sleep(WORK_LOOK);
         self.pace.check().map_err(|_| ::fjall::Error::Poisoned)?;
