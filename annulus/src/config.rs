@@ -445,8 +445,7 @@ impl Config {
             },
             snapshot_rate: self.snapshot_rate.0,
             log_driver: std::sync::Arc::new(annulus_node::LogThread),
-            verify_every: (self.verify_every.get() > Default::default())
-                .then(|| self.verify_every.get()),
+            verify_every: (!self.verify_every.get().is_zero()).then(|| self.verify_every.get()),
             slow_apply: std::time::Duration::from_millis(self.unsafe_slow_apply_ms),
             machine_goal: self.unsafe_machine_version,
         }
