@@ -24,6 +24,9 @@ const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
 const BLOCK: usize = 64 * 1024;
 
+/// Runs one cluster at a time: eight unoptimized nodes starve each other on two cores.
+static ONE_CLUSTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Unpacks an archive. Files keep their length and get holes where they are empty: a log and a journal are
 /// mostly room for what comes.
 #[expect(clippy::disallowed_methods, reason = "the folder of a test")]
@@ -93,11 +96,14 @@ async fn open(archive: &[u8]) -> Cluster {
 
 #[tokio::test]
 async fn the_data_of_killed_nodes_open() {
+    let _turn = ONE_CLUSTER.lock().await;
     open(include_bytes!("../../testdata/released/760b2e2-killed.tar.zst")).await;
+    open(include_bytes!("../../testdata/released/57dcebf-killed.tar.zst")).await;
 }
 
 #[tokio::test]
 async fn the_data_of_stopped_nodes_open_and_programs_go_on_with_them() {
+    let _turn = ONE_CLUSTER.lock().await;
     let archive = include_bytes!("../../testdata/released/760b2e2-stopped.tar.zst");
     let mut cluster = open(archive).await;
     // It reads at one node, which refuses that while it hands its leadership over.

@@ -113,6 +113,7 @@ pub async fn check(cluster: &mut Cluster) {
         ("put", "00ff 00ff --hex"),
         ("get", "out:1"),
         ("get", "00ff --hex"),
+        ("get", "out:1 fix:count"),
         ("get", "out:1 --consistency strong"),
         ("delete", "out:1"),
         ("delete", "00ff --hex"),
@@ -133,6 +134,7 @@ pub async fn check(cluster: &mut Cluster) {
         ("explain key", "00ff --hex"),
         ("explain node", "4"),
         ("verify", "--shard 1"),
+        ("bench", "--workload c --keys 20 --seconds 2 --in-flight 2"),
         ("version", ""),
     ] {
         ask(name, words);

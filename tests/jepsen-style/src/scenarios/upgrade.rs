@@ -15,8 +15,9 @@
 //! - `kvctl verify` of both binaries finds no difference.
 //! - Each node was led by others and led others while binaries were mixed: leaderships moved, or the run showed
 //!   nothing.
-//! - No group goes over to the next state machine version before the last node is new, and then all do. The old
-//!   binary refuses a folder from then on, and says why.
+//! - All groups end up at the next state machine version. If the old binary does not support that version, no group
+//!   switches before the last node is upgraded, and the old binary then refuses a data directory with a clear error.
+//!   Otherwise a node can be rolled back.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -252,6 +253,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
 
     go_on(&steady, &counting).await?;
     let new = Tool::new(&options.new, cluster);
+    // The first release has neither this metric nor the next version.
+    let can_roll_back = !versions(cluster, 1).await?.is_empty();
     for node in cluster.nodes() {
         cluster.stop(node).await?;
         run_new(cluster, node, options)?;
@@ -259,7 +262,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         handed.takers.lock().clear();
         go_on(&steady, &counting).await?;
         println!("node {node} runs the new binary; led by turns: {}", turns(&handed).await?);
-        if node < NODES {
+        if node < NODES && !can_roll_back {
             let versions = versions(cluster, node).await?;
             ensure!(
                 versions == BTreeSet::from([1]),
@@ -272,9 +275,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     })
     .await?;
     go_on(&steady, &counting).await?;
-    println!(
-        "every group went over to state machine version {RAISED}, and none before the last node was new"
-    );
+    println!("every group went over to state machine version {RAISED}");
 
     handed.stop.store(true, Ordering::Relaxed);
     counting.stop.store(true, Ordering::Relaxed);
@@ -295,6 +296,14 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         counting.longest_us.load(Ordering::Relaxed) / 1_000
     );
     upgraded(&old, &new).await?;
+    if can_roll_back {
+        cluster.stop(NODES).await?;
+        cluster.exchange_program(NODES, &options.old, &[]);
+        cluster.start_node(NODES)?;
+        whole(&new).await?;
+        println!("node {NODES} is rolled back to the old binary");
+        return upgraded(&old, &new).await;
+    }
     refused(cluster, options).await?;
     whole(&new).await
 }
@@ -306,7 +315,7 @@ fn run_new(cluster: &mut Cluster, node: u16, options: &Options) -> Result<()> {
     cluster.start_node(node)
 }
 
-/// The state machine versions of all groups on the nodes up to this one, which run the new binary.
+/// The state machine versions of all groups on the nodes up to this one.
 async fn versions(cluster: &Cluster, last: u16) -> Result<BTreeSet<u64>> {
     let mut found = BTreeSet::new();
     for node in 1..=last {
