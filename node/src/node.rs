@@ -46,6 +46,8 @@ pub struct Node {
     pub(crate) machines: Machines,
     /// Every replica that the folder held was opened, or stays closed.
     pub(crate) is_whole: AtomicBool,
+    /// Readiness is waiting for replicas to catch up after the start.
+    pub(crate) is_catching_up: AtomicBool,
     /// It is about to stop.
     pub(crate) is_leaving: AtomicBool,
 }

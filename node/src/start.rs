@@ -118,6 +118,7 @@ impl Node {
             heard: Mutex::new(None),
             machines: Machines::default(),
             is_whole: AtomicBool::new(false),
+            is_catching_up: AtomicBool::new(!identity.cluster.is_unborn()),
             is_leaving: AtomicBool::new(false),
         });
         health::tell(&node).await;

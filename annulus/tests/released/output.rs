@@ -147,6 +147,7 @@ pub async fn check(cluster: &mut Cluster) {
     ask("explain group", &group.to_string());
     ask("moves cancel", &format!("{id} --dry-run"));
 
+    wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {
         let said = http(&cluster.http(1), path);
         assert!(said.starts_with("HTTP/1.1 200"), "{path}: {said}");

@@ -23,7 +23,8 @@ pub use data::{Batch, Delete, Get, Incr, Put};
 pub use groups::GroupName;
 pub use operate::{
     Consent, ExplainGroup, ExplainId, ExplainNode, Leader, LeaderWhat, Manager, ManagerWhat, Moves,
-    MovesWhat, Node, NodeWhat, Rebalance, RebalanceWhat, SettingName, Settings, SettingsWhat,
+    MovesWhat, Node, NodeCanStop, NodeWhat, Rebalance, RebalanceWhat, SettingName, Settings,
+    SettingsWhat,
 };
 
 const EXAMPLES: &str = "\
@@ -201,9 +202,10 @@ Examples:
   kvctl rebalance apply 4711
   kvctl rebalance pause --yes")]
     Rebalance(Rebalance),
-    /// Drains, removes or changes a node
+    /// Drains, removes or changes a node, or checks that it can be stopped
     #[command(after_help = "\
 Examples:
+  kvctl node can-stop 2 --wait
   kvctl node drain 2 --dry-run
   kvctl node weight 2 1.5
   kvctl node zone 2 east --yes")]
@@ -399,7 +401,11 @@ impl Action {
     /// Whether `--timeout` bounds the whole command, and not each of its operations.
     #[must_use]
     pub fn is_bounded(&self) -> bool {
-        !matches!(self, Self::Bench(_))
+        !matches!(
+            self,
+            Self::Bench(_)
+                | Self::Node(Node { what: NodeWhat::CanStop(NodeCanStop { wait: true, .. }) })
+        )
     }
 
     /// Whether the command can change something, so that its failure leaves the question what happened.

@@ -12,6 +12,8 @@
 //! Unknown nodes, leaders and lags are `None`; sizes are 0 for a node or shard that nobody reported
 //! (the interface promises numbers there; `state` says `down`).
 
+mod catch_up;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_client::Error;
@@ -19,10 +21,12 @@ use annulus_proto::v1;
 use annulus_types::{ClusterId, ErrorKind, token};
 use serde::Serialize;
 
+pub use self::catch_up::{Baseline, Blocker};
+
 /// `kvctl status`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StatusView {
-    /// `healthy`: all data are served and every replica is there; `degraded`: all data are served;
+    /// `healthy`: all data are served and every replica is up to date; `degraded`: all data are served;
     /// `unavailable`: some are not, because their groups have no leader.
     pub verdict: &'static str,
     pub cluster_id: String,
@@ -60,6 +64,8 @@ pub struct NodeView {
     pub homes: usize,
     /// Shards led.
     pub leaders: usize,
+    /// Replicas that are catching up.
+    pub catching_up: usize,
     pub bytes: u64,
     pub disk_free_bytes: u64,
 }
@@ -70,10 +76,11 @@ pub struct GroupTally {
     pub total: usize,
     pub healthy: usize,
     pub no_leader: usize,
+    pub catching_up: usize,
 }
 
 /// Shards by the health of their groups. A shard can be counted as under-replicated, without
-/// leader and moving at once; healthy ones have a leader and all their voters.
+/// leader and moving at once; healthy ones have a leader and all their voters, up to date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ShardTally {
     pub total: usize,
@@ -81,6 +88,7 @@ pub struct ShardTally {
     pub under_replicated: usize,
     pub no_leader: usize,
     pub moving: usize,
+    pub catching_up: usize,
 }
 
 /// `kvctl groups`.
@@ -133,6 +141,7 @@ pub struct ShardView {
 pub struct Cluster<'a> {
     reply: &'a v1::StatusReply,
     table: &'a v1::RoutingTable,
+    baseline: Baseline,
     /// What nodes say of themselves, by node.
     nodes: BTreeMap<u32, &'a v1::NodeStatus>,
     /// What they say of their replicas, with the node, by group and replica.
@@ -149,13 +158,15 @@ struct Health {
     leader: Option<u32>,
     /// Every voter's node runs its replica.
     whole: bool,
+    /// A voter is catching up.
+    catching_up: bool,
     /// A learner is being brought up, or the manager replaces a member.
     moving: bool,
 }
 
 impl Health {
     fn is_healthy(self) -> bool {
-        self.leader.is_some() && self.whole
+        self.leader.is_some() && self.whole && !self.catching_up
     }
 }
 
@@ -173,6 +184,7 @@ impl<'a> Cluster<'a> {
         let mut cluster = Self {
             reply,
             table,
+            baseline: Baseline::default(),
             nodes: BTreeMap::new(),
             replicas: BTreeMap::new(),
             shards: BTreeMap::new(),
@@ -195,6 +207,14 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
+    /// Like [`Cluster::new`], and counts voters below the baseline as catching up.
+    ///
+    /// # Errors
+    /// See [`Cluster::new`].
+    pub fn since(reply: &'a v1::StatusReply, baseline: &Baseline) -> Result<Self, Error> {
+        Ok(Self { baseline: baseline.clone(), ..Self::new(reply)? })
+    }
+
     /// `kvctl status`.
     #[must_use]
     pub fn status(&self) -> StatusView {
@@ -204,14 +224,14 @@ impl<'a> Cluster<'a> {
             health.values().copied().filter(|&health| wanted(health)).count()
         };
         // A shard of a group that the table does not know has neither leader nor replicas.
-        let homeless = Health { leader: None, whole: false, moving: false };
+        let homeless = Health { leader: None, whole: false, catching_up: false, moving: false };
         let shards = |wanted: fn(Health) -> bool| {
             let of = |group: u64| health.get(&group).copied().unwrap_or(homeless);
             self.table.shards.iter().filter(|shard| wanted(of(shard.group))).count()
         };
         let nodes = self.nodes();
         let is_whole = health.values().all(|health| health.is_healthy())
-            && nodes.iter().all(|node| node.state != "down");
+            && nodes.iter().all(|node| node.state != "down" && node.catching_up == 0);
         let verdict = match is_whole {
             _ if groups(|health| health.leader.is_none()) > 0 => "unavailable",
             true => "healthy",
@@ -231,12 +251,14 @@ impl<'a> Cluster<'a> {
                 total: health.len(),
                 healthy: groups(Health::is_healthy),
                 no_leader: groups(|health| health.leader.is_none()),
+                catching_up: groups(|health| health.catching_up),
             },
             shards: ShardTally {
                 total: self.table.shards.len(),
                 healthy: shards(Health::is_healthy),
                 under_replicated: shards(|health| !health.whole),
                 no_leader: shards(|health| health.leader.is_none()),
+                catching_up: shards(|health| health.catching_up),
                 moving: shards(|health| health.moving),
             },
         }
@@ -314,6 +336,7 @@ impl<'a> Cluster<'a> {
             leaders: shards_where(&|group| {
                 self.leader(group.id).is_some_and(|(node, _)| node == id)
             }),
+            catching_up: self.catching_up().filter(|node| *node == id).count(),
             bytes: status.map_or(0, |status| status.engine_bytes),
             disk_free_bytes: status.map_or(0, |status| status.disk_free_bytes),
         })
@@ -410,13 +433,11 @@ impl<'a> Cluster<'a> {
     }
 
     fn health(&self, route: &v1::GroupRoute) -> Health {
-        let runs = |member: &v1::MemberRoute| {
-            let told = self.replicas.get(&(route.id, member.replica));
-            told.is_some_and(|(node, replica)| *node == member.node && replica.halted.is_empty())
-        };
+        let runs = |member: &v1::MemberRoute| self.running(route.id, member).is_some();
         Health {
             leader: self.leader(route.id).map(|(node, _)| node),
             whole: route.members.iter().filter(|member| !member.learner).all(runs),
+            catching_up: route.members.iter().any(|member| self.is_catching_up(route.id, member)),
             moving: route.members.iter().any(|member| member.learner) || self.is_reseated(route.id),
         }
     }

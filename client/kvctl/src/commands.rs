@@ -7,6 +7,7 @@
 
 pub mod batch;
 pub mod bench;
+pub mod can_stop;
 pub mod completions;
 pub mod consent;
 pub mod data;

@@ -7,7 +7,7 @@
 //! retries and what may have been applied are the client library's business.
 //!
 //! Invariants: `--timeout` bounds the whole command, closing writers included, from the moment when its input has
-//! been read; apart from `bench`, which runs for as long as it is told;
+//! been read; apart from `bench` and `--wait`, where it bounds each request;
 //! the process is never ended here, only `main` does that with the code that [`run`] returns.
 
 mod args;

@@ -2,6 +2,7 @@
 //!
 //! A node is ready while at least one of its replicas can answer, or while it holds none and can tell where others are.
 //! One replica that has failed does not make it unready: the others are served, and the manager replaces that one.
+//! After a start, readiness also waits for the replicas to [catch up](super::catch_up).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use annulus_proto::v1::kv_server::SERVICE_NAME;
 use annulus_types::GroupId;
 use tonic_health::ServingStatus;
 
+use super::catch_up::CatchUp;
 use crate::Node;
 
 /// Between two looks.
@@ -26,6 +28,9 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     };
     if node.tables.current().is_none() {
         return Some("knows no routing table yet".to_owned());
+    }
+    if node.is_catching_up.load(Ordering::Relaxed) {
+        return Some("its replicas are catching up".to_owned());
     }
     let mut groups = host.groups();
     if groups.len() > 1 || host.held().len() > 1 {
@@ -61,7 +66,13 @@ async fn tell_that(node: &Node, is_ready: bool) {
 /// Keeps it up to date until the node stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut told = None;
+    let is_restart = node.is_catching_up.load(Ordering::Relaxed);
+    let mut catch_up = None;
     while !node.env.tasks.is_stopping() {
+        if is_restart && let Some(host) = node.host() {
+            let is_pending = catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host);
+            node.is_catching_up.store(is_pending, Ordering::Relaxed);
+        }
         let is_ready = not_ready(&node).is_none();
         // Who watches hears every word.
         if told.replace(is_ready) != Some(is_ready) {

@@ -70,7 +70,8 @@ impl Default for Layout {
 
 impl Layout {
     /// The default, with other sizes of a log file and of the whole log.
-    pub(crate) fn with_log(segment_mib: u64, budget_mib: u64) -> Self {
+    #[must_use]
+    pub fn with_log(segment_mib: u64, budget_mib: u64) -> Self {
         let setting = |name: &str, mib: u64| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB"));
         let variables = vec![setting("SEGMENT_BYTES", segment_mib), setting("BUDGET", budget_mib)];
         Self { variables, ..Self::default() }

@@ -202,15 +202,20 @@ fn of_process(id: u32) -> Result<(u64, u64)> {
     Ok(((number(11)? + number(12)?) * 10_000, number(21)? * 4096))
 }
 
-/// What a node's `/metrics` say.
+/// The raw response to an HTTP GET.
 #[expect(clippy::disallowed_methods, reason = "the harness looks at the nodes from outside")]
-pub(crate) async fn metrics(addr: &str) -> Result<String> {
+pub(crate) async fn http_get(addr: &str, path: &str) -> Result<String> {
     let mut stream = tokio::net::TcpStream::connect(addr).await?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await?;
     Ok(answer)
+}
+
+/// The metrics page of a node.
+pub(crate) async fn metrics(addr: &str) -> Result<String> {
+    http_get(addr, "/metrics").await
 }
 
 /// The values of a metric, whatever its labels.

@@ -75,6 +75,8 @@ pub struct Node {
 
 #[derive(Debug, Subcommand)]
 pub enum NodeWhat {
+    /// Checks that every group keeps an up-to-date majority without a node; exit code 1 if not
+    CanStop(NodeCanStop),
     /// Takes everything off a node
     Drain(NodeId),
     /// Ends a drain: the node gets its share again
@@ -85,6 +87,16 @@ pub enum NodeWhat {
     Weight(NodeWeight),
     /// Changes the zone of a node; plans by `rebalance plan` go by it
     Zone(NodeZone),
+}
+
+#[derive(Debug, Args)]
+pub struct NodeCanStop {
+    /// The node
+    #[arg(value_name = "ID")]
+    pub id: u32,
+    /// Waits until the node can be stopped; --timeout then bounds each request
+    #[arg(long)]
+    pub wait: bool,
 }
 
 #[derive(Debug, Args)]
@@ -247,6 +259,7 @@ impl Action {
                 NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => {
                     &args.consent
                 }
+                NodeWhat::CanStop(_) => return None,
                 NodeWhat::Weight(args) => &args.consent,
                 NodeWhat::Zone(args) => &args.consent,
             }),

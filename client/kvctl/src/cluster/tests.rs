@@ -112,6 +112,7 @@ fn status_has_the_promised_shape() {
             "shards": 2,
             "homes": homes,
             "leaders": homes,
+            "catching_up": 0,
             "bytes": 1000 * id,
             "disk_free_bytes": 5000,
         })
@@ -125,13 +126,14 @@ fn status_has_the_promised_shape() {
             "paused": null,
             "manager": {"leader": 1, "members": [1, 2]},
             "nodes": [node(1, "z1", 0.5, 1), node(2, "z2", 1.0, 1), node(3, "", 1.5, 0)],
-            "groups": {"total": 2, "healthy": 2, "no_leader": 0},
+            "groups": {"total": 2, "healthy": 2, "no_leader": 0, "catching_up": 0},
             "shards": {
                 "total": 2,
                 "healthy": 2,
                 "under_replicated": 0,
                 "no_leader": 0,
                 "moving": 0,
+                "catching_up": 0,
             },
         })
     );
@@ -196,9 +198,15 @@ fn a_silent_node_is_down_and_what_it_led_has_no_leader() {
     let node = &status.nodes[1];
     assert_eq!((node.id, node.state, node.shards, node.leaders), (2, "down", 2, 0));
     assert_eq!((node.bytes, node.addr.as_str()), (0, "n2:7400"));
-    assert_eq!(status.groups, GroupTally { total: 2, healthy: 0, no_leader: 1 });
-    let expected =
-        ShardTally { total: 2, healthy: 0, under_replicated: 2, no_leader: 1, moving: 0 };
+    assert_eq!(status.groups, GroupTally { total: 2, healthy: 0, no_leader: 1, catching_up: 0 });
+    let expected = ShardTally {
+        total: 2,
+        healthy: 0,
+        under_replicated: 2,
+        no_leader: 1,
+        moving: 0,
+        catching_up: 0,
+    };
     assert_eq!(status.shards, expected);
 
     let shard = &cluster.shards(None).unwrap()[1];

@@ -1,13 +1,42 @@
 //! `status`, `nodes`, `groups`, `shards`: one question to the cluster, several ways to look at the
 //! answer. [`crate::cluster`] explains the numbers.
 
-use annulus_client::Error;
+use std::time::Duration;
+
+use annulus_client::{Client, Error};
 use annulus_proto::v1::StatusReply;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::Shards;
-use crate::cluster::{Cluster, GroupView, MemberView, NodeView, ShardView, StatusView};
+use crate::cluster::{Baseline, Cluster, GroupView, MemberView, NodeView, ShardView, StatusView};
 use crate::commands::Context;
 use crate::output::{Answer, Table, commas, human_bytes, numbers, or_dash, pairs, words};
+
+/// A replica that trails its group by more than this is catching up.
+const MAX_LAG: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Samples the status until every voter has reached the first sample's positions, or [`MAX_LAG`] has passed.
+/// Returns the last sample that arrived within `limit`, and the baseline.
+///
+/// # Errors
+/// Those of the client library, for the first sample; `NotReady` while there is no cluster.
+pub async fn sample(client: &Client, limit: Duration) -> Result<(StatusReply, Baseline), Error> {
+    let deadline = Instant::now() + limit;
+    let mut reply = client.status(false).await?;
+    let (baseline, began) = (Baseline::of(&reply), Instant::now());
+    while Cluster::since(&reply, &baseline)?.catching_up().next().is_some()
+        && began.elapsed() < MAX_LAG
+    {
+        let next = async {
+            sleep(SAMPLE_INTERVAL).await;
+            client.status(false).await
+        };
+        let Ok(Ok(next)) = timeout_at(deadline, next).await else { break };
+        reply = next;
+    }
+    Ok((reply, baseline))
+}
 
 async fn ask(context: &Context) -> Result<StatusReply, Error> {
     context.connect().await?.status(false).await
@@ -18,8 +47,8 @@ async fn ask(context: &Context) -> Result<StatusReply, Error> {
 /// # Errors
 /// Those of the client library; `NotReady` while there is no cluster.
 pub async fn status(context: &Context) -> Result<Answer, Error> {
-    let reply = ask(context).await?;
-    Ok(Answer::one(context.format, &Cluster::new(&reply)?.status(), status_table))
+    let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
+    Ok(Answer::one(context.format, &Cluster::since(&reply, &baseline)?.status(), status_table))
 }
 
 /// `kvctl nodes`.
@@ -27,8 +56,8 @@ pub async fn status(context: &Context) -> Result<Answer, Error> {
 /// # Errors
 /// Those of the client library; `NotReady` while there is no cluster.
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
-    let reply = ask(context).await?;
-    Ok(Answer::list(context.format, &Cluster::new(&reply)?.nodes(), nodes_table))
+    let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
+    Ok(Answer::list(context.format, &Cluster::since(&reply, &baseline)?.nodes(), nodes_table))
 }
 
 /// `kvctl groups`.
@@ -70,14 +99,17 @@ fn status_table(status: &StatusView) -> String {
         ("table version", status.table_version.to_string()),
         ("manager", format!("{manager}, members {}", commas(&status.manager.members))),
         ("moves", moves.to_owned()),
-        ("groups", tally(groups.total, groups.no_leader, groups.healthy)),
-        ("shards", tally(shards.total, shards.no_leader, shards.healthy) + &moving),
+        ("groups", tally(groups.total, groups.no_leader, groups.healthy, groups.catching_up)),
+        (
+            "shards",
+            tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up) + &moving,
+        ),
     ]);
     let nodes = Table::of(
         &status.nodes,
         [
             (numbers("node"), |node| node.id.to_string()),
-            (words("state"), |node| node.state.to_owned()),
+            (words("state"), |node| state(node)),
             (words("address"), |node| node.addr.clone()),
             (words("zone"), |node| zone(node)),
             (numbers("shards"), |node| node.shards.to_string()),
@@ -95,31 +127,39 @@ fn verdict(status: &StatusView) -> String {
     let groups = &status.groups;
     let down: Vec<u32> =
         status.nodes.iter().filter(|node| node.state == "down").map(|node| node.id).collect();
-    let reason = match down.as_slice() {
-        [] => "some replicas are missing".to_owned(),
-        [one] => format!("node {one} is down"),
-        several => format!("nodes {} are down", commas(several)),
+    let mut reasons = match down.as_slice() {
+        [] if status.shards.under_replicated > 0 => vec!["some replicas are missing".to_owned()],
+        [] => Vec::new(),
+        [one] => vec![format!("node {one} is down")],
+        several => vec![format!("nodes {} are down", commas(several))],
     };
+    reasons.extend(status.nodes.iter().filter_map(|node| match node.catching_up {
+        0 => None,
+        1 => Some(format!("1 replica on node {} is catching up", node.id)),
+        count => Some(format!("{count} replicas on node {} are catching up", node.id)),
+    }));
+    let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
     match status.verdict {
         "healthy" => "All data are served, and every replica is there.".to_owned(),
-        "degraded" => format!("All data are served; {reason}."),
+        "degraded" => format!("All data are served{reasons}."),
         _ => format!(
-            "Part of the data is not served: {} of {} groups have no leader; {reason}.",
+            "Part of the data is not served: {} of {} groups have no leader{reasons}.",
             groups.no_leader, groups.total
         ),
     }
 }
 
 /// Groups or shards: whether they are served comes first.
-fn tally(total: usize, no_leader: usize, healthy: usize) -> String {
+fn tally(total: usize, no_leader: usize, healthy: usize, catching_up: usize) -> String {
     let served = match no_leader {
         0 => format!("{total}, all with a leader"),
         some => format!("{total}, {some} without leader"),
     };
+    let replica = if catching_up > 0 { "an up-to-date replica" } else { "a replica" };
     match total - healthy {
         0 => format!("{served} and all replicas"),
-        missing if no_leader == 0 => format!("{served}; {missing} lack a replica"),
-        missing => format!("{served}; {missing} lack a replica or the leader"),
+        missing if no_leader == 0 => format!("{served}; {missing} lack {replica}"),
+        missing => format!("{served}; {missing} lack {replica} or the leader"),
     }
 }
 
@@ -128,7 +168,7 @@ fn nodes_table(nodes: &[NodeView]) -> String {
         nodes,
         [
             (numbers("id"), |node| node.id.to_string()),
-            (words("state"), |node| node.state.to_owned()),
+            (words("state"), |node| state(node)),
             (words("client"), |node| node.addr.clone()),
             (words("peer"), |node| node.peer_addr.clone()),
             (words("http"), |node| node.http_addr.clone()),
@@ -180,6 +220,11 @@ fn shards_table(shards: &[ShardView]) -> String {
         ],
     )
     .to_string()
+}
+
+fn state(node: &NodeView) -> String {
+    let catching_up = if node.catching_up > 0 { ", catching up" } else { "" };
+    format!("{}{catching_up}", node.state)
 }
 
 fn zone(node: &NodeView) -> String {

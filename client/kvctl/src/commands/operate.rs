@@ -14,6 +14,7 @@ use crate::args::{
     NodeWhat, Rebalance, RebalanceWhat, SettingName, Settings, SettingsWhat,
 };
 use crate::commands::Context;
+use crate::commands::can_stop::can_stop;
 use crate::commands::plan::{
     DecisionView, MoveView, PlanView, decisions_lines, moves_table, plan_table,
 };
@@ -120,11 +121,13 @@ pub async fn rebalance(context: &Context, args: &Rebalance) -> Result<Answer, Er
 /// Those of the client library.
 pub async fn node(context: &Context, args: &Node) -> Result<Answer, Error> {
     let consent = match &args.what {
+        NodeWhat::CanStop(args) => return can_stop(context, args).await,
         NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => &args.consent,
         NodeWhat::Weight(args) => &args.consent,
         NodeWhat::Zone(args) => &args.consent,
     };
-    change(context, &of_node(args), consent).await
+    let wish = of_node(args).expect("the other node commands are changes");
+    change(context, &wish, consent).await
 }
 
 /// `kvctl leader`.

@@ -39,7 +39,7 @@ pub fn wish(action: &Action) -> Result<Option<Wish>, Error> {
     match action {
         Action::Moves(args) => Ok(of_moves(args)),
         Action::Rebalance(args) => Ok(of_rebalance(args)),
-        Action::Node(args) => Ok(Some(of_node(args))),
+        Action::Node(args) => Ok(of_node(args)),
         Action::Leader(args) => Ok(Some(of_leader(args))),
         Action::Settings(args) => of_settings(args),
         _ => Ok(None),
@@ -65,14 +65,15 @@ pub fn of_rebalance(args: &Rebalance) -> Option<Wish> {
 
 /// Of `node`.
 #[must_use]
-pub fn of_node(args: &Node) -> Wish {
-    match &args.what {
+pub fn of_node(args: &Node) -> Option<Wish> {
+    Some(match &args.what {
+        NodeWhat::CanStop(_) => return None,
         NodeWhat::Drain(args) => Wish::Node(args.id, Change::Draining(true)),
         NodeWhat::Undrain(args) => Wish::Node(args.id, Change::Draining(false)),
         NodeWhat::Remove(args) => Wish::Node(args.id, Change::Remove(v1::Plain {})),
         NodeWhat::Weight(args) => Wish::Node(args.id, Change::Weight(args.hundredths)),
         NodeWhat::Zone(args) => Wish::Node(args.id, Change::Zone(args.zone.clone())),
-    }
+    })
 }
 
 /// Of `leader`.

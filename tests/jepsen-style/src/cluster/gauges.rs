@@ -37,8 +37,25 @@ impl Cluster {
         })
     }
 
+    /// The peak resident memory of a node, in MiB.
+    ///
+    /// # Errors
+    /// When the node is not running, or the system is not Linux.
+    pub fn peak_mib(&self, node: u16) -> Result<u64> {
+        Ok(self.gauges(node)?.peak_mib)
+    }
+
+    /// Whether `/readyz` of a node answers 200.
+    pub async fn is_ready(&self, node: u16) -> bool {
+        let response = load::http_get(&self.http(node), "/readyz").await;
+        response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+    }
+
     /// A metric of a node, summed over its labels.
-    pub(crate) async fn metric(&self, node: u16, name: &str) -> Result<u64> {
+    ///
+    /// # Errors
+    /// When the node does not answer.
+    pub async fn metric(&self, node: u16, name: &str) -> Result<u64> {
         Ok(load::sum(&load::metrics(&self.http(node)).await?, name))
     }
 }

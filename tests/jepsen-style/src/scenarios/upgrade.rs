@@ -256,6 +256,9 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     // The first release has neither this metric nor the next version.
     let can_roll_back = !versions(cluster, 1).await?.is_empty();
     for node in cluster.nodes() {
+        let words = ["node", "can-stop", &node.to_string(), "--wait"];
+        let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &words)).await;
+        can_stop.with_context(|| format!("node {node} cannot be stopped"))??;
         cluster.stop(node).await?;
         run_new(cluster, node, options)?;
         whole(&new).await?;

@@ -1,0 +1,75 @@
+//! A restarted node is neither ready nor healthy until it has caught up, unless it cannot reach a leader.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+use std::path::Path;
+
+use annulus_client::{Client, Consistency};
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::wait_until;
+use serde_json::Value;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+const KEYS: u64 = 96;
+const VALUE_BYTES: usize = 256 * 1024;
+
+async fn kvctl(cluster: &Cluster, words: &str) -> (i32, Value) {
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command.args(["kvctl", "--timeout", "30s", "--endpoints", &cluster.endpoint(1)]);
+    let output = command.args(words.split(' ')).kill_on_drop(true).output();
+    let output = tokio::time::timeout(READY, output).await.unwrap().unwrap();
+    (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap_or_default())
+}
+
+async fn keys_at(cluster: &Cluster, node: u16) -> u64 {
+    let client = Client::connect([cluster.endpoint(node)]).await.unwrap();
+    client.status(true).await.unwrap().nodes[0].shards.iter().map(|shard| shard.keys).sum()
+}
+
+#[tokio::test]
+async fn readiness_status_and_can_stop_wait_for_a_restarted_node() {
+    // At this rate the snapshot of 24 MiB takes about nine seconds.
+    let flags = vec!["--snapshot-rate=8MiB".to_owned()];
+    let layout = Layout { lanes: 1, flags, ..Layout::with_log(1, 4) };
+    let mut cluster = Cluster::start_as(Path::new(PROGRAM), "catch-up", &layout).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    assert_eq!(kvctl(&cluster, "node can-stop 3 --wait").await.0, 0);
+    assert_eq!(kvctl(&cluster, "node can-stop 9 --wait").await.0, 2);
+    cluster.stop(3).await.unwrap();
+    assert_eq!(kvctl(&cluster, "node can-stop 2").await.0, 1);
+    for n in 0..KEYS {
+        client.put(format!("{{one}}{n}"), vec![7; VALUE_BYTES]).deadline(READY).await.unwrap();
+    }
+    for node in [1, 2] {
+        wait_until("the log is cut", READY, || async {
+            cluster.metric(node, "annulus_wal_bytes").await.unwrap() < 12 << 20
+        })
+        .await
+        .unwrap();
+    }
+
+    cluster.start_node(3).unwrap();
+    let ready = async {
+        wait_until("node 3 is ready", READY, || cluster.is_ready(3)).await.unwrap();
+        assert_eq!(keys_at(&cluster, 3).await, KEYS, "ready too soon");
+    };
+    let can_stop = async {
+        assert_eq!(kvctl(&cluster, "node can-stop 2 --wait").await.1["can_stop"], true);
+        assert_eq!(keys_at(&cluster, 3).await, KEYS, "stoppable too soon");
+    };
+    let shown = wait_until("status shows node 3 catching up", READY, || async {
+        let (_, status) = kvctl(&cluster, "status").await;
+        status["verdict"] == "degraded" && status["nodes"][2]["catching_up"].as_u64() > Some(0)
+    });
+    tokio::join!(ready, can_stop, shown).2.unwrap();
+    cluster.stop(2).await.unwrap();
+    client.put("{one}last", "1").deadline(READY).await.unwrap();
+
+    // A node that starts without any leader serves the data that it has.
+    cluster.stop(1).await.unwrap();
+    cluster.kill(3).unwrap();
+    cluster.start_node(1).unwrap();
+    wait_until("the isolated node is ready", READY, || cluster.is_ready(1)).await.unwrap();
+    let found = client.get("{one}0").consistency(Consistency::Any).deadline(READY).await.unwrap();
+    assert_eq!(found.value.unwrap().len(), VALUE_BYTES);
+}

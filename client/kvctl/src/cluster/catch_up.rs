@@ -1,0 +1,187 @@
+//! Finds replicas that are catching up, and decides whether a node can be stopped.
+//!
+//! Under load every follower trails its leader by a few entries, so one sample of log positions proves nothing. A
+//! replica counts as caught up once it has applied everything that its group had applied in a slightly earlier
+//! sample, the *baseline*. This needs only fields that nodes of every release report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_client::Error;
+use annulus_proto::v1;
+use annulus_types::GroupId;
+use serde::Serialize;
+
+use super::Cluster;
+use crate::output::commas;
+
+/// The highest applied index of each group at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Baseline(BTreeMap<u64, u64>);
+
+impl Baseline {
+    /// The positions in a status reply.
+    #[must_use]
+    pub fn of(reply: &v1::StatusReply) -> Self {
+        let mut applied = BTreeMap::new();
+        for replica in reply.nodes.iter().flat_map(|node| &node.replicas) {
+            let index = applied.entry(replica.group).or_default();
+            *index = replica.applied_index.max(*index);
+        }
+        Self(applied)
+    }
+}
+
+/// A group that depends on the node that is to be stopped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Blocker {
+    pub group: u64,
+    pub reason: String,
+    /// The group is too small to spare any voter, so waiting does not help.
+    pub permanent: bool,
+}
+
+impl<'a> Cluster<'a> {
+    /// The members of every group, including the manager's.
+    fn memberships(&self) -> impl Iterator<Item = (u64, &'a [v1::MemberRoute])> {
+        let data = self.table.groups.iter().map(|group| (group.id, &group.members[..]));
+        data.chain([(GroupId::MANAGER.0, &self.reply.manager[..])])
+    }
+
+    /// The member's own report, if its node answered and the replica is running.
+    pub(super) fn running(
+        &self,
+        group: u64,
+        member: &v1::MemberRoute,
+    ) -> Option<&'a v1::ReplicaStatus> {
+        let (node, replica) = self.replicas.get(&(group, member.replica))?;
+        (*node == member.node && replica.halted.is_empty()).then_some(*replica)
+    }
+
+    /// Whether the member is a running voter that has not reached the baseline.
+    pub(super) fn is_catching_up(&self, group: u64, member: &v1::MemberRoute) -> bool {
+        let target = self.baseline.0.get(&group).copied().unwrap_or(0);
+        !member.learner && self.running(group, member).is_some_and(|it| it.applied_index < target)
+    }
+
+    /// The node of each voter that is catching up.
+    pub fn catching_up(&self) -> impl Iterator<Item = u32> {
+        self.memberships().flat_map(move |(group, members)| {
+            members.iter().filter(move |it| self.is_catching_up(group, it)).map(|it| it.node)
+        })
+    }
+
+    /// The groups that could stop serving without `node`.
+    ///
+    /// # Errors
+    /// `BadRequest` for an unknown node.
+    pub fn blockers(&self, node: u32) -> Result<Vec<Blocker>, Error> {
+        let known: BTreeSet<u32> = self.nodes().iter().map(|node| node.id).collect();
+        if !known.contains(&node) {
+            let problem =
+                format!("the cluster has no node {node}; its nodes are {}", commas(known));
+            return Err(Error::bad_request("node", problem));
+        }
+        // The routing table may not list a new member yet.
+        let hosted = self.memberships().filter(|(group, members)| {
+            members.iter().any(|member| member.node == node)
+                || self
+                    .replicas_of(*group)
+                    .any(|(at, replica)| at == node && replica.halted.is_empty())
+        });
+        Ok(hosted.filter_map(|(group, members)| self.blocker(node, group, members)).collect())
+    }
+
+    fn blocker(&self, node: u32, group: u64, members: &[v1::MemberRoute]) -> Option<Blocker> {
+        let blocked = |reason: String| Some(Blocker { group, reason, permanent: false });
+        let Some((leader, _)) = self.leader(group) else { return blocked("no leader".to_owned()) };
+        if members.is_empty() || members.iter().any(|it| it.learner) || self.is_reseated(group) {
+            return blocked("a replica is being moved (see `kvctl moves`)".to_owned());
+        }
+        let others: Vec<_> = members.iter().filter(|member| member.node != node).collect();
+        let Some(spare) = others.len().checked_sub(members.len() / 2 + 1) else {
+            let reason = format!("only {} of the 3 replicas needed to spare one", members.len());
+            return Some(Blocker { group, reason, permanent: true });
+        };
+        let problem = |member: &v1::MemberRoute| {
+            let state = match self.running(group, member) {
+                None if !self.nodes.contains_key(&member.node) => "is down",
+                None => "has no working replica",
+                Some(_) if self.is_catching_up(group, member) => "is catching up",
+                Some(replica) if replica.leader != Some(leader) => "has no contact with the leader",
+                Some(_) => return None,
+            };
+            Some(format!("node {} {state}", member.node))
+        };
+        let problems: BTreeSet<String> = others.into_iter().filter_map(problem).collect();
+        if problems.len() > spare { blocked(commas(problems)) } else { None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::tests::reply;
+
+    /// Every replica knows its leader. Node 3 is four entries behind, and the manager has two voters.
+    fn connected() -> v1::StatusReply {
+        let mut reply = reply();
+        for replica in reply.nodes.iter_mut().flat_map(|node| &mut node.replicas) {
+            replica.leader = Some(if replica.group == 11 { 2 } else { 1 });
+        }
+        reply
+    }
+
+    fn reasons(reply: &v1::StatusReply, node: u32) -> Vec<String> {
+        let baseline = Baseline::of(&connected());
+        let blockers = Cluster::since(reply, &baseline).unwrap().blockers(node).unwrap();
+        blockers.into_iter().filter(|it| it.group != 0).map(|it| it.reason).collect()
+    }
+
+    #[test]
+    fn a_follower_is_caught_up_at_the_baseline_even_if_the_leader_moved_on() {
+        let mut reply = connected();
+        let baseline = Baseline::of(&reply);
+        let status = Cluster::since(&reply, &baseline).unwrap().status();
+        assert_eq!((status.verdict, status.groups.healthy), ("degraded", 0));
+        assert_eq!((status.groups.catching_up, status.nodes[2].catching_up), (2, 2));
+        assert_eq!(reasons(&reply, 2), ["node 3 is catching up"; 2]);
+        assert_eq!(reasons(&reply, 3), [""; 0]);
+
+        for replica in reply.nodes.iter_mut().flat_map(|node| &mut node.replicas) {
+            replica.applied_index += 4;
+        }
+        assert_eq!(Cluster::since(&reply, &baseline).unwrap().status().verdict, "healthy");
+        assert_eq!(reasons(&reply, 2), [""; 0]);
+    }
+
+    #[test]
+    fn unavailable_voters_and_moves_block_a_stop() {
+        let after = |change: fn(&mut v1::StatusReply)| {
+            let mut reply = connected();
+            change(&mut reply);
+            reasons(&reply, 3)
+        };
+        assert_eq!(after(|it| drop(it.nodes.remove(1))), ["node 2 is down", "no leader"]);
+        assert_eq!(
+            after(|it| it.nodes[1].replicas[0].halted = "corrupt".into()),
+            ["node 2 has no working replica"]
+        );
+        assert_eq!(
+            after(|it| it.nodes[1].replicas[0].leader = None),
+            ["node 2 has no contact with the leader"]
+        );
+        let moving = after(|it| it.table.as_mut().unwrap().groups[0].members[1].learner = true);
+        assert!(moving[0].contains("being moved"), "{moving:?}");
+    }
+
+    #[test]
+    fn a_manager_with_two_voters_can_spare_neither() {
+        let reply = connected();
+        let cluster = Cluster::new(&reply).unwrap();
+        assert!(matches!(
+            cluster.blockers(1).unwrap()[..],
+            [Blocker { group: 0, permanent: true, .. }]
+        ));
+        assert!(cluster.blockers(9).unwrap_err().to_string().contains("its nodes are 1, 2, 3"));
+    }
+}
