@@ -36,7 +36,7 @@ async fn use_all_groups(kv: &mut KvClient<Channel>, round: u32) {
         assert_eq!(kv.get(request(get)).await.unwrap().into_inner().value, value);
     }
     let keys = (0..=KEYS).map(|n| format!("key-{n}").into()).collect();
-    let all = request(v1::MultiGetRequest { header: None, keys });
+    let all = request(v1::MultiGetRequest { keys, ..Default::default() });
     let all = kv.multi_get(all).await.unwrap().into_inner();
     assert!(all.errors.is_empty(), "{:?}", all.errors);
     let found = all.results.iter().filter(|it| **it == i32::from(v1::KeyResult::Found)).count();

@@ -135,6 +135,13 @@ async fn calls_of_one_message_keep_their_order_and_are_answered_one_by_one() {
     line.answers(50).await;
     assert!(line.replies.message().await.unwrap().is_none());
 
+    // An oversized message fails the stream, after earlier calls are answered.
+    let mut line = Line::to(&cluster, node).await;
+    line.send([put("before", "1")]);
+    line.send([put("huge", vec![0; annulus_types::limits::DECODE_BYTES])]);
+    assert!(matches!(line.answers(1).await.0[&0], Answer::Written(_)));
+    assert_eq!(line.replies.message().await.unwrap_err().code(), tonic::Code::OutOfRange);
+
     // Without a majority nothing is decided: the node goes on saying that it is there, and takes no more than the
     // limit. What is refused for that was not queued.
     let mut line = Line::to(&cluster, node).await;

@@ -1,7 +1,7 @@
 //! How the memory of a node is shared out.
 //!
 //! One number bounds what it keeps: caches, entries of the log, changes on their way to the engine, operations that
-//! wait. Memory of connections in use comes on top, as does the allocator's own.
+//! wait, unsent replies. Memory of connections in use comes on top, as does the allocator's own.
 
 /// Bytes for each part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub struct Memory {
     pub log_tail: usize,
     /// Operations that wait for their groups.
     pub queues: usize,
+    /// Unsent replies, on the client port and again on the peer port.
+    pub replies: usize,
 }
 
 impl Memory {
@@ -21,7 +23,13 @@ impl Memory {
     #[must_use]
     pub fn of(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX);
-        Self { engine: bytes / 4, backlog: eighth, log_tail: eighth, queues: eighth }
+        Self {
+            engine: bytes / 4,
+            backlog: eighth,
+            log_tail: eighth,
+            queues: eighth,
+            replies: eighth,
+        }
     }
 
     /// Of one of which nobody said anything.

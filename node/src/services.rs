@@ -10,8 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_runtime::{Listener, OnEnd};
+use annulus_server::kv::{ReplyBudget, Unsent};
 use annulus_server::{KvService, RoutesService};
 use annulus_types::limits::{CLIENT_WINDOW_BYTES, DECODE_BYTES};
+use http_body_util::BodyExt as _;
+use hyper::Response;
+use tonic::body::Body;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::MapResponseLayer;
 
@@ -42,11 +47,16 @@ impl Node {
         use annulus_proto::v1::kv_server::KvServer;
         use annulus_proto::v1::peer_server::PeerServer;
         use annulus_proto::v1::routes_server::RoutesServer;
-        let kv = KvServer::new(KvService::new(Arc::clone(&self.serving), self.env.blocking))
+        let reply_bytes = self.options.memory.replies;
+        let kv = KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes);
+        let kv = KvServer::new(kv)
+            .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
-        let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.serving)));
+        let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.serving)))
+            .accept_compressed(Gzip);
         let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
+            .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
         let reflected = || {
             tonic_reflection::server::Builder::configure()
@@ -59,7 +69,7 @@ impl Node {
         let dates = Dates::new(self.env.clock.clone());
         let dated = dates.clone();
         let clients = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |answer| dated.put(answer)))
+            .layer(MapResponseLayer::new(move |answer| dated.put(charge_frames(answer))))
             .initial_stream_window_size(CLIENT_STREAM_BYTES)
             .initial_connection_window_size(CLIENT_WINDOW_BYTES)
             .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MOST))
@@ -68,19 +78,21 @@ impl Node {
             .add_service(kv)
             .add_service(routes)
             .add_service(admin)
-            .add_service(health)
-            .add_service(reflected().build_v1()?)
+            .add_service(health.accept_compressed(Gzip))
+            .add_service(reflected().build_v1()?.accept_compressed(Gzip))
             // Many tools ask for no other one.
-            .add_service(reflected().build_v1alpha()?);
-        let clients_in = incoming(client, Some(client_room()));
+            .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
+        let clients_in = incoming(client, Some(client_room()), ReplyBudget::new(reply_bytes));
         let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
         self.run_server("client server", served);
         let peers = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |answer| dates.put(answer)))
+            .layer(MapResponseLayer::new(move |answer| dates.put(charge_frames(answer))))
             .initial_stream_window_size(4 * 1024 * 1024)
             .initial_connection_window_size(8 * 1024 * 1024)
             .add_service(peers);
-        let served = peers.serve_with_incoming_shutdown(incoming(peer, None), self.stopping());
+        // A separate budget: with a shared one, nodes that forward reads to each other could deadlock.
+        let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));
+        let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
         let page = http::run(Arc::clone(self), http);
         self.env.tasks.spawn("http server", OnEnd::StopNode, page);
@@ -103,4 +115,12 @@ impl Node {
             }
         });
     }
+}
+
+/// Keeps a reply charged to its budget until the transport has written it.
+fn charge_frames(mut response: Response<Body>) -> Response<Body> {
+    let Some(unsent) = response.extensions_mut().remove::<Unsent>() else { return response };
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.attach(data))))
+    })
 }

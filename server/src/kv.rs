@@ -1,6 +1,7 @@
 //! The `Kv` service: checks a request (`admit`), finds its shard, asks the group (`read`, `multi`,
 //! `write`), answers with a receipt. `forward` does that for a single call, `pipeline` for many at once. `decide` is
 //! what a read follows, `look` how it looks at shards, `readers` where it may wait for a disk.
+//! `budget` bounds the memory of replies.
 //!
 //! # Invariants
 //!
@@ -11,6 +12,7 @@
 //!   read back.
 
 mod admit;
+mod budget;
 mod decide;
 mod forward;
 mod look;
@@ -34,6 +36,8 @@ use annulus_types::{Error, ErrorKind, NodeId, SessionToken, Token};
 use futures_util::future::BoxFuture;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::budget::Charge;
+pub use self::budget::{ReplyBudget, Unsent};
 pub use self::forward::Forward;
 use self::pipeline::Pipeline;
 use self::readers::Readers;
@@ -99,10 +103,11 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// A service that answers `NotReady` until the node belongs to a cluster.
+    /// A service that answers `NotReady` until the node belongs to a cluster. Disk reads in progress hold about
+    /// `reply_bytes`.
     #[must_use]
-    pub fn new(serving: Arc<ServingCell>, blocking: Blocking) -> Self {
-        Self { serving, readers: Arc::new(Readers::new(blocking)) }
+    pub fn new(serving: Arc<ServingCell>, blocking: Blocking, reply_bytes: usize) -> Self {
+        Self { serving, readers: Arc::new(Readers::new(blocking, reply_bytes)) }
     }
 }
 
@@ -146,9 +151,20 @@ impl Serving {
     }
 }
 
-/// How long the work on a request may take, and what it says.
-fn opened<T>(request: Request<T>) -> (Duration, T) {
-    (admit::working_limit(request.metadata()), request.into_inner())
+/// Splits a request into its time limit, its connection's reply budget and its message.
+fn opened<T>(request: Request<T>) -> (Duration, ReplyBudget, T) {
+    let (metadata, mut extensions, message) = request.into_parts();
+    let budget = extensions.remove().expect("every connection has a reply budget");
+    (admit::working_limit(&metadata), budget, message)
+}
+
+/// A response that stays charged until it is sent.
+fn charged<T>(reply: T, charge: Charge<'_>) -> Response<T> {
+    let mut response = Response::new(reply);
+    if let Some(reservation) = charge.finish() {
+        response.extensions_mut().get_or_insert_default::<Unsent>().push(reservation);
+    }
+    response
 }
 
 /// Makes the methods of [`Kv`] that are calls of a pipeline by themselves. They have the signature that `async_trait`
@@ -164,9 +180,10 @@ macro_rules! single {
             Self: 'f,
         {
             Box::pin(async move {
-                let (limit, request) = opened(request);
-                match self.answer_one(Call::$call(request), limit).await? {
-                    Answer::$answer(reply) => Ok(Response::new(reply)),
+                let (limit, budget, request) = opened(request);
+                let charge = budget.charge();
+                match self.answer_one(Call::$call(request), limit, &charge).await? {
+                    Answer::$answer(reply) => Ok(charged(reply, charge)),
                     _ => Err(Status::internal("an answer of another kind")),
                 }
             })
@@ -182,7 +199,11 @@ impl Kv for KvService {
         &self,
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<Pipeline>, Status> {
-        Ok(Response::new(Pipeline::new(self, request.into_inner())))
+        let (_, budget, requests) = opened(request);
+        let unsent = Unsent::default();
+        let mut response = Response::new(Pipeline::new(self, requests, budget, unsent.clone()));
+        response.extensions_mut().insert(unsent);
+        Ok(response)
     }
 
     single! {
@@ -201,7 +222,9 @@ impl Kv for KvService {
         &self,
         request: Request<v1::MultiGetRequest>,
     ) -> Result<Response<v1::MultiGetReply>, Status> {
-        let (limit, request) = opened(request);
-        Ok(Response::new(self.answer_many(request, limit).await?))
+        let (limit, budget, request) = opened(request);
+        let charge = budget.charge();
+        let reply = self.answer_many(request, limit, &charge).await?;
+        Ok(charged(reply, charge))
     }
 }

@@ -99,7 +99,7 @@ impl MultiGet {
         keys: Vec<Bytes>,
         limit: Duration,
     ) -> Sending<v1::MultiGetReply> {
-        let message = v1::MultiGetRequest { header: Some(header), keys };
+        let message = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 0 };
         let mut kv = kv(channel);
         Box::pin(async move { kv.multi_get(timed(message, limit)).await })
     }

@@ -3,13 +3,13 @@
 //! Each connection of a client is an open file, and the process may have so many only. Some are kept for the node's own
 //! files, for other nodes and for whoever asks how it is: clients beyond that wait until another one goes.
 
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use annulus_runtime::{Listener, Stream};
+use annulus_server::kv::ReplyBudget;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -33,8 +33,9 @@ pub(crate) fn client_room() -> Arc<Semaphore> {
 pub(crate) fn incoming(
     listener: Arc<dyn Listener>,
     room: Option<Arc<Semaphore>>,
+    replies: ReplyBudget,
 ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> {
-    let accepting = Accepting { listener, room, is_held_up: false };
+    let accepting = Accepting { listener, room, replies, is_held_up: false };
     futures_util::stream::unfold(accepting, |mut accepting| async move {
         let next = accepting.next().await;
         Some((Ok(next), accepting))
@@ -44,6 +45,7 @@ pub(crate) fn incoming(
 struct Accepting {
     listener: Arc<dyn Listener>,
     room: Option<Arc<Semaphore>>,
+    replies: ReplyBudget,
     /// Nobody gets in, and that was said.
     is_held_up: bool,
 }
@@ -62,10 +64,14 @@ impl Accepting {
         };
         loop {
             match self.listener.accept().await {
-                Ok((stream, addr)) => {
+                Ok((stream, _)) => {
                     let is_full = |room: &Arc<Semaphore>| room.available_permits() == 0;
                     self.is_held_up &= self.room.as_ref().is_some_and(is_full);
-                    return Incoming { stream, addr, _place: place };
+                    return Incoming {
+                        stream,
+                        replies: self.replies.for_connection(),
+                        _place: place,
+                    };
                 }
                 Err(error) => {
                     self.hold_up(&error);
@@ -87,16 +93,16 @@ impl Accepting {
 /// A connection as tonic wants it.
 pub(crate) struct Incoming {
     stream: Stream,
-    addr: SocketAddr,
+    replies: ReplyBudget,
     /// Let go with the connection.
     _place: Option<OwnedSemaphorePermit>,
 }
 
 impl Connected for Incoming {
-    type ConnectInfo = SocketAddr;
+    type ConnectInfo = ReplyBudget;
 
-    fn connect_info(&self) -> SocketAddr {
-        self.addr
+    fn connect_info(&self) -> ReplyBudget {
+        self.replies.clone()
     }
 }
 

@@ -12,14 +12,15 @@ use annulus_proto::convert::{Item, Items, foreign_status_of, header_of, status_o
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::limits::MULTI_GET_BYTES;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Receipt, Revision};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::budget::Charge;
+use super::multi::{reply_within, value_bytes, value_room};
 use super::pipeline::{admitted, answer_of};
-use super::{KvService, admit};
+use super::{KvService, Serving, admit};
 
 /// Keys of one multi-get that are asked for elsewhere at a time: their values are in memory together.
 const FORWARDED_AT_ONCE: usize = 8;
@@ -48,43 +49,69 @@ fn is_elsewhere(error: &Error) -> bool {
     concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
+/// The error in the form that the caller can read.
+fn status_for(has_routes: bool, error: &Error) -> Status {
+    if has_routes { status_of(error) } else { foreign_status_of(error) }
+}
+
+/// Forwards a call, and charges the value that it returns.
+async fn forward(
+    serving: &Serving,
+    call: Call,
+    limit: Duration,
+    charge: &Charge<'_>,
+) -> Result<Answer, Error> {
+    charge.add(0)?;
+    let answer = serving.forward.forward(call, limit).await?;
+    if let Answer::Found(found) = &answer {
+        charge.add(found.value.len())?;
+    }
+    Ok(answer)
+}
+
+fn left(end: Instant) -> Duration {
+    end.saturating_duration_since(Instant::now())
+}
+
 impl KvService {
     /// Answers a single call.
     pub(super) async fn answer_one(
         &self,
         mut call: Call,
         limit: Duration,
+        charge: &Charge<'_>,
     ) -> Result<Answer, Status> {
         let header = call.header_mut().take();
-        if has_routes(header.as_ref()) {
-            let answered = self.answer_here(header, call, limit).await;
-            return answered.map_err(|error| status_of(&error));
-        }
-        let end = Instant::now() + limit;
-        let here = self.answer_here(header.clone(), call.clone(), limit).await;
-        let answered = match (here, self.serving.peek()) {
-            (Err(error), Some(serving)) if is_elsewhere(&error) => {
-                *call.header_mut() = header;
-                serving.forward.forward(call, end.saturating_duration_since(Instant::now())).await
+        let (has_routes, end) = (has_routes(header.as_ref()), Instant::now() + limit);
+        let attempt = || async {
+            let here = self.answer_here(header.clone(), call.clone(), end, charge).await;
+            match (here, self.serving.peek()) {
+                (Err(error), Some(serving)) if !has_routes && is_elsewhere(&error) => {
+                    let mut call = call.clone();
+                    call.header_mut().clone_from(&header);
+                    forward(serving, call, left(end), charge).await
+                }
+                (here, _) => here,
             }
-            (here, _) => here,
         };
-        answered.map_err(|error| foreign_status_of(&error))
+        // Only the value of a get is charged, so a mutation never runs twice.
+        charge.run(end, attempt).await.flatten().map_err(|error| status_for(has_routes, &error))
     }
 
     async fn answer_here(
         &self,
         header: Option<v1::RequestHeader>,
         call: Call,
-        limit: Duration,
+        end: Instant,
+        charge: &Charge<'_>,
     ) -> Result<Answer, Error> {
         if let Call::Get(call) = call {
             let header = header_of(header.as_ref())?;
             admit::check_key("key", &call.key)?;
-            return self.read(&header, &call.key, limit).await.map(Answer::Found);
+            return self.read(&header, &call.key, end, charge).await.map(Answer::Found);
         }
         let (ready, kind) = admitted(header, call)?;
-        answer_of(&self.judged(ready, limit).await?, &kind)
+        answer_of(&self.judged(ready, left(end)).await?, &kind)
     }
 
     /// Answers a multi-get.
@@ -92,29 +119,31 @@ impl KvService {
         &self,
         request: v1::MultiGetRequest,
         limit: Duration,
+        charge: &Charge<'_>,
     ) -> Result<v1::MultiGetReply, Status> {
-        let has_routes = has_routes(request.header.as_ref());
-        let end = Instant::now() + limit;
-        // A group here that has no quorum must leave time for the keys of other nodes.
-        let limit = if has_routes { limit } else { limit / 2 };
-        let here = async {
+        let (has_routes, end) = (has_routes(request.header.as_ref()), Instant::now() + limit);
+        let attempt = || async {
             let header = admit::multi_get(&request)?;
-            self.read_many(&header, &request.keys, limit).await
+            if has_routes {
+                return self.read_many(&header, &request, end, charge).await;
+            }
+            // A group here that has no quorum must leave time for the keys of other nodes.
+            let items = self.read_many(&header, &request, end - left(end) / 2, charge).await?;
+            Ok(self.read_elsewhere(&request, items, end, charge).await)
         };
-        match here.await {
-            Ok(items) if has_routes => Ok(items.into()),
-            Ok(items) => Ok(self.read_elsewhere(request, items, end).await.into()),
-            Err(error) if has_routes => Err(status_of(&error)),
-            Err(error) => Err(foreign_status_of(&error)),
+        match charge.run(end, attempt).await.flatten() {
+            Ok(items) => Ok(reply_within(items, request.max_reply_bytes)),
+            Err(error) => Err(status_for(has_routes, &error)),
         }
     }
 
     /// Reads through other nodes what this one could not answer, key by key, as far as the reply has room.
     async fn read_elsewhere(
         &self,
-        request: v1::MultiGetRequest,
+        request: &v1::MultiGetRequest,
         mut items: Items,
         end: Instant,
+        charge: &Charge<'_>,
     ) -> Items {
         let Some(serving) = self.serving.peek() else { return items };
         let lacks = |item: &Item| match item {
@@ -123,23 +152,23 @@ impl KvService {
         };
         let places: Vec<usize> =
             items.items.iter().enumerate().filter(|(_, item)| lacks(item)).map(|it| it.0).collect();
-        let size = |item: &Item| if let Item::Found { value, .. } = item { value.len() } else { 0 };
-        let mut bytes: usize = items.items.iter().map(size).sum();
+        let room = value_room(request);
+        let mut bytes: usize = items.items.iter().map(value_bytes).sum();
         for some in places.chunks(FORWARDED_AT_ONCE) {
             // One that waits for its group leaves time for those behind it.
-            let limit = end.saturating_duration_since(Instant::now()) / 2;
-            let is_full = bytes >= MULTI_GET_BYTES;
+            let limit = left(end) / 2;
+            let is_full = bytes >= room || charge.add(0).is_err();
             let asked = some.iter().filter(|_| !is_full).filter_map(|place| {
                 let (header, key) = (request.header.clone(), request.keys.get(*place)?.clone());
-                Some(serving.forward.forward(Call::Get(v1::GetRequest { header, key }), limit))
+                Some(forward(serving, Call::Get(v1::GetRequest { header, key }), limit, charge))
             });
             let mut answers = join_all(asked).await.into_iter();
             for place in some {
-                let item = match answers.next().filter(|_| bytes < MULTI_GET_BYTES) {
+                let item = match answers.next().filter(|_| bytes < room) {
                     Some(answer) => item_of(answer, &mut items.receipts, &mut items.errors),
                     None => Item::LeftOut,
                 };
-                bytes += size(&item);
+                bytes += value_bytes(&item);
                 if let Some(slot) = items.items.get_mut(*place) {
                     *slot = item;
                 }

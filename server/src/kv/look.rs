@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use annulus_engine::EngineError;
 use annulus_proto::convert::Header;
+use annulus_types::limits::VALUE_BYTES;
 use annulus_types::{Error, NamespaceId, Revision};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -91,11 +92,12 @@ impl ShareReader<'_> {
             return near.into_iter().map(Ok).collect();
         }
         let (shards, mut left) = (Arc::clone(shards), *room);
+        let max_bytes = left.min(far.iter().map(|share| share.keys.len() * VALUE_BYTES).sum());
         let job = move || {
             let looks = look_at(&far, &shards, namespace, &mut left, Reach::Disk);
             (looks.into_iter(), left)
         };
-        let mut read = self.readers.run(self.deadline, job).await;
+        let mut read = self.readers.run(self.deadline, max_bytes, job).await;
         if let Ok((_, left)) = &read {
             *room = *left;
         }

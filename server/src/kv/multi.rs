@@ -8,17 +8,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_proto::convert::{Header, Item, Items};
+use annulus_proto::v1;
 use annulus_raft::Group;
 use annulus_types::limits::MULTI_GET_BYTES;
 use annulus_types::{Consistency, Error, ErrorKind, GroupId, Mode, ShardId, token_of};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use prost::Message as _;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::budget::Charge;
 use super::look::Share;
 use super::read::{Answer, Message, Reading, Vouched, Voucher};
 use super::{KvService, Serving};
@@ -52,21 +54,24 @@ impl KvService {
     pub(super) async fn read_many(
         &self,
         header: &Header,
-        keys: &[Bytes],
-        limit: Duration,
+        request: &v1::MultiGetRequest,
+        deadline: Instant,
+        charge: &Charge<'_>,
     ) -> Result<Items, Error> {
-        let deadline = Instant::now() + limit;
+        let keys = &request.keys[..];
         let serving: &Serving = self.serving.get(header)?;
         let mut gathered = Gathered::of(keys.len());
-        let room = Mutex::new(MULTI_GET_BYTES);
+        let room = Mutex::new(value_room(request));
         let (lots, misplaced) = sorted(serving, keys);
         for (places, error) in misplaced {
             gathered.failed(&places, error);
         }
-        let message = Message { readers: &self.readers, serving, header, deadline, room: &room };
-        let parts = parted(serving, header, lots).into_iter();
-        let asked = parts.map(|part| read_part(message, part, keys));
-        for (places, answer) in join_all(asked).await.into_iter().flatten() {
+        let message =
+            Message { readers: &self.readers, serving, header, deadline, room: &room, charge };
+        let parts = parted(serving, header, lots);
+        let answers = join_all(parts.iter().map(|part| read_part(message, part, keys))).await;
+        let places = parts.into_iter().flat_map(Part::into_places);
+        for (places, answer) in places.zip(answers.into_iter().flatten()) {
             match answer {
                 Ok(answer) => gathered.answered(&places, answer),
                 Err(error) => gathered.failed(&places, error),
@@ -115,32 +120,75 @@ pub(super) fn parted(serving: &Serving, header: &Header, lots: Vec<Lot>) -> Vec<
     parts
 }
 
-/// What each shard of a part says about its items.
-pub(super) async fn read_part(message: Message<'_>, part: Part, keys: &[Bytes]) -> Vec<Told> {
-    let mut places = Vec::new();
-    let mut shares_of = |shards: BTreeMap<ShardId, (Arc<Shard>, Vec<usize>)>| {
-        let shares = shards.into_values().map(|(shard, items)| {
+/// Reads a part. Returns one answer per shard, in the order of [`Part::into_places`].
+pub(super) async fn read_part(
+    message: Message<'_>,
+    part: &Part,
+    keys: &[Bytes],
+) -> Vec<Result<Answer, Error>> {
+    let shares_of = |lot: &Lot| {
+        let shares = lot.shards.values().map(|(shard, items)| {
             let asked = items.iter().filter_map(|place| keys.get(*place).cloned()).collect();
-            places.push(items);
-            Arc::new(Share::new(shard, asked, message.header))
+            Arc::new(Share::new(Arc::clone(shard), asked, message.header))
         });
         shares.collect::<Vec<_>>()
     };
-    let answers = match part {
-        Part::Asked(Lot { group, shards }) => {
-            let shares = shares_of(shards);
-            Reading { message, group }.answer(&shares).await
+    match part {
+        Part::Asked(lot) => {
+            Reading { message, group: Arc::clone(&lot.group) }.answer(&shares_of(lot)).await
         }
         Part::Granted(lots) => {
-            let lots = lots.into_iter().map(|(Lot { group, shards }, voucher)| Vouched {
-                group,
-                shares: shares_of(shards),
-                voucher,
-            });
-            message.look(&lots.collect::<Vec<_>>(), Mode::Linearizable).await
+            let lots: Vec<Vouched> = lots
+                .iter()
+                .map(|(lot, voucher)| Vouched {
+                    group: Arc::clone(&lot.group),
+                    shares: shares_of(lot),
+                    voucher: *voucher,
+                })
+                .collect();
+            message.look(&lots, Mode::Linearizable).await
         }
-    };
-    places.into_iter().zip(answers).collect()
+    }
+}
+
+impl Part {
+    /// For each shard, the positions of its keys in the request.
+    pub(super) fn into_places(self) -> impl Iterator<Item = Vec<usize>> {
+        let lots = match self {
+            Self::Asked(lot) => vec![lot],
+            Self::Granted(lots) => lots.into_iter().map(|(lot, _)| lot).collect(),
+        };
+        lots.into_iter().flat_map(|lot| lot.shards.into_values()).map(|(_, places)| places)
+    }
+}
+
+/// The bytes of values after which a multi-get stops reading.
+pub(super) fn value_room(request: &v1::MultiGetRequest) -> usize {
+    match request.max_reply_bytes {
+        0 => MULTI_GET_BYTES,
+        max => MULTI_GET_BYTES.min(max as usize),
+    }
+}
+
+/// Builds the reply, leaving out values from the end until it fits `max_reply_bytes`. The first value always stays.
+pub(super) fn reply_within(mut items: Items, max_reply_bytes: u32) -> v1::MultiGetReply {
+    if max_reply_bytes > 0 {
+        let size = v1::MultiGetReply::from(items.clone()).encoded_len();
+        let mut excess = size.saturating_sub(max_reply_bytes as usize);
+        let mut found = items.items.iter_mut().filter(|item| value_bytes(item) > 0);
+        found.next();
+        while excess > 0
+            && let Some(item) = found.next_back()
+        {
+            excess = excess.saturating_sub(value_bytes(item));
+            *item = Item::LeftOut;
+        }
+    }
+    items.into()
+}
+
+pub(super) fn value_bytes(item: &Item) -> usize {
+    if let Item::Found { value, .. } = item { value.len() } else { 0 }
 }
 
 impl Gathered {

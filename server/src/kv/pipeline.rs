@@ -12,6 +12,7 @@
 //!   refused here, the others of the message are refused too.
 //! - Answers that wait to be sent hold [`ANSWERS_BYTES`] and what was read at once, not more.
 //! - While calls are unanswered, something is said every [`PIPELINE_BEAT`].
+//! - After a message that is too large or malformed, earlier calls are answered, and the stream ends with that error.
 
 mod outbox;
 mod reads;
@@ -40,6 +41,7 @@ use tonic::{Status, Streaming};
 use self::outbox::Fates;
 use self::reads::{Asked, Reads};
 use super::admit::{self, Ready};
+use super::budget::{ReplyBudget, Reservation, Unsent, overloaded};
 use super::write::Judged;
 use super::{KvService, Serving, ServingCell};
 use crate::deadline::working_limit;
@@ -82,25 +84,36 @@ struct GroupLot {
 pub struct Pipeline {
     serving: Arc<ServingCell>,
     requests: Option<Streaming<v1::PipelineRequest>>,
+    /// Why the request stream failed.
+    failure: Option<Status>,
     fates: Arc<Fates>,
     pending: Slab<Pending>,
     reads: Reads,
     /// Unanswered calls, and their bytes.
     open: (usize, usize),
-    answers: VecDeque<v1::PipelineAnswer>,
+    /// The last answer of a read job carries the reservation for all of its values.
+    answers: VecDeque<(v1::PipelineAnswer, Option<Reservation>)>,
+    unsent: Unsent,
     answers_bytes: usize,
     beat: Pin<Box<Sleep>>,
     said: Instant,
 }
 
 impl Pipeline {
-    pub(super) fn new(service: &KvService, requests: Streaming<v1::PipelineRequest>) -> Self {
+    pub(super) fn new(
+        service: &KvService,
+        requests: Streaming<v1::PipelineRequest>,
+        budget: ReplyBudget,
+        unsent: Unsent,
+    ) -> Self {
         Self {
             serving: Arc::clone(&service.serving),
             requests: Some(requests),
+            failure: None,
+            unsent,
             fates: Arc::default(),
             pending: Slab::new(),
-            reads: Reads::new(Arc::clone(&service.readers)),
+            reads: Reads::new(Arc::clone(&service.readers), budget),
             open: (0, 0),
             answers: VecDeque::new(),
             answers_bytes: 0,
@@ -113,7 +126,7 @@ impl Pipeline {
         self.open.0 -= 1;
         self.open.1 -= bytes;
         self.answers_bytes += size_of_answer(&answer);
-        self.answers.push_back(v1::PipelineAnswer { id, answer: Some(answer) });
+        self.answers.push_back((v1::PipelineAnswer { id, answer: Some(answer) }, None));
     }
 
     fn refuse(&mut self, id: u64, bytes: usize, error: &Error) {
@@ -217,10 +230,13 @@ impl Pipeline {
         }
         let (mut answers, mut bytes) = (Vec::with_capacity(self.answers.len()), 0);
         while bytes < PIPELINE_MESSAGE_BYTES
-            && let Some(next) = self.answers.pop_front()
+            && let Some((next, held)) = self.answers.pop_front()
         {
             bytes += next.answer.as_ref().map_or(0, size_of_answer);
             answers.push(next);
+            if let Some(held) = held {
+                self.unsent.push(held);
+            }
         }
         self.answers_bytes -= bytes;
         Some(v1::PipelineReply { answers })
@@ -235,8 +251,9 @@ impl Pipeline {
             let Some(requests) = &mut self.requests else { return };
             match Pin::new(requests).poll_next(cx) {
                 Poll::Ready(Some(Ok(message))) => self.begin(message),
-                // The caller sends nothing more, or is gone.
-                Poll::Ready(Some(Err(_)) | None) => self.requests = None,
+                Poll::Ready(end) => {
+                    (self.requests, self.failure) = (None, end.and_then(Result::err))
+                }
                 Poll::Pending => return,
             }
         }
@@ -250,10 +267,13 @@ impl Pipeline {
         }
         // What is left when a message is full has its turn after the other tasks.
         while self.answers_bytes < PIPELINE_MESSAGE_BYTES
-            && let Poll::Ready(Some(read)) = self.reads.poll_next(cx)
+            && let Poll::Ready(Some((read, held))) = self.reads.poll_next(cx)
         {
             for (id, bytes, answer) in read {
                 self.answer(id, bytes, answer);
+            }
+            if let Some((_, slot @ None)) = self.answers.back_mut() {
+                *slot = held;
             }
         }
     }
@@ -287,14 +307,12 @@ impl Stream for Pipeline {
                 this.said = Instant::now();
                 Poll::Ready(Some(Ok(reply)))
             }
-            None if this.requests.is_none() && this.open.0 == 0 => Poll::Ready(None),
+            None if this.requests.is_none() && this.open.0 == 0 => {
+                Poll::Ready(this.failure.take().map(Err))
+            }
             None => Poll::Pending,
         }
     }
-}
-
-fn overloaded() -> Error {
-    Error { retry_after_ms: 20, ..Error::refused(ErrorKind::Overloaded) }
 }
 
 fn behind() -> Error {

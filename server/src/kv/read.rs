@@ -41,6 +41,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::budget::Charge;
 use super::decide::{self, Before, Position, Step};
 use super::look::{Share, ShareReader};
 use super::readers::Readers;
@@ -80,6 +81,7 @@ pub(super) struct Message<'a> {
     /// Bytes of values that the reply has room for. Held over a look, which may wait for the disk: the next
     /// look must know what this one leaves.
     pub(super) room: &'a Mutex<usize>,
+    pub(super) charge: &'a Charge<'a>,
 }
 
 /// One message's reading from one group.
@@ -105,15 +107,15 @@ impl KvService {
         &self,
         header: &Header,
         key: &Bytes,
-        limit: Duration,
+        deadline: Instant,
+        charge: &Charge<'_>,
     ) -> Result<v1::GetReply, Error> {
-        let deadline = Instant::now() + limit;
         let serving: &Serving = self.serving.get(header)?;
         let (shard, group) = serving.locate(token_of(key))?;
         let shares = [Arc::new(Share::new(shard, vec![key.clone()], header))];
         let room = Mutex::new(usize::MAX);
         let readers = &*self.readers;
-        let message = Message { readers, serving, header, deadline, room: &room };
+        let message = Message { readers, serving, header, deadline, room: &room, charge };
         let answer = Reading { message, group }.answer(&shares).await.pop();
         let lacking = || serving.defect("a read", &NoAnswer);
         let Answer { receipt, values } = answer.ok_or_else(lacking)??;
@@ -302,7 +304,7 @@ impl Message<'_> {
     /// Looks once at every share, and writes the receipts: one answer for each share, in their order.
     pub(super) async fn look(&self, lots: &[Vouched], mode: Mode) -> Vec<Result<Answer, Error>> {
         let shares: Vec<Arc<Share>> = lots.iter().flat_map(|lot| lot.shares.clone()).collect();
-        let looked = {
+        let looked = async {
             let mut room = self.room.lock().await;
             let Self { readers, serving, header, deadline, .. } = *self;
             let reader = ShareReader {
@@ -311,7 +313,19 @@ impl Message<'_> {
                 namespace: header.namespace,
                 deadline,
             };
-            reader.look(shares, &mut room).await
+            self.charge.add(0)?;
+            let looked = reader.look(shares, &mut room).await;
+            let seen = looked.iter().map(|look| match look {
+                Ok(Ok(Looked::Seen(seen))) => seen.bytes(),
+                _ => 0,
+            });
+            self.charge.add(seen.sum()).map(|()| looked)
+        };
+        let looked = match looked.await {
+            Ok(looked) => looked,
+            Err(error) => {
+                return lots.iter().flat_map(|lot| all_failed(&lot.shares, &error)).collect();
+            }
         };
         let whose = lots.iter().flat_map(|lot| lot.shares.iter().map(move |share| (lot, share)));
         whose

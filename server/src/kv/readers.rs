@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - At most [`RUNNING_MOST`] reads run at once and [`ADMITTED_MOST`] have begun or wait; more are refused
-//!   at once (`Overloaded`).
+//! - At most [`RUNNING_MOST`] reads run at once, and fewer if they may be large or memory is small.
+//! - At most [`ADMITTED_MOST`] have begun or wait; more are refused at once (`Overloaded`).
 //! - A read that has begun keeps its place until it ends, also when nobody waits for it any more: a disk
 //!   that hangs stops reads, it does not pile them up.
 //!
@@ -17,16 +17,21 @@
 use std::sync::Arc;
 
 use annulus_runtime::Blocking;
+use annulus_types::limits::{MULTI_GET_BYTES, VALUE_BYTES};
 use annulus_types::{Error, ErrorKind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
+
+use super::budget::overloaded;
 
 /// Threads that reads may hold: more than disks have use for, and far fewer than the runtime has.
 const RUNNING_MOST: usize = 64;
 /// Reads that run or wait.
 const ADMITTED_MOST: usize = 4_096;
-/// When to ask again after a refusal: time enough for a thousand reads that find their blocks cached.
-const RETRY_AFTER_MS: u32 = 20;
+/// A read takes one slot for each of these that it may return.
+const SLOT_BYTES: usize = 2 * VALUE_BYTES;
+/// Enough slots for two of the largest reads.
+const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
 /// See the module.
 pub(super) struct Readers {
@@ -36,8 +41,12 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    pub(super) fn new(blocking: Blocking) -> Self {
-        Self::bounded(blocking, RUNNING_MOST, ADMITTED_MOST)
+    pub(super) fn new(blocking: Blocking, reply_bytes: usize) -> Self {
+        Self::bounded(
+            blocking,
+            (reply_bytes / VALUE_BYTES).clamp(MIN_SLOTS, RUNNING_MOST),
+            ADMITTED_MOST,
+        )
     }
 
     pub(super) fn bounded(blocking: Blocking, running: usize, admitted: usize) -> Self {
@@ -45,20 +54,21 @@ impl Readers {
         Self { blocking, running: Arc::new(running), admitted: Arc::new(admitted) }
     }
 
-    /// Runs `read` and returns what it found. Dropping the future does not end a read that has begun.
+    /// Runs `read`, which returns up to `max_bytes`. Dropping the future does not end a read that has begun.
     ///
     /// # Errors
     /// `Overloaded`, `DeadlineExceeded`, and `NotReady` while the node stops.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,
+        max_bytes: usize,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let Ok(admitted) = Arc::clone(&self.admitted).try_acquire_owned() else {
-            let full = Error::refused(ErrorKind::Overloaded);
-            return Err(Error { retry_after_ms: RETRY_AFTER_MS, ..full });
+            return Err(overloaded());
         };
-        let running = Arc::clone(&self.running).acquire_owned();
+        let slots = (max_bytes / SLOT_BYTES).clamp(1, MIN_SLOTS) as u32;
+        let running = Arc::clone(&self.running).acquire_many_owned(slots);
         let blocking = self.blocking;
         let aside = async move {
             let Ok(running) = running.await else { return Err(stopping()) };
@@ -108,7 +118,7 @@ mod tests {
     async fn reads_leave_the_thread_that_asks() {
         let here = thread::current().id();
         assert_ne!(
-            Readers::new(Blocking::Aside).run(later(), || thread::current().id()).await,
+            Readers::new(Blocking::Aside, 0).run(later(), 0, || thread::current().id()).await,
             Ok(here)
         );
     }
@@ -118,7 +128,7 @@ mod tests {
         let readers = Readers::bounded(Blocking::Aside, 1, 2);
         let (begun, has_begun) = mpsc::channel();
         let (end, ends) = mpsc::channel::<()>();
-        let hanging = readers.run(later(), move || {
+        let hanging = readers.run(later(), 0, move || {
             begun.send(()).unwrap();
             // Ends when the test does.
             let _ = ends.recv();
@@ -128,25 +138,25 @@ mod tests {
         assert!(stopped.is_err(), "it hangs");
         has_begun.recv().unwrap();
 
-        let waiting = readers.run(Instant::now(), || ()).await.unwrap_err();
+        let waiting = readers.run(Instant::now(), 0, || ()).await.unwrap_err();
         assert!(matches!(waiting.kind, ErrorKind::DeadlineExceeded { .. }), "{waiting:?}");
 
-        let mut second = Box::pin(readers.run(later(), || 2));
+        let mut second = Box::pin(readers.run(later(), 0, || 2));
         assert!(timeout_at(Instant::now(), &mut second).await.is_err(), "there is one thread");
-        let third = readers.run(later(), || 3).await.unwrap_err();
-        assert_eq!((third.kind, third.retry_after_ms), (ErrorKind::Overloaded, RETRY_AFTER_MS));
+        let third = readers.run(later(), 0, || 3).await.unwrap_err();
+        assert_eq!(third, overloaded());
 
         // Nobody waits for the first any more, and still it has its place.
         drop(hanging);
         assert!(timeout_at(Instant::now(), &mut second).await.is_err());
         drop(end);
         assert_eq!(second.await, Ok(2));
-        assert_eq!(readers.run(later(), || 3).await, Ok(3));
+        assert_eq!(readers.run(later(), 0, || 3).await, Ok(3));
     }
 
     #[tokio::test]
     #[should_panic(expected = "rotten")]
     async fn a_panic_goes_to_who_asked() {
-        let _ = Readers::new(Blocking::Aside).run(later(), || panic!("rotten")).await;
+        let _ = Readers::new(Blocking::Aside, 0).run(later(), 0, || panic!("rotten")).await;
     }
 }

@@ -339,7 +339,7 @@ impl Kv for Node {
     }
 
     async fn multi_get(&self, request: Request<v1::MultiGetRequest>) -> Answer<v1::MultiGetReply> {
-        let v1::MultiGetRequest { header, keys } = request.into_inner();
+        let v1::MultiGetRequest { header, keys, .. } = request.into_inner();
         let view = self.view(header.as_ref()).map_err(|error| status_of(&error))?;
         let mode = view.mode;
         let (table, refused, room) = {

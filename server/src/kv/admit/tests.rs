@@ -50,13 +50,14 @@ fn bad_input_names_field_and_limit() {
 
 #[test]
 fn many_keys_have_their_limits_too() {
-    let asked = |keys: Vec<Bytes>| multi_get(&v1::MultiGetRequest { header: None, keys });
+    let asked = |keys: Vec<Bytes>| multi_get(&v1::MultiGetRequest { keys, ..Default::default() });
     assert_eq!(asked(vec![text("k"); MULTI_GET_KEYS]), Ok(Header::default()));
     let many = field(asked(vec![text("k"); MULTI_GET_KEYS + 1]).unwrap_err());
     assert!(many.0 == "keys" && many.1.contains("1000"), "{many:?}");
     assert_eq!(field(asked(vec![]).unwrap_err()).0, "keys");
     assert_eq!(field(asked(vec![text("k"), text("")]).unwrap_err()).0, "keys");
-    let named = v1::MultiGetRequest { header: named(9, 4, 2), keys: vec![text("k")] };
+    let named =
+        v1::MultiGetRequest { header: named(9, 4, 2), keys: vec![text("k")], max_reply_bytes: 0 };
     assert_eq!(field(multi_get(&named).unwrap_err()).0, "op");
 }
 

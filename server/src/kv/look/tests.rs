@@ -104,13 +104,13 @@ async fn found(
 async fn each_share_has_its_own_answer_wherever_it_was_read() {
     let keys = ["far 1", "near 1", "far 2", "far 3", "near 2"];
     let shards = shards(&keys);
-    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside), &keys, 100).await;
+    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside, 0), &keys, 100).await;
     let whole: Vec<_> =
         keys.iter().map(|key| Ok(vec![Bytes::from_static(key.as_bytes())])).collect();
     assert_eq!((looks, room), (whole, 100 - 27));
 
     // Rows in memory come first when there is room for some only.
-    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside), &keys, 13).await;
+    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside, 0), &keys, 13).await;
     let read: Vec<usize> = looks.into_iter().map(|look| look.unwrap().len()).collect();
     assert_eq!((read, room), (vec![1, 1, 0, 0, 1], 0));
 }

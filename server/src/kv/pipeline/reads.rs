@@ -19,6 +19,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::kv::budget::{ReplyBudget, Reservation};
 use crate::kv::multi::{Part, Told, parted, read_part, sorted};
 use crate::kv::read::{Message, found};
 use crate::kv::readers::Readers;
@@ -51,18 +52,19 @@ struct Batch {
 }
 
 /// What a job has found.
-type Done = (Arc<Batch>, Vec<Told>);
+type Done = (Arc<Batch>, Vec<Told>, Option<Reservation>);
 
 /// See the module.
 pub(super) struct Reads {
     readers: Arc<Readers>,
+    budget: ReplyBudget,
     waiting: VecDeque<(Arc<Batch>, Part)>,
     running: FuturesUnordered<BoxFuture<'static, Done>>,
 }
 
 impl Reads {
-    pub(super) fn new(readers: Arc<Readers>) -> Self {
-        Self { readers, waiting: VecDeque::new(), running: FuturesUnordered::new() }
+    pub(super) fn new(readers: Arc<Readers>, budget: ReplyBudget) -> Self {
+        Self { readers, budget, waiting: VecDeque::new(), running: FuturesUnordered::new() }
     }
 
     /// Begins reads that share a header. Returns those that are refused at once.
@@ -102,16 +104,24 @@ impl Reads {
         refused.collect()
     }
 
-    /// Answers that are ready; `Ready(None)` when nothing is under way.
-    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Vec<Read>>> {
+    /// Answers that are ready, with the reservation for their values; `Ready(None)` when nothing is under way.
+    pub(super) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<(Vec<Read>, Option<Reservation>)>> {
         while self.running.len() < RUNNING_MOST
             && let Some((batch, part)) = self.waiting.pop_front()
         {
-            self.running.push(Box::pin(read(Arc::clone(&self.readers), batch, part)));
+            self.running.push(Box::pin(read(
+                Arc::clone(&self.readers),
+                self.budget.clone(),
+                batch,
+                part,
+            )));
         }
         self.running
             .poll_next_unpin(cx)
-            .map(|done| done.map(|(batch, told)| self.told(&batch, told)))
+            .map(|done| done.map(|(batch, told, held)| (self.told(&batch, told), held)))
     }
 
     fn told(&mut self, batch: &Arc<Batch>, told: Vec<Told>) -> Vec<Read> {
@@ -146,10 +156,19 @@ fn refused(asked: &Asked, error: &Error) -> Read {
     (asked.id, asked.bytes, Answer::Error(error.into()))
 }
 
-async fn read(readers: Arc<Readers>, batch: Arc<Batch>, part: Part) -> Done {
-    let room = Mutex::new(ROOM_BYTES);
-    let Batch { serving, header, deadline, keys, .. } = &*batch;
-    let message = Message { readers: &readers, serving, header, deadline: *deadline, room: &room };
-    let told = read_part(message, part, keys).await;
-    (batch, told)
+async fn read(readers: Arc<Readers>, budget: ReplyBudget, batch: Arc<Batch>, part: Part) -> Done {
+    let charge = budget.charge();
+    let attempt = || async {
+        let Batch { serving, header, deadline, keys, .. } = &*batch;
+        let (room, charge) = (&Mutex::new(ROOM_BYTES), &charge);
+        let message =
+            Message { readers: &readers, serving, header, deadline: *deadline, room, charge };
+        read_part(message, &part, keys).await
+    };
+    let answers = charge.run(batch.deadline, attempt).await;
+    let told = match answers {
+        Ok(answers) => part.into_places().zip(answers).collect(),
+        Err(error) => part.into_places().map(|places| (places, Err(error.clone()))).collect(),
+    };
+    (batch, told, charge.finish())
 }
