@@ -17,6 +17,9 @@
 //! them. Clock rates may differ by a factor of 4/3, so until `T + 0.75 * lease` on *this* clock
 //! nobody else leads, and what this replica has applied is the newest acknowledged state.
 //!
+//! A transfer overrides promises. This leader latches before its own. An earlier leader's transfer cannot elect its
+//! target, which lacks this leader's committed entry, and cannot end a confirmed promise (R1 e, `replica::promises`).
+//!
 //! # Invariants
 //!
 //! - `open_until` is positive only while the vote that this replica saved last is its own committed

@@ -15,6 +15,7 @@
 //! - A leader's frame counts as heard, and a promise is told, only after openraft accepted the frame. The promise
 //!   does not wait for the disk, as the answer does: an unsynced log is no reason to vote for another, and who
 //!   starts again waits (N3).
+//! - Neither a promise nor an answer confirms a heartbeat while a transfer may end that promise (R1 e).
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -39,7 +40,7 @@ use tonic::{Status, Streaming};
 use crate::group::Group;
 use crate::host::Host;
 use crate::types::{
-    AppendRequest, Malformed, Seeded, TypeConfig, Vote, append_from_wire, log_id_from_wire,
+    AppendRequest, Malformed, Seeded, TypeConfig, append_from_wire, log_id_from_wire,
     log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
 };
 use crate::weaken::Weaken;
@@ -406,29 +407,31 @@ async fn answer(group: &Arc<Group>, body: Body) -> Body {
 async fn answer_append(group: &Arc<Group>, request: v1::AppendRequest) -> Body {
     let Ok(request) = append_from_wire(request) else { return failed("malformed append") };
     let vote = wal_vote(&request.vote);
-    match group.raft.append_entries(request).await {
-        Ok(AppendEntriesResponse::Success) => {
-            group.replica.promises.leader_heard(vote);
-            append_reply(WireAppend::Ok(v1::Plain {}))
-        }
+    let accepted = match group.raft.append_entries(request).await {
+        Ok(AppendEntriesResponse::Success) => WireAppend::Ok(v1::Plain {}),
         Ok(AppendEntriesResponse::PartialSuccess(Some(id))) => {
-            group.replica.promises.leader_heard(vote);
-            append_reply(WireAppend::Partial(log_id_to_wire(&id)))
+            WireAppend::Partial(log_id_to_wire(&id))
         }
-        Ok(AppendEntriesResponse::Conflict) => {
-            group.replica.promises.leader_heard(vote);
-            append_reply(WireAppend::Conflict(v1::Plain {}))
-        }
+        Ok(AppendEntriesResponse::Conflict) => WireAppend::Conflict(v1::Plain {}),
         Ok(AppendEntriesResponse::HigherVote(vote)) => {
-            append_reply(WireAppend::HigherVote(vote_to_wire(&vote)))
+            return append_reply(WireAppend::HigherVote(vote_to_wire(&vote)));
         }
-        Ok(AppendEntriesResponse::PartialSuccess(None)) => failed("nothing was taken"),
-        Err(error) => failed(&error.to_string()),
+        Ok(AppendEntriesResponse::PartialSuccess(None)) => return failed("nothing was taken"),
+        Err(error) => return failed(&error.to_string()),
+    };
+    group.replica.promises.leader_heard(vote);
+    if !may_confirm(group, vote) {
+        return failed("a higher vote is pending or saved");
     }
+    append_reply(accepted)
+}
+
+fn may_confirm(group: &Group, leader: annulus_wal::Vote) -> bool {
+    group.replica.promises.may_confirm(leader) || group.weaken.is(Weaken::ConfirmDuringTransfer)
 }
 
 /// Answers a leader's heartbeat. When the disk is slower than openraft, `promise` is sent before.
-async fn answer_heartbeat(
+pub(crate) async fn answer_heartbeat(
     group: &Arc<Group>,
     request: v1::AppendRequest,
     promise: impl Future<Output = ()>,
@@ -447,11 +450,8 @@ async fn answer_heartbeat(
     }
 }
 
-/// The vote, if openraft has renewed its promise to that leader at `since` or later. It votes for nobody else for one
-/// lease then.
-///
-/// The vote must be saved, too: while a snapshot is installed openraft may know a leader whose vote it has yet to save,
-/// and a transfer that another leader asked for is judged by the saved one.
+/// The vote, if openraft has renewed its promise to that leader at `since` or later and no other leader's transfer can
+/// end the promise. The replica then votes for nobody else for one lease.
 async fn is_renewed(
     group: &Group,
     vote: Option<v1::Vote>,
@@ -470,38 +470,30 @@ async fn is_renewed(
     });
     asked.await.ok()?;
     let vote = told.await.ok().flatten()?;
-    group.replica.promises.has_saved(vote).then_some(vote)
+    may_confirm(group, vote).then_some(vote)
 }
 
-async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) -> Body {
+pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) -> Body {
     let refused =
         |why: &str| Body::VoteReply(v1::VoteReply { failed: why.to_owned(), ..Default::default() });
     if group.replica.promises.is_quarantined() && !request.transfer {
         return refused("in quarantine after a start");
     }
     let Ok(vote) = vote_from_wire(request.vote) else { return refused("malformed vote") };
-    let transfer_from = request.transfer_from.and_then(|from| vote_from_wire(Some(from)).ok());
-    let asked = transfer_from.as_ref().map(wal_vote);
-    if request.transfer && !request.pre && !group.replica.promises.may_lift(wal_vote(&vote), asked)
-    {
-        // Before openraft sees it: a vote that it saves ends the promise to the present leader.
-        return refused("the transfer is not from the leader that was promised to");
-    }
+    let _pending = if request.transfer && !request.pre {
+        let admit = |from| group.replica.promises.admit_transfer(wal_vote(&vote), wal_vote(&from));
+        let Some(pending) = vote_from_wire(request.transfer_from).ok().and_then(admit) else {
+            return refused("the transfer is not from the leader that was promised to");
+        };
+        Some(pending)
+    } else {
+        None
+    };
     let mut rpc = VoteRequest::new(vote, request.last.map(log_id_from_wire));
     rpc.leadership_transfer = request.transfer;
     let answered =
         if request.pre { group.raft.pre_vote(rpc).await } else { group.raft.vote(rpc).await };
     match answered {
-        // A transfer lifts the promise to the leader that asked for it, and to no other: this voter
-        // may have confirmed a newer leader while openraft worked. Nobody is told of the vote then.
-        Ok(response)
-            if request.transfer
-                && !request.pre
-                && response.vote_granted
-                && !lifts_own_promise(group, &vote, transfer_from.as_ref()) =>
-        {
-            refused("the transfer is not from the leader that was promised to")
-        }
         Ok(response) => Body::VoteReply(v1::VoteReply {
             vote: Some(vote_to_wire(&response.vote)),
             last: response.last_log_id.as_ref().map(log_id_to_wire),
@@ -510,12 +502,6 @@ async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) -> Body {
         }),
         Err(error) => refused(&error.to_string()),
     }
-}
-
-/// Whether the vote held before `granted` is the one of the leader that gave its lease up.
-fn lifts_own_promise(group: &Group, granted: &Vote, from: Option<&Vote>) -> bool {
-    let before = group.replica.promises.vote_before(wal_vote(granted));
-    before.is_some() && before == from.map(wal_vote)
 }
 
 async fn answer_transfer(group: &Arc<Group>, request: v1::TransferRequest) -> Body {

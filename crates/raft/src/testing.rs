@@ -46,6 +46,7 @@ mod seed;
 mod shut_gate;
 mod slow_leader;
 mod snapshot;
+mod stale_transfer;
 mod stalled_disks;
 mod strangers;
 mod time_entries;

@@ -15,6 +15,8 @@ pub(crate) enum Weaken {
     IgnoreMembership,
     /// R1 d: let confirms of any vote release a strict read.
     AnyVoteConfirms,
+    /// R1 e: confirm a heartbeat although a transfer's vote request may end the promise.
+    ConfirmDuringTransfer,
     /// H3, R1 c: do not latch before a transfer.
     NoLatchOnTransfer,
     /// R2: do not wait for what followers were told.

@@ -1,4 +1,9 @@
 //! The leaders that a replica has heard of, and its promises to them.
+//!
+//! openraft grants the vote request of a transfer regardless of any promise, and drops the promise when it does. Two
+//! checks under one lock keep that from ending a promise that another leader counts on (R1 e). If the confirmation
+//! comes first, [`Promises::admit_transfer`] refuses the request. If the request comes first,
+//! [`Promises::may_confirm`] withholds the confirmation.
 
 use std::time::Duration;
 
@@ -13,25 +18,32 @@ pub(crate) struct Heard {
     pub(crate) vote: Vote,
 }
 
-/// The votes saved last.
-#[derive(Clone, Copy, Debug, Default)]
+/// The vote saved last, and the transfers that may replace it.
+#[derive(Debug, Default)]
 struct Votes {
-    before: Option<Vote>,
     saved: Option<Vote>,
     saved_at: Option<BootTime>,
+    /// The candidate's vote of each [`PendingTransfer`].
+    pending: Vec<Vote>,
 }
 
-impl Votes {
-    fn save(&mut self, vote: Vote, now: BootTime) {
-        if self.saved != Some(vote) {
-            self.before = self.saved;
+/// An admitted vote request of a transfer. Hold it until openraft has answered: a granted vote is saved by then.
+#[must_use]
+pub(crate) struct PendingTransfer<'a> {
+    votes: &'a Mutex<Votes>,
+    candidate: Vote,
+}
+
+impl Drop for PendingTransfer<'_> {
+    fn drop(&mut self) {
+        let pending = &mut self.votes.lock().pending;
+        if let Some(index) = pending.iter().position(|vote| *vote == self.candidate) {
+            pending.swap_remove(index);
         }
-        self.saved = Some(vote);
-        self.saved_at = Some(now);
     }
 }
 
-/// See the module.
+/// The state that decides whether a replica may vote, campaign or confirm a heartbeat.
 #[derive(Debug)]
 pub(crate) struct Promises {
     clock: Clock,
@@ -82,7 +94,9 @@ impl Promises {
     }
 
     pub(crate) fn vote_saved(&self, vote: Vote, now: BootTime) {
-        self.votes.lock().save(vote, now);
+        let mut votes = self.votes.lock();
+        votes.saved = Some(vote);
+        votes.saved_at = Some(now);
     }
 
     /// The log held this vote at the start.
@@ -94,23 +108,27 @@ impl Promises {
         self.votes.lock().saved_at
     }
 
-    /// Whether this vote is the one saved last.
-    pub(crate) fn has_saved(&self, vote: Vote) -> bool {
-        self.votes.lock().saved == Some(vote)
+    /// Whether a heartbeat of `leader` that openraft has accepted may be confirmed: its vote is the one saved last, and
+    /// no pending transfer can replace it.
+    pub(crate) fn may_confirm(&self, leader: Vote) -> bool {
+        let votes = self.votes.lock();
+        let is_higher = |vote: &Vote| (vote.term, vote.leader) > (leader.term, leader.leader);
+        votes.saved == Some(leader) && !votes.pending.iter().any(is_higher)
     }
 
-    /// The vote that was held right before `vote` was saved; `None` unless `vote` is the last one.
-    pub(crate) fn vote_before(&self, vote: Vote) -> Option<Vote> {
-        let votes = self.votes.lock();
-        votes.before.filter(|_| votes.saved == Some(vote))
-    }
-
-    /// Whether a transfer from the leader of `from` may lift this replica's promise in favour of
-    /// `vote`: it is the leader that was promised to, or the request comes a second time.
-    pub(crate) fn may_lift(&self, vote: Vote, from: Option<Vote>) -> bool {
-        let votes = self.votes.lock();
-        let again = votes.saved == Some(vote) && votes.before == from;
-        from.is_some() && (votes.saved == from || again)
+    /// Admits the vote request of a transfer if this replica still follows the leader `from` that started it, or has
+    /// already saved the candidate's vote.
+    pub(crate) fn admit_transfer(
+        &self,
+        candidate: Vote,
+        from: Vote,
+    ) -> Option<PendingTransfer<'_>> {
+        let mut votes = self.votes.lock();
+        if votes.saved != Some(from) && votes.saved != Some(candidate) {
+            return None;
+        }
+        votes.pending.push(candidate);
+        Some(PendingTransfer { votes: &self.votes, candidate })
     }
 
     pub(crate) fn transfer_asked(&self, from: Vote) {
@@ -138,16 +156,34 @@ mod tests {
         let promises = Promises::new(clock.clone(), Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
-        assert!(!promises.may_lift(wanted, Some(asking)), "nothing was promised to it");
+        let is_admitted = || promises.admit_transfer(wanted, asking).is_some();
+        assert!(!is_admitted(), "nothing was promised to it");
         save(asking);
-        assert!(promises.has_saved(asking) && !promises.has_saved(newer));
-        assert!(promises.may_lift(wanted, Some(asking)));
-        assert!(!promises.may_lift(wanted, None));
+        assert!(is_admitted());
         save(newer);
-        assert!(!promises.may_lift(wanted, Some(asking)), "another leader was promised to since");
+        assert!(!is_admitted(), "another leader was promised to since");
         save(wanted);
-        assert!(promises.may_lift(wanted, Some(newer)), "the same request again");
-        assert_eq!(promises.vote_before(wanted), Some(newer));
-        assert_eq!(promises.vote_before(newer), None);
+        assert!(is_admitted(), "the same request again");
+    }
+
+    #[test]
+    fn a_pending_transfer_withholds_confirmations_from_lower_votes() {
+        let clock = Clock::real();
+        let promises = Promises::new(clock.clone(), Duration::ZERO);
+        let save = |vote| promises.vote_saved(vote, clock.boot());
+        let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
+        save(asking);
+        assert!(!promises.may_confirm(newer), "its vote is not saved yet");
+        let [first, repeated] = [(); 2].map(|()| promises.admit_transfer(wanted, asking).unwrap());
+        save(newer);
+        drop(first);
+        assert!(!promises.may_confirm(newer));
+        drop(repeated);
+        assert!(promises.may_confirm(newer), "both requests were rejected");
+
+        let _pending = promises.admit_transfer(wanted, newer).unwrap();
+        let winner = vote(6, 2, true);
+        save(winner);
+        assert!(promises.may_confirm(winner), "a transfer does not delay its own winner");
     }
 }

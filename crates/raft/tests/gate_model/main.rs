@@ -1,4 +1,7 @@
-//! Rule R1 (who may answer a linearizable read) explored exhaustively in a small model.
+//! Rule R1 (who may answer a linearizable read) explored exhaustively in two small models.
+//!
+//! This file describes and checks the timed model of three voters. The model in `quorums.rs` builds on its result and
+//! covers larger groups, membership changes and the races inside a follower.
 //!
 //! # What is modelled
 //!
@@ -32,8 +35,8 @@
 //! - A replica restarts only while a promise binds it; at any other time a restart could only take
 //!   away what it may do.
 //!
-//! Not modelled: changes of membership and other numbers of voters than three (R1 b), strict reads
-//! (R1 d), the followers' answers (R2), the silence of a leader without a quorum (R1 a).
+//! Neither model covers strict reads (R1 d), the followers' answers (R2) or the silence of a leader
+//! without a quorum (R1 a).
 //!
 //! # Bounds
 //!
@@ -47,6 +50,8 @@
 //! A failure prints the shortest known sequence of steps that leads to it.
 
 mod model;
+mod quorum_tests;
+mod quorums;
 
 use std::collections::BTreeSet;
 
