@@ -32,7 +32,7 @@ usage: cargo xtask COMMAND
           kill-all, stop, pause, none; halves, isolate, one-way (partition); drain, weight, add-node (moves)
   load    a closed loop on a release build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
-  sim     the deterministic simulation: --seed N [--trace], or --seeds A..B
+  sim     the deterministic simulation: [--voters V], then --seed N [--trace], or --seeds A..B
           (sim and jepsen with --tested at the end: with the binaries that `test` has left)
   test    every test of the workspace, with the dev profile";
 

@@ -9,7 +9,11 @@ use crate::step;
 /// What the simulation is asked to run; `None` when the line names nothing of the kind.
 fn words<'a>(line: &[&'a str]) -> Option<Vec<&'a str>> {
     let is_number = |text: &str| text.parse::<u64>().is_ok();
-    let is_right = match line {
+    let seeds = match line {
+        ["--voters", voters, rest @ ..] if is_number(voters) => rest,
+        _ => line,
+    };
+    let is_right = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
         ["--seeds", range] => {
             range.split_once("..").is_some_and(|(first, end)| is_number(first) && is_number(end))
@@ -40,6 +44,7 @@ mod tests {
         for good in [&["--seed", "7"][..], &["--seed", "7", "--trace"], &["--seeds", "0..20"]] {
             assert_eq!(words(good).as_deref(), Some(good));
         }
+        assert!(words(&["--voters", "5", "--seeds", "0..20"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
             assert_eq!(words(bad), None, "{bad:?}");
         }

@@ -13,14 +13,16 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::routes::Size;
 use crate::story::Story;
 use crate::{Options, Report, run};
 
 const USAGE: &str = "\
-usage: annulus-sim --seed N [--trace] [--seconds S] [--log]
-       annulus-sim --seeds A..B [--seconds S] [--log]
+usage: annulus-sim [--voters V] --seed N [--trace] [--seconds S] [--log]
+       annulus-sim [--voters V] --seeds A..B [--seconds S] [--log]
        annulus-sim --story put|move
 
+  --voters V    replicas per group, 3 to 7 (default 3)
   --seed N      run one seed
   --seeds A..B  run the seeds from A to B - 1, with a summary
   --trace       print every event
@@ -35,11 +37,13 @@ struct Line {
     end: u64,
     prints: bool,
     active: Duration,
+    voters: u32,
     logs: bool,
 }
 
 fn parse(words: &[&str]) -> Option<Line> {
     let mut seeds = None;
+    let mut voters = Size::DEFAULT.voters;
     let (mut prints, mut logs, mut active) = (false, false, Options::ACTIVE);
     let mut rest = words.iter();
     while let Some(word) = rest.next() {
@@ -53,13 +57,14 @@ fn parse(words: &[&str]) -> Option<Line> {
                 seeds = Some((first.parse().ok()?, end.parse().ok()?));
             }
             "--seconds" => active = Duration::from_secs(rest.next()?.parse().ok()?),
+            "--voters" => voters = rest.next()?.parse().ok().filter(|n| (3..=7).contains(n))?,
             "--trace" => prints = true,
             "--log" => logs = true,
             _ => return None,
         }
     }
     let (first, end) = seeds?;
-    (first < end).then_some(Line { first, end, prints, active, logs })
+    (first < end).then_some(Line { first, end, prints, active, voters, logs })
 }
 
 /// Reads the command line of the process and does what it says.
@@ -84,7 +89,7 @@ pub fn main() -> ExitCode {
     let mut seeds = line.first..line.end;
     while !seeds.is_empty() {
         let options =
-            |seed| Options { active: line.active, prints: line.prints, ..Options::new(seed) };
+            |seed| Options { seed, active: line.active, voters: line.voters, prints: line.prints };
         let some: Vec<Options> = seeds.by_ref().take(at_once).map(options).collect();
         for (options, outcome) in some.iter().zip(run_together(&some)) {
             failed += u64::from(!tell_outcome(options, outcome));
@@ -168,10 +173,12 @@ mod tests {
         let line = parse(&["--seeds", "3..5", "--seconds", "2", "--log"]).unwrap();
         assert_eq!((line.first, line.end, line.prints, line.logs), (3, 5, false, true));
         assert_eq!(line.active, Duration::from_secs(2));
+        assert_eq!(parse(&["--voters", "5", "--seed", "1"]).unwrap().voters, 5);
         for words in [
             &["--trace"][..],
             &[],
             &["--seed"],
+            &["--voters", "8", "--seed", "1"],
             &["--seed", "x"],
             &["--seeds", "5"],
             &["--seeds", "5..5"],

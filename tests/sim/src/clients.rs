@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::ask::{Answer, Ended, Request, ask, body_of};
 use crate::invariants::Violation;
 use crate::plan::{LARGE_BYTES, LARGE_ODDS};
-use crate::routes::{client_addr, machine_ids};
+use crate::routes::client_addr;
 use crate::world::World;
 
 mod lease;
@@ -55,7 +55,7 @@ pub(crate) fn key_name(place: u64) -> String {
 async fn find_cluster(world: &World, id: u64) -> Library {
     let env = world.env();
     loop {
-        let endpoints = machine_ids().map(client_addr);
+        let endpoints = world.plan.size.machine_ids().map(client_addr);
         let library = Library::builder().endpoints(endpoints).env(env.clone());
         match library.exactly_once(!id.is_multiple_of(3)).connect().await {
             Ok(library) => return library,

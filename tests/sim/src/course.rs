@@ -19,7 +19,7 @@ use crate::clients::Client;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::process::Process;
-use crate::routes::{LANES, REPLICATION, Routes, client_addr, founder_ids};
+use crate::routes::{LANES, Routes, Size, client_addr};
 use crate::trace::Trace;
 use crate::world::{BURIAL_LIMIT, End, World};
 use crate::{Options, Report, faults, judgement, observer, operator};
@@ -31,7 +31,8 @@ const FOUND_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs the simulation that `options` describe, on a runtime with paused time.
 pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
-    let world = World::new(options.seed, trace, |random| Plan::draw(random, options.active));
+    let size = Size { voters: options.voters };
+    let world = World::new(options.seed, trace, |random| Plan::draw(random, size, options.active));
     world.trace.line("plan", &world.plan);
     if world.birth().await {
         world.trouble(options.active).await;
@@ -71,12 +72,12 @@ impl World {
 
     /// Asks the first node to found the cluster, as `annulus init` does, until it has.
     async fn found(&self) {
-        let first = founder_ids().next().map(client_addr);
+        let first = self.plan.size.founder_ids().next().map(client_addr);
         let env = self.env();
         loop {
             let library = Library::builder().endpoints(first.clone()).env(env.clone());
             if let Ok(library) = library.connect().await
-                && library.init(self.plan.shards, LANES, REPLICATION).await.is_ok()
+                && library.init(self.plan.shards, LANES, self.plan.size.voters).await.is_ok()
                 && let Ok(table) = library.routes().await
             {
                 // Set once: a run has one birth.

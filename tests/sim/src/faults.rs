@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use annulus_runtime::OnEnd;
 use annulus_simulated::Cut;
-use annulus_types::NodeId;
+use annulus_types::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::invariants::alive;
@@ -22,6 +22,8 @@ use crate::world::{End, World};
 const DISK_WAIT: Duration = Duration::from_millis(300);
 /// A node whose log has failed stops within this.
 const STOP_LIMIT: Duration = Duration::from_secs(1);
+/// The time that the target of a transfer gets to catch up.
+const TRANSFER_LIMIT: Duration = Duration::from_millis(300);
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -81,6 +83,11 @@ async fn inflict(world: Arc<World>, fault: Fault) {
         }
         Fault::SlowNetwork { latency_ms, for_ms } => {
             slow_network(&world, latency_ms, for_ms).await;
+        }
+        Fault::StalledTransfer { group_index, to, for_ms } => {
+            let route = world.routes().groups.get(group_index);
+            let group = route.map_or(GroupId::MANAGER, |route| route.id);
+            stall_transfer(&world, group, to, for_ms).await;
         }
         Fault::SlowDisk { node, by_ms, for_ms } => {
             let machine = world.machine(node);
@@ -149,6 +156,40 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
         world.violation(alive::outlived_its_log(node));
     }
     restart(world, node, down_ms).await;
+}
+
+/// Holds the target's messages from the moment the leader latches, so its vote requests arrive late.
+async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: u64) {
+    let leader = world.processes().into_iter().find_map(|process| {
+        let replica = process.group(group).filter(|replica| replica.status().gate_open)?;
+        Some((process, replica))
+    });
+    let Some((process, replica)) = leader else {
+        return world.trace.line(format_args!("group {group}"), "has no leader");
+    };
+    let transferring = Arc::clone(&replica);
+    process.env.tasks.spawn("transfer", OnEnd::Ignore, async move {
+        // A refusal leaves the gate open, which is checked below.
+        let _ = transferring.transfer(to, TRANSFER_LIMIT).await;
+    });
+    drop(process);
+    let latched = async move {
+        while replica.status().gate_open {
+            tokio::time::sleep(ms(1)).await;
+        }
+    };
+    if tokio::time::timeout(TRANSFER_LIMIT, latched).await.is_err() || world.is_calm() {
+        return world.trace.line(format_args!("group {group}"), "has no transfer to stall");
+    }
+    world.trace.line(format_args!("group {group}"), "has a stalled transfer");
+    let others = || world.plan.size.machine_ids().filter(|other| *other != to);
+    for other in others() {
+        cut(world, to, other, false, Cut::Hold);
+    }
+    tokio::time::sleep(ms(for_ms)).await;
+    for other in others() {
+        heal(world, to, other);
+    }
 }
 
 async fn slow_network(world: &Arc<World>, latency_ms: Span, for_ms: u64) {

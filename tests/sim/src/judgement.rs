@@ -25,7 +25,6 @@ use crate::invariants::quotas::{self, Load};
 use crate::invariants::{Violation, linearizable};
 use crate::process::Process;
 use crate::rest;
-use crate::routes::REPLICATION;
 use crate::world::World;
 
 /// For the operator to take his last steps, and for everything that follows from them: a move that failed is
@@ -105,7 +104,9 @@ async fn come_to_rest(world: &Arc<World>) {
     let taking = state.nodes.iter().filter(|node| !node.draining);
     let takers: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
     let groups = u64::try_from(world.routes().groups.len()).unwrap_or(u64::MAX);
-    if let Some(violation) = quotas::judge(&loads, &takers, groups, u64::from(REPLICATION)) {
+    if let Some(violation) =
+        quotas::judge(&loads, &takers, groups, u64::from(world.plan.size.voters))
+    {
         world.violation(violation);
     }
 }

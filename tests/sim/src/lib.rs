@@ -5,7 +5,7 @@
 //! seed decides. Three nodes are made a cluster; a fourth one joins, one is drained, one is wiped and comes back, and a
 //! new manager takes the place of the former, while clients work, processes die, power goes, syncs fail and paths are
 //! cut; every 20 simulated milliseconds, and at the end, the invariants are asked. A seed that fails is replayed by
-//! one command, to the same microsecond.
+//! one command, to the same microsecond. With `--voters N`, the cluster starts with N nodes and N replicas per group.
 //!
 //! # What makes two runs equal
 //!
@@ -69,6 +69,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::runtime::RngSeed;
 
+use routes::Size;
 use trace::Trace;
 
 pub use invariants::Violation;
@@ -83,6 +84,8 @@ pub struct Options {
     pub seed: u64,
     /// How long clients work under faults, in simulated time.
     pub active: Duration,
+    /// The replication factor, and the number of nodes at the start.
+    pub voters: u32,
     /// Print the trace as it grows.
     pub prints: bool,
 }
@@ -94,18 +97,20 @@ impl Options {
     /// A run of the usual length.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { seed, active: Self::ACTIVE, prints: false }
+        Self { seed, active: Self::ACTIVE, voters: Size::DEFAULT.voters, prints: false }
     }
 
     /// The command that runs it again.
     #[must_use]
     pub fn replay(&self) -> String {
-        let seed = self.seed;
+        let Self { seed, voters, .. } = self;
         if self.active == Self::ACTIVE {
-            format!("cargo xtask sim --seed {seed} --trace")
+            format!("cargo xtask sim --voters {voters} --seed {seed} --trace")
         } else {
             let seconds = self.active.as_secs();
-            format!("cargo run -p annulus-sim -- --seed {seed} --seconds {seconds} --trace")
+            format!(
+                "cargo run -p annulus-sim -- --voters {voters} --seed {seed} --seconds {seconds} --trace"
+            )
         }
     }
 }

@@ -11,7 +11,7 @@ use annulus_runtime::Random;
 use annulus_simulated::Cut;
 use annulus_types::NodeId;
 
-use crate::routes::{FOUNDERS, NODES, machine_ids};
+use crate::routes::Size;
 
 /// Numbers from `least` to `most`, both inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +65,9 @@ pub(crate) enum Fault {
     SlowNetwork { latency_ms: Span, for_ms: u64 },
     /// The log of a node takes longer.
     SlowDisk { node: NodeId, by_ms: u64, for_ms: u64 },
+    /// The leader of a group transfers leadership, and all messages of the target are delayed (R1 e).
+    /// `group_index` counts the data groups, then the manager's.
+    StalledTransfer { group_index: usize, to: NodeId, for_ms: u64 },
 }
 
 impl fmt::Display for Fault {
@@ -94,6 +97,9 @@ impl fmt::Display for Fault {
             }
             Self::SlowNetwork { latency_ms, for_ms } => {
                 write!(f, "messages take {latency_ms} ms for {for_ms} ms")
+            }
+            Self::StalledTransfer { group_index, to, for_ms } => {
+                write!(f, "transfer of group #{group_index} to node {to} stalled for {for_ms} ms")
             }
             Self::SlowDisk { node, by_ms, for_ms } => {
                 write!(f, "log of node {node} slower by {by_ms} ms for {for_ms} ms")
@@ -133,6 +139,7 @@ impl fmt::Display for Step {
 /// The plan of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
+    pub(crate) size: Size,
     pub(crate) shards: u32,
     /// Of messages between nodes.
     pub(crate) latency_ms: Span,
@@ -163,19 +170,20 @@ const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
 
 impl Plan {
-    pub(crate) fn draw(random: &Random, active: Duration) -> Self {
+    pub(crate) fn draw(random: &Random, size: Size, active: Duration) -> Self {
         let shards = if random.below(2) == 0 { 8 } else { 16 };
         let least = 1 + random.below(4);
         let latency_ms = Span { least, most: least + random.below(16) };
-        let machines = machine_ids().map(|node| draw_machine(node, random)).collect();
+        let machines = size.machine_ids().map(|node| draw_machine(node, random)).collect();
         let value_bytes = Span { least: 12, most: 12 + random.below(1000) };
         let think_ms = Span { least: 5, most: 30 + random.below(60) };
         let active_ms = u64::try_from(active.as_millis()).unwrap_or(u64::MAX);
-        let steps = draw_steps(random, active_ms);
-        let faults = draw_faults(random, active_ms);
+        let steps = draw_steps(random, size, active_ms);
+        let faults = draw_faults(random, size, active_ms);
         let (clients, keys) = (CLIENTS, KEYS);
         let is_raised = random.below(2) == 0;
         Self {
+            size,
             shards,
             latency_ms,
             machines,
@@ -201,9 +209,10 @@ impl Plan {
             keeps_engine: false,
         };
         Self {
+            size: Size::DEFAULT,
             shards: 8,
             latency_ms: one,
-            machines: machine_ids().map(machine).collect(),
+            machines: Size::DEFAULT.machine_ids().map(machine).collect(),
             clients: 0,
             keys: 0,
             value_bytes: one,
@@ -256,15 +265,15 @@ fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
 
 /// In this order, some seconds apart: each meets a cluster that may still be busy with the one before.
 /// Those for which a short run has no time are left out.
-fn draw_steps(random: &Random, active_ms: u64) -> Vec<(u64, Step)> {
-    let nodes = u64::from(NODES);
+fn draw_steps(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Step)> {
+    let nodes = u64::from(size.nodes());
     let nth = |place: u64| NodeId(u32::try_from(place % nodes).unwrap_or(0) + 1);
-    let drained = random.below(u64::from(FOUNDERS));
+    let drained = random.below(u64::from(size.voters));
     // Not the drained one: what it is to lose would be gone.
     let wiped = nth(drained + 1 + random.below(nodes - 1));
     let down_ms = Span { least: 200, most: 4000 }.draw(random);
     let mut steps = vec![
-        (300 + random.below(700), Step::Join { node: NodeId(NODES) }),
+        (300 + random.below(700), Step::Join { node: NodeId(size.nodes()) }),
         (6_000 + random.below(2_000), Step::Drain { node: nth(drained) }),
         (12_000 + random.below(2_000), Step::Wipe { node: wiped, down_ms }),
         (18_000 + random.below(2_000), Step::Replace { rivals: random.below(3) == 0 }),
@@ -273,26 +282,28 @@ fn draw_steps(random: &Random, active_ms: u64) -> Vec<(u64, Step)> {
     steps
 }
 
-fn draw_faults(random: &Random, active_ms: u64) -> Vec<(u64, Fault)> {
+fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
     let mut at_ms = 200 + random.below(600);
     // The last ones leave some time to be felt.
     while at_ms + 200 < active_ms {
-        faults.push((at_ms, draw_fault(random)));
+        faults.push((at_ms, draw_fault(random, size)));
         at_ms += 100 + random.below(2400);
     }
     faults
 }
 
-fn draw_fault(random: &Random) -> Fault {
-    let nodes = u64::from(NODES);
+fn draw_fault(random: &Random, size: Size) -> Fault {
+    let nodes = u64::from(size.nodes());
     let nth = |place: u64| NodeId(u32::try_from(place % nodes).unwrap_or(0) + 1);
     let place = random.below(nodes);
     let (node, other) = (nth(place), nth(place + 1 + random.below(nodes - 1)));
     let how = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
     let down_ms = Span { least: 50, most: 2500 }.draw(random);
     let for_ms = Span { least: 100, most: 2500 }.draw(random);
-    match random.below(16) {
+    // Larger groups get more transfers: they can elect a leader without the target and a second voter.
+    let transfers = 2 * u64::from(size.voters.saturating_sub(2));
+    match random.below(16 + transfers) {
         0..=2 => Fault::Kill { node, down_ms },
         3 | 4 => Fault::PowerCut { node, after_changes: None, down_ms },
         5 | 6 => Fault::PowerCut { node, after_changes: Some(random.below(8)), down_ms },
@@ -306,7 +317,12 @@ fn draw_fault(random: &Random) -> Fault {
             let latency_ms = Span { least, most: least + random.below(100) };
             Fault::SlowNetwork { latency_ms, for_ms }
         }
-        _ => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
+        15 => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
+        _ => {
+            // One group per founder, and the manager's.
+            let group_index = usize::try_from(random.below(nodes)).unwrap_or(0);
+            Fault::StalledTransfer { group_index, to: node, for_ms }
+        }
     }
 }
 
@@ -315,7 +331,7 @@ mod tests {
     use super::*;
 
     fn plan(seed: u64) -> Plan {
-        Plan::draw(&Random::seeded(seed), Duration::from_secs(24))
+        Plan::draw(&Random::seeded(seed), Size::DEFAULT, Duration::from_secs(24))
     }
 
     #[test]
@@ -334,7 +350,8 @@ mod tests {
                 panic!("{steps:?}");
             };
             assert_ne!(node, wiped);
-            let short = Plan::draw(&Random::seeded(seed), Duration::from_secs(2)).steps;
+            let short =
+                Plan::draw(&Random::seeded(seed), Size::DEFAULT, Duration::from_secs(2)).steps;
             assert_eq!(short, steps[..1]);
         }
     }
@@ -354,16 +371,17 @@ mod tests {
                     Fault::Blackout { .. } => 3,
                     Fault::SyncFailure { .. } => 4,
                     Fault::Cut { from, to, both, .. } => {
-                        assert!(from != to && machine_ids().any(|node| node == to));
+                        assert!(from != to && Size::DEFAULT.machine_ids().any(|node| node == to));
                         if both { 5 } else { 6 }
                     }
                     Fault::Isolate { .. } => 7,
                     Fault::SlowNetwork { .. } => 8,
                     Fault::SlowDisk { .. } => 9,
+                    Fault::StalledTransfer { .. } => 10,
                 };
                 kinds.insert(kind);
             }
         }
-        assert_eq!(kinds.len(), 10);
+        assert_eq!(kinds.len(), 11);
     }
 }

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 
 use crate::invariants::alive;
 use crate::machine::{Boot, Machine};
-use crate::routes::{CLIENT_PORT, HTTP_PORT, PEER_PORT, founder_ids, host_of};
+use crate::routes::{CLIENT_PORT, HTTP_PORT, PEER_PORT, host_of};
 use crate::trace::Trace;
 use crate::world::World;
 
@@ -92,7 +92,7 @@ impl Process {
 
     fn options(&self, world: &World, machine: &Arc<Machine>) -> Options {
         let at = |port| SocketAddr::new(host_of(self.id), port);
-        let others = founder_ids().filter(|other| *other != self.id);
+        let others = world.plan.size.founder_ids().filter(|other| *other != self.id);
         Options {
             node_id: self.id,
             // Of a former life nothing is found.

@@ -7,12 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardId, Token};
 
-/// Machines of a simulated cluster, numbered from 1.
-pub(crate) const NODES: u32 = 4;
-/// Those that the cluster is born with; the others join.
-pub(crate) const FOUNDERS: u32 = 3;
-/// Replicas of each group.
-pub(crate) const REPLICATION: u32 = 3;
 /// Groups per founder.
 pub(crate) const LANES: u32 = 1;
 pub(crate) const CLIENT_PORT: u16 = 7400;
@@ -34,12 +28,27 @@ pub(crate) struct Routes {
     table: RoutingTable,
 }
 
-pub(crate) fn machine_ids() -> impl Iterator<Item = NodeId> {
-    (1..=NODES).map(NodeId)
+/// The size of a cluster. It starts with one node per voter, numbered from 1, and one more node joins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Size {
+    /// The replication factor.
+    pub(crate) voters: u32,
 }
 
-pub(crate) fn founder_ids() -> impl Iterator<Item = NodeId> {
-    (1..=FOUNDERS).map(NodeId)
+impl Size {
+    pub(crate) const DEFAULT: Self = Self { voters: 3 };
+
+    pub(crate) fn nodes(self) -> u32 {
+        self.voters + 1
+    }
+
+    pub(crate) fn machine_ids(self) -> impl Iterator<Item = NodeId> {
+        (1..=self.nodes()).map(NodeId)
+    }
+
+    pub(crate) fn founder_ids(self) -> impl Iterator<Item = NodeId> {
+        (1..=self.voters).map(NodeId)
+    }
 }
 
 /// The host of a node in the simulated network.

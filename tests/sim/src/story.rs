@@ -14,7 +14,7 @@ use annulus_types::{GroupId, NodeId, token_of};
 use anyhow::Context as _;
 
 use crate::plan::Plan;
-use crate::routes::{NODES, client_addr, desk, founder_ids, host_of, machine_ids};
+use crate::routes::{Size, client_addr, desk, host_of};
 use crate::trace::Trace;
 use crate::wire::{Party, Said, Tap};
 use crate::world::World;
@@ -90,7 +90,7 @@ fn said(world: &World) -> Vec<Said> {
 
 async fn put(world: &World) -> anyhow::Result<String> {
     settle(world).await?;
-    let endpoints = founder_ids().map(client_addr);
+    let endpoints = Size::DEFAULT.founder_ids().map(client_addr);
     let library = Library::builder().endpoints(endpoints).env(world.env()).connect().await?;
     // The first write opens the client's writer.
     library.put(KEY, "hello").await?;
@@ -120,7 +120,7 @@ async fn applied_everywhere(world: &World, group: GroupId) -> anyhow::Result<()>
 
 async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
     settle(world).await?;
-    let node = NodeId(NODES);
+    let node = NodeId(Size::DEFAULT.nodes());
     world.machine(node).set_in_service(true);
     world.boot(node).await;
     let first = || {
@@ -159,7 +159,7 @@ fn name(party: Party) -> String {
         Party::Manager => "manager".to_owned(),
         Party::Host(host) if host == desk() => "client".to_owned(),
         Party::Host(host) => {
-            let node = machine_ids().find(|node| host_of(*node) == host);
+            let node = Size::DEFAULT.machine_ids().find(|node| host_of(*node) == host);
             node.map_or_else(|| host.to_string(), |node| format!("node {node}"))
         }
     }

@@ -31,7 +31,7 @@ use crate::invariants::{Violation, alive};
 use crate::machine::{Boot, Machine};
 use crate::plan::{Plan, Span};
 use crate::process::Process;
-use crate::routes::{Routes, desk, founder_ids, host_of};
+use crate::routes::{Routes, desk, host_of};
 use crate::trace::Trace;
 use crate::wire::Tap;
 
@@ -95,7 +95,7 @@ impl World {
             .map(|machine| Arc::new(Machine::new(*machine, &Random::seeded(random.u64()))))
             .collect();
         for machine in &machines {
-            machine.set_in_service(founder_ids().any(|node| node == machine.plan.node));
+            machine.set_in_service(plan.size.founder_ids().any(|node| node == machine.plan.node));
         }
         let net = SimWorld::new(Random::seeded(random.u64()));
         let world = Self {

@@ -64,3 +64,11 @@ fn short_runs_under_faults_hold() {
         assert!(report.counts.moves > 0, "a node has joined and got nothing: {report}");
     }
 }
+
+#[test]
+fn five_voters_hold_under_stalled_transfers() {
+    let options = Options { active: Duration::from_secs(3), voters: 5, ..Options::new(100) };
+    let report = run(&options).expect("the simulation itself does not fail");
+    assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, options.replay());
+    assert!(report.trace.iter().any(|line| line.ends_with("has a stalled transfer")), "{report}");
+}
