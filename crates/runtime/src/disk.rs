@@ -50,7 +50,7 @@ pub trait Disk: Send + Sync + Debug {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a folder and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// The names in a folder, sorted.
+    /// The names in a folder, sorted. Hidden files, which only other programs create, may be left out.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Whether the path names a file or folder.
     fn exists(&self, path: &Path) -> io::Result<bool>;
@@ -205,8 +205,10 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // Names of ours are ASCII; others are not ours to read.
-            if let Ok(name) = entry?.file_name().into_string() {
+            // Our names are ASCII and never hidden. Others, such as the Finder's `.DS_Store`, must not pass for data.
+            if let Ok(name) = entry?.file_name().into_string()
+                && !name.starts_with('.')
+            {
                 names.push(name);
             }
         }
@@ -248,5 +250,19 @@ impl Disk for RealDisk {
     fn space(&self, dir: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(dir)?;
         Ok(Space { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidden_files_are_not_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [".DS_Store", "._1.jnl", "1.jnl"] {
+            RealDisk.open(&dir.path().join(name), Open::CreateNew).unwrap();
+        }
+        assert_eq!(RealDisk.list(dir.path()).unwrap(), ["1.jnl"]);
     }
 }
