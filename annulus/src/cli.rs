@@ -13,7 +13,7 @@ use annulus_runtime::Env;
 use annulus_types::NodeId;
 
 use crate::config::{Config, Flags};
-use crate::{allocator, debug, demo, dev, init, logs};
+use crate::{allocator, debug, demo, dev, init, logs, stderr};
 
 /// A sharded, replicated key-value store.
 #[derive(Debug, Parser)]
@@ -69,7 +69,7 @@ pub fn command() -> clap::Command {
 
 fn runtime() -> Result<tokio::runtime::Runtime, ExitCode> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        eprintln!("annulus: the runtime did not start: {error}");
+        stderr::print_and_flush(&format!("annulus: the runtime did not start: {error}"));
         ExitCode::from(3)
     })
 }
@@ -135,7 +135,9 @@ pub fn main() -> ExitCode {
         Command::Start(flags) => match load(*flags) {
             Ok(config) => {
                 allocator::settle();
-                block_on(start(config))
+                let code = block_on(start(config));
+                stderr::flush();
+                code
             }
             Err(code) => code,
         },
@@ -160,7 +162,7 @@ fn load(flags: Flags) -> Result<Config, ExitCode> {
     let texts = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     Config::load(file.as_deref(), texts, flags).map_err(|errors| {
-        eprintln!("annulus: {errors}");
+        stderr::print_and_flush(&format!("annulus: {errors}"));
         ExitCode::from(2)
     })
 }
@@ -193,7 +195,7 @@ async fn start(config: Config) -> u8 {
     match serve(config).await {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("annulus: {error:#}");
+            stderr::print_and_flush(&format!("annulus: {error:#}"));
             3
         }
     }
@@ -217,6 +219,8 @@ fn raise_file_limit() {
 
 async fn serve(config: Config) -> anyhow::Result<u8> {
     use tokio::signal::unix::{SignalKind, signal};
+    // Tokio never uninstalls a handler, so SIGHUP is ignored from here on. Closed terminals and log rotation send it.
+    drop(signal(SignalKind::hangup())?);
     raise_file_limit();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

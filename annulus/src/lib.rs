@@ -17,3 +17,4 @@ pub mod demo;
 pub mod dev;
 pub mod init;
 pub mod logs;
+mod stderr;

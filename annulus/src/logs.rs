@@ -1,6 +1,10 @@
-//! Logs to stderr, as text or JSON lines, each with its node; what is too talkative is turned down.
+//! A node's log: text or JSON lines on a non-blocking stderr, each with the node's id.
+//!
+//! It includes panics, and the warnings and errors that the storage engines report through the `log` crate.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
+use std::panic::PanicHookInfo;
 
 use annulus_types::NodeId;
 use tracing::{Event, Level, Subscriber};
@@ -12,6 +16,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::LogFormat;
+use crate::stderr;
 
 /// Begins to log. A second call changes nothing.
 pub fn begin(format: LogFormat, node: NodeId) {
@@ -24,7 +29,7 @@ pub fn begin(format: LogFormat, node: NodeId) {
         .with_target("sled", Level::WARN)
         .with_target("h2", Level::WARN);
     let registry = tracing_subscriber::registry().with(targets);
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(stderr::queue).with_ansi(false);
     let begun = match format {
         LogFormat::Text => {
             let lines = OfNode { node, lines: Format::default() };
@@ -35,8 +40,26 @@ pub fn begin(format: LogFormat, node: NodeId) {
             registry.with(layer.json().event_format(lines)).try_init()
         }
     };
-    // Another subscriber is in place already: a test's own.
-    drop(begun);
+    // An error means that a subscriber is already installed.
+    if begun.is_ok() {
+        annulus_node::export_dropped_log_lines(|| stderr::queue().dropped_lines());
+        std::panic::set_hook(Box::new(log_panic));
+    }
+}
+
+/// Replaces the default panic hook, which would block on stderr.
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let backtrace =
+        Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
+    tracing::error!(
+        thread = std::thread::current().name(),
+        location = panic.location().map(tracing::field::display),
+        backtrace = backtrace.map(tracing::field::display),
+        "panicked: {}",
+        panic.payload_as_str().unwrap_or("(no message)")
+    );
+    // The process may abort as soon as the hook returns.
+    stderr::flush();
 }
 
 /// Lines of which each names the node: also those of tasks and threads that libraries start, which
@@ -78,6 +101,32 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The subscriber and the panic hook are global, so the test reruns itself in a child process.
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the child exits without cleanup, like an abort")]
+    fn a_panic_is_logged_and_flushed_after_earlier_lines() {
+        const CHILD: &str = "LOGS_TEST_CHILD";
+        const LINES: usize = 1_000;
+        if std::env::var_os(CHILD).is_some() {
+            begin(LogFormat::Json, NodeId(3));
+            let blocked = std::io::stderr().lock();
+            (0..LINES).for_each(|line| tracing::info!(line));
+            drop(blocked);
+            drop(std::panic::catch_unwind(|| panic!("on purpose")));
+            std::process::exit(1);
+        }
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["a_panic_is_logged_and_flushed_after_earlier_lines", "--nocapture"])
+            .envs([(CHILD, "1"), ("RUST_BACKTRACE", "0")])
+            .output()
+            .unwrap();
+        let log = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(log.lines().count(), LINES + 1);
+        let last: serde_json::Value = serde_json::from_str(log.lines().last().unwrap()).unwrap();
+        assert_eq!(last["fields"]["message"], "panicked: on purpose");
+        assert!(last["fields"]["location"].as_str().unwrap().starts_with(file!()));
+    }
 
     #[test]
     fn both_kinds_of_line_name_the_node() {

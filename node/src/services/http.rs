@@ -15,8 +15,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 
-use crate::Node;
 use crate::report::health;
+use crate::{Node, process};
 
 /// A request's header takes no longer, and no connection is idle for longer.
 const HEADER_WITHIN: Duration = Duration::from_secs(30);
@@ -96,13 +96,15 @@ fn process_metrics(text: &mut Text) {
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_us = cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000;
     text.single("annulus_process_cpu_us_total", "counter", "CPU time, microseconds.", cpu_us);
-    // An answer of the kernel: nothing waits for a disk.
-    let Ok(memory) = std::fs::read_to_string("/proc/self/status") else { return };
-    let resident = memory.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    if let Some(kib) = kib {
-        text.single("annulus_process_resident_bytes", "gauge", "Memory in use.", kib * 1024);
+    if let Some(bytes) = process::resident_bytes() {
+        text.single("annulus_process_resident_bytes", "gauge", "Memory in use.", bytes);
     }
+    text.single(
+        "annulus_log_dropped_lines_total",
+        "counter",
+        "Log lines dropped because stderr was blocked or closed.",
+        process::dropped_log_lines(),
+    );
 }
 
 fn metrics(node: &Node) -> String {

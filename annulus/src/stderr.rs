@@ -1,0 +1,193 @@
+//! A non-blocking stderr for nodes.
+//!
+//! A stalled log collector, a paused terminal or a hung log disk blocks every thread that writes to stderr. A node
+//! therefore hands its lines to a bounded queue, and only the queue's worker thread ever blocks. A line is dropped and
+//! counted if the queue is full or the write fails. Before the process exits, it waits a bounded time for the worker.
+
+use std::io::{self, Write};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
+
+/// About 1 MiB of typical lines.
+const MAX_QUEUED_LINES: usize = 4_096;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static QUEUE: LazyLock<LineQueue> = LazyLock::new(|| LineQueue::spawn(io::stderr()));
+
+/// The queue in front of this process's stderr.
+pub(crate) fn queue() -> &'static LineQueue {
+    &QUEUE
+}
+
+/// Writes `message` after all queued lines, and waits a bounded time for it.
+pub(crate) fn print_and_flush(message: &str) {
+    QUEUE.push(format!("{message}\n").as_bytes());
+    flush();
+}
+
+/// Waits a bounded time until the queued lines are written.
+pub(crate) fn flush() {
+    QUEUE.drain(FLUSH_TIMEOUT);
+}
+
+/// A bounded, lossy queue in front of a writer that may block. Each write counts as one line.
+pub(crate) struct LineQueue {
+    sender: NonBlocking,
+    progress: Arc<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    counts: Mutex<LineCounts>,
+    advanced: Condvar,
+}
+
+#[derive(Default)]
+struct LineCounts {
+    /// Offered to the queue, including lines that did not fit.
+    offered: u64,
+    /// Taken from the queue and written, successfully or not.
+    finished: u64,
+    failed: u64,
+    /// The value of `finished` when a drain last timed out.
+    stalled_at: Option<u64>,
+}
+
+impl LineQueue {
+    fn spawn(output: impl Write + Send + 'static) -> Self {
+        let progress = Arc::new(Progress::default());
+        let (sender, guard) = NonBlockingBuilder::default()
+            .buffered_lines_limit(MAX_QUEUED_LINES)
+            .lossy(true)
+            .thread_name("stderr")
+            .finish(CountingWriter { output, progress: Arc::clone(&progress) });
+        // `drain` replaces the guard. If the queue is full, the guard's destructor prints to stdout, which is often
+        // the same blocked pipe.
+        std::mem::forget(guard);
+        Self { sender, progress }
+    }
+
+    fn push(&self, line: &[u8]) {
+        // The lock keeps `offered` consistent with the sender's count of overflows.
+        let mut counts = self.progress.counts.lock();
+        counts.offered += 1;
+        // A lossy sender neither blocks nor fails.
+        let _ = self.sender.clone().write_all(line);
+    }
+
+    fn overflowed(&self) -> u64 {
+        self.sender.error_counter().dropped_lines() as u64
+    }
+
+    /// Lines lost to a full queue or a failed write.
+    pub(crate) fn dropped_lines(&self) -> u64 {
+        self.overflowed() + self.progress.counts.lock().failed
+    }
+
+    /// Waits for the lines queued so far. A stall costs only one timeout, so that repeated panics cannot tie up the
+    /// runtime's threads.
+    fn drain(&self, timeout: Duration) {
+        let mut counts = self.progress.counts.lock();
+        if counts.stalled_at == Some(counts.finished) {
+            return;
+        }
+        let queued = counts.offered - self.overflowed();
+        let is_pending = |counts: &mut LineCounts| counts.finished < queued;
+        self.progress.advanced.wait_while_for(&mut counts, is_pending, timeout);
+        counts.stalled_at = is_pending(&mut counts).then_some(counts.finished);
+    }
+}
+
+impl Write for &LineQueue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if !line.is_empty() {
+            self.push(line);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The worker's end of the queue. The output must be unbuffered.
+struct CountingWriter<W> {
+    output: W,
+    progress: Arc<Progress>,
+}
+
+impl<W: Write> Write for CountingWriter<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let written = self.output.write_all(line);
+        let mut counts = self.progress.counts.lock();
+        counts.finished += 1;
+        counts.failed += u64::from(written.is_err());
+        self.progress.advanced.notify_all();
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(30);
+
+    /// An output that blocks while the test holds its lock.
+    #[derive(Clone, Default)]
+    struct Output(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Output {
+        fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+            self.0.lock().write(line)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn every_line_is_written_in_order_or_counted_as_dropped() {
+        let output = Output::default();
+        let queue = LineQueue::spawn(output.clone());
+        let blocked = output.0.lock();
+        let offered = 2 * MAX_QUEUED_LINES as u64;
+        for number in 0..offered {
+            queue.push(format!("{number}\n").as_bytes());
+        }
+        drop(blocked);
+        queue.drain(LONG);
+
+        let text = String::from_utf8(output.0.lock().clone()).unwrap();
+        let written: Vec<u64> = text.lines().map(|line| line.parse().unwrap()).collect();
+        assert!(written.is_sorted());
+        // The worker may hold one line outside the queue.
+        assert!((MAX_QUEUED_LINES..=MAX_QUEUED_LINES + 1).contains(&written.len()));
+        assert_eq!(written.len() as u64 + queue.dropped_lines(), offered);
+    }
+
+    #[test]
+    fn a_stall_costs_one_timeout() {
+        let output = Output::default();
+        let queue = LineQueue::spawn(output.clone());
+        let _blocked = output.0.lock();
+        queue.push(b"line\n");
+        queue.drain(Duration::from_millis(1));
+
+        let (done, drained) = std::sync::mpsc::sync_channel(1);
+        std::thread::spawn(move || {
+            queue.drain(2 * LONG);
+            done.send(())
+        });
+        drained.recv_timeout(LONG).unwrap();
+    }
+}
