@@ -76,6 +76,10 @@ fn runtime() -> Result<tokio::runtime::Runtime, ExitCode> {
 
 /// Open files that leave room for a few thousand clients; the node itself has some hundred.
 const FILES_WANTED: u64 = 4_096;
+/// macOS reports an unlimited hard limit of open files but does not grant it. Its `setrlimit(2)` manual says to ask
+/// for at most `OPEN_MAX`.
+const MAX_FILES_REQUESTED: Option<u64> =
+    if cfg!(target_os = "macos") { Some(10_240) } else { None };
 /// How long an ending process waits for threads that are blocked.
 const BLOCKING_ENDS: Duration = Duration::from_secs(1);
 
@@ -201,10 +205,16 @@ async fn start(config: Config) -> u8 {
     }
 }
 
+/// The soft limit to ask for: the hard limit up to `cap`, and never less than the current one. `None` is unlimited.
+fn raised_soft_limit(limit: Rlimit, cap: Option<u64>) -> Option<u64> {
+    let highest = limit.maximum.into_iter().chain(cap).min()?;
+    Some(highest.max(limit.current?))
+}
+
 /// Lets the node open as many files as the system permits: each connection of a client is one.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit { current: raised_soft_limit(limit, MAX_FILES_REQUESTED), ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "the limit of open files is not raised");
     }
@@ -266,6 +276,19 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_file_limit_is_raised_up_to_the_cap_and_never_lowered() {
+        for (current, maximum, cap, raised) in [
+            (1_024, Some(524_288), None, 524_288),
+            (256, None, Some(10_240), 10_240),
+            (256, Some(1_024), Some(10_240), 1_024),
+            (65_536, None, Some(10_240), 65_536),
+        ] {
+            let limit = Rlimit { current: Some(current), maximum };
+            assert_eq!(raised_soft_limit(limit, cap), Some(raised), "{limit:?}");
+        }
+    }
 
     #[test]
     fn a_command_that_is_none_leads_to_one_that_is() {

@@ -15,6 +15,17 @@ pub(crate) fn dropped_log_lines() -> u64 {
 }
 
 /// The resident set size.
+#[cfg(target_os = "macos")]
+pub(crate) fn resident_bytes() -> Option<u64> {
+    use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+    let (mut system, pid) = (System::new(), Pid::from_u32(std::process::id()));
+    let memory = ProcessRefreshKind::nothing().with_memory();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
+    Some(system.process(pid)?.memory())
+}
+
+/// The resident set size.
+#[cfg(not(target_os = "macos"))]
 pub(crate) fn resident_bytes() -> Option<u64> {
     // Reading procfs never waits for a disk.
     let status = std::fs::read_to_string("/proc/self/status").ok()?;

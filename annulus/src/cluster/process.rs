@@ -9,6 +9,8 @@
 //! A process is *gone* when its files and ports are free again: a process that is being taken down
 //! has lost its command line, but its threads may still hold them.
 
+mod state;
+
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -21,6 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind, signal};
 
+use self::state::{ProcessState, inspect};
 use super::LOOK_EVERY;
 
 /// SIGKILL works at once, except on a process that waits for a disk.
@@ -51,13 +54,12 @@ impl Process {
     /// Whether it runs: neither gone nor on its way.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        kernel_says(self.pid, "cmdline").is_some_and(|line| self.is_shown_by(&line))
+        self.matches(&inspect(self.pid))
     }
 
-    fn is_shown_by(&self, line: &[u8]) -> bool {
-        // Every word ends in a zero byte.
-        let Some(line) = line.strip_suffix(b"\0") else { return false };
-        line.split(|byte| *byte == 0).skip(1).eq(self.args.iter().map(String::as_bytes))
+    fn matches(&self, state: &ProcessState) -> bool {
+        let args = self.args.iter().filter(|arg| !arg.is_empty());
+        matches!(state, ProcessState::Running(shown) if shown.iter().eq(args))
     }
 
     /// Waits until a process that was just started shows its command line, a second at most. The
@@ -65,7 +67,7 @@ impl Process {
     /// and a signal would not be sent.
     fn wait_for_command_line(&self) {
         for _ in 0..1000 {
-            if self.is_settled_by(|what| kernel_says(self.pid, what)) {
+            if self.is_settled_by(&inspect(self.pid)) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -74,24 +76,17 @@ impl Process {
 
     /// Whether it shows itself, or has ended. A child that was just started shows nothing, or still
     /// its parent's command line.
-    fn is_settled_by(&self, mut says: impl FnMut(&str) -> Option<Vec<u8>>) -> bool {
-        says("cmdline").is_some_and(|line| self.is_shown_by(&line))
-            || says("stat").is_none_or(|stat| only_waited_for(&stat))
+    fn is_settled_by(&self, state: &ProcessState) -> bool {
+        self.matches(state) || *state == ProcessState::Exited
     }
 
     /// Whether nothing of it holds a file or a port any more.
     fn is_gone(&self) -> bool {
-        self.is_gone_by(|what| kernel_says(self.pid, what))
+        self.is_gone_by(&inspect(self.pid))
     }
 
-    /// Judges one look at the command line: between two it may end, and would seem to be another.
-    fn is_gone_by(&self, mut says: impl FnMut(&str) -> Option<Vec<u8>>) -> bool {
-        match says("cmdline") {
-            None => true,
-            // Empty from the time when its memory went.
-            Some(line) if line.is_empty() => says("stat").is_none_or(|stat| only_waited_for(&stat)),
-            Some(line) => !self.is_shown_by(&line),
-        }
+    fn is_gone_by(&self, state: &ProcessState) -> bool {
+        !self.matches(state) && *state != ProcessState::StartingOrExiting
     }
 
     fn signal(&self, signal: Signal) {
@@ -104,24 +99,6 @@ impl Process {
             let _ = kill_process(pid, signal);
         }
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "/proc is the kernel's, no disk that could be faked")]
-fn kernel_says(pid: u32, what: &str) -> Option<Vec<u8>> {
-    std::fs::read(format!("/proc/{pid}/{what}")).ok()
-}
-
-/// Whether a line of `/proc/PID/stat` tells of a process that ended, with all its threads, and is
-/// only still listed until its parent asks for it.
-fn only_waited_for(stat: &[u8]) -> bool {
-    // `pid (name) state …`: the name may hold anything, but nothing after it holds a parenthesis.
-    let text = String::from_utf8_lossy(stat);
-    let Some((_, rest)) = text.rsplit_once(')') else { return false };
-    let mut fields = rest.split_whitespace();
-    let ended = matches!(fields.next(), Some("Z" | "X"));
-    // The state is field 3, the number of threads field 20.
-    let threads = fields.nth(16).and_then(|threads| threads.parse::<u32>().ok());
-    ended && threads.is_none_or(|threads| threads <= 1)
 }
 
 /// Starts `program` with `args`, in a process group of its own, with its messages appended to the
@@ -283,45 +260,19 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_shows_its_parents_command_line_is_waited_for() {
-        let process = Process { pid: 7, args: vec!["600".to_owned()] };
-        let running = b"7 (sleep) R 1 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 1 0 9";
-        let settled = |line: Option<&[u8]>| {
-            process.is_settled_by(|what| match what {
-                "cmdline" => line.map(<[u8]>::to_vec),
-                _ => Some(running.to_vec()),
-            })
-        };
-        assert!(!settled(Some(b"annulus\0dev\0")));
-        assert!(!settled(Some(b"")));
-        assert!(!settled(None), "one look that failed says nothing");
-        assert!(settled(Some(b"sleep\x00600\x00")));
-        assert!(process.is_settled_by(|_| None), "it has ended");
-    }
-
-    #[test]
-    fn a_process_that_ends_between_two_looks_is_not_gone_yet() {
-        let process = Process { pid: 7, args: vec!["600".to_owned()] };
-        let mut lines = vec![Vec::new(), b"sleep\x00600\x00".to_vec()];
-        let mut says = |what: &str| match what {
-            "cmdline" => lines.pop(),
-            _ => Some(b"7 (sleep) R 1 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 1 0 9".to_vec()),
-        };
-        assert!(!process.is_gone_by(&mut says), "it shows itself");
-        assert!(!process.is_gone_by(&mut says), "its memory is gone, it is not");
-        assert!(process.is_gone_by(&mut says));
-    }
-
-    #[test]
-    fn an_ended_process_counts_as_gone_only_with_its_threads() {
-        let line = |state: &str, threads: u32| {
-            format!("7 (a) (b) {state} 1 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 9")
-                .into_bytes()
-        };
-        assert!(only_waited_for(&line("Z", 1)));
-        assert!(!only_waited_for(&line("Z", 2)));
-        assert!(!only_waited_for(&line("S", 1)));
-        assert!(!only_waited_for(b"nonsense"));
+    fn a_starting_or_exiting_process_is_waited_for() {
+        let process = Process { pid: 7, args: vec!["600".to_owned(), String::new()] };
+        let running = |arg: &str| ProcessState::Running(vec![arg.to_owned()]);
+        for (state, is_settled, is_gone) in [
+            (running("600"), true, false),
+            // The parent's command line before `exec`, or a process that reuses the id.
+            (running("dev"), false, true),
+            (ProcessState::StartingOrExiting, false, false),
+            (ProcessState::Exited, true, true),
+        ] {
+            assert_eq!(process.is_settled_by(&state), is_settled, "{state:?}");
+            assert_eq!(process.is_gone_by(&state), is_gone, "{state:?}");
+        }
     }
 
     #[test]

@@ -58,6 +58,10 @@ pub fn kib(text: &str, name: &str) -> Option<u64> {
 
 /// Allows enough open files, to children too, and sees to it that data lies on a disk.
 pub fn prepare() -> Result<()> {
+    ensure!(
+        cfg!(target_os = "linux"),
+        "these benchmarks read /proc and need Linux; use `kvctl bench` instead"
+    );
     let folder = std::env::temp_dir();
     let system = rustix::fs::statfs(&folder)
         .with_context(|| format!("looking at the temporary folder {}", folder.display()))?;

@@ -21,6 +21,7 @@ use annulus_types::limits::{DEADLINE_MOST, MULTI_GET_KEYS};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+#[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::args::Overload;
@@ -58,6 +59,7 @@ pub fn run(args: &Overload) -> Result<()> {
     let program = program.with_context(|| format!("there is no {}", args.program.display()))?;
     let (of_nodes, own) = two_cores()?;
     println!("{}; nodes on core {of_nodes}, load on core {own}", Host::read());
+    #[cfg(target_os = "linux")]
     pin(of_nodes)?;
     let starting = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let nodes = starting.block_on(async {
@@ -67,6 +69,7 @@ pub fn run(args: &Overload) -> Result<()> {
         }
     })?;
     drop(starting);
+    #[cfg(target_os = "linux")]
     pin(own)?;
     runtime()?.block_on(async {
         tokio::select! {
@@ -76,6 +79,12 @@ pub fn run(args: &Overload) -> Result<()> {
     })
 }
 
+#[cfg(not(target_os = "linux"))]
+fn two_cores() -> Result<(usize, usize)> {
+    anyhow::bail!("the overload benchmark pins threads to cores, which needs Linux")
+}
+
+#[cfg(target_os = "linux")]
 fn two_cores() -> Result<(usize, usize)> {
     let allowed = sched_getaffinity(None).context("asking for the cores of this process")?;
     let mut cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
@@ -86,6 +95,7 @@ fn two_cores() -> Result<(usize, usize)> {
 }
 
 /// Binds this thread, and what it starts from now on, to a core.
+#[cfg(target_os = "linux")]
 fn pin(core: usize) -> Result<()> {
     let mut cores = CpuSet::new();
     cores.set(core);

@@ -78,7 +78,7 @@ impl Clock {
     #[must_use]
     pub fn monotonic_us(&self) -> u64 {
         match &self.0 {
-            Kind::Real => kernel_us(rustix::time::ClockId::Monotonic),
+            Kind::Real => kernel_us(os::MONOTONIC),
             Kind::Simulated(clock) => clock.awake_us(),
         }
     }
@@ -87,7 +87,7 @@ impl Clock {
     #[must_use]
     pub fn boot(&self) -> BootTime {
         BootTime(match &self.0 {
-            Kind::Real => kernel_us(rustix::time::ClockId::Boottime),
+            Kind::Real => kernel_us(os::BOOT),
             Kind::Simulated(clock) => clock.awake_us() + clock.slept_us.load(Ordering::Relaxed),
         })
     }
@@ -96,7 +96,7 @@ impl Clock {
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         match &self.0 {
-            Kind::Real => kernel_us(rustix::time::ClockId::Realtime) / 1000,
+            Kind::Real => kernel_us(os::WALL) / 1000,
             Kind::Simulated(clock) => {
                 clock.wall_start_ms
                     + (clock.awake_us() + clock.slept_us.load(Ordering::Relaxed)) / 1000
@@ -113,11 +113,43 @@ impl Clock {
     }
 }
 
-fn kernel_us(id: rustix::time::ClockId) -> u64 {
-    let now = rustix::time::clock_gettime(id);
+fn kernel_us(id: os::ClockId) -> u64 {
+    let (seconds, nanos) = os::read(id);
     // Both parts are non-negative for these clocks.
-    u64::try_from(now.tv_sec).unwrap_or(0) * 1_000_000
-        + u64::try_from(now.tv_nsec).unwrap_or(0) / 1000
+    u64::try_from(seconds).unwrap_or(0) * 1_000_000 + u64::try_from(nanos).unwrap_or(0) / 1000
+}
+
+#[cfg(not(target_os = "macos"))]
+mod os {
+    pub use rustix::time::ClockId;
+    use rustix::time::{Nsecs, Secs};
+
+    pub const MONOTONIC: ClockId = ClockId::Monotonic;
+    pub const BOOT: ClockId = ClockId::Boottime;
+    pub const WALL: ClockId = ClockId::Realtime;
+
+    pub fn read(id: ClockId) -> (Secs, Nsecs) {
+        let now = rustix::time::clock_gettime(id);
+        (now.tv_sec, now.tv_nsec)
+    }
+}
+
+/// macOS derives `CLOCK_MONOTONIC` from the wall clock, and it can step backwards. Leases need the raw clocks,
+/// which rustix does not offer.
+#[cfg(target_os = "macos")]
+mod os {
+    pub use nix::time::ClockId;
+
+    /// Stops during sleep, like tokio's timers.
+    pub const MONOTONIC: ClockId = ClockId::from_raw(nix::libc::CLOCK_UPTIME_RAW);
+    /// Counts through sleep, unlike the Linux clock of the same name.
+    pub const BOOT: ClockId = ClockId::from_raw(nix::libc::CLOCK_MONOTONIC_RAW);
+    pub const WALL: ClockId = ClockId::CLOCK_REALTIME;
+
+    pub fn read(id: ClockId) -> (i64, i64) {
+        let now = id.now().expect("these clocks exist since macOS 10.12");
+        (now.tv_sec(), now.tv_nsec())
+    }
 }
 
 #[cfg(test)]

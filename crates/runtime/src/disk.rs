@@ -20,7 +20,7 @@ pub trait DiskFile: Send + Sync + Debug {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `data` at `offset`, extending the file when needed.
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes all earlier writes of this file, and its length, survive a power cut (fdatasync).
+    /// Makes all earlier writes of this file, and its length, survive a power cut.
     fn sync_data(&self) -> io::Result<()>;
     /// The length of the file.
     fn len(&self) -> io::Result<u64>;
@@ -127,16 +127,21 @@ pub fn create_folder(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match disk.sync_dir(above) {
             // Somebody else's folder, or a file system that has no such sync.
-            Err(error) if may_not_be_synced(error.kind()) => {}
+            Err(error) if may_not_be_synced(&error) => {}
             synced => synced?,
         }
     }
     Ok(())
 }
 
-fn may_not_be_synced(kind: io::ErrorKind) -> bool {
+fn may_not_be_synced(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
-    matches!(kind, InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported)
+    // On macOS `ENOTSUP` is distinct from `EOPNOTSUPP`.
+    error.raw_os_error() == Some(rustix::io::Errno::NOTSUP.raw_os_error())
+        || matches!(
+            error.kind(),
+            InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported
+        )
 }
 
 /// A disk of the operating system.
@@ -163,6 +168,7 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        // `fdatasync` on Linux. On macOS std uses `F_FULLFSYNC`, because `fsync` does not flush the drive's cache.
         self.0.sync_data()
     }
 
@@ -247,6 +253,15 @@ impl Disk for RealDisk {
         }
     }
 
+    #[cfg(target_os = "macos")]
+    fn space(&self, dir: &Path) -> io::Result<Space> {
+        // The block counts of `statvfs` have only 32 bits on macOS.
+        let stat = rustix::fs::statfs(dir)?;
+        let block_bytes = u64::from(stat.f_bsize);
+        Ok(Space { free: stat.f_bavail * block_bytes, total: stat.f_blocks * block_bytes })
+    }
+
+    #[cfg(not(target_os = "macos"))]
     fn space(&self, dir: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(dir)?;
         Ok(Space { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })

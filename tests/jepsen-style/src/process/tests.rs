@@ -23,7 +23,15 @@ fn logged(process: &Process) -> String {
     std::fs::read_to_string(process.log()).unwrap()
 }
 
+/// The letter that `ps` has for the state of a process: T is stopped.
+#[cfg(not(target_os = "linux"))]
+fn state_of(id: u32) -> Option<char> {
+    let ps = std::process::Command::new("ps").args(["-o", "stat=", "-p", &id.to_string()]).output();
+    String::from_utf8(ps.ok()?.stdout).ok()?.trim().chars().next()
+}
+
 /// The letter that `/proc` has for the state of a process: T is stopped.
+#[cfg(target_os = "linux")]
 fn state_of(id: u32) -> Option<char> {
     let text = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let (_, behind_the_name) = text.rsplit_once(") ")?;
