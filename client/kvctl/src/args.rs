@@ -148,7 +148,7 @@ Examples:
     Incr(Incr),
     /// Changes several keys, all or none
     #[command(after_help = "\
-FILE has one JSON document per line. \"op\" says what to do:
+FILE has one JSON object per line, or a JSON array of objects. \"op\" says what to do, in any letter case:
   put             sets \"key\" to \"value\"; with \"ttl\": \"30s\" the key expires after that
   delete          removes \"key\"
   expect_absent   nothing is changed if \"key\" exists

@@ -39,10 +39,20 @@ pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     }
 }
 
+/// `text` with CRLF and CR line ends converted to LF.
+pub(crate) fn with_lf(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// The line number of the character that follows `text`.
+fn line_after(text: &str) -> usize {
+    1 + with_lf(text).matches('\n').count()
+}
+
 fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
         let (before, from) = bytes.split_at(error.valid_up_to());
-        let line = 1 + before.iter().filter(|&&byte| byte == b'\n').count();
+        let line = line_after(&String::from_utf8_lossy(before));
         let byte = from.first().copied().unwrap_or_default();
         NotText { line, why: format!("the byte {byte:#04x} is not UTF-8") }
     })
@@ -52,7 +62,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'static, str>, No
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
     let broken = |text: &str| NotText {
-        line: 1 + text.matches('\n').count(),
+        line: line_after(text),
         why: "the file begins as UTF-16 and does not go on so".to_owned(),
     };
     for read in char::decode_utf16(pairs.iter().copied().map(unit)) {
@@ -91,6 +101,7 @@ mod tests {
     fn what_is_no_text_is_refused_with_its_line() {
         let latin = text_of(b"one\ntwo\nZo\xeb").unwrap_err();
         assert_eq!(latin.to_string(), "line 3: the byte 0xeb is not UTF-8; save the file as UTF-8");
+        assert_eq!(text_of(b"one\rtwo\r\nZo\xeb").unwrap_err(), latin);
         let mut odd = as_utf16("a\nb", u16::to_le_bytes);
         odd.push(b'c');
         assert!(text_of(&odd).unwrap_err().to_string().starts_with("line 2: "));

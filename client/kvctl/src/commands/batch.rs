@@ -1,44 +1,20 @@
-//! `batch`: several changes, all or none, from a file of JSON lines.
+//! `batch`: several changes, all or none, from a JSON file.
 //!
-//! The whole file is read and understood before anything is sent. A line that means nothing is refused
-//! with its number; whether the keys belong together is the client library's to say.
+//! The whole file is parsed before anything is sent. The client library checks that the keys share a routing key.
 
-use std::time::Duration;
+mod file;
 
-use annulus_client::{
-    Batch as Call, BatchWritten, Error, ErrorKind, MayHaveApplied, Revision, Session,
-};
+use annulus_client::{Batch as Call, BatchWritten, Error, ErrorKind, MayHaveApplied, Session};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::args::{Batch, parse_duration};
+use self::file::{Step, parse};
+use crate::args::Batch;
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
 use crate::commands::session::Kept;
 use crate::output::{Answer, Format, Table, numbers, words};
-use crate::text::text_of;
 use crate::values::{Encoding, json_forms};
-
-/// A line of the file.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-enum Line {
-    Put { key: String, value: String, ttl: Option<String> },
-    Delete { key: String },
-    ExpectAbsent { key: String },
-    ExpectPresent { key: String },
-    ExpectVersion { key: String, version: u64 },
-}
-
-/// What a line asks for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
-    Put(Bytes, Bytes, Option<Duration>),
-    Delete(Bytes),
-    ExpectAbsent(Bytes),
-    ExpectPresent(Bytes),
-    ExpectVersion(Bytes, Revision),
-}
 
 /// The answer in JSON.
 #[derive(Debug, Serialize)]
@@ -72,37 +48,6 @@ pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     Ok(batch_answer(context.format, context.encoding, &changed(&steps), &written))
 }
 
-/// The steps of a file, each with the number of its line; lines without anything on them are passed over.
-fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
-    let text = text_of(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
-    let mut steps = Vec::new();
-    for (number, line) in (1..).zip(text.lines()) {
-        if line.trim().is_empty() {
-            continue;
-        }
-        let read = serde_json::from_str(line).map_err(|error| explain(line, &error));
-        let step = read.and_then(|line| step(line, encoding).map_err(|error| error.to_string()));
-        let wrong = |why| Error::bad_request("file", format!("line {number}: {why}"));
-        steps.push((number, step.map_err(wrong)?));
-    }
-    Ok(steps)
-}
-
-/// What is wrong with a line, with the usual reason.
-fn explain(line: &str, error: &serde_json::Error) -> String {
-    let told = error.to_string();
-    // It counts the lines of what it was given, which is one.
-    let what = told.rsplit_once(" at line ").map_or(told.as_str(), |(what, _)| what);
-    let hint = if line.contains(['“', '”', '„']) {
-        "; JSON has straight quotes (\"), here are typographic ones"
-    } else if error.is_eof() || !line.trim_start().starts_with('{') {
-        "; every line is a JSON document of its own, as {\"op\": \"delete\", \"key\": \"k\"}"
-    } else {
-        ""
-    };
-    format!("{what} at column {}{hint}", error.column())
-}
-
 /// Names the line of a value that is too long: how long one may be is for the cluster to say, and it knows no
 /// lines.
 fn with_line(error: Error, lines: &[(usize, Step)]) -> Error {
@@ -122,23 +67,6 @@ fn with_line(error: Error, lines: &[(usize, Step)]) -> Error {
         },
         _ => error,
     }
-}
-
-fn step(line: Line, encoding: Encoding) -> Result<Step, Error> {
-    let key = |text: String| encoding.decode_key(&text);
-    Ok(match line {
-        Line::Put { key: text, value, ttl } => {
-            let ttl = ttl.as_deref().map(parse_duration).transpose();
-            let ttl = ttl.map_err(|why| Error::bad_request("ttl", why))?;
-            Step::Put(key(text)?, encoding.decode("value", &value)?, ttl)
-        }
-        Line::Delete { key: text } => Step::Delete(key(text)?),
-        Line::ExpectAbsent { key: text } => Step::ExpectAbsent(key(text)?),
-        Line::ExpectPresent { key: text } => Step::ExpectPresent(key(text)?),
-        Line::ExpectVersion { key: text, version } => {
-            Step::ExpectVersion(key(text)?, Revision(version))
-        }
-    })
 }
 
 fn call(session: &Session, steps: &[Step]) -> Call {
@@ -192,6 +120,9 @@ fn batch_answer(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use annulus_client::Revision;
     use serde_json::json;
 
     use super::*;
@@ -245,9 +176,16 @@ mod tests {
     #[test]
     fn a_line_that_means_nothing_is_refused_with_its_number() {
         for (line, told) in [
-            ("nonsense", "every line is a JSON document of its own"),
-            ("{", "every line is a JSON document of its own"),
-            (r#"[{"op": "delete", "key": "k"}]"#, "every line is a JSON document of its own"),
+            ("nonsense", "one JSON object per line"),
+            ("{", "one JSON object per line"),
+            (r#"[{"op": "delete", "key": "k"}"#, "never closed"),
+            (r#"[{"op": "delete", "key": "k"},]"#, "expected an object at column 31"),
+            (r#"[{"op": "delete", "key": "k"} {}]"#, "expected `,` or `]` at column 31"),
+            (r#"[{"op": "delete", "key": "k"}, {"op": "put", "key": "k"}]"#, "operation 3"),
+            ("{\"op\": \"delete\",\r\"key\": 5}", "at line 3, column 8"),
+            (r#"{"op": "delete", "op": "put", "key": "k", "value": "v"}"#, "duplicate"),
+            (r#"{"op": "put", "key": "k", "value": "v", "version": 1}"#, "version"),
+            (r#"{"op": "put", "key": "k", "value": "v", "tll": "1s"}"#, "tll"),
             ("{“op”: “delete”, “key”: “k”}", "typographic"),
             (r#"{"op": "delete", "key": 5}"#, "at column"),
             (r#"{"op": "fly", "key": "k"}"#, "fly"),

@@ -1,0 +1,244 @@
+//! Parses batch files: JSON objects one after another, usually one per line, or JSON arrays of them.
+//!
+//! serde_json parses each object. This module walks the text between the objects, so that every operation keeps the
+//! line on which it starts. Unknown and duplicate fields are errors, because ignoring one could drop a condition.
+
+use std::time::Duration;
+
+use annulus_client::{Error, Revision};
+use bytes::Bytes;
+use serde::de::IntoDeserializer as _;
+use serde::{Deserialize, Deserializer};
+
+use crate::args::parse_duration;
+use crate::text::{text_of, with_lf};
+use crate::values::Encoding;
+
+const FORMAT_HINT: &str = r#"; write one JSON object per line, such as {"op": "delete", "key": "k"}, or an array of them"#;
+const QUOTES_HINT: &str = "; replace the typographic quotes with straight ones (\")";
+
+/// One change or condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Put(Bytes, Bytes, Option<Duration>),
+    Delete(Bytes),
+    ExpectAbsent(Bytes),
+    ExpectPresent(Bytes),
+    ExpectVersion(Bytes, Revision),
+}
+
+/// An object of the file.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    #[serde(deserialize_with = "op_in_any_case")]
+    op: RecordOp,
+    key: String,
+    value: Option<String>,
+    ttl: Option<String>,
+    version: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum RecordOp {
+    Put,
+    Delete,
+    ExpectAbsent,
+    ExpectPresent,
+    ExpectVersion,
+}
+
+fn op_in_any_case<'de, D: Deserializer<'de>>(input: D) -> Result<RecordOp, D::Error> {
+    RecordOp::deserialize(String::deserialize(input)?.to_ascii_lowercase().into_deserializer())
+}
+
+impl Record {
+    fn into_step(mut self, encoding: Encoding) -> Result<Step, Error> {
+        let missing = |field| Error::bad_request(field, "is required for this \"op\"");
+        let key = encoding.decode_key(&self.key)?;
+        let step = match self.op {
+            RecordOp::Put => {
+                let value = self.value.take().ok_or_else(|| missing("value"))?;
+                let ttl = self.ttl.take().as_deref().map(parse_duration).transpose();
+                let ttl = ttl.map_err(|why| Error::bad_request("ttl", why))?;
+                Step::Put(key, encoding.decode("value", &value)?, ttl)
+            }
+            RecordOp::Delete => Step::Delete(key),
+            RecordOp::ExpectAbsent => Step::ExpectAbsent(key),
+            RecordOp::ExpectPresent => Step::ExpectPresent(key),
+            RecordOp::ExpectVersion => {
+                let version = self.version.take().ok_or_else(|| missing("version"))?;
+                Step::ExpectVersion(key, Revision(version))
+            }
+        };
+        let (unused, op) = match self {
+            Self { value: Some(_), .. } => ("value", "put"),
+            Self { ttl: Some(_), .. } => ("ttl", "put"),
+            Self { version: Some(_), .. } => ("version", "expect_version"),
+            _ => return Ok(step),
+        };
+        Err(Error::bad_request(unused, format!("is allowed only with \"op\": \"{op}\"")))
+    }
+}
+
+/// The steps of a file, each with the line on which it starts.
+pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
+    let text = text_of(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
+    let text = with_lf(&text);
+    let mut parser = Parser { rest: &text, line: 1, column: 1, encoding, steps: Vec::new() };
+    while let Some(next) = parser.peek() {
+        if next == '[' { parser.array()? } else { parser.object()? }
+    }
+    Ok(parser.steps)
+}
+
+fn error_at(line: usize, why: &str) -> Error {
+    Error::bad_request("file", format!("line {line}: {why}"))
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    /// The position of `rest`, from 1. Columns count bytes, as in serde_json.
+    line: usize,
+    column: usize,
+    encoding: Encoding,
+    steps: Vec<(usize, Step)>,
+}
+
+impl Parser<'_> {
+    fn advance(&mut self, bytes: usize) {
+        let (passed, rest) = self.rest.split_at(bytes);
+        self.line += passed.matches('\n').count();
+        self.column = passed.rfind('\n').map_or(self.column + bytes, |end| bytes - end);
+        self.rest = rest;
+    }
+
+    /// Skips whitespace and the byte order marks of concatenated files, and returns the next character.
+    fn peek(&mut self) -> Option<char> {
+        let rest = self.rest.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+        self.advance(self.rest.len() - rest.len());
+        rest.chars().next()
+    }
+
+    fn array(&mut self) -> Result<(), Error> {
+        let first_line = self.line;
+        self.advance(1);
+        if self.peek() != Some(']') {
+            self.object()?;
+        }
+        while self.peek() == Some(',') {
+            self.advance(1);
+            self.object()?;
+        }
+        match self.peek() {
+            Some(']') => self.advance(1),
+            Some(_) => return Err(self.expected("`,` or `]`")),
+            None => return Err(error_at(first_line, "the array is never closed with `]`")),
+        }
+        Ok(())
+    }
+
+    fn object(&mut self) -> Result<(), Error> {
+        let is_object = self.peek() == Some('{');
+        let mut records = serde_json::Deserializer::from_str(self.rest).into_iter::<Record>();
+        let record =
+            records.next().filter(|_| is_object).ok_or_else(|| self.expected("an object"))?;
+        let step = record.map_err(|error| self.explain(&error))?.into_step(self.encoding);
+        // A whole array may be on one line, so the line alone does not identify the operation.
+        let number = self.steps.len() + 1;
+        let step =
+            step.map_err(|why| error_at(self.line, &format!("operation {number}: {why}")))?;
+        self.steps.push((self.line, step));
+        self.advance(records.byte_offset());
+        Ok(())
+    }
+
+    fn expected(&self, what: &str) -> Error {
+        error_at(self.line, &format!("expected {what} at column {}{FORMAT_HINT}", self.column))
+    }
+
+    /// Translates the position of an error from the current object to the file, and adds the likely cause.
+    fn explain(&self, error: &serde_json::Error) -> Error {
+        let message = error.to_string();
+        let what = message.rsplit_once(" at line ").map_or(message.as_str(), |(what, _)| what);
+        let lines_below = error.line().saturating_sub(1);
+        let position = match (lines_below, error.column()) {
+            (0, column) => format!("column {}", self.column - 1 + column),
+            (_, 0) => format!("the end of line {}", self.line + lines_below - 1),
+            (_, column) => format!("line {}, column {column}", self.line + lines_below),
+        };
+        let line = self.rest.lines().nth(lines_below).unwrap_or_default();
+        let hint = if error.is_syntax() && line.contains(['“', '”', '„']) {
+            QUOTES_HINT
+        } else if error.is_eof() {
+            FORMAT_HINT
+        } else {
+            ""
+        };
+        error_at(self.line, &format!("{what} at {position}{hint}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_runtime::Random;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pick<T: Clone>(random: &Random, choices: &[T]) -> T {
+        choices[random.below(choices.len() as u64) as usize].clone()
+    }
+
+    /// A step and its JSON object, with strings full of characters that matter outside strings.
+    fn random_step(random: &Random) -> (Step, Value) {
+        let letters: Vec<char> = "aZ \r\n\"\\[]{},“ë🦀\u{feff}\u{2028}".chars().collect();
+        let text = || (0..=random.below(6)).map(|_| pick(random, &letters)).collect::<String>();
+        let (key, value, version) = (text(), text(), random.u64());
+        let bytes = || Bytes::from(key.clone());
+        let put = |ttl| Step::Put(bytes(), value.clone().into(), ttl);
+        let choices = [
+            ("put", put(None), json!({"value": value})),
+            ("put", put(Some(Duration::from_secs(3))), json!({"value": value, "ttl": "3s"})),
+            ("delete", Step::Delete(bytes()), json!({})),
+            ("expect_absent", Step::ExpectAbsent(bytes()), json!({})),
+            ("expect_present", Step::ExpectPresent(bytes()), json!({})),
+            (
+                "expect_version",
+                Step::ExpectVersion(bytes(), Revision(version)),
+                json!({"version": version}),
+            ),
+        ];
+        let (op, step, mut object) = pick(random, &choices);
+        let op: String = op.chars().map(|c| pick(random, &[c, c.to_ascii_uppercase()])).collect();
+        (object["op"], object["key"]) = (op.into(), key.into());
+        (step, object)
+    }
+
+    #[test]
+    fn layout_line_ends_letter_case_and_encoding_do_not_change_a_batch() {
+        for seed in 0..500 {
+            let random = &Random::seeded(seed);
+            let (open, separator, close) = pick(random, &[("", "\n", ""), ("[", ",", "]")]);
+            let (mut text, mut expected) = (open.to_owned(), Vec::new());
+            for index in 0..random.below(6) {
+                text += if index == 0 { "" } else { separator };
+                text += pick(random, &["", " \t", "\n", "\n\n  "]);
+                let (step, object) = random_step(random);
+                expected.push((1 + text.matches('\n').count(), step));
+                text += &pick(random, &[format!("{object}"), format!("{object:#}")]);
+            }
+            let text = (text + close).replace('\n', pick(random, &["\n", "\r\n", "\r"]));
+            let utf16 =
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let file = pick(random, &[text.clone().into_bytes(), utf16]);
+            assert_eq!(parse(&file, Encoding::Text), Ok(expected), "seed {seed}: {text:?}");
+
+            if open == "[" {
+                let truncated = &text.as_bytes()[..=random.below(text.len() as u64 - 1) as usize];
+                assert!(parse(truncated, Encoding::Text).is_err(), "seed {seed}");
+            }
+        }
+    }
+}
