@@ -5,6 +5,9 @@
 //! ([`PINNED`]). Development dependencies may go anywhere, except to the packages of
 //! [`NEVER_USED`]. A package without a row fails, so that adding one is a decision.
 //!
+//! Two more rules protect programs that link our libraries, which inherit our features but not our
+//! lock file: only [`BINARIES`] set a static log level, and [`H2_USERS`] require a recent h2.
+//!
 //! The checks are pure functions of cargo's metadata and of the text of the root manifest; when
 //! cargo does not answer, the step fails.
 
@@ -125,6 +128,13 @@ const HELD: &[(&str, &str)] =
 /// cargo may combine parts of different releases.
 const PINNED: &[&str] = &["openraft", "openraft-macros", "openraft-rt", "openraft-rt-tokio"];
 
+/// Packages that may compile log levels out. Such a feature applies to every crate in a build.
+const BINARIES: &[&str] = &["annulus", "annulus-sim"];
+
+/// Packages that must require [`MIN_H2`] although they never call it; see `docs/dependencies.md`.
+const H2_USERS: &[&str] = &["annulus-client", "annulus-node"];
+const MIN_H2: [u64; 3] = [0, 4, 20];
+
 #[derive(Debug, Deserialize)]
 struct Metadata {
     packages: Vec<Package>,
@@ -142,6 +152,9 @@ struct Dependency {
     req: String,
     /// Absent for a normal dependency.
     kind: Option<Kind>,
+    /// Includes the features inherited from the workspace.
+    #[serde(default)]
+    features: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -168,6 +181,8 @@ pub fn run() -> anyhow::Result<()> {
             .context("cannot read the root Cargo.toml")?;
         let mut found = forbidden(&metadata);
         found.extend(unpinned(&manifest));
+        found.extend(metadata.packages.iter().filter_map(static_log_level));
+        found.extend(metadata.packages.iter().filter_map(missing_h2_floor));
         step::report(&found)
     })
 }
@@ -204,6 +219,31 @@ fn forbidden(metadata: &Metadata) -> Vec<String> {
         }
     }
     found
+}
+
+/// Reports a library that would compile log statements out of its users' programs.
+fn static_log_level(package: &Package) -> Option<String> {
+    let from = package.name.as_str();
+    let feature = package
+        .dependencies
+        .iter()
+        .filter(|to| to.kind.is_none() && matches!(to.name.as_str(), "tracing" | "log"))
+        .flat_map(|to| &to.features)
+        .find(|feature| feature.contains("max_level_"))?;
+    (!BINARIES.contains(&from)).then(|| format!("{from}: only binaries may enable `{feature}`"))
+}
+
+/// Reports a package that would let its users resolve an h2 older than [`MIN_H2`].
+fn missing_h2_floor(package: &Package) -> Option<String> {
+    let from = package.name.as_str();
+    let has_floor = package.dependencies.iter().any(|to| {
+        let parts = to.req.trim_start_matches(['^', '~', '>', '=']).split(['.', ',']);
+        let lowest = parts.map_while(|part| part.parse::<u64>().ok());
+        to.name == "h2" && to.kind.is_none() && lowest.ge(MIN_H2)
+    });
+    let [major, minor, patch] = MIN_H2;
+    (H2_USERS.contains(&from) && !has_floor)
+        .then(|| format!("{from}: must depend on h2 {major}.{minor}.{patch} or newer"))
 }
 
 /// Whether `name` is the crate `family` or one of its parts, `family-part`.
@@ -325,6 +365,42 @@ mod tests {
                 let found = forbidden(&with_edge(from, to, kind, req));
                 assert_eq!(found.len(), findings, "{from} -> {to} ({kind}): {found:?}");
             }
+        }
+    }
+
+    fn package(name: &str, dependency: &str) -> Package {
+        let text = format!(r#"{{"name":"{name}","dependencies":[{{{dependency}}}]}}"#);
+        serde_json::from_str(&text).unwrap()
+    }
+
+    #[test]
+    fn only_binaries_set_a_static_log_level() {
+        for (from, to, feature, is_reported) in [
+            ("annulus-client", "tracing", "release_max_level_info", true),
+            ("annulus-runtime", "log", "max_level_off", true),
+            ("annulus-client", "tracing", "attributes", false),
+            ("annulus", "tracing", "release_max_level_info", false),
+        ] {
+            let dependency = format!(r#""name":"{to}","req":"*","features":["{feature}"]"#);
+            let found = static_log_level(&package(from, &dependency));
+            assert_eq!(found.is_some(), is_reported, "{from}: {dependency}");
+        }
+    }
+
+    #[test]
+    fn the_client_requires_a_recent_h2() {
+        for (to, req, kind, is_reported) in [
+            ("h2", "^0.4.20", NORMAL, false),
+            ("h2", "^0.5", NORMAL, false),
+            ("h2", "^0.4.9", NORMAL, true),
+            ("h2", "^0.4", NORMAL, true),
+            ("h2", "*", NORMAL, true),
+            ("h2", "^0.4.20", DEV, true),
+            ("tonic", "^0.14.9", NORMAL, true),
+        ] {
+            let dependency = format!(r#""name":"{to}","req":"{req}","kind":{kind}"#);
+            let found = missing_h2_floor(&package("annulus-client", &dependency));
+            assert_eq!(found.is_some(), is_reported, "{dependency}");
         }
     }
 
