@@ -17,6 +17,7 @@
 //!
 //! fjall cannot say whether a row is in memory. So the engine keeps rows that are asked for often
 //! (`row_cache.rs`). Its compactions are paced, so that the log gets its syncs through (`trickle`).
+//! The space of deleted keys is freed in the background (`reclaim`).
 //!
 //! Failures: the first failed write or sync, or one that hangs, ends the engine (`pace`). Every later
 //! batch is refused, whoever asked for it is told ([`Engine::on_failure`]), and reads go on from what is
@@ -26,11 +27,15 @@
 
 mod aborts;
 mod buffer;
+mod cancel;
 mod check;
+mod garbage;
 mod journal;
 mod numbers;
 mod pace;
+mod reclaim;
 mod trickle;
+mod view;
 mod writer;
 
 use std::ops::Range;
@@ -52,10 +57,12 @@ use parking_lot::RwLock;
 use self::buffer::{Buffer, Overlay, merged};
 use self::numbers::Numbers;
 use self::pace::Pace;
+use self::reclaim::{Activity, Reclaimer};
 use self::trickle::Trickle;
+use self::view::FjallView;
 use self::writer::{Newest, Shared};
 use crate::common::{
-    LastChanges, OPEN, READ, cut, guarded, is_environment, last_changes, ordered, read_within,
+    LastChanges, OPEN, READ, guarded, is_environment, last_changes, ordered, read_within,
 };
 use crate::row_cache::RowCache;
 use crate::{Batch, Engine, EngineError, EngineStats, MEMORY_USUAL, OnFailure, Row, View, key};
@@ -77,8 +84,6 @@ const CACHE_PER_COMPACTION: u64 = 96 * 1024 * 1024;
 const COMPACTIONS_MOST: u64 = 2;
 /// Tables that are kept open: a node has other uses for its files.
 const TABLES_OPEN_MOST: usize = 200;
-/// The buffer becomes a batch before its time when it holds so much.
-const GENERATION_BYTES: usize = 4 * 1024 * 1024;
 /// A page of rows looks at so many changes of the buffer at first: some of them delete rows.
 const OVERLAY_LEAST: usize = 64;
 /// Keys that one batch of a range delete removes.
@@ -151,10 +156,11 @@ impl Drop for Closing {
         if !shared.pace.close(CLOSING) {
             return std::mem::forget(shared);
         }
-        // A thread that panicked has told so.
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        let threads = std::mem::take(&mut self.threads);
         let (closed, is_closed) = mpsc::sync_channel(1);
         let close = move || {
+            // A thread that panicked has reported it.
+            threads.into_iter().for_each(|thread| drop(thread.join()));
             shared.trickle.clone().hurried(|| drop(shared));
             // Nobody waits any more if it took too long.
             let _ = closed.send(());
@@ -194,6 +200,7 @@ impl FjallEngine {
                 newest: RwLock::new(Newest { buffer: Buffer::default(), tree: Arc::new(tree) }),
                 rows: RowCache::new(options.row_cache_bytes),
                 pace: Pace::default(),
+                activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 trickle,
                 table_bytes: options.table_bytes(),
@@ -205,7 +212,10 @@ impl FjallEngine {
                 watch.passed().map_err(unusable)?;
             }
             let threads = writer::start(&shared, numbers).map_err(unusable)?.into();
-            let closing = Closing { shared: Some(Arc::clone(&shared)), threads };
+            let mut closing = Closing { shared: Some(Arc::clone(&shared)), threads };
+            let reclaimer = Reclaimer::new(&shared, options.memtable_bytes);
+            let reclaiming = thread::Builder::new().name("engine reclaim".to_owned());
+            closing.threads.push(reclaiming.spawn(|| reclaimer.run()).map_err(unusable)?);
             Ok(Self { shared, _closing: closing })
         })
     }
@@ -255,41 +265,6 @@ impl FjallEngine {
             lasting.for_each(|(key, value)| self.shared.rows.keep(key, value));
         }
     }
-
-    fn merge(&self, changes: LastChanges) -> Result<(), EngineError> {
-        self.shared.pace.check()?;
-        let (before, after) = {
-            let buffer = &mut self.shared.newest.write().buffer;
-            let before = buffer.open_bytes();
-            buffer.merge(changes);
-            (before, buffer.open_bytes())
-        };
-        let is_full = before < GENERATION_BYTES && after >= GENERATION_BYTES;
-        if before == 0 || is_full {
-            self.shared.pace.wake(is_full);
-        }
-        Ok(())
-    }
-
-    /// Brings everything applied so far into tables.
-    fn flush(&self) -> Result<(), EngineError> {
-        // fjall keeps what the newest snapshot sees, and that of the last batch only ends with another one.
-        self.merge(LastChanges::from([(numbers::never_there(), None)]))?;
-        self.drain()?;
-        let rotated = self.shared.keyspace.rotate_memtable();
-        rotated.and_then(|_| self.shared.wait_for_flush()).map_err(|error| self.failed(&error))
-    }
-
-    fn failed(&self, error: &::fjall::Error) -> EngineError {
-        self.shared.fail(error);
-        EngineError::failed("give back space", error)
-    }
-
-    /// Waits until everything applied so far is in the tree.
-    fn drain(&self) -> Result<(), EngineError> {
-        let newest = self.shared.newest.read().buffer.newest();
-        self.shared.pace.wait_written(newest)
-    }
 }
 
 fn open_database(
@@ -297,7 +272,7 @@ fn open_database(
     options: FjallOptions,
     trickle: &Trickle,
 ) -> ::fjall::Result<(Database, Keyspace)> {
-    journal::cut_torn(dir)?;
+    journal::seal(dir)?;
     let filter: Arc<dyn Factory> = Arc::new(trickle.clone());
     let database = Database::builder(dir)
         .cache_size(options.cache_bytes)
@@ -326,7 +301,7 @@ impl fmt::Debug for FjallEngine {
 impl Engine for FjallEngine {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
         let changes = last_changes(batch)?;
-        if changes.is_empty() { Ok(()) } else { self.merge(changes) }
+        if changes.is_empty() { Ok(()) } else { self.shared.merge(changes) }
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -375,15 +350,11 @@ impl Engine for FjallEngine {
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
-        let range = ordered(range);
-        let newest = self.shared.newest.read();
-        let Overlay { changes, .. } = newest.buffer.overlay(&range, usize::MAX);
-        let (tree, shared) = (Arc::clone(&newest.tree), Arc::clone(&self.shared));
-        Ok(Arc::new(FjallView { changes, tree, shared, range }))
+        Ok(Arc::new(FjallView::new(&self.shared, ordered(range))))
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
-        self.drain()?;
+        self.shared.drain()?;
         let Range { start: mut from, end } = range;
         while from < end {
             let tree = Arc::clone(&self.shared.newest.read().tree);
@@ -395,14 +366,19 @@ impl Engine for FjallEngine {
             let Some((last, _)) = changes.last_key_value() else { break };
             // Not from the start again: that would walk over all tombstones written so far.
             from = key::after(last);
-            self.merge(changes)?;
+            self.shared.merge(changes)?;
             self.wait_for_backlog(DELETE_BACKLOG);
         }
         Ok(())
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        self.drain()?;
+        self.shared.drain()?;
+        // Recovered batches are durable only once they are flushed (see `journal`). The first write waits for that too.
+        if self.shared.pace.last_written() == 0 {
+            let flushed = self.shared.wait_for_flush();
+            flushed.map_err(|error| EngineError::failed("flush its recovered journal", error))?;
+        }
         let persist = |mode| self.shared.database.persist(mode);
         // A flush that failed in the middle of the first call has told so by the second.
         let persisted = persist(PersistMode::SyncAll).and_then(|()| persist(PersistMode::Buffer));
@@ -410,12 +386,12 @@ impl Engine for FjallEngine {
     }
 
     fn give_back_space(&self) -> Result<(), EngineError> {
-        let compacted = self.flush().and_then(|()| {
+        let compacted = self.shared.flush().and_then(|()| {
             // A compaction that runs out of room leaves files behind; the next opening removes them.
-            self.shared.compact_all().map_err(|error| self.failed(&error))
+            self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))
         });
         // fjall removes the files of tables that were replaced when it flushes next.
-        compacted.and_then(|()| self.flush())
+        compacted.and_then(|()| self.shared.flush())
     }
 
     fn keeps_what_is_durable(&self) -> bool {
@@ -442,37 +418,6 @@ impl Engine for FjallEngine {
 
     fn stats(&self) -> EngineStats {
         EngineStats { bytes: self.shared.disk_bytes.load(Ordering::Relaxed) }
-    }
-}
-
-/// Holding one keeps compaction from dropping what it sees.
-struct FjallView {
-    /// Buffered changes, which are newer than the rows of the tree.
-    changes: LastChanges,
-    tree: Arc<Snapshot>,
-    shared: Arc<Shared>,
-    range: Range<Bytes>,
-}
-
-impl fmt::Debug for FjallView {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FjallView").field("range", &self.range).finish_non_exhaustive()
-    }
-}
-
-impl View for FjallView {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.changes.get(key) {
-            Some(value) => Ok(value.clone()),
-            None => value_of(&self.shared, &self.tree, key),
-        }
-    }
-
-    fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        let range = cut(range, &self.range);
-        let changes = self.changes.range::<Bytes, _>(range.clone());
-        let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
-        merged(stored(&self.shared, &self.tree, range), changes, limit)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The end of the newest journal, as a power cut may have left it.
+//! Prepares the newest journal for recovery after a power cut or a failed sync.
 //!
 //! Unsynced writes may have reached the disk in any order. fjall drops a batch that ends early, and refuses to open
 //! when one seems whole and its checksum differs: its last page is there, and one before it is not. Nothing behind the
@@ -7,17 +7,23 @@
 //! If that batch *was* durable and has rotted, what followed it is lost here as well. The state is then one of the
 //! past, and whoever cut his log on its word finds out (E1).
 //!
+//! After a failed sync the page cache may hold batches that the disk lacks, and later syncs succeed without writing
+//! them. Anything appended behind such a hole would be lost with it. A recovered journal is therefore never reused: it
+//! gets an empty successor, which makes fjall flush its batches to a table and delete it. The engine neither writes nor
+//! reports anything as durable before that flush.
+//!
 //! ```text
 //! batch  01 items u32, number u64 | items | 03 xxh3 of the items u64, "FJL" 03
 //! item   02 kind u8, packed u8, tree u64, key bytes u16, value bytes u32, bytes here u32 | key | value
 //!        04 tree u64
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{OpenOptions, TryLockError};
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use annulus_runtime::{Disk, RealDisk};
+use annulus_runtime::{Disk, Open, RealDisk};
 use xxhash_rust::xxh3::Xxh3;
 
 const SUFFIX: &str = ".jnl";
@@ -27,8 +33,8 @@ const END: &[u8; 4] = b"FJL\x03";
 /// Of an item, after its first byte and before its key.
 const ITEM_HEADER: usize = 20;
 
-/// Cuts what is torn off the newest journal in `dir`, if there is one.
-pub(super) fn cut_torn(dir: &Path) -> ::fjall::Result<()> {
+/// Cuts the torn tail off the last journal in use in `dir`, and makes sure that an empty journal follows it.
+pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
     // Let go on return, for fjall to take.
     let lock = OpenOptions::new().write(true).open(dir.join(LOCK));
     if lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
@@ -36,15 +42,27 @@ pub(super) fn cut_torn(dir: &Path) -> ::fjall::Result<()> {
     }
     let names = if RealDisk.exists(dir)? { RealDisk.list(dir)? } else { Vec::new() };
     let numbers = names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse::<u64>().ok());
-    let Some(newest) = numbers.max() else { return Ok(()) };
-    let path = dir.join(format!("{newest}{SUFFIX}"));
+    let numbers: BTreeSet<u64> = numbers.collect();
+    let Some(&newest) = numbers.last() else { return Ok(()) };
+    let path = |number: u64| dir.join(format!("{number}{SUFFIX}"));
+    if cut_torn(&path(newest))? > 0 {
+        RealDisk.open(&path(newest + 1), Open::CreateNew)?;
+    } else if let Some(&sealed) = numbers.range(..newest).next_back() {
+        // The last start may have ended before its flush.
+        cut_torn(&path(sealed))?;
+    }
+    Ok(RealDisk.sync_dir(dir)?)
+}
+
+/// Truncates a journal at its first bad batch, and returns the remaining length.
+fn cut_torn(path: &Path) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let whole = whole_bytes(&mut BufReader::new(&file))?;
     if whole < file.metadata()?.len() {
         file.set_len(whole)?;
         file.sync_all()?;
     }
-    Ok(())
+    Ok(whole)
 }
 
 /// How far the batches are whole.

@@ -94,6 +94,9 @@ impl Pace {
         let mut state = self.state.lock();
         while state.written < generation {
             state.check()?;
+            if state.has_ended {
+                return Err(EngineError::failed(APPLY, "it is closed"));
+            }
             (state.has_work, state.is_urgent) = (true, true);
             self.work.notify_one();
             self.progress.wait(&mut state);
@@ -142,6 +145,18 @@ impl Pace {
             }
         }
         None
+    }
+
+    /// Sleeps for `pause`. Returns false as soon as the engine closes or fails.
+    pub(super) fn sleep(&self, pause: Duration) -> bool {
+        let mut state = self.state.lock();
+        self.progress.wait_while_for(&mut state, |state| !state.is_over(), pause);
+        !state.is_over()
+    }
+
+    /// Whether the engine is closing or has failed.
+    pub(super) fn is_over(&self) -> bool {
+        self.state.lock().is_over()
     }
 
     pub(super) fn end(&self) {

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ use ::fjall::compaction::filter::{
 };
 use ::fjall::{AbstractTree as _, Keyspace};
 use annulus_runtime::{Disk as _, Open, RealDisk};
+use annulus_types::limits::VALUE_BYTES;
+
+use super::cancel::Cancel;
 
 const PIECE_BYTES: usize = 1 << 20;
 const REST: Duration = Duration::from_millis(4);
@@ -32,6 +35,9 @@ const RUNS_BEHIND: usize = 12;
 const RUNS_CROWDED: usize = 24;
 /// A table that is being written is among so many newest ones.
 const NEWEST_TABLES: usize = 8;
+/// A compaction that handles fewer tombstones, or skips fewer deleted bytes, is considered stuck.
+const MIN_TOMBSTONES_PER_SECOND: u64 = 25_000;
+const MIN_DELETED_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// See the module. Clones are the same.
 #[derive(Clone)]
@@ -43,6 +49,7 @@ struct Watched {
     runs: AtomicUsize,
     /// Rows that compactions have kept.
     rows: AtomicUsize,
+    grace_s: AtomicU64,
     /// Callers that wait for the end of compactions.
     waiting: AtomicUsize,
     free_turns: Mutex<u64>,
@@ -76,6 +83,26 @@ impl Trickle {
     pub(super) fn watch(&self, keyspace: &Keyspace) {
         self.0.tables.get_or_init(|| keyspace.path().join("tables"));
         self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
+        if self.is_crowded() {
+            let tombstones = keyspace.tree.tombstone_count();
+            let deleted_bytes = keyspace.disk_space().min(tombstones * VALUE_BYTES as u64);
+            let grace_s = tombstones / MIN_TOMBSTONES_PER_SECOND
+                + deleted_bytes / MIN_DELETED_BYTES_PER_SECOND;
+            self.0.grace_s.fetch_max(grace_s, Ordering::Relaxed);
+        } else {
+            self.0.grace_s.store(0, Ordering::Release);
+        }
+    }
+
+    /// How long the compactions that the writer waits for may show no progress. fjall calls the filter neither for
+    /// tombstones nor for the rows that they hide, so this is the time to get through all of them on a slow machine.
+    pub(super) fn grace_s(&self) -> u64 {
+        self.0.grace_s.load(Ordering::Acquire)
+    }
+
+    /// Whether level 0 has grown faster than compactions drain it.
+    pub(super) fn is_behind(&self) -> bool {
+        self.0.runs.load(Ordering::Relaxed) >= RUNS_BEHIND
     }
 
     /// Lets compactions run at full speed during `work`.
@@ -97,8 +124,7 @@ impl Trickle {
     }
 
     fn has_time(&self) -> bool {
-        self.0.runs.load(Ordering::Relaxed) < RUNS_BEHIND
-            && self.0.waiting.load(Ordering::Relaxed) == 0
+        !self.is_behind() && self.0.waiting.load(Ordering::Relaxed) == 0
     }
 }
 
@@ -111,6 +137,7 @@ impl Factory for Trickle {
         Box::new(Compaction {
             trickle: self.clone(),
             turn: None,
+            cancel: Cancel::take(),
             bytes: 0,
             synced: BTreeMap::new(),
         })
@@ -121,6 +148,7 @@ struct Compaction {
     trickle: Trickle,
     /// Taken with the first row: fjall holds its locks while it makes a filter.
     turn: Option<Turn>,
+    cancel: Option<Cancel>,
     /// Of the rows since the last piece.
     bytes: usize,
     /// The lengths up to which tables were synced, by their numbers.
@@ -154,6 +182,9 @@ impl CompactionFilter for Compaction {
         self.bytes += item.key().len() + item.value()?.len();
         if self.bytes >= PIECE_BYTES {
             self.bytes = 0;
+            if let Some(cancel) = &self.cancel {
+                cancel.check()?;
+            }
             if self.trickle.has_time() {
                 // A table may be gone by now. Failures of the disk reach fjall as well.
                 let _ = self.sync_grown();
@@ -177,7 +208,8 @@ mod tests {
         keyspace.insert("k", "v").unwrap();
         keyspace.rotate_memtable_and_wait().unwrap();
         let tables = trickle.0.tables.get().unwrap().clone();
-        let mut compaction = Compaction { trickle, turn: None, bytes: 0, synced: BTreeMap::new() };
+        let mut compaction =
+            Compaction { trickle, turn: None, cancel: None, bytes: 0, synced: BTreeMap::new() };
         assert_eq!((compaction.sync_grown().unwrap(), compaction.synced.len()), (0, 1));
 
         let growing = RealDisk.open(&tables.join("99"), Open::CreateNew).unwrap();

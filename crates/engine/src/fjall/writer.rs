@@ -8,7 +8,7 @@
 //! - nothing waits for the disk under the lock of the newest state.
 //!
 //! On failure of a batch, or when one takes longer than [`PATIENCE`], the engine has failed for good. Waiting for
-//! compactions does not count as long as they keep rows.
+//! compactions does not count as long as they keep rows, or may still be dropping deleted ones.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,18 +21,23 @@ use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
 use parking_lot::RwLock;
 
 use super::buffer::{Buffer, Generation};
-use super::numbers::Numbers;
+use super::numbers::{self, Numbers};
 use super::pace::Pace;
+use super::reclaim::Activity;
 use super::trickle::Trickle;
 use super::{check, is_of_machine};
+use crate::EngineError;
+use crate::common::LastChanges;
 use crate::row_cache::RowCache;
 
+/// The buffer becomes a batch before its time when it holds so much.
+const GENERATION_BYTES: usize = 4 * 1024 * 1024;
 /// Between two looks at a flush or compaction that somebody waits for.
 const WORK_LOOK: Duration = Duration::from_millis(10);
 /// Between two looks at a writer that makes no progress.
 const LOOK: Duration = Duration::from_secs(1);
 /// So many looks may find the writer at the same batch.
-const PATIENCE: u32 = 30;
+const PATIENCE: u64 = 30;
 
 /// What readers see.
 pub(super) struct Newest {
@@ -47,6 +52,7 @@ pub(super) struct Shared {
     /// Rows of `newest.tree`, but for those that the closing generation is about to replace.
     pub(super) rows: RowCache,
     pub(super) pace: Pace,
+    pub(super) activity: Activity,
     /// Bytes of tables and memtables, as the writer saw them last.
     pub(super) disk_bytes: AtomicU64,
     pub(super) trickle: Trickle,
@@ -57,6 +63,41 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    pub(super) fn merge(&self, changes: LastChanges) -> Result<(), EngineError> {
+        self.pace.check()?;
+        let (before, after) = {
+            let buffer = &mut self.newest.write().buffer;
+            let before = buffer.open_bytes();
+            buffer.merge(changes);
+            (before, buffer.open_bytes())
+        };
+        let is_full = before < GENERATION_BYTES && after >= GENERATION_BYTES;
+        if before == 0 || is_full {
+            self.pace.wake(is_full);
+        }
+        Ok(())
+    }
+
+    /// Brings everything applied so far into tables.
+    pub(super) fn flush(&self) -> Result<(), EngineError> {
+        // fjall keeps what the newest snapshot sees, and that of the last batch only ends with another one.
+        self.merge(LastChanges::from([(numbers::never_there(), None)]))?;
+        self.drain()?;
+        let rotated = self.keyspace.rotate_memtable();
+        rotated.and_then(|_| self.wait_for_flush()).map_err(|error| self.reclaim_failed(&error))
+    }
+
+    pub(super) fn reclaim_failed(&self, error: &::fjall::Error) -> EngineError {
+        self.fail(error);
+        EngineError::failed("give back space", error)
+    }
+
+    /// Waits until everything applied so far is in the tree.
+    pub(super) fn drain(&self) -> Result<(), EngineError> {
+        let newest = self.newest.read().buffer.newest();
+        self.pace.wait_written(newest)
+    }
+
     /// The engine has failed for good. Unless the machine is to blame, the next start looks through all of it:
     /// otherwise it might fail in the same way for ever.
     pub(super) fn fail(&self, error: &::fjall::Error) {
@@ -98,7 +139,7 @@ impl Shared {
     }
 
     /// No snapshot sees rows that were replaced below this sequence number.
-    fn unseen_below(&self) -> u64 {
+    pub(super) fn unseen_below(&self) -> u64 {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
@@ -175,6 +216,7 @@ impl Writer {
         }
         self.numbers.stamp(&mut batch, &shared.keyspace);
         batch.commit()?;
+        shared.activity.record(closing.changes());
         let next = Arc::new(shared.database.snapshot());
         self.numbers.written(&next);
         // The closing generation still hides these rows.
@@ -196,18 +238,34 @@ pub(super) fn bytes_held(database: &Database, keyspace: &Keyspace) -> u64 {
     keyspace.disk_space() + database.write_buffer_size()
 }
 
+/// Counts the seconds for which the writer has made no visible progress.
+#[derive(Default)]
+struct Watchdog {
+    progress: Option<(u64, Option<usize>)>,
+    stalled_s: u64,
+}
+
+impl Watchdog {
+    /// Called once a second with the writer's current turn. Returns whether the writer is stuck.
+    fn tick(&mut self, turn: Option<u64>, trickle: &Trickle) -> bool {
+        // Read first: the grace period ends together with a change in progress.
+        let limit_s = PATIENCE + trickle.grace_s();
+        let progress = turn.map(|turn| (turn, trickle.awaited_rows()));
+        let is_stalled = progress.is_some() && progress == self.progress;
+        self.stalled_s = if is_stalled { self.stalled_s + 1 } else { 0 };
+        self.progress = progress;
+        self.stalled_s >= limit_s
+    }
+}
+
 /// Notices a writer that is stuck.
 fn watch(shared: &Arc<Shared>) {
-    let (mut last, mut looks) = (None, 0);
-    while let Some(busy_with) = shared.pace.look(LOOK) {
-        let busy_with = busy_with.map(|turn| (turn, shared.trickle.awaited_rows()));
-        looks = if busy_with.is_some() && busy_with == last { looks + 1 } else { 0 };
-        last = busy_with;
-        if looks == 1 {
+    let mut watchdog = Watchdog::default();
+    while let Some(turn) = shared.pace.look(LOOK) {
+        if watchdog.tick(turn, &shared.trickle) {
+            shared.pace.fail(&format!("a batch takes longer than {} s", watchdog.stalled_s));
+        } else if watchdog.stalled_s == 1 {
             probe(shared);
-        }
-        if looks == PATIENCE {
-            shared.pace.fail("a batch takes longer than 30 s");
         }
     }
 }

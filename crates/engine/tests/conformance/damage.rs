@@ -99,6 +99,27 @@ fn a_batch_that_lost_a_page_is_dropped() {
 }
 
 #[test]
+fn a_journal_page_that_only_the_page_cache_held_does_not_undo_a_checkpoint() {
+    for later in [vec![], numbered("z/", 3)] {
+        let bench = Bench::new(Variant::Fjall);
+        let recovered = numbered("row/", 100);
+        put(&*bench.engine, &recovered);
+        let journal = find(&bench.folder.engine(), ".jnl");
+        let Bench { engine, folder, .. } = bench.reopened();
+        put(&*engine, &later);
+        engine.make_durable().expect("make durable");
+        drop(engine);
+
+        // The sync before the restart had failed, and a power cut now reveals the hole.
+        if RealDisk.exists(&journal).expect("a folder") {
+            overwrite(&journal, 512, &[0; 512]);
+        }
+        let rows = open(&folder).expect("it opens").rows(everything(), usize::MAX);
+        assert_eq!(rows.expect("rows"), [recovered, later].concat());
+    }
+}
+
+#[test]
 fn a_list_of_tables_that_is_not_the_one_meant_is_damage() {
     let folder = with_tables();
     drop(open(&folder).expect("it is whole"));

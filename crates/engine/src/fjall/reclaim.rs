@@ -1,0 +1,159 @@
+//! Returns the space of deleted keys when there are too few writes to drive compaction.
+//!
+//! fjall compacts, and removes the files of replaced tables, only after a flush. This thread does both for a quiet
+//! engine. lsm-tree cannot compact a key range, so it rewrites all tables once enough of them is garbage.
+//!
+//! A full compaction blocks the others and needs room for a copy of the live data. It starts only if the disk has that
+//! room and the engine has been quiet for about as long as the work will take. It is cancelled, and retried later, if
+//! level 0 fills up or free space runs low. Any other error fails the engine, as in every compaction.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use ::fjall::AbstractTree as _;
+use annulus_runtime::{Disk as _, RealDisk};
+
+use super::writer::Shared;
+use super::{cancel, garbage, unreadable};
+use crate::EngineError;
+use crate::common::LastChanges;
+
+/// The interval between two rounds on a small engine.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// The assumed speed of a compaction; the interval grows by the time that a full one takes.
+const COMPACTED_BYTES_PER_SECOND: u64 = 64 << 20;
+/// Less garbage is not worth any work.
+const MIN_GARBAGE_BYTES: u64 = 4 << 20;
+/// Tables are rewritten when they are at most this many times as large as their garbage.
+const MAX_REWRITE_FACTOR: u64 = 8;
+/// Free space that a rewrite leaves untouched, or a quarter of a smaller disk. It covers a node's default reserve.
+const RESERVED_BYTES: u64 = 1 << 30;
+/// The approximate memtable overhead of a row.
+const ROW_OVERHEAD_BYTES: usize = 64;
+const POLL: Duration = Duration::from_millis(50);
+
+/// Writes since the last round.
+#[derive(Default)]
+pub(super) struct Activity {
+    bytes: AtomicU64,
+    has_deletes: AtomicBool,
+}
+
+impl Activity {
+    /// Counts changes that have reached the tree.
+    pub(super) fn record(&self, changes: &LastChanges) {
+        let (mut bytes, mut has_deletes) = (0, false);
+        for (key, value) in changes {
+            bytes += ROW_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, |value| value.len());
+            has_deletes |= value.is_none();
+        }
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.has_deletes.fetch_or(has_deletes, Ordering::Relaxed);
+    }
+}
+
+/// The state of the reclaiming thread.
+pub(super) struct Reclaimer {
+    shared: Arc<Shared>,
+    /// The engine is quiet if it takes no more writes than this in an interval.
+    quiet_bytes: u64,
+    may_have_garbage: bool,
+    /// Bytes of replaced tables that survived the last flush because a view holds them.
+    pinned_bytes: u64,
+}
+
+impl Reclaimer {
+    pub(super) fn new(shared: &Arc<Shared>, quiet_bytes: u64) -> Self {
+        Self { shared: Arc::clone(shared), quiet_bytes, may_have_garbage: true, pinned_bytes: 0 }
+    }
+
+    /// Runs until the engine closes or fails.
+    pub(super) fn run(mut self) {
+        while self.shared.pace.sleep(self.interval()) {
+            if let Err(error) = self.round()
+                && !self.shared.pace.is_over()
+            {
+                tracing::warn!(%error, "could not reclaim the space of deleted keys");
+            }
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        let rewrite_s = self.shared.keyspace.disk_space() / COMPACTED_BYTES_PER_SECOND;
+        MIN_INTERVAL + Duration::from_secs(rewrite_s)
+    }
+
+    fn round(&mut self) -> Result<(), EngineError> {
+        let Shared { activity, database, keyspace, .. } = &*self.shared;
+        self.may_have_garbage |= activity.has_deletes.swap(false, Ordering::Relaxed);
+        let is_quiet = activity.bytes.swap(0, Ordering::Relaxed) <= self.quiet_bytes;
+        if !is_quiet || database.active_compactions() > 0 {
+            return Ok(());
+        }
+        if self.may_have_garbage {
+            self.may_have_garbage = !self.compact_garbage()?;
+        }
+        let replaced = self.replaced_bytes();
+        // A flush itself leaves one old version behind.
+        let is_new = replaced != self.pinned_bytes || keyspace.tree.version_free_list_len() > 1;
+        if replaced >= MIN_GARBAGE_BYTES && is_new {
+            self.shared.flush()?;
+            self.pinned_bytes = self.replaced_bytes();
+        }
+        Ok(())
+    }
+
+    /// Rewrites the tables if that is worthwhile. Returns false if it has to be retried.
+    fn compact_garbage(&self) -> Result<bool, EngineError> {
+        let (shared, tree) = (&self.shared, &self.shared.keyspace.tree);
+        let table_bytes = tree.disk_space();
+        let garbage_bytes =
+            garbage::deleted_bytes(tree).map_err(|error| unreadable(shared, error.into()))?;
+        if garbage_bytes < MIN_GARBAGE_BYTES.max(table_bytes / MAX_REWRITE_FACTOR) {
+            return Ok(true);
+        }
+        if !has_room(shared, table_bytes.saturating_sub(garbage_bytes)) {
+            return Ok(false);
+        }
+        shared.flush()?;
+        // The flush has queued compactions, and a fjall worker would spin while they wait for ours.
+        while shared.pace.sleep(POLL) && shared.database.active_compactions() > 0 {}
+        let watched = Arc::clone(shared);
+        let should_cancel =
+            move || watched.pace.is_over() || watched.trickle.is_behind() || !has_room(&watched, 0);
+        let is_done = !should_cancel()
+            && cancel::compact_unless(
+                tree,
+                shared.table_bytes,
+                shared.unseen_below(),
+                should_cancel,
+            )
+            .map_err(|error| shared.reclaim_failed(&error.into()))?;
+        if is_done {
+            let (before_bytes, after_bytes) = (table_bytes, tree.disk_space());
+            tracing::info!(before_bytes, after_bytes, "reclaimed the space of deleted keys");
+        }
+        Ok(is_done)
+    }
+
+    /// The size of the table files that are not part of the current version.
+    fn replaced_bytes(&self) -> u64 {
+        let keyspace = &self.shared.keyspace;
+        let dir = keyspace.path().join("tables");
+        let mut names: BTreeSet<String> = RealDisk.list(&dir).into_iter().flatten().collect();
+        for table in keyspace.tree.current_version().iter_tables() {
+            names.remove(&table.id().to_string());
+        }
+        names.iter().filter_map(|name| dir.join(name).metadata().ok()).map(|file| file.len()).sum()
+    }
+}
+
+fn has_room(shared: &Shared, bytes: u64) -> bool {
+    let space = RealDisk.space(&shared.dir);
+    space.is_ok_and(|space| space.free > bytes + RESERVED_BYTES.min(space.total / 4))
+}
+
+#[cfg(test)]
+mod tests;
