@@ -13,8 +13,8 @@ use crate::nemesis::Nemesis;
 use crate::run::Options;
 use crate::scenarios::flood::Volume;
 use crate::scenarios::{
-    containers, cuts, dead, deposed, failover, flips, freshness, isolated, managerless, moves,
-    once, power, refill, restarts, slow, stuck, upgrade,
+    containers, cuts, dead, deposed, expiry, failover, flips, freshness, isolated, managerless,
+    moves, once, power, refill, restarts, slow, stuck, upgrade,
 };
 use crate::workloads::{Kind, Shape};
 
@@ -44,6 +44,7 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
                                 [--clients 12] [--kills 6] [--segment-mib 16]
        annulus-harness refill --program PATH [--puts 21600] [--keys 5000] [--value-bytes 100000]
                               [--clients 12] [--rate 500] [--away-dir PATH]
+       annulus-harness expiry --program PATH [--keys 1000000] [--seconds 60] [--rate 1000]
        annulus-harness stuck --program PATH [--times 5] [--seed 1]
        annulus-harness flips --program PATH [--flips 1000] [--seed 1]
        annulus-harness upgrade --from PATH --program PATH [--clients 8] [--seed 1]
@@ -74,6 +75,7 @@ power      all nodes killed, or without power, again and again, while logs are c
            nothing is lost
 restarts   nodes killed and started amid puts at full speed: time to the first answer, memory, size of the log
 refill     a node is down while more is overwritten than logs hold: what its snapshots cost the other nodes
+expiry     all keys expire together after --seconds: p99 of other requests, and whether the disk space returns
 stuck      engines whose writes hang, then fail: no election; the nodes end, and serve again when started
 flips      bits flip in the files of a stopped node, 20 for each start: nothing wrong is returned, and it heals
 dead       a node killed for good is replaced; it returns with an empty folder and with its old one
@@ -186,6 +188,12 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
             volume: volume(&given, 21_600)?,
             rate: given.count("--rate", 500)?,
             away_dir: given.text("--away-dir")?.map(PathBuf::from),
+        })),
+        Some("expiry") => runtime.block_on(expiry::run(&expiry::Options {
+            program: program(&given)?,
+            keys: given.count("--keys", 1_000_000)?,
+            ttl: Duration::from_secs(given.count("--seconds", 60)?),
+            rate: given.count("--rate", 1_000)?,
         })),
         Some("stuck") => {
             let (times, seed) = (given.number("--times", 5)?, given.number("--seed", 1)?);

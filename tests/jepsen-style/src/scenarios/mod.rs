@@ -19,6 +19,7 @@ pub mod cuts;
 pub mod cutting;
 pub mod dead;
 pub mod deposed;
+pub mod expiry;
 pub mod failover;
 pub mod flips;
 pub mod flood;

@@ -1,0 +1,138 @@
+//! Do requests stay fast while many keys expire together, and does their disk space come back?
+//!
+//! All keys are written with the same deadline. An open loop of unrelated reads and writes runs from shortly before it
+//! until every replica has deleted the keys. Nothing is written after that.
+//!
+//! Bounds: no operation fails, p99 stays below 250 ms, and within a minute the table files of each node shrink to a
+//! quarter of the expired values, or to 8 MiB.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use annulus_client::Client;
+use annulus_runtime::{Disk as _, Env, Random, RealDisk};
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::open_loop::OpenLoop;
+use crate::cluster::{Cluster, READY};
+use crate::process::wait_until;
+
+const MAX_P99: Duration = Duration::from_millis(250);
+const EXPIRED_WITHIN: Duration = Duration::from_secs(600);
+const RECLAIMED_WITHIN: Duration = Duration::from_secs(60);
+const MIN_TABLE_BYTES: u64 = 8 << 20;
+/// Latency at rest is measured for this long before the deadline.
+const BASELINE: Duration = Duration::from_secs(3);
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+const VALUE_BYTES: u64 = 104;
+const BATCH_KEYS: u64 = 250;
+const BATCHES_IN_FLIGHT: usize = 16;
+
+/// The options of a run.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The binary.
+    pub program: PathBuf,
+    /// Keys that expire.
+    pub keys: u64,
+    /// Time from the first write to the common deadline.
+    pub ttl: Duration,
+    /// Unrelated operations per second.
+    pub rate: u64,
+}
+
+/// Runs the scenario.
+///
+/// # Errors
+/// When a bound does not hold, or the run itself fails.
+pub async fn run(options: &Options) -> Result<()> {
+    let mut cluster = Cluster::start(&options.program, 3, "expiry").await?;
+    Box::pin(drive(&cluster, options)).await.inspect_err(|_| cluster.keep())
+}
+
+async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
+    let (env, client) = (Env::real()?, cluster.warm_client().await?);
+    let began = Instant::now();
+    let deadline = began + options.ttl;
+    fill(&client, options.keys, deadline).await?;
+    println!("{} keys written in {:.1?}", options.keys, began.elapsed());
+    sleep_until(deadline - BASELINE).await;
+    let full_bytes = table_bytes(cluster);
+    let load = OpenLoop::start(&env, client.clone(), options.rate, Random::seeded(1));
+    sleep_until(deadline).await;
+    println!("at rest: p99 {:.1?}", load.begin_span().p99);
+
+    wait_until("every replica has expired the keys", EXPIRED_WITHIN, || async {
+        sleep(STATUS_INTERVAL).await;
+        has_expired(&client, options.keys).await
+    })
+    .await?;
+    let took = deadline.elapsed();
+    // Operations that are still waiting count too.
+    load.served(&[]).await?;
+    let wait = load.begin_span();
+    println!("expired in {took:.1?}: p99 {:.1?}, longest {wait}", wait.p99);
+    load.finish().await?;
+
+    let (idle, max_bytes) = (Instant::now(), MIN_TABLE_BYTES.max(options.keys * VALUE_BYTES / 4));
+    let reclaimed = wait_until("the space is reclaimed", RECLAIMED_WITHIN, || async {
+        table_bytes(cluster) <= max_bytes
+    })
+    .await;
+    println!(
+        "table files of the fullest node: {} MiB before, {} MiB after {:.1?} without writes",
+        full_bytes >> 20,
+        table_bytes(cluster) >> 20,
+        idle.elapsed()
+    );
+    ensure!(wait.p99 < MAX_P99, "p99 was {:.1?}, bound {MAX_P99:?}", wait.p99);
+    reclaimed
+}
+
+/// Writes incompressible values that expire at `deadline`.
+async fn fill(client: &Client, keys: u64, deadline: Instant) -> Result<()> {
+    let random = &Random::seeded(1);
+    let write = |tag: u64| async move {
+        let ttl = deadline.checked_duration_since(Instant::now()).filter(|ttl| *ttl > BASELINE);
+        let ttl =
+            ttl.context("the keys were not written before their deadline: raise --seconds")?;
+        let mut batch = client.batch().deadline(READY);
+        for key in tag * BATCH_KEYS..keys.min((tag + 1) * BATCH_KEYS) {
+            let value: Bytes =
+                (0..VALUE_BYTES / 8).flat_map(|_| random.u64().to_le_bytes()).collect();
+            batch = batch.put_with_ttl(format!("{{{tag}}}session-{key}"), value, ttl);
+        }
+        batch.await?;
+        Ok(())
+    };
+    let tags = stream::iter(0..keys.div_ceil(BATCH_KEYS));
+    tags.map(write).buffer_unordered(BATCHES_IN_FLIGHT).try_collect().await
+}
+
+/// Whether all three nodes have expired `keys` keys.
+///
+/// Each expiry and each batch takes a revision. A put of the open loop takes a revision and adds a key, so it cancels
+/// out. Opened writers take revisions too, which makes the count high by a few hundred.
+async fn has_expired(client: &Client, keys: u64) -> bool {
+    let Ok(status) = client.status(false).await else { return false };
+    let done = status.nodes.iter().filter(|node| {
+        let revisions: u64 = node.shards.iter().map(|shard| shard.revision).sum();
+        let live: u64 = node.shards.iter().map(|shard| shard.keys).sum();
+        revisions >= live + keys + keys.div_ceil(BATCH_KEYS)
+    });
+    done.count() == 3
+}
+
+/// The size of the engine's table files on the node that has the most.
+fn table_bytes(cluster: &Cluster) -> u64 {
+    let of_node = |node| {
+        let dir = cluster.data_dir(node).join("engine-fjall/keyspaces/1/tables");
+        let names = RealDisk.list(&dir).ok()?;
+        let files = names.iter().filter_map(|name| dir.join(name).metadata().ok());
+        Some(files.map(|file| file.len()).sum())
+    };
+    cluster.nodes().map(|node| of_node(node).unwrap_or(u64::MAX)).max().unwrap_or(0)
+}
