@@ -16,6 +16,8 @@
 //!   ([`HOLD`]). That one tells no less, and its reply answers both.
 //! - A broken link is `Unreachable`: openraft then backs off instead of spinning.
 
+mod heartbeats;
+
 use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
@@ -43,6 +45,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use self::heartbeats::Heartbeats;
 use crate::replica::ReplicaState;
 use crate::seed::cut_held;
 use crate::send::{SendError, SnapshotSending};
@@ -94,7 +97,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 impl NetworkFactory {
     fn client(&self, target: u64, seat: Seat, heartbeat: bool) -> PeerClient {
-        PeerClient { factory: self.clone(), node: seat.node, target: ReplicaId(target), heartbeat }
+        let heartbeats = heartbeat.then(Heartbeats::default);
+        PeerClient { factory: self.clone(), node: seat.node, target: ReplicaId(target), heartbeats }
     }
 }
 
@@ -103,7 +107,8 @@ pub(crate) struct PeerClient {
     factory: NetworkFactory,
     node: NodeId,
     target: ReplicaId,
-    heartbeat: bool,
+    /// `None` in a replication client.
+    heartbeats: Option<Heartbeats>,
 }
 
 type Replied = Result<Result<Body, LinkError>, oneshot::error::RecvError>;
@@ -269,7 +274,7 @@ impl PeerClient {
             replica: Arc::clone(&self.factory.replica),
             node: self.node,
             target: self.target,
-            heartbeat: self.heartbeat,
+            heartbeat: self.heartbeats.is_some(),
         }
     }
 
@@ -309,16 +314,25 @@ impl PeerClient {
 impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
-        _option: RPCOption,
+        mut input: S,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, Rpc>>, Rpc>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
-        let stream =
-            if self.heartbeat { 0 } else { self.factory.streams.fetch_add(1, Ordering::Relaxed) };
+        let client = self.caller();
+        if let Some(heartbeats) = &mut self.heartbeats {
+            return Box::pin(async move {
+                let mut results = Vec::new();
+                while let Some(request) = input.next().await {
+                    results.push(heartbeats.send(&client, request, option.hard_ttl()).await);
+                }
+                Ok(futures_util::stream::iter(results).boxed())
+            });
+        }
+        let stream = self.factory.streams.fetch_add(1, Ordering::Relaxed);
         let state = Replication {
-            client: self.caller(),
+            client,
             input,
             ended: false,
             stream,
@@ -334,7 +348,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
     /// Sends a request, or holds it. What is held already need not be sent: the next request tells it, too.
     fn take(&mut self, request: AppendRequest) -> Result<(), Rpc> {
         let held = self.held.take();
-        if request.entries.is_empty() && !self.client.heartbeat {
+        if request.entries.is_empty() {
             let until = held.map_or_else(|| Instant::now() + HOLD, |held| held.until);
             self.held = Some(HeldNews { request, until });
             return Ok(());
@@ -361,11 +375,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
             if !may_send && !has_front {
                 return None;
             }
-            let silence = if self.client.heartbeat { Duration::MAX } else { SILENCE };
             let reply = async {
                 match self.unanswered.front_mut() {
                     Some(sent) => {
-                        let reply = tokio::time::timeout(silence, &mut sent.reply).await;
+                        let reply = tokio::time::timeout(SILENCE, &mut sent.reply).await;
                         reply.unwrap_or(Ok(Err(LinkError::Down)))
                     }
                     None => std::future::pending().await,
