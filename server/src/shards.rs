@@ -448,6 +448,10 @@ impl Machine for ShardMachine {
         snapshot::files(self.group, &self.applied.lock().held)
     }
 
+    fn min_snapshot_bytes(&self) -> u64 {
+        snapshot::min_bytes(&self.applied.lock().held)
+    }
+
     fn export(&self, file: u64, row: Row) -> Result<Row, EngineError> {
         snapshot::export(self.group, ShardId(file), row)
     }

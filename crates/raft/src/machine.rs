@@ -91,6 +91,11 @@ pub trait Machine: Send + Sync + 'static {
     /// The parts of the whole state as it is now.
     fn files(&self) -> Vec<FileSpec>;
 
+    /// A cheap lower bound on the size of a snapshot, for checks of free space before an export.
+    fn min_snapshot_bytes(&self) -> u64 {
+        0
+    }
+
     /// The row of a snapshot that stands for a row of the engine: name and value without what holds
     /// on this node only, so that equal states make equal files. The row may be an old one: what the
     /// machine knows of its present state says nothing about it.

@@ -466,16 +466,20 @@ impl NetSnapshot<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (links, replica) = (Arc::clone(&self.factory.links), Arc::clone(&self.factory.replica));
         let group = replica.group;
+        // openraft retries shortly with a new snapshot. Waiting here would keep this one's views open.
+        let later = || StreamingError::Unreachable(Unreachable::new(&SendError::Busy));
+        if replica.snapshot_retries.delayed_until(self.node).is_some() {
+            return Err(later());
+        }
+        let Content::Taken(picture) = snapshot.snapshot else { return Err(later()) };
         // A node that returns needs many snapshots. Files for all of them would double the data on this disk.
-        let Some(_turn) = self.factory.snapshots.may_send(self.node) else {
-            return Err(StreamingError::Unreachable(Unreachable::new(&SendError::Busy)));
-        };
+        let _turn = self.factory.snapshots.may_send(self.node).ok_or_else(later)?;
         let sending =
             SnapshotSending { links, replica, node: self.node, target: self.target, vote };
         let sent = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            sent = Box::pin(sending.run(snapshot.snapshot)) => sent,
+            sent = Box::pin(sending.run(&picture)) => sent,
         };
         sent.map(SnapshotResponse::new).map_err(|error| {
             let (peer, replica) = (self.node, self.target);

@@ -11,6 +11,7 @@
 //!   manifest states, as read back from the disk.
 //! - A reception holds about a megabyte in memory. On the disk it takes no more than was announced, and
 //!   only if twice as much is free: the rows go into the engine next.
+//! - A probe passes the same checks as a header, and stores nothing.
 //!
 //! # Failure
 //!
@@ -57,6 +58,10 @@ enum Refusal {
     NotHere,
     #[error("{0}")]
     NotNow(&'static str),
+    #[error(
+        "it needs {needed} free bytes on the receiver, but only {free} are free; free up space or enlarge the disk"
+    )]
+    NoSpace { needed: u64, free: u64 },
     #[error("other snapshots are on their way")]
     Busy,
     #[error("it is not from the leader that sends it, or contradicts what is committed here")]
@@ -102,9 +107,18 @@ impl Host {
         };
         frames::check_sender(&header.cluster_id, header.protocol, self.options.own.cluster)?;
         self.hear_sender(&header).await?;
+        let is_probe = header.probe;
         let (group, vote, manifest) = self.addressee(header)?;
         if group.replica.room.takes_no_entries() {
             return Err(Refusal::NotNow("the disk is full"));
+        }
+        let needed = manifest.bytes().saturating_mul(2);
+        let free = self.snapshots.space().await?.free;
+        if free < needed {
+            return Err(Refusal::NoSpace { needed, free });
+        }
+        if is_probe {
+            return Ok(v1::SnapshotReply { vote: None });
         }
         let Some(_permit) = self.snapshots.may_receive() else {
             return Err(Refusal::Busy);
@@ -151,7 +165,7 @@ impl Host {
         if sits_elsewhere && !self.weaken.is(Weaken::TrustEveryFrame) {
             return Err(Refusal::Elsewhere);
         }
-        if self.env.tasks.is_stopping() {
+        if self.env.tasks.is_stopping() || group.replica.health.halted().is_some() {
             return Err(Refusal::Stopped);
         }
         let vote = vote_from_wire(header.vote)?;
@@ -216,11 +230,6 @@ impl Reception {
     async fn begin(store: &Arc<SnapshotStore>, manifest: Manifest) -> Result<Self, Refusal> {
         let place = store.place(manifest.group, manifest.last()?.index);
         place.create().await?;
-        let (disk, path) = (store.disk(), place.path().to_owned());
-        let space = store.run(move || disk.space(&path)).await?;
-        if space.free / 2 < manifest.bytes() {
-            return Err(Refusal::NotNow("the disk is too full"));
-        }
         let restraint = store.throttle.begin();
         Ok(Self { place, manifest, at: 0, writer: None, buffer: BytesMut::new(), restraint })
     }

@@ -7,6 +7,7 @@ mod checkpoints;
 mod health;
 mod progress;
 mod promises;
+mod retries;
 mod seats;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,8 @@ use health::Health;
 pub(crate) use progress::AppliedAt;
 use progress::Progress;
 use promises::Promises;
+pub(crate) use retries::FailedAt;
+use retries::SnapshotRetries;
 use seats::Seats;
 
 /// So often it is said again that somebody needs the log: less than the time for which it counts.
@@ -43,6 +46,7 @@ pub(crate) struct ReplicaState {
     pub(crate) health: Health,
     pub(crate) room: ReplicaRoom,
     pub(crate) checkpoints: Checkpoints,
+    pub(crate) snapshot_retries: SnapshotRetries,
     pub(crate) digests: Arc<Digests>,
     /// The node's counters; nobody's before it is given one.
     pub(crate) meter: Arc<Meter>,
@@ -77,6 +81,7 @@ impl ReplicaState {
             health: Health::new(StreamId { group, replica: me }),
             room: ReplicaRoom::default(),
             checkpoints: Checkpoints::default(),
+            snapshot_retries: SnapshotRetries::default(),
             digests: Arc::new(Digests::new()),
             meter: Arc::default(),
             arrival: Arrival::default(),

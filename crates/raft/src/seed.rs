@@ -14,7 +14,7 @@
 //! leader keeps in memory how far the replica's log reaches, so another leader sends some entries twice.
 //!
 //! A group whose log goes back to its start and is smaller than the state sends the log: nothing is done.
-//! To know the state's size its files are made in any case; that costs the node's disk, not the network.
+//! If the estimated size of the state does not settle that, the size of the exported files does.
 //!
 //! # Invariants
 //!
@@ -38,6 +38,7 @@ use annulus_types::{Error, ErrorKind, NodeId, ReplicaId};
 
 use crate::group::Group;
 use crate::send::{SnapshotSending, check_receiver};
+use crate::snapshot::Content;
 use crate::types::{AppendRequest, LogId, entry_id, vote, wal_vote};
 use crate::weaken::Weaken;
 
@@ -78,6 +79,9 @@ impl Group {
     }
 
     async fn send_state(&self, (target, node): (ReplicaId, NodeId)) -> Result<u64, Error> {
+        if let Some(retry_at) = self.replica.snapshot_retries.delayed_until(node) {
+            tokio::time::sleep_until(retry_at).await;
+        }
         self.check_trusted()?;
         let leading = self.sure_leadership()?;
         let is_member = self.membership().seats.iter().any(|seat| seat.replica == target);
@@ -92,11 +96,12 @@ impl Group {
         });
         let content = taken.await.map_err(|_| self.stopped())?;
         let content = content.map_err(|error| Error::not_ready(error.to_string()))?;
-        let copied = self.replica.kept_for(target, content.last_index(), content.folder()).await;
-        let folder = copied.map_err(|error| Error::not_ready(error.to_string()))?;
-        let (bytes, last) = (folder.manifest().bytes(), folder.manifest().last());
-        let last = last.map_err(|error| Error::not_ready(error.to_string()))?;
-        if self.log.state().purged.is_none() && !self.log.is_larger_than(bytes) {
+        let Content::Taken(picture) = content else {
+            return Err(Error::not_ready("too many snapshots are being taken"));
+        };
+        let is_log_smaller =
+            |bytes| self.log.state().purged.is_none() && !self.log.is_larger_than(bytes);
+        if is_log_smaller(picture.min_bytes()) {
             return Ok(0);
         }
         let sending = SnapshotSending {
@@ -106,7 +111,14 @@ impl Group {
             target,
             vote: vote(leading),
         };
-        let sent = Box::pin(sending.run(content)).await;
+        let exported = sending.export(&picture).await;
+        let folder = exported.map_err(|error| Error::not_ready(error.to_string()))?;
+        let (bytes, last) = (folder.manifest().bytes(), folder.manifest().last());
+        let last = last.map_err(|error| Error::not_ready(error.to_string()))?;
+        if is_log_smaller(bytes) {
+            return Ok(0);
+        }
+        let sent = sending.send(&folder).await;
         let found = sent.map_err(|error| Error::not_ready(error.to_string()))?;
         if wal_vote(&found) != leading {
             return Err(self.not_leader());

@@ -6,6 +6,8 @@
 //!
 //! # Invariants
 //!
+//! - Nothing is exported until this node has room for the files and the receiver has accepted a probe: a header
+//!   with the estimated size and no data. Failures delay the next attempt exponentially.
 //! - A leader that must be silent (R1 a) sends no part: the call then ends early, and a receiver
 //!   installs nothing that is incomplete.
 //! - No files are made for a node whose program does not know the group's state machine version (W8).
@@ -22,11 +24,12 @@ use annulus_proto::v1::snapshot_part::Part;
 use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{NodeId, ReplicaId};
 use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, stream};
 use tonic::{Code, Status};
 
-use crate::replica::ReplicaState;
-use crate::snapshot::Content;
-use crate::snapshot::files::{FileReader, Folder};
+use crate::replica::{FailedAt, ReplicaState};
+use crate::snapshot::Picture;
+use crate::snapshot::files::{FileEntry, FileReader, Folder, Manifest};
 use crate::snapshot::throttle::Restraint;
 use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 
@@ -34,6 +37,11 @@ use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 const LOOK: Duration = Duration::from_millis(100);
 /// Between two offers to a receiver that is busy.
 const OFFER_PAUSE: Duration = Duration::from_millis(500);
+/// The engine's views stay open while a probe is pending (E2).
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Releases without probes take one for a truncated snapshot. They return this text, which has no status code of its
+/// own, only after all other checks have passed.
+const LEGACY_PROBE_ACCEPTED: &str = "it ends early";
 
 /// Why a snapshot did not arrive.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +56,8 @@ pub(crate) enum SendError {
     Silent,
     #[error("other snapshots are on their way to the peer")]
     Busy,
+    #[error("the peer did not answer within {PROBE_TIMEOUT:?}")]
+    ProbeTimeout,
     #[error("its files: {0}")]
     Files(#[from] io::Error),
     #[error("the peer refused it: {0}")]
@@ -86,49 +96,93 @@ pub(crate) struct SnapshotSending {
 }
 
 impl SnapshotSending {
-    /// Makes the files if need be, sends them, and waits until they are installed. Returns the
-    /// receiver's vote. Dropping the future ends the call, and with it the reception.
-    pub(crate) async fn run(self, content: Content) -> Result<Vote, SendError> {
-        let (replica, target, last) =
-            (Arc::clone(&self.replica), self.target, content.last_index());
-        replica.kept_for(target, last, Box::pin(self.send(content))).await
+    /// Exports the snapshot, sends it and waits until it is installed. Returns the receiver's vote. Dropping the
+    /// future ends the call, and with it the reception.
+    pub(crate) async fn run(&self, picture: &Picture) -> Result<Vote, SendError> {
+        let folder = self.export(picture).await?;
+        self.send(&folder).await
     }
 
-    async fn send(self, content: Content) -> Result<Vote, SendError> {
+    /// Exports the snapshot if both ends are ready for it.
+    pub(crate) async fn export(&self, picture: &Picture) -> Result<Arc<Folder>, SendError> {
         if !self.links.is_up(self.node) {
             return Err(SendError::Down);
         }
-        check_receiver(&self.links, &self.replica, self.node)?;
-        let folder = content.folder().await?;
-        loop {
-            match self.offer(&folder).await {
-                Err(SendError::Busy) => tokio::time::sleep(OFFER_PAUSE).await,
-                sent => return sent,
+        let retries = &self.replica.snapshot_retries;
+        let checked = Box::pin(self.check(picture)).await;
+        checked.inspect_err(|_| retries.failed(self.node, FailedAt::Check))?;
+        let export = Box::pin(picture.folder());
+        let exported = self.replica.kept_for(self.target, picture.last_index(), export).await;
+        let folder = exported.inspect_err(|_| retries.failed(self.node, FailedAt::Export))?;
+        retries.exported(self.node, picture.min_bytes(), folder.manifest().bytes());
+        Ok(folder)
+    }
+
+    /// Sends exported files and waits until they are installed. Returns the receiver's vote.
+    pub(crate) async fn send(&self, folder: &Arc<Folder>) -> Result<Vote, SendError> {
+        let transfer = Box::pin(async {
+            loop {
+                match self.offer(folder).await {
+                    Err(SendError::Busy) => tokio::time::sleep(OFFER_PAUSE).await,
+                    sent => return sent,
+                }
             }
+        });
+        let last = folder.manifest().last()?;
+        let sent = self.replica.kept_for(self.target, last.index, transfer).await;
+        match &sent {
+            Ok(_) => self.replica.snapshot_retries.succeeded(self.node),
+            Err(_) => self.replica.snapshot_retries.failed(self.node, FailedAt::Export),
+        }
+        sent
+    }
+
+    async fn check(&self, picture: &Picture) -> Result<(), SendError> {
+        check_receiver(&self.links, &self.replica, self.node)?;
+        let bytes = self.replica.snapshot_retries.expected_bytes(self.node, picture.min_bytes());
+        picture.check_space(bytes).await?;
+        // The file is never empty, or a release without probes would try to install it.
+        let files = vec![FileEntry { id: 0, bytes: bytes.max(1), crc: 0 }];
+        let manifest =
+            Manifest { group: self.replica.group, state: picture.state().clone(), files };
+        let header = v1::SnapshotHeader { probe: true, ..self.header(&manifest) };
+        let probe = stream::iter([v1::SnapshotPart { part: Some(Part::Header(header)) }]);
+        match tokio::time::timeout(PROBE_TIMEOUT, self.call(probe)).await {
+            // The files can wait for a busy receiver.
+            Ok(Ok(_) | Err(SendError::Busy)) => Ok(()),
+            Ok(Err(SendError::Refused(reason))) if reason == LEGACY_PROBE_ACCEPTED => Ok(()),
+            Ok(Err(error)) => Err(error),
+            Err(_) => Err(SendError::ProbeTimeout),
         }
     }
 
-    async fn offer(&self, folder: &Arc<Folder>) -> Result<Vote, SendError> {
+    async fn call(
+        &self,
+        parts: impl Stream<Item = v1::SnapshotPart> + Send + 'static,
+    ) -> Result<v1::SnapshotReply, SendError> {
         if !self.replica.gate.may_send(self.replica.clock.boot()) {
             return Err(SendError::Silent);
         }
         let channel = self.links.dial(self.node).await.ok_or(SendError::Down)?;
+        let mut client = PeerClient::new(channel);
+        tokio::select! {
+            biased;
+            reply = client.send_snapshot(parts) => Ok(reply?.into_inner()),
+            () = self.link_lost() => Err(SendError::Down),
+        }
+    }
+
+    async fn offer(&self, folder: &Arc<Folder>) -> Result<Vote, SendError> {
         let parts = Parts {
             replica: Arc::clone(&self.replica),
-            header: Some(self.header(folder)),
+            header: Some(self.header(folder.manifest())),
             folder: Arc::clone(folder),
             file: 0,
             reader: None,
             piece: Bytes::new(),
             restraint: folder.place().store().throttle.begin(),
         };
-        let parts = futures_util::stream::unfold(parts, Parts::next);
-        let mut client = PeerClient::new(channel);
-        let reply = tokio::select! {
-            biased;
-            reply = client.send_snapshot(parts) => reply?.into_inner(),
-            () = self.link_lost() => return Err(SendError::Down),
-        };
+        let reply = self.call(Box::pin(stream::unfold(parts, Parts::next))).await?;
         let vote = vote_from_wire(reply.vote)?;
         if vote == self.vote {
             let now = self.replica.clock.boot();
@@ -138,7 +192,7 @@ impl SnapshotSending {
         Ok(vote)
     }
 
-    fn header(&self, folder: &Folder) -> v1::SnapshotHeader {
+    fn header(&self, manifest: &Manifest) -> v1::SnapshotHeader {
         let sender = self.links.sender();
         v1::SnapshotHeader {
             cluster_id: Bytes::copy_from_slice(&sender.cluster.0),
@@ -149,8 +203,9 @@ impl SnapshotSending {
             from: self.replica.me.0,
             to: self.target.0,
             vote: Some(vote_to_wire(&self.vote)),
-            manifest: folder.manifest().encode(),
+            manifest: manifest.encode(),
             about: Some(self.links.about()),
+            probe: false,
         }
     }
 

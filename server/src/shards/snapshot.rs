@@ -45,6 +45,13 @@ pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, Held>) -> Vec<Fil
     shards.iter().map(file).collect()
 }
 
+/// The size of the data rows in these files. Records and deadlines add to it.
+pub(super) fn min_bytes(shards: &BTreeMap<ShardId, Held>) -> u64 {
+    /// The two lengths, the prefix of the name, and the header of a stored value.
+    const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
+    shards.values().map(|held| held.head.bytes + held.head.keys * ROW_OVERHEAD_BYTES).sum()
+}
+
 /// The row of a file that stands for a row of the engine.
 pub(super) fn export(
     group: GroupId,

@@ -30,7 +30,7 @@
 //!
 //! # Failure
 //!
-//! A transfer that breaks, or is refused, is tried again by openraft after a pause, from the
+//! A transfer that breaks, or is refused, is retried with exponential backoff, from the
 //! beginning. A crash leaves files, which go at the next start unless they are kept, and perhaps rows
 //! under prefixes that no record names, which the machine removes. An installation that fails stops the
 //! replica (W8). A lost engine whose replica has no kept files, or none that verify or reach the log,
@@ -81,23 +81,11 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    /// Index of the last entry of the state; 0 for a description.
-    pub(crate) fn last_index(&self) -> u64 {
-        let state = match self {
-            Self::Described => return 0,
-            Self::Taken(picture) => &picture.state,
-            Self::Stored(folder) => &folder.manifest().state,
-        };
-        state.applied.as_ref().map_or(0, |applied| applied.index)
-    }
-
     /// The files. Not long, or as long as copying the group's state takes. Cancel-safe.
     pub(crate) async fn folder(&self) -> io::Result<Arc<Folder>> {
         match self {
             Self::Described => Err(io::Error::other("too many snapshots are being taken")),
-            Self::Taken(picture) => {
-                picture.folder.get_or_try_init(|| picture.copy()).await.map(Arc::clone)
-            }
+            Self::Taken(picture) => picture.folder().await,
             Self::Stored(folder) => Ok(Arc::clone(folder)),
         }
     }
@@ -119,6 +107,7 @@ pub(crate) struct Picture {
     machine: Arc<dyn Machine>,
     group: GroupId,
     state: GroupState,
+    min_bytes: u64,
     /// Until there are files.
     views: Mutex<Option<Arc<Views>>>,
     folder: OnceCell<Arc<Folder>>,
@@ -171,6 +160,7 @@ impl Picture {
             machine: Arc::clone(machine),
             group,
             state: state.clone(),
+            min_bytes: machine.min_snapshot_bytes(),
             views: Mutex::new(Some(Arc::new(Views { parts, _permit: permit }))),
             folder: OnceCell::new(),
         })))
@@ -180,14 +170,33 @@ impl Picture {
         &self.state
     }
 
+    /// Index of the last entry that the state includes.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.state.applied.as_ref().map_or(0, |id| id.index)
+    }
+
+    /// A lower bound on the size of the files.
+    pub(crate) fn min_bytes(&self) -> u64 {
+        self.min_bytes
+    }
+
+    /// Checks that this node has room for files of `bytes`, unless they exist already.
+    pub(crate) async fn check_space(&self, bytes: u64) -> io::Result<()> {
+        if self.folder.initialized() { Ok(()) } else { self.store.check_export_space(bytes).await }
+    }
+
+    /// The files for a transfer, exported on first use. Cancel-safe.
+    pub(crate) async fn folder(&self) -> io::Result<Arc<Folder>> {
+        self.folder.get_or_try_init(|| self.copy()).await.map(Arc::clone)
+    }
+
     /// Makes the files. One that is given up half way, or fails, leaves nothing.
     async fn copy(&self) -> io::Result<Arc<Folder>> {
         let views = self.views.lock().clone();
         let Some(views) = views else {
             return Err(io::Error::other("the views of a snapshot are gone"));
         };
-        let index = self.state.applied.as_ref().map_or(0, |id| id.index);
-        let place = self.store.place(self.group, index);
+        let place = self.store.place(self.group, self.last_index());
         place.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
         let restraint = self.store.throttle.begin();
@@ -215,6 +224,8 @@ impl Picture {
         for (range, view) in &part.views {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
+                // The estimate may be low, and other writers share the disk.
+                self.store.check_export_space(0).await?;
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let copy = move || {

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
 use annulus_types::{GroupId, NodeId};
 use annulus_wal::StreamId;
@@ -35,6 +36,8 @@ const PICTURES: usize = 2;
 const RECEPTIONS: usize = 2;
 /// Groups whose digests may be taken at once (E5).
 const DIGESTS: usize = 2;
+/// An export leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
+const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
 
 /// See the module.
 pub(crate) struct SnapshotStore {
@@ -108,6 +111,25 @@ impl SnapshotStore {
         self.blocking.run_io(work).await
     }
 
+    pub(crate) async fn space(&self) -> io::Result<Space> {
+        let (disk, dir) = (self.disk(), self.dir.clone());
+        self.run(move || disk.create_dir_all(&dir).and_then(|()| disk.space(&dir))).await
+    }
+
+    /// Fails with `StorageFull` if exporting `bytes` more would take space that the log and the engine need.
+    pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<()> {
+        let Space { free, total } = self.space().await?;
+        let needed = bytes.saturating_add(EXPORT_HEADROOM_BYTES.min(total / 8));
+        if free >= needed {
+            return Ok(());
+        }
+        let message = format!(
+            "the export needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
+            self.dir.display()
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, message))
+    }
+
     pub(crate) fn disk(&self) -> Arc<dyn Disk> {
         Arc::clone(&self.disk)
     }
@@ -143,6 +165,12 @@ impl SnapshotStore {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{group}-{index}-{number}"));
         Place { store: Arc::clone(self), path }
+    }
+
+    /// The number of exports and receptions that have started.
+    #[cfg(test)]
+    pub(crate) fn started(&self) -> u64 {
+        self.next.load(Ordering::Relaxed)
     }
 
     /// Takes the bit that a test wants wrong.

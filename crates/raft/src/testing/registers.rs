@@ -97,6 +97,11 @@ impl Machine for Registers {
         ]
     }
 
+    fn min_snapshot_bytes(&self) -> u64 {
+        let rows = self.0.rows(key::data_range(PREFIX), usize::MAX).unwrap_or_default();
+        rows.iter().map(|(_, value)| value.len() as u64).sum()
+    }
+
     fn export(&self, _file: u64, (row, value): Row) -> Result<Row, EngineError> {
         let name = key::user_key(&row).expect("a data key");
         Ok((Bytes::copy_from_slice(name), value))

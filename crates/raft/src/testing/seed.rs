@@ -146,3 +146,15 @@ async fn only_a_leader_seeds_and_only_whom_it_can_reach() {
     assert!(group.seed(seat_of(4), LONG).await.is_ok_and(|bytes| bytes > 0));
     assert_eq!(cluster.register(4, "x"), Some(WRITES));
 }
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_exported_for_a_new_replica_without_room() {
+    let cluster = Box::pin(node_4_is_new(126, Weakened::default())).await;
+    until("all links are up", || cluster.is_meshed()).await;
+    cluster.disk(4).set_space(1, 1 << 30);
+    let refused = cluster.group(1).seed(seat_of(4), LONG).await.unwrap_err();
+    assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
+    assert_eq!(cluster.host(1).snapshots.started(), 0);
+    cluster.disk(4).set_space(1 << 30, 1 << 30);
+    assert!(cluster.group(1).seed(seat_of(4), LONG).await.unwrap() > 0);
+}

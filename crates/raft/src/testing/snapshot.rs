@@ -1,6 +1,8 @@
 //! A follower needs entries that its leader holds no more (L7), and gets the state that stands for
 //! them.
 
+mod refused;
+
 use annulus_peers::channel;
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -137,6 +139,7 @@ fn header(cluster: &TestCluster) -> v1::SnapshotHeader {
         vote: Some(v1::Vote { term: 1000, leader, committed: true }),
         manifest: Manifest { group: GROUP, state, files: Vec::new() }.encode(),
         about: Some(sender.links.about()),
+        probe: false,
     }
 }
 

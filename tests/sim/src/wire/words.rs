@@ -110,7 +110,12 @@ impl Teller {
                 let what = match v1::SnapshotPart::decode(bytes).unwrap_or_default().part {
                     Some(Part::Header(header)) => {
                         self.about.insert(*call, header.group);
-                        "the group's state, in files".to_owned()
+                        let what = if header.probe {
+                            "is there room for the state?"
+                        } else {
+                            "the group's state, in files"
+                        };
+                        what.to_owned()
                     }
                     Some(Part::Data(data)) => format!("bytes of file {}", data.file),
                     None => return Vec::new(),
@@ -118,7 +123,10 @@ impl Teller {
                 vec![(self.about.get(call).copied(), what)]
             }
             ("/annulus.v1.Peer/SendSnapshot", false) => {
-                vec![(self.about.get(call).copied(), "the state is installed".to_owned())]
+                let reply = v1::SnapshotReply::decode(bytes).unwrap_or_default();
+                let what =
+                    if reply.vote.is_some() { "the state is installed" } else { "there is room" };
+                vec![(self.about.get(call).copied(), what.to_owned())]
             }
             _ => Vec::new(),
         }

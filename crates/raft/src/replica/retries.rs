@@ -1,0 +1,73 @@
+//! Exponential backoff for failed snapshot transfers, per receiver.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_types::NodeId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+const MIN_DELAY: Duration = Duration::from_millis(250);
+/// Checks are cheap, and a receiver that has room again should not wait long.
+const MAX_CHECK_DELAY: Duration = Duration::from_secs(8);
+const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
+
+/// The stage at which a transfer failed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FailedAt {
+    /// Before anything was written.
+    Check,
+    /// During or after the export.
+    Export,
+}
+
+/// The failures of one replica's transfers since the last success.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotRetries(Mutex<BTreeMap<NodeId, Retry>>);
+
+#[derive(Debug, Default)]
+struct Retry {
+    delay: Duration,
+    not_before: Option<Instant>,
+    /// The estimate for the last export, and the amount by which its files exceeded it.
+    estimated_bytes: u64,
+    excess_bytes: u64,
+}
+
+impl SnapshotRetries {
+    /// The time of the next attempt, while it is in the future.
+    pub(crate) fn delayed_until(&self, node: NodeId) -> Option<Instant> {
+        self.0.lock().get(&node)?.not_before.filter(|at| *at > Instant::now())
+    }
+
+    pub(crate) fn failed(&self, node: NodeId, stage: FailedAt) {
+        let max_delay = match stage {
+            FailedAt::Check => MAX_CHECK_DELAY,
+            FailedAt::Export => MAX_EXPORT_DELAY,
+        };
+        let mut retries = self.0.lock();
+        let retry = retries.entry(node).or_default();
+        retry.delay = (retry.delay * 2).clamp(MIN_DELAY, max_delay);
+        retry.not_before = Some(Instant::now() + retry.delay);
+    }
+
+    pub(crate) fn succeeded(&self, node: NodeId) {
+        self.0.lock().remove(&node);
+    }
+
+    /// Records the real size of an export, so that a low estimate does not pass the checks twice.
+    pub(crate) fn exported(&self, node: NodeId, estimated_bytes: u64, actual_bytes: u64) {
+        let mut retries = self.0.lock();
+        let retry = retries.entry(node).or_default();
+        retry.estimated_bytes = estimated_bytes;
+        retry.excess_bytes = actual_bytes.saturating_sub(estimated_bytes);
+    }
+
+    /// Corrects an estimate by the error of the last one, unless the state has since shrunk by an eighth.
+    pub(crate) fn expected_bytes(&self, node: NodeId, estimated_bytes: u64) -> u64 {
+        let retries = self.0.lock();
+        let last =
+            retries.get(&node).filter(|last| estimated_bytes >= last.estimated_bytes / 8 * 7);
+        estimated_bytes + last.map_or(0, |last| last.excess_bytes)
+    }
+}
