@@ -453,13 +453,7 @@ impl Config {
 
     /// The part of the log that a start reads whole.
     fn checked_log_bytes(&self) -> u64 {
-        match self.engine {
-            EngineKind::Fjall => {
-                annulus_wal::Options::default().checked_bytes.min(self.wal.budget.0 / 4)
-            }
-            // Their logs are never cut, so a rotten file stays, and its replicas must be replaced.
-            EngineKind::Sled | EngineKind::Memory => u64::MAX,
-        }
+        annulus_wal::Options::default().checked_bytes.min(self.wal.budget.0 / 4)
     }
 
     /// The times, as the Raft host takes them.

@@ -9,13 +9,12 @@
 //!   Of 15 stores cut off, 7 opened again and 6 of these had lost acknowledged flushes. With a sync
 //!   of our own of its file and folder, which `make_durable` adds, 12 of 15 were good, one had lost
 //!   everything and two reported corruption on the first read. Values over 128 KiB lie in files of
-//!   their own that nobody syncs. So nothing may be purged on its word (E1): a checkpoint of ours
-//!   is the truth, and a machine that went down begins with an empty engine. `kill -9` and a clean
-//!   close lost nothing.
+//!   their own that nobody syncs. So nothing may be purged on its word (E1): the log is cut only
+//!   behind snapshot files, from which the engine can be rebuilt. `kill -9` and a clean close lost nothing.
 //! - It may open empty, without an error, where it held data. The caller compares its applied id
 //!   with the log.
-//! - It panics on some damage. While it opens that is caught, and its first and last row are read
-//!   before it counts as open; damage in between comes to light when it is read.
+//! - It panics on some damage. While it opens that is caught, and all rows are compared with their
+//!   checksum (`checksum`), so opening takes time in proportion to the data.
 //! - Space: it holds about three times the live data, and its cleaning runs only on its own flush
 //!   thread, so that thread stays on. Memory: the cache limit is soft, budget two to three times.
 //! - It has no update since 2021. Its only known cure for a grown or slow folder is a fresh one.
@@ -33,6 +32,7 @@
 //! that the lock of a folder is awaited for a second, because sled lets go of it only when its
 //! background threads have finished with an earlier instance.
 
+mod checksum;
 mod former;
 
 use std::fmt;
@@ -47,10 +47,9 @@ use annulus_runtime::{Disk, Open, RealDisk};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use self::former::Former;
+use self::former::{Former, ViewMemory};
 use crate::common::{
-    APPLY, LastChanges, OPEN, READ, cut, guarded, is_environment, last_changes, ordered,
-    read_within,
+    APPLY, LastChanges, OPEN, READ, cut, guarded, is_environment, last_changes, read_within,
 };
 use crate::{Batch, Engine, EngineError, EngineStats, Row, View};
 
@@ -69,7 +68,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 pub struct SledOptions {
     /// Pages kept in memory, bytes; sled takes two to three times as much.
     pub cache_bytes: u64,
-    /// Former values that one view keeps in memory before they go to the disk, bytes (E2).
+    /// Former values that all views together keep in memory before they go to the disk, bytes (E2).
     pub view_bytes_most: usize,
 }
 
@@ -86,12 +85,12 @@ pub struct SledEngine {
 
 /// What the engine and its views have in common. Locks are taken in the order of the fields.
 struct Shared {
-    /// Written over a batch, read over the reads of one answer.
-    gate: RwLock<()>,
+    /// Written over a batch, read over the reads of one answer. Holds the checksum of all rows.
+    gate: RwLock<u64>,
     /// The views that may still be held.
     views: Mutex<Vec<Weak<Former>>>,
     next_view: AtomicU64,
-    view_bytes_most: usize,
+    view_memory: Arc<ViewMemory>,
     dir: PathBuf,
     overflow: Tree,
     tree: Tree,
@@ -111,17 +110,15 @@ impl SledEngine {
     fn start(dir: &Path, options: SledOptions) -> ::sled::Result<Self> {
         let database = open_database(dir, options.cache_bytes)?;
         let tree = Tree::clone(&database);
-        // The first page on either side: some damage shows only now.
-        tree.first()?;
-        tree.last()?;
+        let checksum = checksum::verify(&tree)?;
         // Left over by views that were held when the process ended.
         let overflow = database.open_tree(OVERFLOW_TREE)?;
         overflow.clear()?;
         let shared = Shared {
-            gate: RwLock::new(()),
+            gate: RwLock::new(checksum),
             views: Mutex::new(Vec::new()),
             next_view: AtomicU64::new(0),
-            view_bytes_most: options.view_bytes_most,
+            view_memory: Arc::new(ViewMemory::new(options.view_bytes_most)),
             dir: dir.to_owned(),
             overflow,
             tree,
@@ -131,22 +128,32 @@ impl SledEngine {
     }
 
     fn commit(&self, changes: &LastChanges) -> Result<(), EngineError> {
+        self.shared.commit(changes).map_err(|error| EngineError::failed(APPLY, error))
+    }
+}
+
+impl Shared {
+    fn commit(&self, changes: &LastChanges) -> ::sled::Result<()> {
         let mut batch = ::sled::Batch::default();
+        let mut delta = 0;
         for (key, value) in changes {
+            delta ^= checksum::of_row(key, value.as_deref());
             match value {
                 Some(value) => batch.insert(&key[..], &value[..]),
                 None => batch.remove(&key[..]),
             }
         }
-        let _batch = self.shared.gate.write();
-        self.shared
-            .keep_former(changes)
-            .and_then(|()| self.shared.tree.apply_batch(batch))
-            .map_err(|error| EngineError::failed(APPLY, error))
+        let mut sum = self.gate.write();
+        for key in changes.keys() {
+            delta ^= checksum::of_row(key, self.tree.get(key)?.as_deref());
+        }
+        batch.insert(checksum::KEY, &(*sum ^ delta).to_be_bytes());
+        self.keep_former(changes)?;
+        self.tree.apply_batch(batch)?;
+        *sum ^= delta;
+        Ok(())
     }
-}
 
-impl Shared {
     /// Saves what `changes` will overwrite for every held view that lacks it. Under the gate.
     fn keep_former(&self, changes: &LastChanges) -> ::sled::Result<()> {
         let mut held = Vec::new();
@@ -189,6 +196,11 @@ impl Shared {
     }
 }
 
+/// The part of `range` below the checksum row.
+fn visible(range: Range<Bytes>) -> Range<Bytes> {
+    cut(range, &(Bytes::new()..Bytes::from_static(checksum::KEY)))
+}
+
 /// sled's rows hold on to whole pages; ours must not.
 fn owned((key, value): (IVec, IVec)) -> Row {
     (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))
@@ -229,25 +241,27 @@ impl Engine for SledEngine {
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         let _moment = self.shared.gate.read();
-        self.shared.page(ordered(range), limit).map_err(|error| EngineError::failed(READ, error))
+        self.shared.page(visible(range), limit).map_err(|error| EngineError::failed(READ, error))
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         let shared = Arc::clone(&self.shared);
         let number = shared.next_view.fetch_add(1, Ordering::Relaxed);
         let overflow = shared.overflow.clone();
-        let former = Former::new(number, ordered(range), shared.view_bytes_most, overflow);
+        let former = Former::new(number, visible(range), Arc::clone(&shared.view_memory), overflow);
         let former = Arc::new(former);
         {
             // No batch runs now, and the next one finds the view in the list.
             let _moment = shared.gate.read();
-            shared.views.lock().push(Arc::downgrade(&former));
+            let mut views = shared.views.lock();
+            views.retain(|view| view.strong_count() > 0);
+            views.push(Arc::downgrade(&former));
         }
         Ok(Arc::new(SledView { former, shared }))
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
-        let range = ordered(range);
+        let range = visible(range);
         loop {
             // Batches, not single removes: a view may be held on the range.
             let deletes = self

@@ -12,7 +12,8 @@
 //!
 //! - The applied entry is read before the engine is asked to make everything durable, never after: an entry that is
 //!   applied meanwhile may be in neither.
-//! - Only engines that come back with what they made durable have checkpoints.
+//! - Only an engine that keeps what it made durable serves as a checkpoint. For the others `crate::checkpointer`
+//!   writes snapshot files, which stay when the log is cut.
 //!
 //! # Failure
 //!
@@ -72,36 +73,52 @@ impl Cutter {
         // Also for followers whose engines keep more than this one.
         groups.iter().for_each(|group| group.replica.note_majority());
         let budget = host.log_budget();
-        if groups.is_empty()
-            || host.options.log_budget == u64::MAX
-            || !host.engine.keeps_what_is_durable()
-        {
+        if groups.is_empty() || host.options.log_budget == u64::MAX {
             return Ok(());
         }
-        let written = host.wal.stats().bytes_written;
-        let cut_at = host.wal.cut_at(budget).max(host.wal.rotten().map(|number| number + 1));
-        let since = written - self.taken_at;
-        self.looks_since += 1;
-        let is_due =
-            self.looks_since >= LOOKS_PER_CHECKPOINT || since >= budget / CHECKPOINTS_PER_BUDGET;
-        if since > 0 && (is_due || cut_at.is_some()) {
-            host.take_checkpoints().await?;
-            (self.taken_at, self.looks_since) = (written, 0);
+        let cut_at = host.oldest_wanted_segment();
+        let trusts_engine = host.engine.keeps_what_is_durable();
+        if trusts_engine {
+            self.sync_engine(host, cut_at.is_some()).await?;
+            host.forget_kept(&mut self.asked).await;
         }
-        host.forget_kept(&mut self.asked).await;
         if let Some(segment) = cut_at {
             let spares = host.wal.cut_at(budget.saturating_mul(SPARING_BUDGETS)).is_none();
             for group in groups {
-                if let Some(upto) = group.cut(segment, spares).await {
+                let (checkpoints, now) = (&group.replica.checkpoints, host.env.clock.boot());
+                if !trusts_engine {
+                    group.cut(segment, checkpoints.may_cut_alone(now, spares), spares).await;
+                } else if let Some(upto) =
+                    group.cut(segment, checkpoints.may_cut(now, spares), spares).await
+                {
                     self.asked.insert(group.stream(), upto);
                 }
             }
         }
         Ok(())
     }
+
+    /// Takes checkpoints in the engine if they are due.
+    async fn sync_engine(&mut self, host: &Host, must_cut: bool) -> std::io::Result<()> {
+        let (budget, written) = (host.log_budget(), host.wal.stats().bytes_written);
+        let since = written - self.taken_at;
+        self.looks_since += 1;
+        let is_due =
+            self.looks_since >= LOOKS_PER_CHECKPOINT || since >= budget / CHECKPOINTS_PER_BUDGET;
+        if since > 0 && (is_due || must_cut) {
+            host.take_checkpoints().await?;
+            (self.taken_at, self.looks_since) = (written, 0);
+        }
+        Ok(())
+    }
 }
 
 impl Host {
+    /// The segments below this one exceed the budget or include a corrupt one.
+    pub(crate) fn oldest_wanted_segment(&self) -> Option<u64> {
+        self.wal.cut_at(self.log_budget()).max(self.wal.rotten().map(|number| number + 1))
+    }
+
     /// Makes the engine durable, and tells the replicas how far it is.
     async fn take_checkpoints(&self) -> std::io::Result<()> {
         let applied = |group: Arc<Group>| {
@@ -135,19 +152,18 @@ impl Host {
 }
 
 impl Group {
-    fn stream(&self) -> StreamId {
+    pub(crate) fn stream(&self) -> StreamId {
         StreamId { group: self.id(), replica: self.replica() }
     }
 
-    /// Gives up entries in segments below this one; returns the last of them.
-    async fn cut(&self, segment: u64, spares: bool) -> Option<u64> {
+    /// Gives up entries in segments below this one, up to index `may_cut`; returns the last of them.
+    async fn cut(&self, segment: u64, may_cut: u64, spares: bool) -> Option<u64> {
         let membership = self.membership();
         let has_seat = membership.seats.iter().any(|seat| seat.replica == self.replica());
         if membership.joint || !has_seat {
             // The log may be the only proof that it ever had one (H4).
             return None;
         }
-        let may_cut = self.replica.checkpoints.may_cut(self.env.clock.boot(), spares);
         let purged = self.log.state().purged;
         if let Some(purged) = purged
             && purged.index <= may_cut

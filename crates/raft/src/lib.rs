@@ -13,6 +13,7 @@
 //! is sent to the new one), [`membership`] (who votes), `digest` and `verify` (whether replicas hold the same),
 //! `retire` (the old one is destroyed) and `remains` (what it leaves); `traffic` counts what that costs the network.
 
+mod checkpointer;
 mod codec;
 mod cut;
 mod digest;

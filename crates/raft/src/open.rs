@@ -140,7 +140,7 @@ impl Host {
         let state = loaded?;
         check_version(state.machine_version, self.options.own.abilities.machine_version)?;
         if !self.weaken.is(Weaken::KeepLogBelowApplied) {
-            self.begin_after_applied(&log, &state).await?;
+            self.begin_after_applied(stream, &log, &state, &machine).await?;
         }
         let timing = self.options.own.timing;
         let lease = Lease { lease: timing.lease, silence: timing.lease * 2 };
@@ -204,8 +204,10 @@ impl Host {
     /// the engine, or holds another entry at that index, begins after what the engine holds.
     async fn begin_after_applied(
         &self,
+        stream: StreamId,
         log: &annulus_wal::GroupLog,
         state: &GroupState,
+        machine: &Arc<dyn Machine>,
     ) -> Result<(), HostError> {
         let Some(applied) = state.applied.as_ref().map(entry_id) else { return Ok(()) };
         if log.id_at(applied.index) == Some(applied) {
@@ -216,6 +218,9 @@ impl Host {
             let engine = Arc::clone(&self.engine);
             let sync = move || engine.make_durable().map_err(std::io::Error::other);
             self.snapshots.run(sync).await?;
+            if !self.engine.keeps_what_is_durable() {
+                Box::pin(self.checkpoint_before_reset(stream, state, machine)).await?;
+            }
         }
         let (done, durable) = oneshot::channel();
         log.reset(applied, Box::new(move |result| drop(done.send(result))));

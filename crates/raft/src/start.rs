@@ -16,7 +16,7 @@ use crate::packer::Room;
 use crate::roster::Roster;
 use crate::snapshot::store::SnapshotStore;
 use crate::weaken::{Weaken, Weakened};
-use crate::{cut, keeper, polls, remains};
+use crate::{checkpointer, cut, keeper, polls, remains};
 
 impl Host {
     /// Starts the tasks that keep elections and links going. The caller runs the log's writer. Groups are
@@ -75,6 +75,7 @@ impl Host {
         keeper::spawn(&host);
         polls::spawn(&host);
         cut::spawn(&host);
+        checkpointer::spawn(&host);
         Ok(host)
     }
 }

@@ -154,14 +154,16 @@ impl StateMachine {
         {
             return Ok(Content::Taken(picture));
         }
-        let group = self.replica.group;
-        let taken =
-            Picture::take(&self.store, self.engine.as_ref(), &self.machine, group, &self.state);
-        let Some(picture) = taken.map_err(io::Error::other)? else {
-            return Ok(Content::Described);
-        };
+        let Some(picture) = self.new_picture()? else { return Ok(Content::Described) };
         self.picture = Arc::downgrade(&picture);
         Ok(Content::Taken(picture))
+    }
+
+    /// Opens views of the current state; `None` while too many are open.
+    pub(crate) fn new_picture(&self) -> io::Result<Option<Arc<Picture>>> {
+        let group = self.replica.group;
+        Picture::take(&self.store, self.engine.as_ref(), &self.machine, group, &self.state)
+            .map_err(io::Error::other)
     }
 
     /// States that the engine holds what was applied: files are made when a follower needs them.

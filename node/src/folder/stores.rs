@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_engine::Engine;
+use annulus_engine::{Engine, EngineKind};
 use annulus_runtime::Env;
 use annulus_server::Tables;
 use annulus_wal::{Wal, Writer};
@@ -33,7 +33,8 @@ pub(crate) fn open_engine(
     }
     let dir = options.data_dir.join(format!("engine-{}", options.engine));
     let memory = options.memory.engine;
-    if is_only {
+    // The log of sled is cut only behind checkpoint files, so its engine is never the only copy.
+    if is_only && options.engine != EngineKind::Sled {
         let opened = annulus_engine::open(options.engine, &dir, memory);
         let advice =
             "no other node has a copy of what it holds: save the folder before you try to mend it";

@@ -1,4 +1,4 @@
-//! Reads the log back, and compares the replicas of the groups that this node leads, one after another (E5).
+//! Reads the log and the checkpoint files back, and compares the replicas of the groups that this node leads (E5).
 //!
 //! All rows are read back from the engines for it, also those that nobody asks for: a table that has rotted is found
 //! before it is needed, and before the other copies rot. A replica that differs from a majority is not trusted any
@@ -26,6 +26,11 @@ pub(crate) async fn run(node: Arc<Node>, every: Duration) {
         for number in host.wal().full_segments() {
             let log = host.wal().clone();
             with_rest(&node, node.env.blocking.run(move || log.scrub(number))).await;
+        }
+        if !host.engine().keeps_what_is_durable() {
+            for group in host.groups() {
+                with_rest(&node, host.verify_checkpoint(&group)).await;
+            }
         }
         for group in host.groups().into_iter().filter(|group| group.status().gate_open) {
             with_rest(&node, compare(&group)).await;

@@ -11,6 +11,9 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use ::sled::{IVec, Result, Tree};
 use bytes::Bytes;
@@ -26,11 +29,32 @@ const ROW_BYTES: usize = 96;
 const ABSENT: u8 = 0;
 const PRESENT: u8 = 1;
 
+/// The memory budget that all views share: a snapshot opens views of every shard in its group.
+pub(super) struct ViewMemory {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl ViewMemory {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, used_bytes: AtomicUsize::new(0) }
+    }
+
+    /// Counts `bytes` as used, and returns whether the total is within the budget.
+    fn charge(&self, bytes: usize) -> bool {
+        self.used_bytes.fetch_add(bytes, Relaxed) + bytes <= self.max_bytes
+    }
+
+    fn release(&self, bytes: usize) {
+        self.used_bytes.fetch_sub(bytes, Relaxed);
+    }
+}
+
 pub(super) struct Former {
     /// Never used twice in one run of the engine.
     number: u64,
     range: Range<Bytes>,
-    memory_bytes_most: usize,
+    memory: Arc<ViewMemory>,
     overflow: Tree,
     kept: RwLock<Kept>,
 }
@@ -47,11 +71,11 @@ impl Former {
     pub(super) fn new(
         number: u64,
         range: Range<Bytes>,
-        memory_bytes_most: usize,
+        memory: Arc<ViewMemory>,
         overflow: Tree,
     ) -> Self {
         let kept = RwLock::new(Kept::Memory { rows: BTreeMap::new(), bytes: 0 });
-        Self { number, range, memory_bytes_most, overflow, kept }
+        Self { number, range, memory, overflow, kept }
     }
 
     pub(super) fn range(&self) -> &Range<Bytes> {
@@ -71,15 +95,17 @@ impl Former {
         let mut kept = self.kept.write();
         match &mut *kept {
             Kept::Memory { rows, bytes } => {
-                *bytes += ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+                let added = ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+                *bytes += added;
                 // A copy: the caller's key may be a piece of a whole frame, and would hold it.
                 rows.insert(Bytes::copy_from_slice(key), value);
-                if *bytes <= self.memory_bytes_most {
+                if self.memory.charge(added) {
                     return Ok(());
                 }
                 for (key, value) in rows.iter() {
                     self.store(key, value.as_deref())?;
                 }
+                self.memory.release(*bytes);
             }
             Kept::Overflow => return self.store(key, value.as_deref()),
         }
@@ -127,7 +153,8 @@ impl Former {
 
 impl Drop for Former {
     fn drop(&mut self) {
-        if matches!(self.kept.get_mut(), Kept::Memory { .. }) {
+        if let Kept::Memory { bytes, .. } = self.kept.get_mut() {
+            self.memory.release(*bytes);
             return;
         }
         for key in self.overflow.scan_prefix(self.number.to_be_bytes()).keys() {
@@ -216,6 +243,22 @@ mod tests {
         assert_eq!(merged(&current, &saved, 2), all[..2]);
         assert!(merged(&current, &saved, 0).is_empty());
         assert!(merged(&[], &[("a", None)], 9).is_empty());
+    }
+
+    #[test]
+    fn views_share_one_memory_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = ::sled::open(dir.path()).unwrap();
+        let memory = Arc::new(ViewMemory::new(1_000));
+        let views = [0, 1].map(|number| {
+            Former::new(number, bytes("a")..bytes("z"), Arc::clone(&memory), Tree::clone(&database))
+        });
+        for view in &views {
+            view.keep(b"k", Some(vec![0; 600].into())).unwrap();
+        }
+        assert_eq!(database.len(), 1, "the second view spills");
+        drop(views);
+        assert_eq!(memory.used_bytes.load(Relaxed), 0);
     }
 
     #[test]

@@ -6,6 +6,9 @@
 //! majority of the voters.
 //!
 //! Followers tell theirs to whom they believe to lead, with their polls, and hear there what a majority has.
+//!
+//! With an engine that may lose synced data, the checkpoint is a set of snapshot files instead
+//! (`crate::checkpointer`). These are as reliable as the log itself, so they need no majority.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,6 +30,8 @@ pub(crate) struct Checkpoints {
     told: Mutex<BTreeMap<ReplicaId, u64>>,
     /// Replicas that are brought up by a state, the entry up to which it goes, and how long they may need it.
     awaited: Mutex<BTreeMap<ReplicaId, (u64, BootTime)>>,
+    /// Locked while the kept files are replaced or verified. Holds the index of the last ones that this process kept.
+    pub(crate) kept_index: tokio::sync::Mutex<u64>,
 }
 
 impl Checkpoints {
@@ -37,6 +42,11 @@ impl Checkpoints {
     /// The engine is durable up to here.
     pub(crate) fn taken(&self, index: u64) {
         self.own.fetch_max(index, Ordering::SeqCst);
+    }
+
+    /// The checkpoint files are missing or corrupt.
+    pub(crate) fn invalidate(&self) {
+        self.own.store(0, Ordering::SeqCst);
     }
 
     /// Another replica tells its own. The last word counts: it may have lost its engine.
@@ -75,7 +85,12 @@ impl Checkpoints {
 
     /// Up to where the log may be cut. `spares`: what a state that was sent does not hold stays for its receiver.
     pub(crate) fn may_cut(&self, now: BootTime, spares: bool) -> u64 {
-        let safe = self.own().min(self.majority());
+        self.may_cut_alone(now, spares).min(self.majority())
+    }
+
+    /// Like [`Self::may_cut`], for a checkpoint that needs no majority.
+    pub(crate) fn may_cut_alone(&self, now: BootTime, spares: bool) -> u64 {
+        let safe = self.own();
         let mut awaited = self.awaited.lock();
         awaited.retain(|_, (_, until)| *until > now);
         let needed = awaited.values().map(|(index, _)| *index).min().filter(|_| spares);

@@ -28,7 +28,7 @@ use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::SnapshotMetaOf;
 
-use super::store::Place;
+use super::store::{Place, SnapshotStore};
 use crate::state::GroupState;
 use crate::types::{LogId, Malformed, TypeConfig};
 
@@ -317,18 +317,24 @@ impl Folder {
 
     /// Reads everything back.
     pub(crate) async fn verify(&self) -> io::Result<()> {
-        for entry in &self.manifest.files {
-            let (disk, dir, entry) =
-                (self.place.store().disk(), self.place.path().to_owned(), *entry);
-            let open = move || FileReader::open(disk.as_ref(), &dir, entry);
-            let mut reader = self.place.store().run(open).await?;
-            while !reader.is_through() {
-                let next = move || reader.chunk().map(|_| reader);
-                reader = self.place.store().run(next).await?;
-            }
-        }
-        Ok(())
+        verify(self.place.store(), self.place.path(), &self.manifest).await
     }
+}
+
+/// Checks the length and checksum of every file in `dir` against the manifest.
+pub(super) async fn verify(
+    store: &SnapshotStore,
+    dir: &Path,
+    manifest: &Manifest,
+) -> io::Result<()> {
+    for entry in manifest.files.iter().copied() {
+        let (disk, dir) = (store.disk(), dir.to_owned());
+        let mut reader = store.run(move || FileReader::open(disk.as_ref(), &dir, entry)).await?;
+        while !reader.is_through() {
+            reader = store.run(move || reader.chunk().map(|_| reader)).await?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@
 //! kept-<group>-<replica>-<n>/      as any snapshot; of one replica the largest n counts
 //! ```
 //!
-//! This module names the folders, keeps new ones and finds the one that counts. `install` and
-//! `refill` use them.
+//! This module names the folders, keeps new ones and finds the one that counts. `install`,
+//! `refill` and `crate::checkpointer` use them.
 //!
 //! # Invariants
 //!
@@ -32,7 +32,8 @@ use annulus_runtime::{Disk, Open};
 use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 
-use super::files::{Folder, MANIFEST, Manifest, file_name, invalid};
+use super::files::{Folder, MANIFEST, Manifest, file_name, invalid, verify};
+use super::store::SnapshotStore;
 
 const KEPT: &str = "kept-";
 
@@ -104,15 +105,48 @@ fn sync_files(disk: &dyn Disk, dir: &Path, manifest: &Manifest) -> io::Result<()
 fn keep_dir(disk: &dyn Disk, root: &Path, dir: &Path, stream: StreamId) -> io::Result<()> {
     let kept = Kept::next(&disk.list(root)?, stream);
     disk.rename(dir, &root.join(kept.to_string()))?;
+    sync_root(disk, root)?;
+    clear(disk, root, |other| other.is_none_or(|other| other.stream != stream || other == kept));
+    Ok(())
+}
+
+fn sync_root(disk: &dyn Disk, root: &Path) -> io::Result<()> {
     disk.sync_dir(root)?;
     // The root itself may be new.
     match root.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => disk.sync_dir(Path::new("."))?,
-        Some(parent) => disk.sync_dir(parent)?,
-        None => {}
+        Some(parent) if parent.as_os_str().is_empty() => disk.sync_dir(Path::new(".")),
+        Some(parent) => disk.sync_dir(parent),
+        None => Ok(()),
     }
-    clear(disk, root, |other| other.is_none_or(|other| other.stream != stream || other == kept));
-    Ok(())
+}
+
+/// Verifies the synced snapshot in `dir`, bypassing the page cache where the platform allows it.
+pub(super) async fn read_back(store: &SnapshotStore, dir: &Path) -> io::Result<Manifest> {
+    let (disk, path) = (store.disk(), dir.to_owned());
+    let load = move || {
+        for name in disk.list(&path)? {
+            disk.drop_cached(&path.join(name));
+        }
+        Manifest::load(disk.as_ref(), &path)
+    };
+    let manifest = store.run(load).await?;
+    verify(store, dir, &manifest).await?;
+    Ok(manifest)
+}
+
+/// Verifies a replica's kept files and returns the index of their last entry, or 0 if there are none.
+pub(crate) async fn verified_index(store: &SnapshotStore, stream: StreamId) -> io::Result<u64> {
+    let (disk, root) = (store.disk(), store.dir().to_owned());
+    let locate = move || {
+        let dir = find(disk.as_ref(), &root, stream)?;
+        if dir.is_some() {
+            // An earlier process may have been killed between the rename and its sync.
+            sync_root(disk.as_ref(), &root)?;
+        }
+        Ok(dir)
+    };
+    let Some(dir) = store.run(locate).await? else { return Ok(0) };
+    Ok(read_back(store, &dir).await?.last().map_err(invalid)?.index)
 }
 
 /// The kept folder of a replica, if it has one. Waits on the disk.

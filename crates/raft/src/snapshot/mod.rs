@@ -49,6 +49,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::{Engine, EngineError, View, key};
+use annulus_runtime::blocking::in_place;
 use annulus_types::GroupId;
 use bytes::{Bytes, BytesMut};
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
@@ -99,6 +100,15 @@ impl fmt::Debug for Content {
             Self::Stored(_) => "Stored",
         })
     }
+}
+
+/// The reason for an export.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Throttled and not synced.
+    Transfer,
+    /// Not throttled, because the log grows meanwhile. Synced in chunks: one large sync would stall the log.
+    Checkpoint,
 }
 
 /// A group's state at one applied entry.
@@ -187,11 +197,20 @@ impl Picture {
 
     /// The files for a transfer, exported on first use. Cancel-safe.
     pub(crate) async fn folder(&self) -> io::Result<Arc<Folder>> {
-        self.folder.get_or_try_init(|| self.copy()).await.map(Arc::clone)
+        self.folder.get_or_try_init(|| self.copy(Purpose::Transfer)).await.map(Arc::clone)
+    }
+
+    /// Exports files that may replace log entries: they are synced and read back from the disk.
+    pub(crate) async fn export_durably(&self) -> io::Result<Arc<Folder>> {
+        self.check_space(self.min_bytes).await?;
+        let folder = self.copy(Purpose::Checkpoint).await?;
+        keep::sync(&folder).await?;
+        keep::read_back(&self.store, folder.place().path()).await?;
+        Ok(folder)
     }
 
     /// Makes the files. One that is given up half way, or fails, leaves nothing.
-    async fn copy(&self) -> io::Result<Arc<Folder>> {
+    async fn copy(&self, purpose: Purpose) -> io::Result<Arc<Folder>> {
         let views = self.views.lock().clone();
         let Some(views) = views else {
             return Err(io::Error::other("the views of a snapshot are gone"));
@@ -199,13 +218,18 @@ impl Picture {
         let place = self.store.place(self.group, self.last_index());
         place.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
-        let restraint = self.store.throttle.begin();
+        let restraint = match purpose {
+            Purpose::Transfer => self.store.throttle.begin(),
+            Purpose::Checkpoint => Restraint::NONE,
+        };
         for part in &views.parts {
-            files.push(self.copy_part(&place, part, restraint).await?);
+            files.push(self.copy_part(&place, part, purpose, restraint).await?);
         }
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
         let folder = Folder::seal(place, manifest).await?;
         *self.views.lock() = None;
+        // Closing a view may touch the disk.
+        in_place(|| drop(views));
         Ok(Arc::new(folder))
     }
 
@@ -213,6 +237,7 @@ impl Picture {
         &self,
         place: &Place,
         part: &Part,
+        purpose: Purpose,
         restraint: Restraint,
     ) -> io::Result<FileEntry> {
         let (disk, dir, id) = (self.store.disk(), place.path().to_owned(), part.id);
@@ -229,8 +254,11 @@ impl Picture {
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let copy = move || {
-                    let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer);
-                    rest.map(|rest| (writer, rest))
+                    let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer)?;
+                    if purpose == Purpose::Checkpoint && rest.is_some() {
+                        writer.sync()?;
+                    }
+                    Ok((writer, rest))
                 };
                 (writer, rest) = self.store.run(copy).await?;
                 self.store.throttle.pass(writer.bytes() - before, restraint).await;

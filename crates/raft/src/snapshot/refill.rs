@@ -2,8 +2,8 @@
 //!
 //! An engine may come back empty, because it did not open and was moved aside, or without its end. As
 //! long as the log still holds what follows the state that is there, applying it again makes up for
-//! that. A log that begins later does so because a snapshot was installed, whose files were kept
-//! (`keep`): they become the state of the replica, and the log goes on from there.
+//! that. A log that begins later does so because a snapshot was installed or exported as a checkpoint. Its files
+//! were kept (`keep`): they become the state of the replica, and the log goes on from there.
 //!
 //! # Invariants
 //!

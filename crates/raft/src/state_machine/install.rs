@@ -31,7 +31,11 @@ impl StateMachine {
         let filled =
             fill(&self.store, &self.engine, dir, &manifest.files, import, restraint).await?;
         let (group, replica) = (self.replica.group, self.replica.me);
-        keep::keep(&folder, StreamId { group, replica }).await?;
+        {
+            let mut kept_index = self.replica.checkpoints.kept_index.lock().await;
+            *kept_index = last.index;
+            keep::keep(&folder, StreamId { group, replica }).await?;
+        }
 
         let mut state = manifest.state.clone();
         state.whole |= self.state.whole || self.replica.progress.reaches_whole(last.index);
@@ -44,6 +48,9 @@ impl StateMachine {
         self.replica.progress.set_whole(state.whole);
         self.state = state;
         self.tell_applied(entry_id(&last));
+        if !self.engine.keeps_what_is_durable() {
+            self.replica.checkpoints.taken(last.index);
+        }
         tracing::info!(%group, index = last.index, "snapshot installed");
         Ok(())
     }

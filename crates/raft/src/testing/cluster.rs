@@ -312,6 +312,11 @@ impl TestCluster {
         self.nodes.get_mut(&node).expect("a node of the cluster").set_log_budget(bytes);
     }
 
+    /// The next process of a node has an engine that, like sled, may lose synced data.
+    pub(super) fn distrust_engine(&mut self, node: u32) {
+        self.nodes.get_mut(&node).expect("a node of the cluster").trusts_engine = false;
+    }
+
     /// Starts a node again and opens nothing.
     pub(super) async fn start(&mut self, node: u32) {
         let starting = self.nodes.get_mut(&node).expect("a node of the cluster");

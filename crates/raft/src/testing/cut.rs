@@ -1,5 +1,7 @@
 //! Logs are cut, a follower that was away gets a snapshot, and a power cut takes nothing that was acknowledged (E1).
 
+mod files;
+
 use std::path::Path;
 
 use annulus_types::NodeId;

@@ -83,6 +83,8 @@ pub(super) struct TestNode {
     abilities: Abilities,
     /// Of the next process.
     log_budget: u64,
+    /// Whether the engine of the next process claims to keep what it made durable.
+    pub(super) trusts_engine: bool,
     process: Option<Process>,
 }
 
@@ -113,6 +115,7 @@ impl TestNode {
             boots,
             abilities,
             log_budget,
+            trusts_engine: true,
             process,
         }
     }
@@ -230,8 +233,11 @@ impl TestNode {
         let driven = drive(writer, wal.clone(), Arc::clone(&disk));
         env.tasks.spawn("log writer", OnEnd::Ignore, driven);
 
-        let engine =
-            Arc::new(ProcessEngine::new(Arc::clone(&self.rows), Arc::clone(&self.durable)));
+        let engine = Arc::new(ProcessEngine::new(
+            Arc::clone(&self.rows),
+            Arc::clone(&self.durable),
+            self.trusts_engine,
+        ));
         let book = Arc::new(AddressBook::default());
         book.from_table(everyone);
         let boot = (self.boots, random.u64());

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 pub(super) struct ProcessEngine {
     rows: Arc<MemoryEngine>,
     durable: Arc<Mutex<Vec<Row>>>,
+    is_trusted: bool,
     ended: AtomicBool,
 }
 
@@ -38,8 +39,12 @@ pub(super) fn holding(rows: &[Row]) -> MemoryEngine {
 }
 
 impl ProcessEngine {
-    pub(super) fn new(rows: Arc<MemoryEngine>, durable: Arc<Mutex<Vec<Row>>>) -> Self {
-        Self { rows, durable, ended: AtomicBool::new(false) }
+    pub(super) fn new(
+        rows: Arc<MemoryEngine>,
+        durable: Arc<Mutex<Vec<Row>>>,
+        is_trusted: bool,
+    ) -> Self {
+        Self { rows, durable, is_trusted, ended: AtomicBool::new(false) }
     }
 
     /// The process is gone: every later call fails and changes nothing.
@@ -85,7 +90,7 @@ impl Engine for ProcessEngine {
     }
 
     fn keeps_what_is_durable(&self) -> bool {
-        true
+        self.is_trusted
     }
 
     fn stats(&self) -> EngineStats {
