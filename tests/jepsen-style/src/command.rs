@@ -39,9 +39,9 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
        annulus-harness cuts --program PATH [--increments 10000] [--seed 1]
        annulus-harness managerless --program PATH [--seconds 60] [--clients 16] [--seed 1]
        annulus-harness dead --program PATH [--seed 1]
-       annulus-harness power --program PATH [--kills 200] [--cuts 100] [--seed 1]
+       annulus-harness power --program PATH [--kills 200] [--cuts 100] [--seed 1] [--engine fjall]
        annulus-harness restarts --program PATH [--puts 86000] [--keys 5000] [--value-bytes 100000]
-                                [--clients 12] [--kills 6] [--segment-mib 16]
+                                [--clients 12] [--kills 6] [--segment-mib 16] [--engine fjall]
        annulus-harness refill --program PATH [--puts 21600] [--keys 5000] [--value-bytes 100000]
                               [--clients 12] [--rate 500] [--away-dir PATH]
        annulus-harness expiry --program PATH [--keys 1000000] [--seconds 60] [--rate 1000]
@@ -170,6 +170,7 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
         }
         Some("power") => {
             let options = power::Options {
+                engine: given.text("--engine")?.unwrap_or("fjall").to_owned(),
                 program: program(&given)?,
                 kills: given.number("--kills", 200)?,
                 cuts: given.number("--cuts", 100)?,
@@ -178,6 +179,7 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
             runtime.block_on(power::run(&options))
         }
         Some("restarts") => runtime.block_on(restarts::run(&restarts::Options {
+            engine: given.text("--engine")?.unwrap_or("fjall").to_owned(),
             program: program(&given)?,
             volume: volume(&given, 86_000)?,
             kills: given.number("--kills", 6)?,

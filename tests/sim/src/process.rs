@@ -119,11 +119,7 @@ impl Process {
                 machine: Arc::clone(machine),
                 trace: world.trace.clone(),
             }),
-            log_budget: match machine.plan.keeps_engine {
-                true => SEGMENTS_PER_BUDGET * machine.plan.segment_bytes,
-                // It has no checkpoints.
-                false => u64::MAX,
-            },
+            log_budget: SEGMENTS_PER_BUDGET * machine.plan.segment_bytes,
             snapshot_rate: SNAPSHOT_RATE,
             memory: Memory::usual(),
             engine_at_hand: machine.open_engine(),

@@ -2,8 +2,9 @@
 //!
 //! Logs have a small budget, so that they are cut all the time: what is gone from them is in the engines alone. Bounds:
 //! every engine opens, every node serves again, nothing acknowledged is lost, and no log outgrows its budget by much.
+//! sled need not open: its nodes rebuild it from checkpoint files.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_runtime::{Disk as _, Env, Random, RealDisk};
@@ -29,6 +30,8 @@ const BETWEEN: u64 = 400;
 pub struct Options {
     /// The binary.
     pub program: PathBuf,
+    /// The storage engine.
+    pub engine: String,
     /// Times that all nodes are killed.
     pub kills: u64,
     /// Times that they lose their power.
@@ -44,7 +47,7 @@ pub struct Options {
 pub async fn run(options: &Options) -> Result<()> {
     let folder = WorkDir::new("unsynced")?;
     let unsynced = Unsynced::begin(folder.path())?;
-    let mut cluster = start(&options.program, &unsynced).await?;
+    let mut cluster = start(options, &unsynced).await?;
     let outcome = Box::pin(blows(&mut cluster, &unsynced, options)).await;
     if outcome.is_err() {
         cluster.keep();
@@ -53,10 +56,11 @@ pub async fn run(options: &Options) -> Result<()> {
 }
 
 /// A cluster whose disks are followed, and whose logs are short.
-async fn start(program: &Path, unsynced: &Unsynced) -> Result<Cluster> {
+async fn start(options: &Options, unsynced: &Unsynced) -> Result<Cluster> {
     let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
-    Cluster::start_as(program, "power", &layout).await
+    layout.engine.clone_from(&options.engine);
+    Cluster::start_as(&options.program, "power", &layout).await
 }
 
 async fn blows(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {
@@ -78,18 +82,24 @@ async fn blows(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) ->
             cluster.start_node(node)?;
         }
         cluster.wait_ready().await?;
-        check_folders(cluster)?;
+        check_logs(cluster)?;
+        let damaged = damaged_engines(cluster)?;
+        ensure!(
+            damaged.is_empty() || options.engine == "sled",
+            "engines did not open: {damaged:?}"
+        );
     }
     load.more(BETWEEN).await?;
     load.stop().await?;
     let client = cluster.client().await?;
     let keys = load.check(&client).await?;
     println!(
-        "{} times killed, {} times without power, which took {} KiB back: every engine opened; {} operations \
+        "{} times killed, {} times without power, which took {} KiB back: {} engines rebuilt; {} operations \
          answered, {} failed; {keys} keys read back, nothing acknowledged is lost; {} log files begun at node 1",
         options.kills,
         options.cuts,
         lost >> 10,
+        damaged_engines(cluster)?.len(),
         load.answered(),
         load.failed(),
         log_files(cluster, 1)?.last().copied().unwrap_or(0)
@@ -103,11 +113,20 @@ fn log_files(cluster: &Cluster, node: u16) -> Result<Vec<u64>> {
     Ok(names.iter().filter_map(|name| name.strip_suffix(".wal")?.parse().ok()).collect())
 }
 
-fn check_folders(cluster: &Cluster) -> Result<()> {
+/// The engine directories that nodes have quarantined.
+fn damaged_engines(cluster: &Cluster) -> Result<Vec<PathBuf>> {
+    let mut damaged = Vec::new();
+    for dir in cluster.nodes().map(|node| cluster.data_dir(node)) {
+        let names = RealDisk.list(&dir)?;
+        damaged.extend(
+            names.iter().filter(|name| name.contains(".damaged-")).map(|name| dir.join(name)),
+        );
+    }
+    Ok(damaged)
+}
+
+fn check_logs(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
-        let names = RealDisk.list(&cluster.data_dir(node))?;
-        let aside = names.iter().find(|name| name.contains(".damaged-"));
-        ensure!(aside.is_none(), "an engine of node {node} did not open: {aside:?}");
         let files = log_files(cluster, node)?.len() as u64;
         let most = BUDGET_MIB / SEGMENT_MIB + SPARE_SEGMENTS;
         ensure!(

@@ -6,6 +6,9 @@
 //! Bounds, from the start of the process: the first answer within 2 s; at the end also the put within
 //! 3 s, with 250 MiB of memory at most. Logs return to their budget, no put fails, and none is lost. No
 //! running node takes more than 768 MiB.
+//!
+//! sled reads all of its data at a start and has a soft cache limit, so time and memory are only printed for it. Its
+//! logs must stay within twice their budget.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,6 +39,8 @@ const KEY: &str = "restarted";
 pub struct Options {
     /// The binary.
     pub program: PathBuf,
+    /// The storage engine.
+    pub engine: String,
     /// The puts.
     pub volume: Volume,
     /// Kills on the way.
@@ -49,7 +54,10 @@ pub struct Options {
 /// # Errors
 /// When a bound does not hold, or the run itself fails.
 pub async fn run(options: &Options) -> Result<()> {
-    let layout = Layout::with_log(options.segment_mib, BUDGET_MIB);
+    let layout = Layout {
+        engine: options.engine.clone(),
+        ..Layout::with_log(options.segment_mib, BUDGET_MIB)
+    };
     let mut cluster = Cluster::start_as(&options.program, "restarts", &layout).await?;
     Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
 }
@@ -58,10 +66,11 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let (env, client) = (Env::real()?, cluster.warm_client().await?);
     let began = Instant::now();
     let flood = Flood::start(&env, client, options.volume, 1).await?;
+    let is_sled = options.engine == "sled";
     let mut slowest = Duration::ZERO;
     for (kill, node) in (1..=options.kills).zip(cluster.nodes().cycle()) {
         flood.reached(options.volume.puts * kill / (options.kills + 1)).await?;
-        slowest = slowest.max(restart(cluster, node, flood.done()).await?.answer);
+        slowest = slowest.max(restart(cluster, node, flood.done(), is_sled).await?.answer);
     }
     flood.ended().await?;
     let operations = cluster.metric(1, "annulus_raft_proposed_operations_total").await?;
@@ -72,8 +81,9 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         began.elapsed(),
         operations as f64 / entries.max(1) as f64
     );
-    let last = restart(cluster, 1, flood.done()).await?;
-    let most = (BUDGET_MIB + SPARE_SEGMENTS * options.segment_mib) << 20;
+    let last = restart(cluster, 1, flood.done(), is_sled).await?;
+    let spare_mib = if is_sled { BUDGET_MIB } else { SPARE_SEGMENTS * options.segment_mib };
+    let most = (BUDGET_MIB + spare_mib) << 20;
     for node in cluster.nodes() {
         wait_until("the log is within its budget", READY, || async {
             cluster.metric(node, "annulus_wal_bytes").await.is_ok_and(|bytes| bytes <= most)
@@ -81,6 +91,9 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         .await?;
     }
     println!("{} keys read back, nothing acknowledged is lost", flood.check().await?);
+    if is_sled {
+        return Ok(());
+    }
     let slowest = slowest.max(last.answer);
     ensure!(slowest <= FIRST_ANSWER, "a first answer took {slowest:.2?}, bound {FIRST_ANSWER:?}");
     ensure!(last.put <= FIRST_PUT, "the last put took {:.2?}, bound {FIRST_PUT:?}", last.put);
@@ -96,11 +109,15 @@ struct Comeback {
 }
 
 /// Kills a node and starts it; prints what it held before and what the start cost.
-async fn restart(cluster: &mut Cluster, node: u16, puts: u64) -> Result<Comeback> {
+async fn restart(cluster: &mut Cluster, node: u16, puts: u64, is_sled: bool) -> Result<Comeback> {
     let log_mib = cluster.metric(node, "annulus_wal_bytes").await? >> 20;
+    ensure!(
+        !is_sled || log_mib <= 2 * BUDGET_MIB,
+        "node {node} has {log_mib} MiB of log, budget {BUDGET_MIB}"
+    );
     let before = cluster.gauges(node)?;
     ensure!(
-        before.peak_mib <= RUNNING_MIB,
+        is_sled || before.peak_mib <= RUNNING_MIB,
         "node {node} took {} MiB, bound {RUNNING_MIB}",
         before.peak_mib
     );
