@@ -15,7 +15,7 @@ use annulus_types::{MayHaveApplied, limits};
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::channels::{Sending, timed};
+use crate::channels::{Limits, Sending, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::retry::Access;
@@ -64,7 +64,7 @@ impl Admin {
         message: Q,
         there: There<Q, R>,
     ) -> Result<R, Error> {
-        let send = move |channel: Channel, header: v1::RequestHeader, limit: Duration| {
+        let send = move |channel: Channel, header: v1::RequestHeader, limit: Limits| {
             let mut message = message.clone();
             message.set_header(header);
             let admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);

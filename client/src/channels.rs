@@ -2,9 +2,11 @@
 //!
 //! Invariant (W4): connecting is a step of its own, finished before a request is handed to the
 //! transport. A channel holds exactly one connection and never makes a second: when it breaks,
-//! requests that had not left yet are refused by [`OneConnection`], which can be told from every
+//! requests that had not left yet are refused by `OneConnection`, which can be told from every
 //! other end, and the next call connects anew. So [`Failure::Unreachable`] is certain: not a byte
 //! of the request left this process. Every other end without an answer is [`Failure::Silent`].
+//!
+//! An advertised address may lead anywhere, so a call to one also waits for a handshake that identifies the node.
 //!
 //! Calls of keys share one stream ([`Courier`]), made when the first of them comes. Large ones go by
 //! themselves, so that nobody waits behind them, and so do all calls to a node that does not know such
@@ -14,39 +16,38 @@
 //! under way on it go on. A call on a stream that is merely late says nothing about the connection: the stream
 //! has signs of life of its own.
 
+mod connect;
+mod connection;
+mod limits;
+mod probe;
+mod traffic;
+
 use std::collections::BTreeMap;
-use std::error::Error as StdError;
-use std::future::{Ready, ready};
-use std::io;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_runtime::{Clock, Env, Network, OnEnd, Stream, Tasks};
-use annulus_types::limits::CLIENT_WINDOW_BYTES;
-use annulus_types::{Error, ErrorKind};
+use annulus_runtime::{Clock, Env, OnEnd, Tasks};
+use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
-use hyper_util::rt::TokioIo;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, ConnectError, Request, Response, Status, TimeoutExpired};
-use tower_service::Service;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status, TimeoutExpired};
 
+use self::connect::{Dialer, REDIAL, never_left};
+pub(crate) use self::connection::Connection;
+pub(crate) use self::limits::{Deadline, Limits, timed};
+use self::probe::{Identity, probe};
 use crate::courier::{Courier, Ending};
 use crate::retry::Failure;
 use crate::wire;
 
-/// A node that does not accept in this time is treated as down. Room for a lost packet, which TCP repeats after a
-/// second, and for a resolver.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-
-/// How long a call waits for that: half of what a fail-over may take. Then it may go to another node, and the
-/// connection goes on being made for the calls that follow.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How many other nodes are probed when one is silent.
+const WITNESSES: usize = 4;
 
 /// A larger call goes by itself.
 const SHARED_BYTES_MOST: usize = 256 * 1024;
@@ -54,41 +55,42 @@ const SHARED_BYTES_MOST: usize = 256 * 1024;
 /// An answer under way.
 pub(crate) type Sending<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// `message` as a request that tells the node its deadline.
-pub(crate) fn timed<T>(message: T, limit: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(limit);
-    request
+/// An address, and who must be behind it. Without a cluster nothing is checked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Destination<'a> {
+    pub(crate) addr: &'a str,
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) node: Option<NodeId>,
 }
 
-/// A moment after which a call is over.
-#[derive(Clone, Debug)]
-pub(crate) struct Deadline {
-    clock: Clock,
-    end_us: u64,
-}
-
-impl Deadline {
-    pub(crate) fn after(clock: &Clock, span: Duration) -> Self {
-        let span_us = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
-        Self { clock: clock.clone(), end_us: clock.monotonic_us().saturating_add(span_us) }
+impl<'a> Destination<'a> {
+    pub(crate) fn unchecked(addr: &'a str) -> Self {
+        Self { addr, cluster: None, node: None }
     }
 
-    /// The time left; `None` when there is none.
-    pub(crate) fn left(&self) -> Option<Duration> {
-        match self.end_us.saturating_sub(self.clock.monotonic_us()) {
-            0 => None,
-            left_us => Some(Duration::from_micros(left_us)),
+    fn check(&self, found: &Result<Identity, String>) -> Result<(), String> {
+        let addr = self.addr;
+        let found = found.as_ref().map_err(|why| format!("no node serves at {addr}: {why}"))?;
+        if self.cluster != Some(found.cluster) {
+            return Err(format!("{addr} leads to another cluster, {}", found.cluster));
+        }
+        match self.node.zip(found.node) {
+            Some((wanted, found)) if wanted != found => {
+                Err(format!("{addr} leads to node {found}, not to node {wanted}"))
+            }
+            _ => Ok(()),
         }
     }
 }
 
-/// See the module.
+/// The connection pool of a client.
 #[derive(Debug)]
 pub(crate) struct Channels {
     clock: Clock,
-    network: Arc<dyn Network>,
+    dialer: Dialer,
     tasks: Tasks,
+    /// Addresses at which nodes may be found.
+    witnesses: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
 }
 
@@ -99,7 +101,7 @@ struct Slots {
 }
 
 /// Shared, so that calls that need the same new connection wait for one attempt together.
-type Connecting = Shared<BoxFuture<'static, Result<Channel, Arc<str>>>>;
+type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<str>>>>;
 
 #[derive(Clone, Debug)]
 struct ChannelSlot {
@@ -110,7 +112,7 @@ struct ChannelSlot {
 
 struct Link {
     id: u64,
-    channel: Channel,
+    connection: Arc<Connection>,
     courier: Arc<OnceLock<Courier>>,
 }
 
@@ -128,146 +130,224 @@ pub(crate) struct Letter {
 }
 
 impl Channels {
-    pub(crate) fn new(env: &Env) -> Self {
-        Self {
+    /// `is_node`: the client runs inside a node and connects to peer ports.
+    pub(crate) fn new(env: &Env, is_node: bool) -> Arc<Self> {
+        Arc::new(Self {
             clock: env.clock.clone(),
-            network: Arc::clone(&env.network),
+            dialer: Dialer { network: Arc::clone(&env.network), is_node },
             tasks: env.tasks.clone(),
+            witnesses: Mutex::default(),
             slots: Mutex::default(),
-        }
+        })
     }
 
-    /// Sends one request to `addr` and waits for its answer, connecting first when needed, at most
-    /// `limit` in all. `send` gets the time that is left; it may be called twice, when the first
-    /// request certainly did not leave.
+    /// Sends one request of about `bytes` and waits for its answer, connecting first when needed. `send` gets the time
+    /// that is left; it may be called twice, when the first request certainly did not leave.
     pub(crate) async fn call<T>(
-        &self,
-        addr: &str,
-        limit: Duration,
-        send: impl Fn(Channel, Duration) -> Sending<T>,
+        self: &Arc<Self>,
+        to: Destination<'_>,
+        bytes: usize,
+        limits: Limits,
+        send: impl Fn(Channel, Limits) -> Sending<T>,
     ) -> Result<T, Failure> {
-        let deadline = Deadline::after(&self.clock, limit);
-        let mut is_broken = false;
+        let (addr, deadline) = (to.addr, Deadline::after(&self.clock, limits.total));
         for _ in 0..2 {
-            let Some(left) = deadline.left() else { break };
-            let link = match tokio::time::timeout(left, self.link(addr)).await {
-                Ok(Ok(link)) => link,
-                Ok(Err(why)) => return Err(Failure::Unreachable(why)),
-                Err(_) => break,
-            };
-            let Some(left) = deadline.left() else { break };
-            let status = match tokio::time::timeout(left, send(link.channel, left)).await {
+            let (Link { id, connection, .. }, limits) =
+                self.link_within(to, limits, &deadline).await?;
+            let sending = send(connection.channel.clone(), limits);
+            let status = match connection.wait(bytes, limits, sending).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                Err(_) => {
-                    self.forget(addr, link.id);
-                    return Err(Failure::Silent(late(addr)));
+                Err(failure) => {
+                    self.forget(addr, id);
+                    return Err(failure);
                 }
             };
             if !status.details().is_empty() {
                 return Err(Failure::Said(error_of(&status)));
             }
-            self.forget(addr, link.id);
+            self.forget(addr, id);
             if !never_left(&status) {
                 tracing::debug!(addr, %status, "a call ended without an answer");
                 return Err(Failure::Silent(lost(addr, &status)));
             }
-            is_broken = true;
         }
-        Err(Failure::Unreachable(if is_broken {
-            broken(addr)
-        } else {
-            format!("no connection to {addr} in time")
-        }))
+        Err(Failure::Unreachable(broken(addr)))
     }
 
-    /// Takes a call of keys to `addr` and waits for its answer, `limit` at most.
+    /// Sends a call of keys and waits for its answer.
     pub(crate) async fn carry(
-        &self,
-        addr: &str,
+        self: &Arc<Self>,
+        to: Destination<'_>,
         letter: &Letter,
-        limit: Duration,
+        limits: Limits,
     ) -> Result<Answer, Failure> {
         let bytes = letter.call.encoded_len();
         if bytes > SHARED_BYTES_MOST {
-            return self.carry_alone(addr, letter, limit).await;
+            return self.carry_alone(to, letter, limits).await;
         }
-        let deadline = Deadline::after(&self.clock, limit);
+        let (addr, deadline) = (to.addr, Deadline::after(&self.clock, limits.total));
         for _ in 0..2 {
-            let Some(left) = deadline.left() else { break };
-            let link = match tokio::time::timeout(left, self.link(addr)).await {
-                Ok(Ok(link)) => link,
-                Ok(Err(why)) => return Err(Failure::Unreachable(why)),
-                Err(_) => break,
-            };
-            let Some(left) = deadline.left() else { break };
+            let (link, limits) = self.link_within(to, limits, &deadline).await?;
             let courier = link
                 .courier
-                .get_or_init(|| Courier::new(&self.clock, &self.tasks, link.channel.clone()));
-            match courier.call(letter, bytes, left).await {
-                Some(Ending::Answered(Answer::Error(detail))) => {
+                .get_or_init(|| Courier::new(&self.clock, &self.tasks, &link.connection));
+            match courier.call(letter, bytes, limits).await {
+                Ok(Ending::Answered(Answer::Error(detail))) => {
                     return Err(Failure::Said(Error::from(detail)));
                 }
-                Some(Ending::Answered(answer)) => return Ok(answer),
-                Some(Ending::Unspoken) => return self.carry_alone(addr, letter, left).await,
-                Some(Ending::Waited) => {
+                Ok(Ending::Answered(answer)) => return Ok(answer),
+                Ok(Ending::Unspoken) => {
+                    return self.carry_alone(to, letter, deadline.limits(limits.work)).await;
+                }
+                Ok(Ending::Waited) => {
                     let stage = format!("waiting for other calls to {addr}");
                     let refused = Error::refused(ErrorKind::DeadlineExceeded { stage });
                     return Err(Failure::Said(refused));
                 }
-                None => return Err(Failure::Silent(late(addr))),
-                Some(Ending::Silent) => {
+                Err(failure) => {
+                    if link.connection.is_suspected() {
+                        self.forget(addr, link.id);
+                    }
+                    return Err(failure);
+                }
+                Ok(Ending::Silent) => {
                     self.forget(addr, link.id);
                     return Err(Failure::Stalled(late(addr)));
                 }
-                Some(Ending::Broken) => {
+                Ok(Ending::Broken) => {
                     self.forget(addr, link.id);
                     return Err(Failure::Silent(Error::unknown(ErrorKind::OutcomeUnknown)));
                 }
-                Some(Ending::NeverLeft) => self.forget(addr, link.id),
+                Ok(Ending::NeverLeft) => self.forget(addr, link.id),
             }
         }
         Err(Failure::Unreachable(format!("no connection to {addr} in time")))
     }
 
-    /// The same, with a request of its own: other calls to `addr` do not travel with it.
+    /// The same, with a request of its own: other calls do not travel with it.
     pub(crate) async fn carry_alone(
-        &self,
-        addr: &str,
+        self: &Arc<Self>,
+        to: Destination<'_>,
         letter: &Letter,
-        limit: Duration,
+        limits: Limits,
     ) -> Result<Answer, Failure> {
         let header = v1::RequestHeader { op: letter.op, ..letter.header.clone() };
         let send =
-            |channel, limit| wire::alone(channel, header.clone(), letter.call.clone(), limit);
-        self.call(addr, limit, send).await
+            |channel, limits| wire::alone(channel, header.clone(), letter.call.clone(), limits);
+        Box::pin(self.call(to, letter.call.encoded_len(), limits, send)).await
     }
 
-    async fn link(&self, addr: &str) -> Result<Link, String> {
-        let slot = self.slot(addr);
-        match tokio::time::timeout(PATIENCE, slot.connecting).await {
-            Ok(Ok(channel)) => Ok(Link { id: slot.id, channel, courier: slot.courier }),
-            Ok(Err(why)) => {
-                self.forget(addr, slot.id);
-                Err(format!("cannot connect to {addr}: {why}"))
-            }
-            Err(_) => Err(format!("{addr} does not answer")),
+    /// Whether a connection to the destination exists or can be made soon.
+    pub(crate) async fn reaches(self: &Arc<Self>, to: Destination<'_>) -> bool {
+        self.link(to, REDIAL).await.is_ok()
+    }
+
+    /// The addresses of the working connections to `cluster`; with `node`, only those that lead to it.
+    pub(crate) fn connected(
+        &self,
+        cluster: Option<ClusterId>,
+        node: Option<NodeId>,
+    ) -> Vec<String> {
+        let fits =
+            |it: &Identity| Some(it.cluster) == cluster && (node.is_none() || it.node == node);
+        let fitting = self.working().into_iter().filter(|it| it.identified().is_some_and(fits));
+        fitting.map(|it| it.addr.clone()).collect()
+    }
+
+    pub(crate) fn has_fast_connection(&self) -> bool {
+        self.working().iter().any(|it| it.identified().is_some() && !it.is_slow())
+    }
+
+    fn working(&self) -> Vec<Arc<Connection>> {
+        let slots = self.slots.lock();
+        let made = slots.by_addr.values().filter_map(|slot| slot.connecting.peek()?.as_ref().ok());
+        made.filter(|it| !it.traffic.is_closed() && !it.is_suspected()).cloned().collect()
+    }
+
+    pub(crate) fn set_witnesses(&self, addrs: Vec<String>) {
+        *self.witnesses.lock() = addrs;
+    }
+
+    /// The first reply to probes of `cluster` at other addresses than `silent`. Stays pending if there is none.
+    async fn witness(self: &Arc<Self>, silent: &str, cluster: ClusterId) -> Identity {
+        let (mut addrs, connected) =
+            (self.witnesses.lock().clone(), self.connected(Some(cluster), None));
+        addrs.retain(|addr| addr != silent);
+        addrs.sort_by_key(|addr| !connected.contains(addr));
+        let mut probes = FuturesUnordered::new();
+        for addr in addrs.iter().take(WITNESSES) {
+            let slot = self.slot(Destination::unchecked(addr));
+            probes
+                .push(async move { probe(slot.connecting.await.ok()?.channel.clone()).await.ok() });
         }
+        while let Some(reply) = probes.next().await {
+            if let Some(reply) = reply.filter(|reply| reply.cluster == cluster) {
+                return reply;
+            }
+        }
+        std::future::pending().await
     }
 
-    fn slot(&self, addr: &str) -> ChannelSlot {
+    /// A connection, and the limits that remain for the request.
+    async fn link_within(
+        self: &Arc<Self>,
+        to: Destination<'_>,
+        limits: Limits,
+        deadline: &Deadline,
+    ) -> Result<(Link, Limits), Failure> {
+        let left = || deadline.left().ok_or_else(|| unconnected(to.addr));
+        let link = self.link(to, limits.connect.min(left()?)).await?;
+        Ok((link, Limits::new(limits.work, left()?)))
+    }
+
+    async fn link(
+        self: &Arc<Self>,
+        to: Destination<'_>,
+        patience: Duration,
+    ) -> Result<Link, Failure> {
+        let ChannelSlot { id, connecting, courier } = self.slot(to);
+        let ready = async {
+            let connection =
+                connecting.await.map_err(|why| format!("cannot connect to {}: {why}", to.addr))?;
+            if to.cluster.is_some() {
+                match connection.identity.peek() {
+                    Some(found) => to.check(found)?,
+                    None => to.check(&connection.identity.clone().await)?,
+                }
+            }
+            Ok(Link { id, connection, courier })
+        };
+        let ready = tokio::time::timeout(patience, ready).await;
+        ready.map_err(|_| unconnected(to.addr))?.map_err(Failure::Unreachable)
+    }
+
+    fn slot(self: &Arc<Self>, to: Destination<'_>) -> ChannelSlot {
         let mut slots = self.slots.lock();
-        let has_failed = |slot: &ChannelSlot| matches!(slot.connecting.peek(), Some(Err(_)));
-        if let Some(slot) = slots.by_addr.get(addr).filter(|slot| !has_failed(slot)) {
+        let has_failed = |slot: &ChannelSlot| match slot.connecting.peek() {
+            Some(Ok(made)) => {
+                made.traffic.is_closed()
+                    || to.cluster.is_some() && matches!(made.identity.peek(), Some(Err(_)))
+            }
+            Some(Err(_)) => true,
+            None => false,
+        };
+        if let Some(slot) = slots.by_addr.get(to.addr).filter(|slot| !has_failed(slot)) {
             return slot.clone();
         }
-        let connecting: BoxFuture<'static, Result<Channel, Arc<str>>> =
-            Box::pin(connect(Arc::clone(&self.network), addr.to_owned()));
+        let (pool, dialer, addr) = (Arc::downgrade(self), self.dialer.clone(), to.addr.to_owned());
+        let tasks = self.tasks.clone();
+        let connecting = async move {
+            let (channel, traffic) = dialer.connect(&addr).await?;
+            let connection = Arc::new(Connection::new(pool, addr, channel, traffic));
+            tasks.spawn("handshake", OnEnd::Ignore, connection.identity.clone().map(drop));
+            Ok(connection)
+        };
         slots.made += 1;
-        let connecting = connecting.shared();
+        let connecting = connecting.boxed().shared();
         self.tasks.spawn("connecting", OnEnd::Ignore, connecting.clone().map(drop));
         let slot = ChannelSlot { id: slots.made, connecting, courier: Arc::default() };
-        slots.by_addr.insert(addr.to_owned(), slot.clone());
+        slots.by_addr.insert(to.addr.to_owned(), slot.clone());
         slot
     }
 
@@ -280,69 +360,15 @@ impl Channels {
     }
 }
 
-async fn connect(network: Arc<dyn Network>, addr: String) -> Result<Channel, Arc<str>> {
-    match tokio::time::timeout(CONNECT_TIMEOUT, connect_patiently(&*network, &addr)).await {
-        Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(explain(&*error)),
-        Err(_) => Err(format!("no answer within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
-    }
-}
-
-async fn connect_patiently(
-    network: &dyn Network,
-    addr: &str,
-) -> Result<Channel, Box<dyn StdError + Send + Sync>> {
-    // A fixed window: the adaptive one costs pings and wins nothing for messages of 1 MiB at most.
-    let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        .http2_adaptive_window(false)
-        .initial_stream_window_size(CLIENT_WINDOW_BYTES)
-        .initial_connection_window_size(CLIENT_WINDOW_BYTES);
-    let stream = network.connect(addr).await?;
-    Ok(endpoint.connect_with_connector(OneConnection(Some(stream))).await?)
-}
-
-/// Hands out one stream, once. What asks again gets an error: see the module.
-struct OneConnection(Option<Stream>);
-
-impl Service<Uri> for OneConnection {
-    type Response = TokioIo<Stream>;
-    type Error = io::Error;
-    type Future = Ready<io::Result<TokioIo<Stream>>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        ready(match self.0.take() {
-            Some(stream) => Ok(TokioIo::new(stream)),
-            None => Err(io::ErrorKind::NotConnected.into()),
-        })
-    }
-}
-
-/// An error and all that caused it, outermost first.
-fn chain<'a>(
-    error: &'a (dyn StdError + 'static),
-) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
-}
-
-/// The text of an error with its causes: tonic's own says no more than "transport error".
-fn explain(error: &(dyn StdError + 'static)) -> Arc<str> {
-    chain(error).map(ToString::to_string).collect::<Vec<_>>().join(": ").into()
-}
-
-/// Whether the request was refused by [`OneConnection`], before it left.
-fn never_left(status: &Status) -> bool {
-    chain(status).any(|cause| cause.is::<ConnectError>())
-}
-
 /// The message about an address that takes connections and breaks them.
 pub(crate) fn broken(addr: &str) -> String {
     format!(
         "{addr} broke the connection: perhaps it is not a client port, but the HTTP port of a node"
     )
+}
+
+fn unconnected(addr: &str) -> Failure {
+    Failure::Delayed(format!("no connection to {addr} in time"))
 }
 
 fn late(addr: &str) -> Error {

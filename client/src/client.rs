@@ -6,6 +6,7 @@
 //! without an operation id, with one, and for several keys at once.
 
 mod anyone;
+mod discovery;
 mod drive;
 mod many;
 mod named;
@@ -20,7 +21,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::{Env, Network};
 use annulus_types::{
-    ClusterId, Consistency, ErrorKind, MayHaveApplied, Receipt, Revision, RoutingTable,
+    ClusterId, Consistency, ErrorKind, MayHaveApplied, NodeId, Receipt, Revision, RoutingTable,
     SessionToken, Token, limits,
 };
 use bytes::Bytes;
@@ -33,7 +34,7 @@ use self::named::Desk;
 use crate::calls::{
     Batch, Call, Cas, CloseWriter, Delete, Get, Incr, MultiGet, OpStatus, Put, Sorted,
 };
-use crate::channels::{Channels, Deadline, Sending, timed};
+use crate::channels::{Channels, Deadline, Destination, Limits, Sending, timed};
 use crate::error::Error;
 use crate::op_id::OpIdText;
 use crate::retry::{Access, Failure};
@@ -41,8 +42,6 @@ use crate::routes::{RouteCache, Want};
 use crate::session::{Memory, Session};
 use crate::stats::{Counters, Stats};
 
-/// A node gathers the state of the others for up to 1 s.
-const STATUS_ATTEMPT_MOST: Duration = Duration::from_millis(2_500);
 /// The birth of a cluster waits for every node of it to sync its disk.
 const INIT_DEADLINE: Duration = Duration::from_secs(30);
 /// Writers that are closed at once: enough to hide the round trips of a client that has written to all
@@ -65,8 +64,8 @@ struct Inner {
     cache: Arc<Mutex<RouteCache>>,
     /// Rung when the leader of a group answers for the first time since its election.
     elected: Notify,
-    /// Held by the one call that fetches routes. Held across an await, hence tokio's.
-    refreshing: tokio::sync::Mutex<()>,
+    /// Held by the one task that fetches routes. Held across an await, hence tokio's.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
     /// Counts calls, from a random start, so that clients do not begin at the same member.
     turn: AtomicUsize,
     /// Whether mutations get operation ids.
@@ -82,6 +81,7 @@ pub struct Builder {
     deadline: Duration,
     env: Option<Env>,
     network: Option<Arc<dyn Network>>,
+    address_of: Option<fn(NodeId) -> String>,
     exactly_once: bool,
 }
 
@@ -128,6 +128,15 @@ impl Builder {
         self
     }
 
+    /// For the client with which a node forwards calls; not part of the stable interface. It connects to
+    /// `address_of(node)` instead of the advertised address, and never asks another node to forward.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inside_node(mut self, address_of: fn(NodeId) -> String) -> Self {
+        self.address_of = Some(address_of);
+        self
+    }
+
     /// Fetches the routing table from the first endpoint that has one. When all that answer belong
     /// to no cluster yet, the client is returned all the same and fetches the table with its first
     /// call.
@@ -147,11 +156,11 @@ impl Builder {
         }
         let start = env.random.below(u64::from(u16::MAX));
         let inner = Inner {
-            channels: Arc::new(Channels::new(&env)),
+            channels: Channels::new(&env, self.address_of.is_some()),
             deadline: self.deadline.min(limits::DEADLINE_MOST),
-            cache: Arc::new(Mutex::new(RouteCache::new(endpoints))),
+            cache: Arc::new(Mutex::new(RouteCache::new(endpoints).with_addresses(self.address_of))),
             elected: Notify::new(),
-            refreshing: tokio::sync::Mutex::new(()),
+            refreshing: Arc::default(),
             turn: AtomicUsize::new(usize::try_from(start).unwrap_or(0)),
             exactly_once: self.exactly_once,
             desk: Desk::default(),
@@ -207,6 +216,7 @@ impl Client {
             deadline: limits::DEADLINE_DEFAULT,
             env: None,
             network: None,
+            address_of: None,
             exactly_once: true,
         }
     }
@@ -338,9 +348,9 @@ impl Client {
         // Stable, and the others keep their order. The one that answered last will most likely do so again.
         endpoints.sort_by_key(|addr| !inner.cache.lock().is_speaker(addr));
         let asked = anyone::first_answer(&endpoints, |addr| {
-            let limit = deadline.left().unwrap_or_default().min(STATUS_ATTEMPT_MOST);
+            let limit = deadline.limits(inner.deadline).patient();
             let header = header.clone();
-            inner.channels.call(addr, limit, move |channel, limit| {
+            inner.channels.call(Destination::unchecked(addr), 0, limit, move |channel, limit| {
                 send_status(channel, header.clone(), local, limit)
             })
         });
@@ -364,10 +374,12 @@ impl Client {
         let Some(addr) = first else {
             return Err(Error::bad_request("endpoints", "at least one is needed"));
         };
+        let limits = Limits::new(INIT_DEADLINE, INIT_DEADLINE).patient();
         let request = v1::InitRequest { shards, lanes, replication };
-        let asked = inner
-            .channels
-            .call(&addr, INIT_DEADLINE, |channel, limit| send_init(channel, request, limit));
+        let asked =
+            inner.channels.call(Destination::unchecked(&addr), 0, limits, |channel, limit| {
+                send_init(channel, request, limit)
+            });
         let reply = asked.await.map_err(Failure::into_error)?;
         let cluster = cluster_of(&reply.cluster_id).map_err(|problem| {
             let id = format!("the answer of {addr}: {problem}");
@@ -456,18 +468,14 @@ fn send_status(
     channel: Channel,
     header: v1::RequestHeader,
     local: bool,
-    limit: Duration,
+    limit: Limits,
 ) -> Sending<v1::StatusReply> {
     let message = v1::StatusRequest { header: Some(header), local };
     let mut admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
     Box::pin(async move { admin.status(timed(message, limit)).await })
 }
 
-fn send_init(
-    channel: Channel,
-    message: v1::InitRequest,
-    limit: Duration,
-) -> Sending<v1::InitReply> {
+fn send_init(channel: Channel, message: v1::InitRequest, limit: Limits) -> Sending<v1::InitReply> {
     let mut admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
     Box::pin(async move { admin.init(timed(message, limit)).await })
 }

@@ -7,9 +7,9 @@
 //!
 //! - A call is a certain NO until the transport takes it, then unknown until it is answered (W4).
 //! - At most [`ROOM`](calls::ROOM) calls, or 8 MiB of them, are unanswered; further ones wait here.
-//! - While it has calls to answer, a node says something every 100 ms. One that is silent for three looks of
-//!   that length is taken for gone. Repeatable calls are then handed back; a mutation without an operation id
-//!   is not repeatable, and waits for its answer until its time is over.
+//! - While it has calls to answer, a node says something every 100 ms. When [`Connection::stalled`] finds it gone,
+//!   repeatable calls are handed back; a mutation without an operation id is not repeatable, and waits for its answer
+//!   until its time is over.
 //!
 //! The task that reads the answers ends with the connection. Once no further calls are taken, it also ends when
 //! nobody waits for an answer any more: a host that is gone never closes its end.
@@ -17,7 +17,7 @@
 mod calls;
 
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -28,12 +28,12 @@ use annulus_types::limits::PIPELINE_BEAT;
 use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 pub(crate) use self::calls::Ending;
 use self::calls::{Calls, Outgoing, ROOM, room_of};
-use crate::channels::Letter;
+use crate::channels::{Connection, Letter, Limits};
+use crate::retry::{Failure, RESERVE_MOST};
 use crate::wire::kv;
 
 /// Whether calls are taken.
@@ -56,6 +56,7 @@ struct State {
 
 struct Shared {
     clock: Clock,
+    connection: Arc<Connection>,
     room: Semaphore,
     state: Mutex<State>,
     /// Rung when the transport has taken something, and when no further calls are taken.
@@ -66,43 +67,48 @@ struct Shared {
 pub(crate) struct Courier(Arc<Shared>);
 
 impl Courier {
-    /// Begins to carry calls over `channel`.
-    pub(crate) fn new(clock: &Clock, tasks: &Tasks, channel: Channel) -> Self {
+    /// Begins to carry calls over `connection`.
+    pub(crate) fn new(clock: &Clock, tasks: &Tasks, connection: &Arc<Connection>) -> Self {
         let state = State { mode: Mode::Open, calls: Calls::default(), transport: None };
         let shared = Arc::new(Shared {
             clock: clock.clone(),
+            connection: Arc::clone(connection),
             room: Semaphore::new(ROOM),
             state: Mutex::new(state),
             changed: Notify::new(),
         });
-        tasks.spawn("courier", OnEnd::Ignore, converse(Arc::clone(&shared), channel));
+        tasks.spawn("courier", OnEnd::Ignore, converse(Arc::clone(&shared)));
         Self(shared)
     }
 
-    /// Sends a call and waits for its end, `limit` at most. `None`: the limit came first, and the call may
+    /// Sends a call and waits for its end. After an error a limit came first, and the call may
     /// have left. Dropping the future gives the call up.
     pub(crate) async fn call(
         &self,
         letter: &Letter,
         bytes: usize,
-        limit: Duration,
-    ) -> Option<Ending> {
+        limits: Limits,
+    ) -> Result<Ending, Failure> {
         let shared = &*self.0;
-        let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-        let end_us = shared.clock.monotonic_us().saturating_add(limit_us);
+        let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        // Time in the queue shortens the node's work only near the deadline.
+        let latest = limits.total.saturating_sub(RESERVE_MOST).max(limits.work);
+        let end_us = shared.clock.monotonic_us().saturating_add(micros(latest));
+        let work_us = micros(limits.work);
         let mut given_up = GivenUp { shared, id: None };
         let carried = async {
             let _room = shared.room.acquire_many(room_of(bytes)).await;
             let (end, ended) = oneshot::channel();
-            given_up.id = shared.add(Outgoing { letter: letter.clone(), end_us, bytes }, end);
+            given_up.id =
+                shared.add(Outgoing { letter: letter.clone(), end_us, work_us, bytes }, end);
             let end = ended.await;
             given_up.id = None;
             end.unwrap_or(Ending::Broken)
         };
-        match tokio::time::timeout(limit, carried).await {
-            Ok(end) => Some(end),
-            Err(_) if given_up.now() => None,
-            Err(_) => Some(Ending::Waited),
+        let ended = shared.connection.wait(bytes, limits, pin!(carried)).await;
+        match ended {
+            Err(_) if !given_up.now() => Ok(Ending::Waited),
+            ended => ended,
         }
     }
 }
@@ -174,6 +180,12 @@ impl Shared {
         self.changed.notify_one();
     }
 
+    fn give_up_silent(&self) {
+        let mut state = self.state.lock();
+        state.mode = Mode::Closed;
+        state.calls.give_up_silent();
+    }
+
     /// Whether nobody waits for the node, nor will.
     fn is_over(&self) -> bool {
         let state = self.state.lock();
@@ -220,9 +232,9 @@ impl Stream for Requests {
 }
 
 /// Reads answers until the stream ends, and notices when the node falls silent.
-async fn converse(shared: Arc<Shared>, channel: Channel) {
+async fn converse(shared: Arc<Shared>) {
     let requests = Requests(Arc::clone(&shared));
-    let mut kv = kv(channel);
+    let mut kv = kv(shared.connection.channel.clone());
     let talking = async {
         let mut replies = kv.pipeline(requests).await?.into_inner();
         while let Some(reply) = replies.message().await? {
@@ -233,12 +245,17 @@ async fn converse(shared: Arc<Shared>, channel: Channel) {
     let watching = async {
         while !shared.is_over() {
             shared.changed.notified().await;
-            while shared.state.lock().calls.is_asking() {
-                tokio::time::sleep(PIPELINE_BEAT).await;
-                let mut state = shared.state.lock();
-                if state.calls.is_asking() && state.calls.look() {
-                    state.mode = Mode::Closed;
-                    state.calls.give_up_silent();
+            let idle = || async {
+                while shared.state.lock().calls.is_asking() {
+                    tokio::time::sleep(PIPELINE_BEAT / 2).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = idle() => {}
+                () = shared.connection.stalled() => {
+                    shared.give_up_silent();
+                    idle().await;
                 }
             }
         }

@@ -33,6 +33,12 @@
 //! Calls to one node share a stream, and those that are waiting when the connection is free share a message. So
 //! one client with many calls under way is much cheaper, for itself and for the nodes, than many clients.
 //!
+//! One reachable endpoint is enough. The client verifies who is behind an advertised address before it sends a call
+//! there. If that is not the right node, a node that it does reach forwards the call.
+//!
+//! A slow link does not end an attempt before the deadline of the call. The client leaves a silent node only when
+//! probes show that the node or the connection is gone: on a fast network, after about 300 ms.
+//!
 //! # Reads that need no leader
 //!
 //! A [`Session`] remembers what its answers have told and shows it to every replica that it reads from; one
@@ -65,7 +71,7 @@
 //!
 //! - a *mutation* is repeated within its deadline after every refusal that another node or moment may
 //!   answer better, and after an unknown outcome too, under the same number, through whatever node leads
-//!   by then. A node that falls silent is left after 300 ms. If the outcome is still unknown near the deadline, the
+//!   by then. A node that is gone is left, see above. If the outcome is still unknown near the deadline, the
 //!   client asks the shard what became of the operation; a quarter of the call's time, 500 ms at most, is
 //!   kept for that. The answer is then the result of the call. One that was not applied is refused from
 //!   then on: the verdict is no;
@@ -92,8 +98,8 @@
 //!
 //! # What it does not do
 //!
-//! It does nothing that no call asked for: routes are refreshed and writers opened by the calls that need them. One
-//! task per connection reads answers. It does not cache values. It does not judge answers, with one exception: a
+//! Routes are refreshed and writers opened only when calls need them. One task per connection reads answers, and one
+//! per unreachable node probes it. The client does not cache values. It does not judge answers, with one exception: a
 //! value must match the checksum that was made when it was written.
 
 #![deny(missing_docs)]

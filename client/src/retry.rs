@@ -15,7 +15,7 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MOST: Duration = Duration::from_millis(200);
-/// A read leaves a silent node after this: longer than an election takes (1 s), so that a leader
+/// How long a node may work on a read: longer than an election takes (1 s), so that a leader
 /// that is about to be confirmed is not left just before.
 const READ_ATTEMPT_MOST: Duration = Duration::from_millis(1_500);
 /// The same of a mutation with an operation id. More, because each repetition costs the log another entry,
@@ -24,7 +24,7 @@ const NAMED_ATTEMPT_MOST: Duration = Duration::from_secs(2);
 /// Of the time of a call with an operation id, what is kept for asking what became of it. A group with a
 /// leader answers in milliseconds, through a wrong route in a few more; without a leader no reserve that
 /// leaves room for the call itself would do.
-const RESERVE_MOST: Duration = Duration::from_millis(500);
+pub(crate) const RESERVE_MOST: Duration = Duration::from_millis(500);
 /// Redirects followed without a pause. Two nodes that both know better are old news from one of
 /// them; the pause lets it arrive.
 const HOPS_MOST: u32 = 3;
@@ -41,7 +41,7 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    /// How long one attempt may take when `left` remains for attempts. A mutation without an operation id
+    /// How long a node may work on one attempt when `left` remains for attempts. A mutation without an operation id
     /// cannot be repeated once it was sent, so leaving early would win nothing.
     pub(crate) fn attempt_limit(self, left: Duration) -> Duration {
         match self {
@@ -87,7 +87,9 @@ impl Shares {
 pub(crate) enum Failure {
     /// There was no connection: nothing left this process.
     Unreachable(String),
-    /// There was one, but no answer of a node of ours.
+    /// The attempt only cost time: nothing is in doubt, and the node may be healthy.
+    Delayed(String),
+    /// There was a connection, but no answer of a node of ours.
     Silent(Error),
     /// The same, and the node gives no sign of life at all, although it must.
     Stalled(Error),
@@ -99,7 +101,7 @@ impl Failure {
     /// As the error of a call that is not repeated.
     pub(crate) fn into_error(self) -> Error {
         match self {
-            Self::Unreachable(reason) => Error::not_ready(reason),
+            Self::Unreachable(reason) | Self::Delayed(reason) => Error::not_ready(reason),
             Self::Silent(error) | Self::Stalled(error) | Self::Said(error) => error,
         }
     }
@@ -107,7 +109,7 @@ impl Failure {
     /// The same about a question that changes nothing: its outcome is never unknown.
     pub(crate) fn of_question(self) -> Self {
         match self {
-            Self::Unreachable(why) => Self::Unreachable(why),
+            Self::Unreachable(why) | Self::Delayed(why) => Self::Unreachable(why),
             Self::Silent(error) | Self::Stalled(error) => Self::Unreachable(error.to_string()),
             Self::Said(error) => {
                 Self::Said(Error { may_have_applied: MayHaveApplied::No, ..error })
@@ -120,6 +122,10 @@ impl Failure {
         match self {
             Self::Said(error) if error.may_have_applied != MayHaveApplied::No => {
                 Self::Unreachable(error.to_string())
+            }
+            Self::Delayed(stage)
+            | Self::Silent(Error { kind: ErrorKind::DeadlineExceeded { stage }, .. }) => {
+                Self::Delayed(stage)
             }
             other => other.of_question(),
         }
@@ -186,6 +192,10 @@ pub(crate) struct Retry {
     last: Option<Error>,
     /// The node that failed last said when to come back.
     is_told_to_wait: bool,
+    /// A node was gone or had no quorum. That explains a timeout better than the last, shortened attempt.
+    saw_outage: bool,
+    /// One redirect is normal and does not suggest a missing leader.
+    was_redirected: bool,
 }
 
 impl Retry {
@@ -199,6 +209,8 @@ impl Retry {
             backoff: Backoff::new(),
             last: None,
             is_told_to_wait: false,
+            saw_outage: false,
+            was_redirected: false,
         }
     }
 
@@ -223,21 +235,34 @@ impl Retry {
         self.last = Some(Error::refused(ErrorKind::DeadlineExceeded { stage }));
     }
 
+    /// The group has opened a writer, so earlier failures no longer explain a timeout.
+    pub(crate) fn writer_opened(&mut self) {
+        self.saw_outage = false;
+        self.waits("opening a writer");
+    }
+
+    /// Records a timeout that leaves nothing in doubt, unless earlier attempts explain more.
+    fn timed_out(&mut self, error: Error) {
+        if !matches!(self.last, Some(Error { kind: ErrorKind::TooStale { .. }, .. })) {
+            self.last =
+                Some(if self.saw_outage { Error::refused(ErrorKind::NoQuorum) } else { error });
+        }
+    }
+
     /// Takes note of a failed attempt. `repaired`: the failure told whom to ask instead, and that
     /// node is not known to be down.
     pub(crate) fn after(&mut self, failure: Failure, repaired: bool, roll: u64) -> Step {
         self.attempts += 1;
         self.is_told_to_wait = matches!(&failure, Failure::Said(error) if error.retry_after_ms > 0);
+        self.saw_outage |= matches!(
+            failure,
+            Failure::Unreachable(_)
+                | Failure::Stalled(_)
+                | Failure::Said(Error { kind: ErrorKind::NoQuorum, .. })
+        );
         let error = match failure {
-            Failure::Unreachable(_) => {
-                // That the others have nothing new enough tells more.
-                let is_known = self
-                    .last
-                    .as_ref()
-                    .is_some_and(|last| matches!(last.kind, ErrorKind::TooStale { .. }));
-                if !is_known {
-                    self.last = Some(Error::refused(ErrorKind::NoQuorum));
-                }
+            Failure::Unreachable(stage) | Failure::Delayed(stage) => {
+                self.timed_out(Error::refused(ErrorKind::DeadlineExceeded { stage }));
                 self.hops = 0;
                 return Step::After(self.backoff.pause(roll));
             }
@@ -266,12 +291,15 @@ impl Retry {
             });
         }
         let asked_to_wait = Duration::from_millis(u64::from(error.retry_after_ms));
-        // That one was too slow for what was left tells less than what the others said, unless it did more.
-        let is_late = matches!(error.kind, ErrorKind::DeadlineExceeded { .. });
-        let tells_more =
-            |last: &Error| matches!(last.kind, ErrorKind::NoQuorum | ErrorKind::TooStale { .. });
-        if !(is_late && !self.in_doubt() && self.last.as_ref().is_some_and(tells_more)) {
-            self.last = Some(error);
+        let is_first_redirect = repaired && !std::mem::replace(&mut self.was_redirected, true);
+        match error.kind {
+            _ if self.in_doubt() => self.last = Some(error),
+            ErrorKind::DeadlineExceeded { .. } => self.timed_out(error),
+            ErrorKind::NotLeader { leader: Some(_) } if is_first_redirect => {
+                let stage = "following a redirect".to_owned();
+                self.timed_out(Error::refused(ErrorKind::DeadlineExceeded { stage }));
+            }
+            _ => self.last = Some(error),
         }
         match self.hop(repaired, roll) {
             None => Step::AtOnce,

@@ -12,10 +12,11 @@
 //!   asked. A connection that broke does not make a node gone, unless the next one does, too. A late answer
 //!   alone does not either: under load, or with short deadlines, that would drive every caller away from a
 //!   leader that is merely busy.
-//! - Nodes may tell addresses that mean nothing where the client runs: it is outside of their network, and the
-//!   endpoints that it was given lead in. Then any endpoint is asked, and the node there passes the call on.
+//! - Calls for a node whose advertised address does not lead to it go through another node (`fallback`).
 
-use std::collections::BTreeMap;
+mod fallback;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_ring::placement::WEIGHT_LIMIT;
@@ -66,7 +67,7 @@ pub(crate) struct Target {
     pub(crate) node: NodeId,
     /// Its client address, or that of an endpoint.
     pub(crate) addr: String,
-    /// The address is that of an endpoint, where another node may be: it is to pass the call on.
+    /// Any node may be at the address; it is asked to forward the call.
     pub(crate) is_detour: bool,
     /// The latest term in which a leader of the group had answered before.
     pub(crate) term: u64,
@@ -97,12 +98,12 @@ pub(crate) struct RouteCache {
     /// The latest term in which a leader of the group has answered.
     terms: BTreeMap<GroupId, u64>,
     pulses: BTreeMap<NodeId, Pulse>,
-    /// A node has answered at the address that it tells.
-    is_inside: bool,
-    /// No node could be reached there so far.
-    is_outside: bool,
-    /// Endpoints that lead in and did not answer, and until when they are avoided.
-    closed_ways: BTreeMap<String, u64>,
+    /// Nodes that have answered at their advertised addresses.
+    reached: BTreeSet<NodeId>,
+    /// Since when the advertised address of a node has been failing.
+    outages: BTreeMap<NodeId, u64>,
+    /// Replaces the advertised addresses.
+    address_of: Option<fn(NodeId) -> String>,
     /// The newest table that any answer told of, and who told.
     newest: TableVersion,
     teller: Option<NodeId>,
@@ -116,6 +117,10 @@ pub(crate) struct RouteCache {
 impl RouteCache {
     pub(crate) fn new(endpoints: Vec<String>) -> Self {
         Self { endpoints, ..Self::default() }
+    }
+
+    pub(crate) fn with_addresses(self, address_of: Option<fn(NodeId) -> String>) -> Self {
+        Self { address_of, ..self }
     }
 
     /// The addresses that the client was given.
@@ -139,41 +144,6 @@ impl RouteCache {
 
     /// Where to ask about `token` after `last` did not serve. `None` while the table names nobody.
     pub(crate) fn target(
-        &self,
-        token: Token,
-        want: Want,
-        last: Option<NodeId>,
-        now_us: u64,
-    ) -> Option<Target> {
-        let target = self.member(token, want, last, now_us)?;
-        if !self.is_outside || matches!(want, Want::Node(_)) {
-            return Some(target);
-        }
-        let is_open =
-            |way: &&String| self.closed_ways.get(*way).is_none_or(|until| *until <= now_us);
-        let mut ways: Vec<&String> = self.ways_in().filter(is_open).collect();
-        if ways.is_empty() {
-            // Each may only have been slow, and the node itself may be reached by now.
-            ways = self.ways_in().chain([&target.addr]).collect();
-        }
-        // The clock spreads the calls.
-        let turn = usize::try_from(now_us).unwrap_or_default().checked_rem(ways.len());
-        let way = turn.and_then(|turn| ways.get(turn)).filter(|way| **way != &target.addr);
-        Some(way.map_or(target.clone(), |way| Target {
-            addr: (*way).clone(),
-            is_detour: true,
-            ..target
-        }))
-    }
-
-    /// Endpoints that no node has told as its address.
-    fn ways_in(&self) -> impl Iterator<Item = &String> {
-        let nodes = self.table.as_ref().map(|table| table.nodes.as_slice()).unwrap_or_default();
-        self.endpoints.iter().filter(|way| nodes.iter().all(|node| node.addr != **way))
-    }
-
-    /// The node to ask.
-    fn member(
         &self,
         token: Token,
         want: Want,
@@ -204,11 +174,20 @@ impl RouteCache {
             let order = leader_last(members, turn, self.leader_of(group.id));
             let tried = last.and_then(|last| order.iter().position(|node| *node == last));
             let start = tried.map_or(0, |place| place + 1);
-            return at(in_turn(&order, start, |node| self.avoids(node, now_us))?);
+            // After a refusal, a bypassed replica may be the only one that is new enough.
+            let is_skipped = |node| {
+                if last.is_some() {
+                    !self.is_usable(node, now_us)
+                } else {
+                    self.avoids(node, now_us)
+                }
+            };
+            return at(in_turn(&order, start, is_skipped)?);
         }
         let known = self
             .leader_of(group.id)
-            .filter(|node| votes_only && Some(*node) != last && self.is_usable(*node, now_us));
+            .filter(|node| votes_only && self.is_usable(*node, now_us))
+            .filter(|node| Some(*node) != last || self.is_bypassed(*node, now_us));
         let start = match (last, want) {
             (Some(last), _) => {
                 members.iter().position(|node| *node == last).map_or(0, |place| place + 1)
@@ -217,15 +196,15 @@ impl RouteCache {
             (None, _) => 0,
         };
         let node = known.or_else(|| in_turn(&members, start, |node| self.avoids(node, now_us)))?;
+        if Some(node) == last && !votes_only {
+            // The only reachable member cannot answer, but a bypassed one may.
+            return at(in_turn(&members, start, |node| !self.is_usable(node, now_us))?);
+        }
         at(node)
     }
 
     /// The address gave a table.
     pub(crate) fn spoke(&mut self, addr: &str) {
-        let nodes = self.table.as_ref().map(|table| table.nodes.as_slice()).unwrap_or_default();
-        if nodes.iter().any(|node| node.addr == addr) {
-            (self.is_inside, self.is_outside) = (true, false);
-        }
         self.speaker = Some(addr.to_owned());
     }
 
@@ -272,9 +251,12 @@ impl RouteCache {
     }
 
     /// Takes what is newer from a table. Returns whether anything was.
-    pub(crate) fn adopt(&mut self, offered: RoutingTable) -> bool {
+    pub(crate) fn adopt(&mut self, mut offered: RoutingTable) -> bool {
         if self.cluster().is_some_and(|cluster| cluster != offered.cluster) {
             return false;
+        }
+        if let Some(address_of) = self.address_of {
+            offered.nodes.iter_mut().for_each(|node| node.addr = address_of(node.id));
         }
         self.stale = false;
         self.newest = self.newest.max(offered.version);
@@ -321,8 +303,7 @@ impl RouteCache {
 
     /// The node answered, with whatever.
     pub(crate) fn alive(&mut self, node: NodeId, now_us: u64) {
-        self.is_inside = true;
-        self.is_outside = false;
+        self.reached.insert(node);
         let pulse = Pulse { heard_us: now_us, ..Pulse::default() };
         self.pulses.insert(node, pulse);
     }
@@ -337,28 +318,6 @@ impl RouteCache {
         if since_us > SAME_BREAK_US {
             self.gone(target, now_us);
         }
-    }
-
-    /// There is no way to the node. If there was none to any other so far, but to an endpoint, the client is
-    /// outside. Returns whether that is news.
-    pub(crate) fn unreachable(&mut self, target: &Target, now_us: u64) -> bool {
-        let was_outside = self.is_outside;
-        self.is_outside |= !self.is_inside && self.ways_in().next().is_some();
-        self.gone(target, now_us);
-        self.is_outside && !was_outside
-    }
-
-    /// The address of a node that could not be reached there, round and round by `turn`; `None` when the client is not
-    /// outside.
-    pub(crate) fn node_outside(&self, turn: usize) -> Option<String> {
-        let nodes = &self.table.as_ref().filter(|_| self.is_outside)?.nodes;
-        let place = turn.checked_rem(nodes.len())?;
-        nodes.get(place).map(|node| node.addr.clone())
-    }
-
-    /// An endpoint did not answer a call that was to be passed on.
-    pub(crate) fn way_closed(&mut self, way: &str, now_us: u64) {
-        self.closed_ways.insert(way.to_owned(), now_us.saturating_add(AVOID_US));
     }
 
     /// The node gives no sign of life.
@@ -413,7 +372,7 @@ impl RouteCache {
         learned
     }
 
-    fn not_leading(&mut self, target: &Target) {
+    pub(crate) fn not_leading(&mut self, target: &Target) {
         if self.leader_of(target.group) == Some(target.node) {
             self.leaders.insert(target.group, None);
         }
@@ -429,11 +388,12 @@ impl RouteCache {
     /// Whether the node is asked last.
     pub(crate) fn avoids(&self, node: NodeId, now_us: u64) -> bool {
         self.pulses.get(&node).is_some_and(|pulse| now_us < pulse.avoided_until_us)
+            || self.is_bypassed(node, now_us)
     }
 
     fn is_usable(&self, node: NodeId, now_us: u64) -> bool {
         let has_address = self.table.as_ref().is_some_and(|table| table.node(node).is_some());
-        has_address && !self.avoids(node, now_us)
+        has_address && (!self.avoids(node, now_us) || self.is_bypassed(node, now_us))
     }
 }
 

@@ -1,8 +1,6 @@
 //! The messages of calls, in the one form that both ways to a node take: many over one stream, or one by
 //! itself.
 
-use std::time::Duration;
-
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -10,7 +8,7 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits;
 use tonic::transport::Channel;
 
-use crate::channels::{Sending, timed};
+use crate::channels::{Limits, Sending, timed};
 
 /// The service, with room for the largest messages.
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
@@ -24,7 +22,7 @@ pub(crate) fn alone(
     channel: Channel,
     header: v1::RequestHeader,
     call: Call,
-    limit: Duration,
+    limit: Limits,
 ) -> Sending<Answer> {
     let mut kv = kv(channel);
     macro_rules! send {

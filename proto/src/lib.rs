@@ -7,6 +7,7 @@
 mod call;
 pub mod convert;
 mod headed;
+pub mod metadata;
 
 pub use headed::Headed;
 

@@ -4,15 +4,21 @@
 
 use std::time::Duration;
 
+use annulus_proto::metadata::WORK_TIMEOUT;
 use tonic::metadata::MetadataMap;
 
 /// Most that is kept back for the answer's way.
 const MARGIN_MOST: Duration = Duration::from_millis(200);
 
-/// The caller's deadline: at most eight digits and a unit. `None` when it set none that reads.
+/// The caller's deadline, or its work timeout if that is shorter. `None` when it set none that reads.
 #[must_use]
 pub fn deadline_of(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.get("grpc-timeout")?.to_str().ok()?;
+    ["grpc-timeout", WORK_TIMEOUT].into_iter().filter_map(|key| timeout_of(metadata, key)).min()
+}
+
+/// Parses at most eight digits and a unit.
+fn timeout_of(metadata: &MetadataMap, key: &str) -> Option<Duration> {
+    let text = metadata.get(key)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let amount: u64 = digits.parse().ok()?;
     Some(match unit {

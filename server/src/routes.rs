@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use annulus_proto::convert::{header_of, status_of};
-use annulus_proto::v1;
+use annulus_proto::convert::{cluster_bytes, header_of, status_of};
 use annulus_proto::v1::routes_server::Routes;
+use annulus_proto::{metadata, v1};
 use annulus_types::Error;
 use tonic::{Request, Response, Status};
 
-use crate::kv::ServingCell;
+use crate::kv::{Serving, ServingCell};
 
 /// See the module.
 #[derive(Clone)]
@@ -33,10 +33,25 @@ impl Routes for RoutesService {
         let header =
             header_of(request.get_ref().header.as_ref()).map_err(|error| status_of(&error))?;
         let serving = self.serving.get(&header).map_err(|error| status_of(&error))?;
+        if request.metadata().contains_key(metadata::PROBE) {
+            return Ok(probe_reply(serving));
+        }
         let table = serving.tables.annotated(&serving.host).ok_or_else(|| {
             let reason = "the manager has not told this node a routing table yet".to_owned();
             status_of(&Error::not_ready(reason))
         })?;
         Ok(Response::new(v1::RoutingTable::from(&table)))
     }
+}
+
+/// Tells a client who this node is, and which peers it hears.
+fn probe_reply(serving: &Serving) -> Response<v1::RoutingTable> {
+    let cluster_id = cluster_bytes(serving.host.options().own.cluster);
+    let mut reply = Response::new(v1::RoutingTable { cluster_id, ..Default::default() });
+    reply.metadata_mut().insert(metadata::NODE, serving.node.0.into());
+    let peers: Vec<String> = serving.host.live_peers().iter().map(|id| id.0.to_string()).collect();
+    if let Ok(peers) = peers.join(",").parse() {
+        reply.metadata_mut().insert(metadata::LIVE_PEERS, peers);
+    }
+    reply
 }

@@ -4,7 +4,7 @@ use annulus_proto::convert::{ConvertError, Header, IncrResult, header_of, mutati
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, TableVersion, Token};
+use annulus_types::{Error, Receipt, Token};
 
 use super::read::want_of;
 use super::{Call, OpReport, receipt, settled_receipt, unfitting};
@@ -77,9 +77,7 @@ impl<const KIND: u8> Call for Forwarded<KIND> {
     }
 
     fn header(&self, own: Header) -> Header {
-        // Never 0: the node that gets it must not pass it on again.
-        let table_version = own.table_version.max(TableVersion(1));
-        Header { cluster: own.cluster, table_version, ..self.header.clone() }
+        Header { cluster: own.cluster, table_version: own.table_version, ..self.header.clone() }
     }
 
     fn op(&self) -> Option<v1::OpId> {

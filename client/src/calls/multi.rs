@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use super::batch::shown;
 use super::check_key;
 use super::read::{Found, want_of};
-use crate::channels::{Sending, timed};
+use crate::channels::{Limits, Sending, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::routes::Want;
@@ -97,7 +97,7 @@ impl MultiGet {
         channel: Channel,
         header: v1::RequestHeader,
         keys: Vec<Bytes>,
-        limit: Duration,
+        limit: Limits,
     ) -> Sending<v1::MultiGetReply> {
         let message = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 0 };
         let mut kv = kv(channel);

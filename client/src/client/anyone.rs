@@ -4,8 +4,11 @@
 //! silent for a moment; the silent one may still answer. So an address that takes connections and says nothing
 //! costs a quarter of a second, however many there are and however long a slow node may take.
 //!
+//! A silent address holds up nothing: meanwhile failed ones are asked again, and a node's refusal is returned.
+//!
 //! Failure: when no address has an answer, the failure tells what became of each.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -18,6 +21,9 @@ use crate::retry::Failure;
 /// More than a node takes that has the answer in memory, little enough not to be felt by a person.
 const SILENCE: Duration = Duration::from_millis(250);
 
+/// How long silent addresses are waited for after all others have failed.
+const ROUND: Duration = Duration::from_secs(1);
+
 /// The first answer, and who gave it.
 pub(super) async fn first_answer<'a, T, F>(
     addrs: &'a [String],
@@ -26,24 +32,34 @@ pub(super) async fn first_answer<'a, T, F>(
 where
     F: Future<Output = Result<T, Failure>>,
 {
-    let ask = |addr: &'a String| {
-        let asked = ask(addr);
-        async move { (addr.as_str(), asked.await) }
+    let ask = |place: usize| {
+        let asked = ask(&addrs[place]);
+        async move { (place, asked.await) }
     };
     let mut waiting = pin!(FuturesUnordered::new());
-    let mut failures = Vec::new();
-    let mut next = addrs.iter();
+    let mut failures = BTreeMap::new();
+    let mut failed = Vec::new();
+    let mut next = 0..addrs.len();
     loop {
         let asked = next.next();
-        let patience = if asked.is_some() { SILENCE } else { Duration::MAX };
+        let patience = if asked.is_some() { SILENCE } else { ROUND };
         waiting.extend(asked.map(ask));
         match tokio::time::timeout(patience, waiting.next()).await {
-            Ok(Some((addr, Ok(answer)))) => return Ok((addr, answer)),
-            Ok(Some((addr, Err(failure)))) => failures.push(told_of(addr, failure)),
-            Ok(None) => return Err(Failure::of_all(failures)),
-            Err(_) => {}
+            Ok(Some((place, Ok(answer)))) => return Ok((&addrs[place], answer)),
+            Ok(Some((place, Err(failure)))) => {
+                // A retry that the deadline cut short says less than the first failure.
+                if matches!(failure, Failure::Said(_)) || !failures.contains_key(&place) {
+                    failures.insert(place, told_of(&addrs[place], failure));
+                }
+                failed.push(place);
+            }
+            Ok(None) => break,
+            Err(_) if asked.is_some() => {}
+            Err(_) if failures.values().any(|it| matches!(it, Failure::Said(_))) => break,
+            Err(_) => waiting.extend(failed.drain(..).map(ask)),
         }
     }
+    Err(Failure::of_all(failures.into_values().collect()))
 }
 
 /// A failure to answer a question, as what it says of the address.
@@ -92,6 +108,16 @@ mod tests {
         assert_eq!(start.elapsed().as_millis(), (SILENCE * 2).as_millis());
         let some = addrs(&["slow", "silent", "down"]);
         assert_eq!(first_answer(&some, play).await, Ok(("slow", 7)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_hides_neither_a_recovery_nor_a_refusal() {
+        let start = tokio::time::Instant::now();
+        let some = addrs(&["down", "silent"]);
+        let recovers = |addr| play(if start.elapsed() < ROUND { addr } else { "good" });
+        assert_eq!(first_answer(&some, recovers).await, Ok(("down", 7)));
+        let said = first_answer(&addrs(&["young", "silent"]), play).await.unwrap_err();
+        assert_eq!(said, Failure::Said(Error::not_ready("no cluster yet")));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,36 +1,21 @@
-//! The loop that takes a call from attempt to attempt, and the routes that it needs.
+//! The loop that takes a call from attempt to attempt.
 //!
 //! Routes are fetched by the calls that need them, at most one at a time: who holds a table goes on
 //! with it while another call fetches a newer one (H7: old routes only cost redirects); who holds
-//! none waits. A fetch that fails is an attempt that changed nothing. A node that fell silent is also asked by a
-//! task of its own; only that it answers counts.
+//! none waits. A fetch that fails is an attempt that changed nothing.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
-use annulus_proto::v1::routes_client::RoutesClient;
-use annulus_runtime::OnEnd;
-use annulus_types::{Error, ErrorKind, RoutingTable, TableVersion, Token, limits};
-use tonic::transport::Channel;
+use annulus_types::{Error, ErrorKind, TableVersion, Token};
 
 use super::Inner;
-use super::anyone::first_answer;
 use super::named::Name;
 use crate::calls::Call;
-use crate::channels::{Deadline, Letter, Sending, timed};
-use crate::retry::{Access, Backoff, Failure, Retry, Shares, Step};
+use crate::channels::{Deadline, Letter, Limits};
+use crate::retry::{Access, Failure, Retry, Shares, Step};
 use crate::routes::{Target, Want};
-
-/// A node that is asked for its table answers from memory.
-const ROUTES_ATTEMPT_MOST: Duration = Duration::from_secs(1);
-/// Before a node that could not be asked for a sign of life is asked again.
-const LIFE_PAUSE: Duration = Duration::from_millis(100);
-/// Before a client that is outside tries again to reach a node where it says.
-const ENTRY_PAUSE: Duration = Duration::from_secs(10);
-/// What a call spends on newer routes while it has some that may still do.
-const REFRESH_MOST: Duration = Duration::from_millis(500);
 
 /// How far a call has come.
 pub(super) struct Course {
@@ -49,9 +34,12 @@ pub(super) struct Course {
 
 impl Course {
     /// How long an attempt may take that begins now; `None` when it is too late for one.
-    pub(super) fn limit(&self, access: Access) -> Option<Duration> {
+    pub(super) fn limit(&self, access: Access) -> Option<Limits> {
         let left = self.deadline.left()?;
-        self.shares.map_or_else(|| Some(access.attempt_limit(left)), |shares| shares.attempt(left))
+        let work = self
+            .shares
+            .map_or_else(|| Some(access.attempt_limit(left)), |shares| shares.attempt(left))?;
+        Some(Limits::new(work, left))
     }
 }
 
@@ -110,7 +98,8 @@ impl Inner {
                     match self.ask(call, name, &target, limit, attempts).await {
                         Ok(output) => return Ok(output),
                         Err(failure) => {
-                            let (failure, repaired) = self.learn(&target, failure, limit);
+                            let (failure, repaired) =
+                                self.learn(&target, course.want, failure, limit.work);
                             let repaired = repaired || moves_on(course.want, &failure);
                             course.last = Some(target);
                             (failure, repaired)
@@ -196,27 +185,23 @@ impl Inner {
         if target.is_detour {
             return Header { table_version: TableVersion(0), ..header };
         }
-        header
+        Header { table_version: header.table_version.max(TableVersion(1)), ..header }
     }
 
-    /// Waits for the first endpoint that answers at all.
-    pub(super) async fn first_contact(&self) -> Result<(), Error> {
-        let deadline = Deadline::after(&self.env.clock, self.deadline);
-        let mut backoff = Backoff::new();
-        let mut failure = None;
-        while let Some(left) = deadline.left() {
-            match self.refresh(left).await {
-                Ok(_) => return Ok(()),
-                Err(Failure::Said(Error { kind: ErrorKind::NotReady { .. }, .. })) => return Ok(()),
-                Err(Failure::Said(error)) if !error.is_retryable() => return Err(error),
-                // One that was cut short says less than the one before it.
-                Err(_) if failure.is_some() && deadline.left().is_none() => break,
-                Err(next) => failure = Some(next),
-            }
-            let pause = backoff.pause(self.env.random.u64());
-            tokio::time::sleep(pause.min(deadline.left().unwrap_or_default())).await;
+    /// Where to send the next attempt, by the routes that are known now.
+    pub(super) fn target(&self, token: Token, want: Want, last: Option<&Target>) -> Option<Target> {
+        let (cache, now_us) = (self.cache.lock(), self.now_us());
+        let target = cache.target(token, want, last.map(|last| last.node), now_us)?;
+        if !cache.is_bypassed(target.node, now_us) {
+            return Some(target);
         }
-        Err(failure.unwrap_or_else(|| Failure::of_all(Vec::new())).into_error())
+        if let Want::Node(node) = want {
+            // No other node may answer, but an endpoint may lead to this one.
+            let addr = self.channels.connected(cache.cluster(), Some(node)).pop();
+            return Some(Target { addr: addr.unwrap_or(target.addr), ..target });
+        }
+        let failed = last.filter(|last| last.is_detour).map(|last| last.addr.as_str());
+        Some(cache.detour(target, &self.channels.connected(cache.cluster(), None), failed, now_us))
     }
 
     /// The node to ask after `last` did not serve, with routes fetched if they must be.
@@ -227,15 +212,14 @@ impl Inner {
         last: Option<&Target>,
         deadline: &Deadline,
     ) -> Result<Target, Failure> {
-        let last = last.map(|last| last.node);
         self.ensure_routes(deadline.left().unwrap_or_default()).await?;
-        let target = self.cache.lock().target(token, want, last, self.now_us());
+        let target = self.target(token, want, last);
         if let Some(target) = target {
             return Ok(target);
         }
         // The table names nobody: it is too old, or no table will.
         self.refresh(deadline.left().unwrap_or_default()).await?;
-        let target = self.cache.lock().target(token, want, last, self.now_us());
+        let target = self.target(token, want, last);
         target.ok_or_else(|| {
             Failure::Said(match want {
                 Want::Node(node) => {
@@ -256,7 +240,7 @@ impl Inner {
         call: &C,
         name: Option<v1::OpId>,
         target: &Target,
-        limit: Duration,
+        limit: Limits,
         attempt: u32,
     ) -> Result<C::Output, Failure> {
         let letter = Letter {
@@ -265,10 +249,11 @@ impl Inner {
             call: call.message(),
             repeatable: C::ACCESS != Access::Write || name.is_some(),
         };
+        let to = self.cache.lock().destination(target);
         let answer = if target.is_detour {
-            self.channels.carry_alone(&target.addr, &letter, limit).await?
+            self.channels.carry_alone(to, &letter, limit).await?
         } else {
-            self.channels.carry(&target.addr, &letter, limit).await?
+            self.channels.carry(to, &letter, limit).await?
         };
         let output = call.open(answer, attempt).map_err(|problem| {
             let id = format!("the answer of node {}: {problem}", target.node);
@@ -289,29 +274,21 @@ impl Inner {
     pub(super) fn learn(
         &self,
         target: &Target,
+        want: Want,
         failure: Failure,
         limit: Duration,
     ) -> (Failure, bool) {
         let now_us = self.now_us();
         let mut cache = self.cache.lock();
         if target.is_detour {
-            if !matches!(failure, Failure::Said(_)) {
-                cache.way_closed(&target.addr, now_us);
-            }
+            // A member that the client does reach may know better.
+            cache.not_leading(target);
             return (failure, false);
         }
-        let fell_silent =
-            matches!(failure, Failure::Stalled(_)) && !cache.avoids(target.node, now_us);
         let repaired = match &failure {
-            Failure::Unreachable(_) => {
-                if cache.unreachable(target, now_us) {
-                    self.await_entry();
-                }
-                false
-            }
-            Failure::Stalled(_) => {
-                cache.gone(target, now_us);
-                false
+            Failure::Unreachable(_) | Failure::Delayed(_) | Failure::Stalled(_) => {
+                drop(cache);
+                return (self.unreachable(target, want, failure), false);
             }
             Failure::Silent(error) => {
                 if matches!(error.kind, ErrorKind::DeadlineExceeded { .. }) {
@@ -332,122 +309,26 @@ impl Inner {
                 }
             }
         };
-        drop(cache);
-        if fell_silent {
-            self.await_life(target);
-        }
         (failure, repaired)
     }
 
-    /// Looks from time to time whether a node can be reached where it says, one after the other, beside all calls:
-    /// they go through endpoints until then.
-    fn await_entry(&self) {
-        let (channels, cache) = (Arc::downgrade(&self.channels), Arc::clone(&self.cache));
-        self.env.tasks.spawn("entry", OnEnd::Ignore, async move {
-            for turn in 0.. {
-                tokio::time::sleep(ENTRY_PAUSE).await;
-                let (Some(channels), Some(addr)) =
-                    (channels.upgrade(), cache.lock().node_outside(turn))
-                else {
-                    return;
-                };
-                let header = v1::RequestHeader::from(&Header::default());
-                let asked = channels.call(&addr, ROUTES_ATTEMPT_MOST, |channel, limit| {
-                    send_routes(channel, header.clone(), limit)
-                });
-                if matches!(asked.await, Ok(_) | Err(Failure::Said(_))) {
-                    cache.lock().spoke(&addr);
-                }
-            }
-        });
-    }
-
-    /// Asks a silent node for its table, beside all calls and as long as they avoid it. It may only have stood
-    /// still or been cut off for a moment, and lead on: with its answer calls come back to it.
-    fn await_life(&self, target: &Target) {
-        // With the client its connections end.
-        let (channels, cache) = (Arc::downgrade(&self.channels), Arc::clone(&self.cache));
-        let (clock, target) = (self.env.clock.clone(), target.clone());
-        let header = v1::RequestHeader::from(&self.header());
-        self.env.tasks.spawn("sign of life", OnEnd::Ignore, async move {
-            while cache.lock().avoids(target.node, clock.monotonic_us()) {
-                let Some(channels) = channels.upgrade() else { return };
-                let asked = channels.call(&target.addr, ROUTES_ATTEMPT_MOST, |channel, limit| {
-                    send_routes(channel, header.clone(), limit)
-                });
-                if matches!(asked.await, Ok(_) | Err(Failure::Said(_))) {
-                    cache.lock().alive(target.node, clock.monotonic_us());
-                    return;
-                }
-                drop(channels);
-                tokio::time::sleep(LIFE_PAUSE).await;
-            }
-        });
-    }
-
-    /// Sees to it that there is a table, and asks for a newer one when answers told of one.
-    async fn ensure_routes(&self, left: Duration) -> Result<(), Failure> {
-        let (held, due) = {
-            let cache = self.cache.lock();
-            (cache.table().is_some(), cache.refresh_due(self.now_us()))
-        };
-        if held {
-            if due && let Ok(_alone) = self.refreshing.try_lock() {
-                // Without newer routes the call goes on with those that it has.
-                if let Err(failure) = self.refresh(left.min(REFRESH_MOST)).await {
-                    tracing::debug!(?failure, "the routes could not be refreshed");
-                }
-            }
-            return Ok(());
+    /// The address of `target` did not lead to its node in time. Returns what that means for the call.
+    fn unreachable(&self, target: &Target, want: Want, failure: Failure) -> Failure {
+        let (mut cache, now_us) = (self.cache.lock(), self.now_us());
+        let unprobed = cache.unreachable(target.node, now_us);
+        let has_detour = cache.is_bypassed(target.node, now_us) && !matches!(want, Want::Node(_));
+        // A node that is only slow to connect probably still leads.
+        if !(has_detour && matches!(failure, Failure::Delayed(_))) {
+            cache.gone(target, now_us);
         }
-        let Ok(_alone) = tokio::time::timeout(left, self.refreshing.lock()).await else {
-            return Err(Failure::Unreachable("waiting for routes".to_owned()));
-        };
-        let held = self.cache.lock().table().is_some();
-        if held {
-            return Ok(());
-        }
-        self.refresh(left).await?;
-        Ok(())
-    }
-
-    /// Fetches a table from the first node that has one, and returns the routes that are known
-    /// then. Its failures are those of a question: nothing is in doubt after them.
-    pub(super) async fn refresh(&self, limit: Duration) -> Result<Arc<RoutingTable>, Failure> {
-        let deadline = Deadline::after(&self.env.clock, limit);
-        let header = v1::RequestHeader::from(&self.header());
-        let sources = {
-            let now_us = self.now_us();
-            let mut cache = self.cache.lock();
-            cache.asking(now_us);
-            cache.sources(now_us)
-        };
-        let asked = first_answer(&sources, |addr| {
-            let limit = deadline.left().unwrap_or_default().min(ROUTES_ATTEMPT_MOST);
-            let header = header.clone();
-            async move {
-                let asked = self.channels.call(addr, limit, |channel, limit| {
-                    send_routes(channel, header.clone(), limit)
-                });
-                self.take(addr, asked.await?).map_err(Failure::Said)
-            }
-        });
-        let (addr, table) = asked.await?;
-        self.cache.lock().spoke(addr);
-        Ok(table)
-    }
-
-    /// Adds a table from `addr` to what is known.
-    fn take(&self, addr: &str, table: v1::RoutingTable) -> Result<Arc<RoutingTable>, Error> {
-        let table = RoutingTable::try_from(table).map_err(|problem| {
-            Error::refused(ErrorKind::Internal { id: format!("the table of {addr}: {problem}") })
-        })?;
-        let offered = table.cluster;
-        let mut cache = self.cache.lock();
-        cache.adopt(table);
-        match cache.table() {
-            Some(held) if held.cluster == offered => Ok(Arc::clone(held)),
-            _ => Err(Error::refused(ErrorKind::WrongCluster { actual: offered })),
+        let is_forwarder = cache.is_forwarder();
+        drop(cache);
+        unprobed.into_iter().for_each(|node| self.await_node(node));
+        match failure {
+            // The forwarding node will tell whether the group has a quorum.
+            Failure::Unreachable(why) if has_detour => Failure::Delayed(why),
+            Failure::Delayed(why) if is_forwarder => Failure::Unreachable(why),
+            other => other,
         }
     }
 }
@@ -461,14 +342,4 @@ pub(super) fn moves_on(want: Want, failure: &Failure) -> bool {
         ErrorKind::TooStale { .. } | ErrorKind::NotReady { .. } | ErrorKind::NotLeader { .. }
     );
     is_behind && matches!(want, Want::Replica { .. })
-}
-
-fn send_routes(
-    channel: Channel,
-    header: v1::RequestHeader,
-    limit: Duration,
-) -> Sending<v1::RoutingTable> {
-    let message = v1::GetRoutesRequest { header: Some(header) };
-    let mut routes = RoutesClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
-    Box::pin(async move { routes.get(timed(message, limit)).await })
 }

@@ -169,7 +169,7 @@ impl Client {
                     let about = (error, (!is_stale).then_some(target.group));
                     let (failure, repaired) = taught.entry(about).or_insert_with(|| {
                         let said = Failure::Said(said.clone());
-                        let (failure, repaired) = inner.learn(&target, said, limit);
+                        let (failure, repaired) = inner.learn(&target, want, said, limit);
                         let repaired = repaired || moves_on(want, &failure);
                         (without_routes(failure), repaired)
                     });
@@ -216,20 +216,21 @@ impl Inner {
         deadline: &Deadline,
         lost: &mut Vec<Lost>,
     ) -> Vec<Vec<Aimed>> {
-        let mut nodes: BTreeMap<NodeId, Vec<Aimed>> = BTreeMap::new();
+        let mut nodes: BTreeMap<(NodeId, bool), Vec<Aimed>> = BTreeMap::new();
         let mut missing: Option<Failure> = None;
         for item in open {
             let aimed = match &missing {
                 None => self.aim(item.token, want, item.last.as_ref(), deadline).await,
                 // Routes were asked for in vain, and are not asked for again for every key.
                 Some(failure) => {
-                    let last = item.last.as_ref().map(|last| last.node);
-                    let target = self.cache.lock().target(item.token, want, last, self.now_us());
+                    let target = self.target(item.token, want, item.last.as_ref());
                     target.ok_or_else(|| failure.clone())
                 }
             };
             match aimed {
-                Ok(target) => nodes.entry(target.node).or_default().push((item, target)),
+                Ok(target) => {
+                    nodes.entry((target.node, target.is_detour)).or_default().push((item, target))
+                }
                 Err(failure) => {
                     missing = Some(failure.clone());
                     lost.push(Lost { item, failure, repaired: false });
@@ -256,7 +257,9 @@ impl Inner {
         let keys: Vec<Bytes> =
             lot.iter().filter_map(|(item, _)| asked.keys().get(item.place).cloned()).collect();
         let header = v1::RequestHeader::from(&asked.header(self.header_for(target)));
-        let sent = self.channels.call(&target.addr, limit, |channel, limit| {
+        let to = self.cache.lock().destination(target);
+        let bytes = keys.iter().map(Bytes::len).sum();
+        let sent = self.channels.call(to, bytes, deadline.limits(limit), |channel, limit| {
             MultiGet::send(channel, header.clone(), keys.clone(), limit)
         });
         let outcome = match sent.await {
@@ -323,7 +326,7 @@ impl Round<'_> {
         limit: Duration,
     ) {
         let Some((_, target)) = lot.first() else { return };
-        let (failure, repaired) = inner.learn(target, failure, limit);
+        let (failure, repaired) = inner.learn(target, want, failure, limit);
         let repaired = repaired || moves_on(want, &failure);
         let failure = without_routes(failure);
         for (mut item, target) in lot {

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use super::Inner;
 use super::drive::{Course, End};
 use crate::calls::{Call, OpenWriter, Question};
-use crate::channels::Deadline;
+use crate::channels::{Deadline, Limits};
 use crate::error::Error;
 use crate::op_id::OpIdText;
 use crate::retry::{Access, Failure, Retry, Shares, concluded};
@@ -152,7 +152,7 @@ impl Inner {
                         Admission::Go(ticket) => return Ok(Name::new(&self.desk, ticket)),
                         Admission::Wait => {
                             course.retry.waits("waiting for a writer of the shard");
-                            if tokio::time::timeout(limit / 2, changed).await.is_err() {
+                            if tokio::time::timeout(limit.work / 2, changed).await.is_err() {
                                 // The call that opens it may have been put aside by its caller, and
                                 // such a one must not hold up others. Two writers do no harm.
                                 self.desk.not_opened(target.shard);
@@ -160,7 +160,10 @@ impl Inner {
                             continue;
                         }
                         Admission::Open => match self.open(&target, course.token, limit).await {
-                            Ok(ticket) => return Ok(Name::new(&self.desk, ticket)),
+                            Ok(ticket) => {
+                                course.retry.writer_opened();
+                                return Ok(Name::new(&self.desk, ticket));
+                            }
                             Err(told) => {
                                 self.counters.attempt(&mut course.asked);
                                 course.last = Some(target);
@@ -181,7 +184,7 @@ impl Inner {
         &self,
         target: &Target,
         token: Token,
-        limit: Duration,
+        limit: Limits,
     ) -> Result<Ticket, (Failure, bool)> {
         let mut opening = Opening { desk: &self.desk, shard: target.shard, is_done: false };
         match self.ask(&OpenWriter { token }, None, target, limit, 1).await {
@@ -190,7 +193,7 @@ impl Inner {
                 Ok(self.desk.opened(target.shard, opened.receipt.shard, opened.writer, token))
             }
             Err(failure) => {
-                let (failure, repaired) = self.learn(target, failure, limit);
+                let (failure, repaired) = self.learn(target, Want::Leader, failure, limit.work);
                 Err((failure.of_opening(), repaired))
             }
         }

@@ -12,7 +12,7 @@ use annulus_types::{ErrorKind, limits};
 use tonic::transport::Channel;
 
 use super::{Client, Inner};
-use crate::channels::{Deadline, Sending};
+use crate::channels::{Deadline, Limits, Sending};
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 
@@ -22,7 +22,7 @@ impl Client {
         &self,
         access: Access,
         deadline: Option<Duration>,
-        send: impl Fn(Channel, v1::RequestHeader, Duration) -> Sending<R> + Send + Sync,
+        send: impl Fn(Channel, v1::RequestHeader, Limits) -> Sending<R> + Send + Sync,
     ) -> Result<R, Error> {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
@@ -30,18 +30,21 @@ impl Client {
         let mut retry = Retry::new(access, false);
         let mut turn = 0;
         let mut told = None;
+        let mut work = access.attempt_limit(span);
         while let Some(left) = deadline.left() {
             let addr = told.take().unwrap_or_else(|| inner.source(turn));
             turn += 1;
             let header = v1::RequestHeader::from(&inner.header());
-            let limit = access.attempt_limit(left);
-            let asked = inner
-                .channels
-                .call(&addr, limit, |channel, limit| send(channel, header.clone(), limit));
+            let to = inner.cache.lock().any_node_at(&addr);
+            let asked = inner.channels.call(to, 0, Limits::new(work, left), |channel, limit| {
+                send(channel, header.clone(), limit)
+            });
             let failure = match asked.await {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
+            // Over slow peer links, forwarding to the manager may need longer.
+            work = work.max(left.saturating_sub(deadline.left().unwrap_or_default()) * 2);
             told = inner.leader_told(&failure, &addr);
             match retry.after(failure, told.is_some(), inner.env.random.u64()) {
                 Step::Fail(error) => return Err(error.into()),
@@ -58,8 +61,7 @@ impl Client {
 impl Inner {
     /// Whom to ask at this turn.
     fn source(&self, turn: usize) -> String {
-        let now_us = self.env.clock.monotonic_us();
-        let sources = self.cache.lock().sources(now_us);
+        let sources = self.sources();
         let at = turn % sources.len().max(1);
         sources.get(at).cloned().unwrap_or_default()
     }

@@ -18,8 +18,6 @@ use crate::channels::Letter;
 
 /// Calls of one message: few enough that the node begins with the first while the next are written.
 const MESSAGE_CALLS: usize = 512;
-/// Looks without a sign of life after which a stream counts as lost.
-const SILENT_LOOKS: u32 = 3;
 
 /// What became of a call.
 #[derive(Debug)]
@@ -43,8 +41,10 @@ pub(crate) enum Ending {
 pub(crate) struct Outgoing {
     /// The call.
     pub(crate) letter: Letter,
-    /// When its caller stops waiting, microseconds of the monotonic clock.
+    /// When the node must have answered, microseconds of the monotonic clock.
     pub(crate) end_us: u64,
+    /// The most time that the node may spend on it.
+    pub(crate) work_us: u64,
     /// Its size.
     pub(crate) bytes: usize,
 }
@@ -64,8 +64,6 @@ pub(crate) struct Calls {
     count: u32,
     /// Calls that the transport has taken and nobody has answered.
     unanswered: usize,
-    /// Looks since the last sign of life.
-    silent_looks: u32,
 }
 
 fn place_of(id: u64) -> usize {
@@ -110,7 +108,8 @@ impl Calls {
             self.unanswered += 1;
             calls += 1;
             bytes += next.bytes;
-            let left_ms = next.end_us.saturating_sub(now_us).div_ceil(1_000).max(1);
+            let left_ms =
+                next.end_us.saturating_sub(now_us).min(next.work_us).div_ceil(1_000).max(1);
             let limit_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             let Letter { header, op, call, .. } = next.letter;
             let call = v1::PipelineCall { id, limit_ms, op, call: Some(call) };
@@ -128,7 +127,6 @@ impl Calls {
 
     /// The node has said something.
     pub(crate) fn heard(&mut self, reply: v1::PipelineReply) {
-        self.silent_looks = 0;
         for v1::PipelineAnswer { id, answer } in reply.answers {
             let Some(waiting) = self.remove(id) else { continue };
             // An answer of a kind that is not known here says nothing.
@@ -141,13 +139,6 @@ impl Calls {
     /// Whether the transport has calls that are not answered.
     pub(crate) fn is_asking(&self) -> bool {
         self.unanswered > 0
-    }
-
-    /// A look at an asking stream, at regular intervals. Looks are counted, not time: a process that had no
-    /// time to read must not take that for silence. Returns whether the stream is lost.
-    pub(crate) fn look(&mut self) -> bool {
-        self.silent_looks += 1;
-        self.silent_looks >= SILENT_LOOKS
     }
 
     /// Ends every call that can be repeated elsewhere. The others wait on: their answer may still come.
@@ -194,7 +185,7 @@ mod tests {
     fn outgoing(key: &'static str, repeatable: bool) -> Outgoing {
         let call = Call::Get(v1::GetRequest { key: key.into(), ..Default::default() });
         let letter = Letter { header: v1::RequestHeader::default(), op: None, call, repeatable };
-        Outgoing { letter, end_us: 2_500, bytes: key.len() }
+        Outgoing { letter, end_us: 2_500, work_us: 2_500, bytes: key.len() }
     }
 
     fn add(calls: &mut Calls, key: &'static str) -> (u64, oneshot::Receiver<Ending>) {
@@ -260,15 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn silence_ends_what_can_be_repeated_and_an_answer_ends_silence() {
+    fn silence_ends_what_can_be_repeated() {
         let mut calls = Calls::default();
         let (_, mut repeatable) = add(&mut calls, "a");
         let (end, mut patient) = oneshot::channel();
         let patient_id = calls.add(outgoing("b", false), end);
         calls.take(0);
-        assert!(!calls.look() && !calls.look());
-        calls.heard(v1::PipelineReply::default());
-        assert!(!calls.look() && !calls.look() && calls.look());
         calls.give_up_silent();
         assert!(matches!(repeatable.try_recv(), Ok(Ending::Silent)));
         assert!(patient.try_recv().is_err() && calls.is_asking());

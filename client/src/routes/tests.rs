@@ -350,18 +350,24 @@ fn the_first_answer_of_each_leader_is_told() {
 }
 
 #[test]
-fn a_client_outside_keeps_a_way_in_that_was_slow_once() {
+fn an_address_that_has_worked_is_bypassed_only_after_a_failover_would_be_over() {
     let mut cache = cache(Some(1));
-    cache.endpoints = vec!["way-in:1".to_owned()];
-    assert!(cache.unreachable(&target(1), 0));
-    let addrs = |cache: &RouteCache| {
-        let asked = (1..=10).filter_map(|now_us| cache.target(KEY, Want::Leader, None, now_us));
-        asked.map(|target| (target.is_detour, target.addr)).collect::<Vec<_>>()
-    };
-    assert!(addrs(&cache).iter().all(|(is_detour, addr)| *is_detour && addr == "way-in:1"));
-    cache.way_closed("way-in:1", 0);
-    let detours = addrs(&cache).iter().filter(|(is_detour, _)| *is_detour).count();
-    assert_eq!(detours, 5, "it takes turns with the node's own address");
-    cache.spoke("node2:7400");
-    assert!(addrs(&cache).iter().all(|(is_detour, _)| !is_detour), "a node was reached");
+    cache.alive(NodeId(1), 0);
+    assert_eq!(cache.unreachable(NodeId(1), 0), [NodeId(1)]);
+    assert_eq!(cache.unreachable(NodeId(1), 5), [], "it is being probed already");
+    assert!(!cache.is_bypassed(NodeId(1), AVOID_US - 1) && cache.is_bypassed(NodeId(1), AVOID_US));
+    cache.reachable(NodeId(1), AVOID_US);
+    assert!(!cache.is_bypassed(NodeId(1), AVOID_US));
+
+    assert!(cache.unreachable(NodeId(2), 0).contains(&NodeId(3)));
+    assert!(cache.is_bypassed(NodeId(2), 0));
+}
+
+#[test]
+fn a_failing_endpoint_takes_turns_with_the_advertised_address() {
+    let mut cache = cache(Some(1));
+    cache.endpoints = vec!["tunnel:1".to_owned()];
+    assert_eq!(cache.detour(target(1), &[], None, 0).addr, "tunnel:1");
+    assert_eq!(cache.detour(target(1), &[], Some("tunnel:1"), 0), target(1));
+    assert_eq!(cache.detour(target(1), &cache.endpoints, Some("tunnel:1"), 0).addr, "tunnel:1");
 }

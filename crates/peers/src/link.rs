@@ -107,8 +107,8 @@ pub struct Route {
     pub to: ReplicaId,
 }
 
-/// The pings of a connection that have no answer yet, with what was known of the peer when each left.
-type Asked = BTreeMap<u64, Option<Known>>;
+/// The pings of a connection that have no answer yet, with when each left and what was known of the peer then.
+type Asked = BTreeMap<u64, (BootTime, Option<Known>)>;
 
 struct Queues {
     control: mpsc::Sender<v1::Envelope>,
@@ -136,6 +136,8 @@ pub struct Link {
     promised: Mutex<Promised>,
     next_call: AtomicU64,
     last_pong: AtomicU64,
+    /// Follows faster pings at once and slower ones gradually, so that a short stall barely moves it.
+    round_trip_us: AtomicU64,
     broken: AtomicBool,
     up: AtomicBool,
     /// What the peer's program knows, while the link is up: the next start may be of another program.
@@ -170,6 +172,7 @@ impl Link {
             promised: Mutex::default(),
             next_call: AtomicU64::new(1),
             last_pong: AtomicU64::new(env.clock.boot().0),
+            round_trip_us: AtomicU64::new(0),
             broken: AtomicBool::new(false),
             up: AtomicBool::new(false),
             abilities: Mutex::new(None),
@@ -203,6 +206,10 @@ impl Link {
     /// Frames sent so far.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
     /// Whether the peer may be gone.
@@ -433,7 +440,7 @@ impl Link {
             Body::Refused(mut refusal) => (refusal.about.take(), Some(refusal)),
             _ => return Ok(false),
         };
-        let Some(known) = asked.remove(&call) else {
+        let Some((sent_at, known)) = asked.remove(&call) else {
             return Err(Ended::Broken("the peer answers what it was not asked"));
         };
         // Answers come in the order of the pings: the earlier ones get none any more.
@@ -462,6 +469,9 @@ impl Link {
                 self.book.told(info);
                 *self.abilities.lock() = Some(abilities);
                 self.is_short_of_disk.store(is_short_of_disk, Ordering::Relaxed);
+                let took_us = now.0.saturating_sub(sent_at.0);
+                let smoothed_us = (self.round_trip_us.load(Ordering::Relaxed) * 7 + took_us) / 8;
+                self.round_trip_us.store(smoothed_us.min(took_us), Ordering::Relaxed);
                 self.last_pong.store(now.0, Ordering::Relaxed);
                 Ok(true)
             }
@@ -535,7 +545,7 @@ impl Link {
         let ping = v1::Envelope { call, body, ..Default::default() };
         let is_queued = control.try_send(ping).is_ok();
         if is_queued {
-            asked.insert(call, known);
+            asked.insert(call, (self.env.clock.boot(), known));
         }
         is_queued
     }

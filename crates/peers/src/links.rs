@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
@@ -101,6 +102,14 @@ impl Links {
     pub fn is_suspected(&self, node: NodeId, now: BootTime) -> bool {
         let link = self.links.lock().get(&node).cloned();
         link.is_some_and(|link| link.is_suspected(now))
+    }
+
+    /// The longest round trip to a peer that is not suspected, at most one lease.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        let (links, now) = (self.links.lock(), self.env.clock.boot());
+        let live = links.values().filter(|link| !link.is_suspected(now));
+        live.map(|link| link.round_trip()).max().unwrap_or_default().min(self.options.timing.lease)
     }
 
     /// Frames that all links have sent so far.

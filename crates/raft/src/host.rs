@@ -112,6 +112,19 @@ impl Host {
         self.links.is_up(node)
     }
 
+    /// The nodes that answer this one's pings.
+    #[must_use]
+    pub fn live_peers(&self) -> Vec<NodeId> {
+        let now = self.env.clock.boot();
+        self.links.up().into_iter().filter(|node| !self.links.is_suspected(*node, now)).collect()
+    }
+
+    /// The longest round trip to one of them.
+    #[must_use]
+    pub fn round_trip(&self) -> std::time::Duration {
+        self.links.round_trip()
+    }
+
     /// What the program of `node` knows, itself included; `None` while the link to it is down. A peer feature is
     /// used only towards a node that has it here.
     #[must_use]

@@ -12,8 +12,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-/// Longer than it takes TCP to repeat a packet that was lost, which is one second at first.
-const ANSWER: Duration = Duration::from_millis(1_400);
+/// Long enough for any link; callers that cannot wait set their own limit.
+const ANSWER: Duration = Duration::from_secs(30);
 const NEXT: Duration = Duration::from_millis(250);
 
 /// The first connection to one of `addrs`, else the last failure.

@@ -29,6 +29,8 @@ pub(super) enum Play {
     LoseReply,
     /// Serves it, and never says a word.
     Swallow,
+    /// Serves it, then answers nothing at all, not even probes.
+    Freeze,
     /// Serves it after something else has happened.
     Meanwhile(fn(&mut Shard)),
 }
@@ -166,6 +168,10 @@ impl Node {
         match play {
             Some(Play::LoseReply) => Err(status_of(&Said::unknown(ErrorKind::OutcomeUnknown))),
             Some(Play::Swallow) => std::future::pending().await,
+            Some(Play::Freeze) => {
+                self.state.lock().is_still.send_replace(true);
+                std::future::pending().await
+            }
             _ => done.map_err(|error| status_of(&error)),
         }
     }
@@ -432,8 +438,12 @@ impl Kv for Node {
 
 #[tonic::async_trait]
 impl Routes for Node {
-    async fn get(&self, _: Request<v1::GetRoutesRequest>) -> Answer<v1::RoutingTable> {
+    async fn get(&self, request: Request<v1::GetRoutesRequest>) -> Answer<v1::RoutingTable> {
         self.wait_while_still().await;
+        if request.metadata().contains_key(annulus_proto::metadata::PROBE) {
+            let cluster_id = annulus_proto::convert::cluster_bytes(CLUSTER);
+            return Ok(Response::new(v1::RoutingTable { cluster_id, ..Default::default() }));
+        }
         let mut state = self.state.lock();
         state.table_asked += 1;
         match &state.table {

@@ -25,7 +25,7 @@ async fn a_node_that_falls_silent_is_left_and_nothing_is_done_twice() {
     cluster.node(2).state.lock().pipes = Pipes::Mute;
     let client = cluster.client().await;
     client.incr("n", 1).await.unwrap();
-    cluster.play(2, [Play::Swallow]);
+    cluster.play(2, [Play::Freeze]);
     let start = tokio::time::Instant::now();
     let counted = client.incr("n", 1).await.unwrap();
     assert_eq!((counted.value, counted.attempts), (2, 2));
@@ -66,6 +66,8 @@ async fn silence_says_nothing_about_a_mutation_that_cannot_be_repeated() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     cluster.node(2).state.lock().pipes = Pipes::Mute;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
+    // On an established connection the put arrives first.
+    client.get("k").await.unwrap();
     cluster.play(2, [Play::Hang]);
     let (put, found) = tokio::join!(
         client.put("k", "v").deadline(Duration::from_secs(2)),

@@ -1,0 +1,289 @@
+//! One connection: who is behind it, and whether it is slow or dead.
+//!
+//! Silence alone cannot tell a dead node from a slow link, so it only starts a check. The check probes the same
+//! address over a new connection, and a few other nodes:
+//!
+//! | result | conclusion |
+//! | --- | --- |
+//! | a byte arrives on this connection | the link is slow |
+//! | no probe is answered | the network is slow or down; a retry would not help |
+//! | another node answers, and does not hear this one either | the node is gone |
+//! | the node answers, or another one hears it | the connection is dead, after [`LIVE_NODE_PATIENCE`] plus upload time |
+//!
+//! Every wait grows with the measured round trip. A wrong conclusion costs a retry, never correctness.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use annulus_types::limits::PIPELINE_BEAT;
+use futures_util::future::{BoxFuture, FutureExt as _, Shared};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::transport::Channel;
+
+use super::probe::{Identity, id_from_status, probe};
+use super::traffic::Traffic;
+use super::{Channels, Limits, late};
+use crate::retry::Failure;
+
+/// Silence is counted in ticks, not in time: a process that had no time to read must not blame the node.
+const TICK: Duration = Duration::from_millis(50);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Unanswered probes are sent again after this; doubles each time.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the connection to a live node may be silent: enough for TCP to retransmit.
+const LIVE_NODE_PATIENCE: Duration = Duration::from_millis(1_500);
+/// Buffers along the path hide the progress of an upload, so it gets the time that it needs at this rate.
+const MIN_UPLOAD_BYTES_PER_SECOND: u32 = 8 * 1024;
+/// With a longer round trip, the link may be the reason why a reply is late.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
+/// So it may after this much traffic, which is more than heartbeats and probes cause.
+const BUSY_BYTES: usize = 8 * 1024;
+
+/// An established connection, shared by all calls to its address.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) channel: Channel,
+    pub(super) addr: String,
+    pub(super) traffic: Arc<Traffic>,
+    /// The handshake, which outlasts the calls that wait for it.
+    pub(super) identity: Shared<BoxFuture<'static, Result<Identity, String>>>,
+    pool: Weak<Channels>,
+    /// Set by the handshake, raised by every false alarm, lowered by every faster call.
+    round_trip_us: Arc<AtomicU64>,
+    /// The size of all unanswered requests.
+    request_bytes: AtomicUsize,
+    /// Whether a check found it dead. Locked during a check, so that concurrent calls share one.
+    is_dead: Mutex<bool>,
+    /// When the last ping returned, and how long it took. Shared in the same way.
+    last_ping: Mutex<Option<(Instant, Duration)>>,
+}
+
+fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Identifies the node and measures the round trip.
+async fn handshake(channel: Channel, round_trip_us: Arc<AtomicU64>) -> Result<Identity, String> {
+    let began = Instant::now();
+    let probed = timeout(HANDSHAKE_TIMEOUT, probe(channel.clone())).await;
+    let mut identity = probed.map_err(|_| "no reply")?.map_err(|error| error.to_string())?;
+    round_trip_us.store(micros(began.elapsed()), Relaxed);
+    if identity.node.is_none() {
+        identity.node =
+            timeout(HANDSHAKE_TIMEOUT, id_from_status(channel)).await.map_err(|_| "no reply")?;
+    }
+    Ok(identity)
+}
+
+/// Counts a request as unanswered until it is dropped.
+struct InFlight<'a>(&'a AtomicUsize, usize);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
+}
+
+impl Connection {
+    pub(super) fn new(
+        pool: Weak<Channels>,
+        addr: String,
+        channel: Channel,
+        traffic: Arc<Traffic>,
+    ) -> Self {
+        let round_trip_us = Arc::default();
+        let identity = handshake(channel.clone(), Arc::clone(&round_trip_us)).boxed().shared();
+        Self {
+            channel,
+            addr,
+            traffic,
+            identity,
+            pool,
+            round_trip_us,
+            request_bytes: AtomicUsize::new(0),
+            is_dead: Mutex::new(false),
+            last_ping: Mutex::new(None),
+        }
+    }
+
+    /// The result of a successful handshake.
+    pub(super) fn identified(&self) -> Option<&Identity> {
+        self.identity.peek()?.as_ref().ok()
+    }
+
+    fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Relaxed))
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.round_trip() > SLOW_ROUND_TRIP
+    }
+
+    /// Whether it is being checked, or was found dead.
+    pub(super) fn is_suspected(&self) -> bool {
+        !self.is_dead.try_lock().is_ok_and(|is_dead| !*is_dead)
+    }
+
+    /// Waits for the reply to a request of `bytes`. Waits beyond the work timeout if the link may be the reason.
+    pub(crate) async fn wait<T>(
+        &self,
+        bytes: usize,
+        limits: Limits,
+        reply: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        self.request_bytes.fetch_add(bytes, Relaxed);
+        let _in_flight = InFlight(&self.request_bytes, bytes);
+        let (began, traffic) = (Instant::now(), self.traffic.total());
+        let overdue = async {
+            if limits.work >= limits.total {
+                sleep_until(began + limits.total).await;
+                return None;
+            }
+            // A dead node is then found by the time the work timeout expires.
+            sleep_until(began + limits.work * 4 / 5).await;
+            let overdue = Box::pin(self.overdue(began + limits.work, limits.work, traffic));
+            tokio::time::timeout_at(began + limits.total, overdue).await.ok()
+        };
+        tokio::select! {
+            biased;
+            reply = reply => {
+                self.round_trip_us.fetch_min(micros(began.elapsed()), Relaxed);
+                Ok(reply)
+            }
+            failure = overdue => Err(failure.unwrap_or_else(|| Failure::Silent(late(&self.addr)))),
+        }
+    }
+
+    /// Resolves when the connection is dead, or was fast and idle for a whole `period` that ended at `due` or later.
+    async fn overdue(&self, mut due: Instant, period: Duration, mut traffic: usize) -> Failure {
+        loop {
+            let took = tokio::select! {
+                biased;
+                took = self.ping() => took,
+                () = self.stalled() => return Failure::Stalled(late(&self.addr)),
+            };
+            sleep_until(due).await;
+            let before = std::mem::replace(&mut traffic, self.traffic.total());
+            if took <= SLOW_ROUND_TRIP && traffic.wrapping_sub(before) < BUSY_BYTES {
+                return Failure::Silent(late(&self.addr));
+            }
+            due = Instant::now() + period;
+            sleep_until(due).await;
+        }
+    }
+
+    /// The current round trip, including the wait behind buffered data.
+    async fn ping(&self) -> Duration {
+        let wanted = Instant::now();
+        let mut last = self.last_ping.lock().await;
+        if let Some((returned, took)) = *last
+            && wanted < returned + TICK
+        {
+            return took;
+        }
+        // An error is a reply too, and a broken connection fails its calls by itself.
+        drop(probe(self.channel.clone()).await);
+        last.insert((Instant::now(), wanted.elapsed())).1
+    }
+
+    /// Resolves when the connection is found dead. Poll it only while the node owes a reply or a heartbeat.
+    pub(crate) async fn stalled(&self) {
+        'silence: loop {
+            let received = self.traffic.received();
+            let is_silent = || self.traffic.received() == received;
+            let (mut silence, mut upload_bytes) = (Duration::ZERO, 0);
+            while silence + TICK <= (PIPELINE_BEAT + self.round_trip()) * 2 {
+                sleep(TICK).await;
+                if !is_silent() {
+                    continue 'silence;
+                }
+                // Requests that pile up later do not explain the silence.
+                if silence.is_zero() {
+                    upload_bytes = self.request_bytes.load(Relaxed);
+                }
+                silence += TICK;
+            }
+            let mut is_dead = self.is_dead.lock().await;
+            let resumed = async {
+                while !*is_dead && is_silent() {
+                    sleep(TICK).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = resumed => {}
+                () = Box::pin(self.check(upload_bytes)) => {}
+            }
+            *is_dead |= is_silent();
+            if *is_dead {
+                return;
+            }
+            self.round_trip_us.fetch_max(micros(silence), Relaxed);
+        }
+    }
+
+    /// Resolves when probes show that a working connection would have delivered something by now.
+    async fn check(&self, upload_bytes: usize) {
+        let since = Instant::now();
+        let upload = Duration::from_secs(upload_bytes as u64) / MIN_UPLOAD_BYTES_PER_SECOND;
+        let end = since + LIVE_NODE_PATIENCE + upload;
+        let Some(pool) = self.pool.upgrade() else { return };
+        let others: Vec<_> =
+            pool.working().into_iter().map(|it| (it.traffic.received(), it)).collect();
+        let mut limit = PROBE_TIMEOUT;
+        loop {
+            let began = Instant::now();
+            match timeout(limit, self.is_node_alive(&pool)).await {
+                Ok(true) => {
+                    let next = (Instant::now() + since.elapsed() / 4).min(end);
+                    sleep_until(next.max(Instant::now() + self.grace(began))).await;
+                    if Instant::now() >= end {
+                        break;
+                    }
+                }
+                Ok(false) => return,
+                Err(_) => limit *= 2,
+            }
+        }
+        // A firewall or NAT drops all connections at once. The retry must not wait for each in turn.
+        for (received, other) in others {
+            if other.traffic.received() == received {
+                other.traffic.close();
+            }
+        }
+    }
+
+    /// How much longer this node gets after a probe that was sent at `began` is answered.
+    fn grace(&self, began: Instant) -> Duration {
+        TICK + (began.elapsed() + self.round_trip()) * 2
+    }
+
+    /// Stays pending while no probe is answered.
+    async fn is_node_alive(&self, pool: &Arc<Channels>) -> bool {
+        let began = Instant::now();
+        let mut answers = pin!(async {
+            let Ok((channel, _)) = pool.dialer.connect(&self.addr).await else {
+                return pending().await;
+            };
+            if probe(channel).await.is_err() {
+                pending::<()>().await;
+            }
+        });
+        let is_heard = async {
+            // Before the handshake its round trip is unknown: it may just be farther away than the others.
+            let Some(own) = self.identified() else { return pending().await };
+            let witness = pool.witness(&self.addr, own.cluster).await;
+            own.node
+                .is_some_and(|node| witness.node == own.node || witness.live_peers.contains(&node))
+        };
+        tokio::select! {
+            biased;
+            () = &mut answers => true,
+            is_heard = is_heard => is_heard || timeout(self.grace(began), answers).await.is_ok(),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The deadline of a call and the time limits of its attempts.
+
+use std::time::Duration;
+
+use annulus_proto::metadata;
+use annulus_runtime::Clock;
+use tonic::Request;
+
+/// How long an attempt waits for a connection before the call tries another node. Connecting continues meanwhile.
+const PATIENCE: Duration = Duration::from_millis(300);
+
+/// `message` as a request that tells the node its limits.
+pub(crate) fn timed<T>(message: T, limits: Limits) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(limits.total);
+    if limits.work < limits.total
+        && let Ok(work) = format!("{}u", limits.work.as_micros()).parse()
+    {
+        request.metadata_mut().insert(metadata::WORK_TIMEOUT, work);
+    }
+    request
+}
+
+/// The time limits of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// For the connection and its handshake.
+    pub(super) connect: Duration,
+    /// For the node's work. Time on the network does not count.
+    pub(crate) work: Duration,
+    /// For everything: the rest of the call's deadline.
+    pub(crate) total: Duration,
+}
+
+impl Limits {
+    pub(crate) fn new(work: Duration, total: Duration) -> Self {
+        Self { connect: PATIENCE.min(total), work: work.min(total), total }
+    }
+
+    /// For an attempt that holds up no other, and so may spend all its time connecting.
+    pub(crate) fn patient(self) -> Self {
+        Self { connect: self.total, ..self }
+    }
+}
+
+/// A moment after which a call is over.
+#[derive(Clone, Debug)]
+pub(crate) struct Deadline {
+    clock: Clock,
+    end_us: u64,
+}
+
+impl Deadline {
+    pub(crate) fn after(clock: &Clock, span: Duration) -> Self {
+        let span_us = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        Self { clock: clock.clone(), end_us: clock.monotonic_us().saturating_add(span_us) }
+    }
+
+    /// The limits of an attempt that begins now.
+    pub(crate) fn limits(&self, work: Duration) -> Limits {
+        Limits::new(work, self.left().unwrap_or_default())
+    }
+
+    /// The time left; `None` when there is none.
+    pub(crate) fn left(&self) -> Option<Duration> {
+        match self.end_us.saturating_sub(self.clock.monotonic_us()) {
+            0 => None,
+            left_us => Some(Duration::from_micros(left_us)),
+        }
+    }
+}

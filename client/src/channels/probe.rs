@@ -1,0 +1,42 @@
+//! Probes: small calls that ask who is behind a connection.
+
+use annulus_proto::convert::{cluster_of, error_of};
+use annulus_proto::v1::admin_client::AdminClient;
+use annulus_proto::v1::routes_client::RoutesClient;
+use annulus_proto::{metadata, v1};
+use annulus_types::limits::DECODE_BYTES;
+use annulus_types::{ClusterId, Error, NodeId};
+use tonic::Request;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+
+/// The reply to a probe.
+#[derive(Clone, Debug)]
+pub(super) struct Identity {
+    pub(super) cluster: ClusterId,
+    /// `None` from an older release.
+    pub(super) node: Option<NodeId>,
+    /// The peers that answered the node's pings at that moment.
+    pub(super) live_peers: Vec<NodeId>,
+}
+
+/// Takes one round trip.
+pub(super) async fn probe(channel: Channel) -> Result<Identity, Error> {
+    let mut request = Request::new(v1::GetRoutesRequest::default());
+    request.metadata_mut().insert(metadata::PROBE, MetadataValue::from_static("1"));
+    let mut routes = RoutesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
+    let reply = Box::pin(routes.get(request)).await.map_err(|status| error_of(&status))?;
+    let ids = |key: &'static str| {
+        let text = reply.metadata().get(key).and_then(|value| value.to_str().ok());
+        text.unwrap_or_default().split(',').filter_map(|id| id.parse().ok().map(NodeId))
+    };
+    let (node, live_peers) = (ids(metadata::NODE).next(), ids(metadata::LIVE_PEERS).collect());
+    Ok(Identity { cluster: cluster_of(&reply.get_ref().cluster_id)?, node, live_peers })
+}
+
+/// The id of a node that does not put it into its reply to a probe.
+pub(super) async fn id_from_status(channel: Channel) -> Option<NodeId> {
+    let mut admin = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
+    let status = admin.status(v1::StatusRequest { header: None, local: true }).await.ok()?;
+    Some(NodeId(status.get_ref().nodes.first()?.info.as_ref()?.id))
+}

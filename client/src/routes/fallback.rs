@@ -1,0 +1,104 @@
+//! Which nodes the client cannot reach at their advertised addresses, and where their calls go instead.
+//!
+//! A node is *bypassed* when its address has never worked, or has failed for longer than a failover takes. A call that
+//! needs it goes to an endpoint or another connected node, which forwards it. One background task for each such node
+//! keeps trying the address, and only that task ends the outage.
+
+use std::time::Duration;
+
+use annulus_types::NodeId;
+
+use super::{AVOID_US, RouteCache, Target};
+use crate::channels::Destination;
+
+const MIN_PROBE_PAUSE_US: u64 = 100_000;
+/// For an address that has worked before: the node is probably restarting.
+const MAX_PROBE_PAUSE_US: u64 = 1_000_000;
+/// For an address that has never worked.
+const MAX_UNPROVEN_PROBE_PAUSE_US: u64 = 10_000_000;
+
+impl RouteCache {
+    /// Whether this is the client with which a node forwards calls. It never asks others to forward.
+    pub(crate) fn is_forwarder(&self) -> bool {
+        self.address_of.is_some()
+    }
+
+    /// The address of `node` failed. Returns the nodes that now need a task to probe them.
+    pub(crate) fn unreachable(&mut self, node: NodeId, now_us: u64) -> Vec<NodeId> {
+        let mut nodes = vec![node];
+        if let Some(table) = &self.table
+            && !self.reached.contains(&node)
+            && !self.is_forwarder()
+        {
+            // The other untried addresses probably fail too. Probes find that out, so that calls need not.
+            nodes = table
+                .nodes
+                .iter()
+                .map(|it| it.id)
+                .filter(|id| !self.reached.contains(id))
+                .collect();
+        }
+        nodes.retain(|node| !self.outages.contains_key(node));
+        self.outages.extend(nodes.iter().map(|node| (*node, now_us)));
+        nodes
+    }
+
+    /// Ends the outage of `node`.
+    pub(crate) fn reachable(&mut self, node: NodeId, now_us: u64) {
+        self.outages.remove(&node);
+        self.alive(node, now_us);
+    }
+
+    /// The address to probe and the pause after a failure; `None` if the node has left the cluster.
+    pub(crate) fn next_probe(&self, node: NodeId, now_us: u64) -> Option<(String, Duration)> {
+        let addr = self.table.as_ref()?.node(node)?.addr.clone();
+        let max_us = if self.reached.contains(&node) {
+            MAX_PROBE_PAUSE_US
+        } else {
+            MAX_UNPROVEN_PROBE_PAUSE_US
+        };
+        let pause_us = now_us.saturating_sub(*self.outages.get(&node)?) / 10;
+        Some((addr, Duration::from_micros(pause_us.clamp(MIN_PROBE_PAUSE_US, max_us))))
+    }
+
+    pub(crate) fn is_bypassed(&self, node: NodeId, now_us: u64) -> bool {
+        let is_lasting = |since_us: &u64| {
+            !self.reached.contains(&node) || now_us.saturating_sub(*since_us) >= AVOID_US
+        };
+        self.outages.get(&node).is_some_and(is_lasting) && !self.is_forwarder()
+    }
+
+    /// Sends the call for a bypassed node elsewhere: to one of the `connected` addresses, else to an endpoint. The
+    /// address that `failed` last is used only if there is no other.
+    pub(crate) fn detour(
+        &self,
+        target: Target,
+        connected: &[String],
+        failed: Option<&str>,
+        now_us: u64,
+    ) -> Target {
+        let known = if connected.is_empty() { self.endpoints() } else { connected };
+        let others: Vec<_> = known.iter().filter(|addr| Some(addr.as_str()) != failed).collect();
+        // The clock spreads the calls, even if it advances by whole milliseconds.
+        let turn = usize::try_from((now_us + now_us / 1_000) % 65_536).unwrap_or_default();
+        match others.get(turn % others.len().max(1)).copied().or(connected.first()) {
+            Some(addr) => Target { addr: addr.clone(), is_detour: true, ..target },
+            // The only endpoint has failed, and the node's own address may work by now.
+            None => target,
+        }
+    }
+
+    /// Any node of the cluster at `addr`. An endpoint is the caller's choice and needs no handshake.
+    pub(crate) fn any_node_at<'a>(&self, addr: &'a str) -> Destination<'a> {
+        let cluster = self.cluster().filter(|_| self.endpoints.iter().all(|it| it != addr));
+        Destination { addr, cluster, node: None }
+    }
+
+    /// Who must be behind the address of `target`.
+    pub(crate) fn destination<'a>(&self, target: &'a Target) -> Destination<'a> {
+        if target.is_detour {
+            return self.any_node_at(&target.addr);
+        }
+        Destination { addr: &target.addr, cluster: self.cluster(), node: Some(target.node) }
+    }
+}
