@@ -228,14 +228,15 @@ pub(crate) async fn joined_cluster(node: &Node) -> Result<Option<ClusterId>, Str
     let mut clusters = told.iter().filter_map(|told| cluster_of(&told.cluster_id).ok());
     let Some(cluster) = clusters.find(|cluster| !cluster.is_unborn()) else { return Ok(None) };
     let members = told.into_iter().filter(|told| told.cluster_id.as_ref() == cluster.0);
-    let members: Vec<NodeInfo> = members.filter_map(|told| told.info).map(NodeInfo::from).collect();
+    let members: Vec<(NodeInfo, u64)> =
+        members.filter_map(|told| Some((told.info?.into(), told.features))).collect();
     // One with the id of this node is its former life, or a mistake: the manager will say which.
-    for info in members.iter().filter(|info| info.id != node.info.id) {
+    for (info, _) in members.iter().filter(|(info, _)| info.id != node.info.id) {
         node.book.told(info.clone());
     }
     // The manager's leader may be at an address that the join list does not have.
-    for info in &members {
-        if let Some(table) = table_at(node, info).await {
+    for (info, features) in &members {
+        if let Some(table) = table_at(node, crate::relay::address(info, *features)).await {
             node.book.from_table(&table.nodes);
             break;
         }
@@ -243,11 +244,11 @@ pub(crate) async fn joined_cluster(node: &Node) -> Result<Option<ClusterId>, Str
     Ok(Some(cluster))
 }
 
-async fn table_at(node: &Node, info: &NodeInfo) -> Option<RoutingTable> {
-    let connecting = annulus_peers::channel(&node.env, &info.addr);
+async fn table_at(node: &Node, addr: &str) -> Option<RoutingTable> {
+    let connecting = annulus_peers::channel(&node.env, addr);
     let channel = tokio::time::timeout(CALL_LIMIT, connecting).await.ok()?.ok()?;
     let mut client = RoutesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-    let got = limited(&info.addr, client.get(v1::GetRoutesRequest::default())).await.ok()?;
+    let got = limited(addr, client.get(v1::GetRoutesRequest::default())).await.ok()?;
     got.try_into().ok()
 }
 

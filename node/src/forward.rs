@@ -1,24 +1,65 @@
 //! Takes calls that this node cannot answer to the nodes that can, as a client of the cluster.
 //!
-//! The client is made for the first such call: most nodes never need one. It asks nodes at their client addresses, and
+//! The client is made for the first such call: most nodes never need one. It reaches nodes as `relay` describes, and
 //! tells them the version of its routing table, so that none of them passes the call on again.
 
-use std::sync::Arc;
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_runtime::{Env, Tasks};
+use annulus_raft::Host;
+use annulus_runtime::{Env, Listener, Network, Stream, Tasks};
 use annulus_server::Tables;
 use annulus_server::kv::Forward;
-use annulus_types::{Error, ErrorKind};
+use annulus_types::{Error, ErrorKind, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::sync::{OnceCell, Semaphore};
 
-/// See the module.
+use crate::relay;
+
+/// The client's name for a node. Advertised client addresses would not do: they need not even be distinct.
+fn name_of(node: NodeId) -> String {
+    format!("node-{}:0", node.0)
+}
+
+/// Resolves these names at every connect, because a node may come back with another address or release.
+struct ByNodeId {
+    env: Env,
+    host: Weak<Host>,
+}
+
+impl fmt::Debug for ByNodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ByNodeId").finish_non_exhaustive()
+    }
+}
+
+impl Network for ByNodeId {
+    fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
+        self.env.network.listen(addr)
+    }
+
+    fn connect<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            let resolved = async {
+                let id = name.strip_prefix("node-")?.strip_suffix(":0")?.parse().ok()?;
+                relay::resolve(&self.env, &*self.host.upgrade()?, NodeId(id)).await
+            };
+            let addr = resolved.await.ok_or(io::ErrorKind::HostUnreachable)?;
+            self.env.network.connect(&addr).await
+        })
+    }
+}
+
+/// Forwards the calls of clients that have no routing table.
 pub(crate) struct Forwarder {
     env: Env,
+    own: NodeId,
     tables: Arc<Tables>,
     client: OnceCell<Client>,
     /// For calls that wait, KiB.
@@ -26,11 +67,23 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(crate) fn new(env: &Env, tables: &Arc<Tables>, room_bytes: usize) -> Self {
+    pub(crate) fn new(
+        env: &Env,
+        host: &Arc<Host>,
+        tables: &Arc<Tables>,
+        room_bytes: usize,
+    ) -> Self {
+        let network = Arc::new(ByNodeId { env: env.clone(), host: Arc::downgrade(host) });
         // Its connections need no time to end when the node stops.
-        let env = Env { tasks: Tasks::new(), ..env.clone() };
+        let env = Env { tasks: Tasks::new(), network, ..env.clone() };
         let room = Semaphore::new(room_bytes / 1_024);
-        Self { env, tables: Arc::clone(tables), client: OnceCell::new(), room }
+        Self {
+            env,
+            own: host.options().own.info.id,
+            tables: Arc::clone(tables),
+            client: OnceCell::new(),
+            room,
+        }
     }
 
     async fn client(&self, limit: Duration) -> Result<&Client, annulus_client::Error> {
@@ -39,9 +92,11 @@ impl Forwarder {
                 let reason = "the routing table is on its way to this node".to_owned();
                 return Err(Error::not_ready(reason).into());
             };
-            let endpoints = table.nodes.iter().map(|node| node.addr.clone());
+            let others = table.nodes.iter().map(|node| node.id).filter(|id| *id != self.own);
+            let endpoints = std::iter::once(self.own).chain(others).map(name_of);
             Client::builder()
                 .env(self.env.clone())
+                .inside_node(name_of)
                 .endpoints(endpoints)
                 .deadline(limit)
                 .connect()

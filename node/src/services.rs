@@ -17,12 +17,14 @@ use http_body_util::BodyExt as _;
 use hyper::Response;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
+use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::util::MapResponseLayer;
 
 use self::date::Dates;
 use self::incoming::{client_room, incoming};
 use crate::Node;
+use crate::relay::only_nodes;
 
 /// What a client's stream takes before anybody has read it: the largest message.
 const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
@@ -32,7 +34,8 @@ const CANCELLED_CALLS_MOST: usize = 1_024;
 
 /// A connection that carries nothing is asked for a sign of life so often, and ends if there is none in time.
 const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(20);
-const CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+/// On a thin link the ping waits behind a reply, so both times add up to the longest deadline.
+const CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(40);
 
 impl Node {
     /// Serves clients, other nodes and HTTP, each on a port of its own.
@@ -75,9 +78,9 @@ impl Node {
             .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MOST))
             .http2_keepalive_interval(Some(CLIENT_ASKED_EVERY))
             .http2_keepalive_timeout(Some(CLIENT_ANSWERS_WITHIN))
-            .add_service(kv)
-            .add_service(routes)
-            .add_service(admin)
+            .add_service(kv.clone())
+            .add_service(routes.clone())
+            .add_service(admin.clone())
             .add_service(health.accept_compressed(Gzip))
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
             // Many tools ask for no other one.
@@ -88,7 +91,14 @@ impl Node {
         let peers = tonic::transport::Server::builder()
             .layer(MapResponseLayer::new(move |answer| dates.put(charge_frames(answer))))
             .initial_stream_window_size(4 * 1024 * 1024)
-            .initial_connection_window_size(8 * 1024 * 1024)
+            // Forwarded calls need the same allowances as those of clients.
+            .initial_connection_window_size(CLIENT_WINDOW_BYTES)
+            .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MOST))
+            .http2_keepalive_interval(Some(CLIENT_ASKED_EVERY))
+            .http2_keepalive_timeout(Some(CLIENT_ANSWERS_WITHIN))
+            .add_service(InterceptedService::new(kv, only_nodes))
+            .add_service(InterceptedService::new(routes, only_nodes))
+            .add_service(InterceptedService::new(admin, only_nodes))
             .add_service(peers);
         // A separate budget: with a shared one, nodes that forward reads to each other could deadlock.
         let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));

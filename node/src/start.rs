@@ -179,7 +179,12 @@ impl Node {
             shards: Arc::clone(&self.shards),
             tables: Arc::clone(&self.tables),
             node: self.info.id,
-            forward: Arc::new(Forwarder::new(&self.env, &self.tables, self.options.memory.queues)),
+            forward: Arc::new(Forwarder::new(
+                &self.env,
+                &host,
+                &self.tables,
+                self.options.memory.queues,
+            )),
         }));
         self.env.tasks.spawn("health", OnEnd::StopNode, health::watch(Arc::clone(self)));
         let looking = space::watch(Arc::clone(self), Arc::clone(&host));
@@ -202,7 +207,7 @@ impl Node {
         self.is_leaving.store(true, Ordering::Relaxed);
         health::tell(self).await;
         if let Some(host) = self.opening_host().filter(|_| !has_failed) {
-            host.hand_over(HAND_OVER).await;
+            host.hand_over(self.with_latency(HAND_OVER)).await;
         }
         self.env.tasks.request_stop(reason);
         if let Some(host) = self.opening_host() {

@@ -24,7 +24,7 @@ use crate::errand::{Answer, Tell};
 use crate::manager::Manager;
 use crate::state::{StateExt as _, id_of, is_up};
 
-/// A node that is not connected within this is tried again later.
+/// A node that is not connected within this, or a longer `timing.election-min`, is tried again later.
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// A node that does not answer a push for this long is tried again later.
 const PUSH_LIMIT: Duration = Duration::from_secs(5);
@@ -83,7 +83,8 @@ impl Manager {
             Some((at, channel)) if at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.env, &addr);
-                let channel = match tokio::time::timeout(CONNECT_LIMIT, connecting).await {
+                let limit = CONNECT_LIMIT.max(self.host.options().own.timing.election_min);
+                let channel = match tokio::time::timeout(limit, connecting).await {
                     Ok(Ok(channel)) => channel,
                     Ok(Err(_)) | Err(_) => {
                         return Err(Error::not_ready(format!("no node answers at {addr}")));

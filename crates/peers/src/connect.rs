@@ -40,6 +40,7 @@ pub async fn channel(env: &Env, addr: &str) -> Result<Channel, tonic::transport:
         // probes compete with heartbeats.
         .initial_stream_window_size(4 * 1024 * 1024)
         .initial_connection_window_size(8 * 1024 * 1024)
+        .user_agent(annulus_proto::metadata::NODE_AGENT)?
         .tcp_nodelay(true);
     let connector = Connector { network: Arc::clone(&env.network), addr: Arc::from(addr) };
     endpoint.connect_with_connector(connector).await

@@ -25,7 +25,9 @@ pub use links::Links;
 pub use lives::{Life, Lives, NotHeard, Unreadable};
 pub use options::{BadTiming, OnDead, Options, Timing};
 pub use reign::{Reign, UNKNOWN_INCARNATION};
-pub use versions::{Abilities, MACHINE_NEWEST, MACHINE_OLDEST, MACHINE_PROPOSED, lease_ms};
+pub use versions::{
+    Abilities, MACHINE_NEWEST, MACHINE_OLDEST, MACHINE_PROPOSED, PEER_FORWARDING, lease_ms,
+};
 
 /// A peer's message lacks a field or holds one that makes no sense.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

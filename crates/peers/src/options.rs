@@ -154,7 +154,7 @@ impl Options {
             // Well above suspicion: a reconnection helps only when the connection itself is stuck.
             silent: timing.ping * 30,
             reconnect: Duration::from_millis(50),
-            connect_timeout: Duration::from_millis(1_500),
+            connect_timeout: Duration::from_millis(1_500).max(timing.lease),
             reigns: Arc::default(),
             is_short_of_disk: Arc::default(),
         }

@@ -28,8 +28,10 @@ pub const MACHINE_NEWEST: u16 = 2;
 /// The version to which a cluster goes over by itself, once all of its nodes know it. The versions above it wait for
 /// an operator.
 pub const MACHINE_PROPOSED: u16 = 1;
+/// Peer feature: the peer port serves `Kv`, `Routes` and `Admin` to other nodes.
+pub const PEER_FORWARDING: u64 = 1 << 0;
 /// The peer features that this program understands, one bit each.
-const FEATURES: u64 = 0;
+const FEATURES: u64 = PEER_FORWARDING;
 
 /// What a node's program knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

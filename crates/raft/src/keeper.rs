@@ -5,7 +5,8 @@
 //! unanswered), replicas campaign from one lease after they last accepted a leader's frame, plus
 //! 50 ms times their rank, every 50 ms until a leader's frame is accepted. After any vote was saved
 //! they pause 300 ms: an election is under way, and rivals would raise the term over each other for
-//! ever. openraft's current leader is no evidence: openraft goes on naming a dead one.
+//! ever. openraft's current leader is no evidence: openraft goes on naming a dead one. On slow links both
+//! pauses grow to the time that a candidate needs to be heard.
 //!
 //! *Links*. Suspicion needs a link: every node that shares a group with this one gets one, also while
 //! its replicas have nothing to say to it.
@@ -116,9 +117,11 @@ fn must_campaign(host: &Host, group: &Group) -> bool {
     }
     let rivals = seats.keys().filter(|id| **id != heard.vote.leader);
     let rank = rivals.take_while(|id| **id != replica.me).count();
-    let patience =
-        host.options.own.timing.lease + RANK_STEP * u32::try_from(rank).unwrap_or(u32::MAX);
-    let voting = replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE);
+    let election = host.links.round_trip() * 2;
+    let patience = host.options.own.timing.lease
+        + RANK_STEP.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
+    let voting =
+        replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
     now.since(heard.at) >= patience && !voting
 }
 

@@ -66,7 +66,7 @@ mod tests;
 
 /// Between two rounds of questions.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// One question waits so long for its answer.
+/// One question waits so long for its answer, plus the time on the network.
 const ANSWER: Duration = Duration::from_millis(500);
 /// openraft's parts get so long to end.
 const WIND_DOWN: Duration = Duration::from_secs(10);
@@ -316,7 +316,7 @@ impl Host {
         let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
         let question = Body::Membership(v1::MembershipRequest {});
         let asked = self.links.ask(node, route, question);
-        match tokio::time::timeout(ANSWER, asked).await {
+        match tokio::time::timeout(ANSWER + self.round_trip() * 2, asked).await {
             Ok(Ok(Body::MembershipReply(told))) => {
                 let judged = judge(&told, node, stream.replica, seated_at);
                 judged.map(|()| told.index).map_err(|why| why.to_string())

@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use super::fences::{Fence, FenceError};
 use crate::Node;
 
-/// What a transfer may hold proposals back for.
+/// What a transfer may hold proposals back for, plus the time on the network.
 const TRANSFER_MOST: Duration = Duration::from_secs(1);
 
 /// Commands under way: one of a kind for a group at a time. The birth of a replica and the end of another
@@ -168,7 +168,8 @@ async fn carry_out(
         }
         Command::Transfer(wanted) => {
             let group = group()?;
-            hand_over(&group, NodeId(wanted.to), limit).await?;
+            hand_over(&group, NodeId(wanted.to), limit.min(node.with_latency(TRANSFER_MOST)))
+                .await?;
         }
         Command::Retire(wanted) => {
             let replica = ReplicaId(wanted.replica);
@@ -209,7 +210,7 @@ async fn hand_over(group: &Group, to: NodeId, limit: Duration) -> Result<(), Err
     if status.gate_open && status.leader == Some(to) {
         return Ok(());
     }
-    Box::pin(group.transfer(to, limit.min(TRANSFER_MOST))).await
+    Box::pin(group.transfer(to, limit)).await
 }
 
 fn change_of(wanted: &v1::ChangeMembership) -> Result<Change, Error> {

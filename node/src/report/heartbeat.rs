@@ -2,7 +2,7 @@
 //!
 //! The manager's leader is found by asking: whoever answered last, else whom another names, else the
 //! nodes with the manager role one after another ([`Search`]). All of this is repeated for ever, and an
-//! attempt has a deadline well below the interval, so a lost answer costs nothing but time.
+//! attempt has a short deadline, so a lost answer costs nothing but time.
 //!
 //! # Coming in
 //!
@@ -33,7 +33,7 @@ use crate::{Node, birth};
 
 /// Between two heartbeats that are answered.
 const EVERY: Duration = Duration::from_millis(500);
-/// One attempt, the connection included.
+/// For connecting, and again for the call, unless `timing.election-min` is longer.
 const LIMIT: Duration = Duration::from_millis(400);
 /// After a first attempt that failed; doubles up to [`EVERY`].
 const PAUSE_LEAST: Duration = Duration::from_millis(50);
@@ -133,20 +133,16 @@ impl Caller {
             },
         };
         let Some(asked) = self.search.next(&self.managers()) else { return EVERY };
-        let called = tokio::time::timeout(LIMIT, self.call(asked, request)).await;
-        let attempt = match called {
-            Ok(Ok((cluster, reply))) => {
+        let attempt = match self.call(asked, request).await {
+            Ok((cluster, reply)) => {
                 self.take(cluster, reply).await;
                 Attempt::Answered
             }
-            Ok(Err(Error { kind: ErrorKind::NotLeader { leader }, .. })) => {
-                Attempt::Elsewhere(leader)
-            }
-            Ok(Err(error)) => {
+            Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Elsewhere(leader),
+            Err(error) => {
                 tracing::debug!(%asked, %error, "a heartbeat was not taken");
                 Attempt::Failed
             }
-            Err(_) => Attempt::Failed,
         };
         if attempt == Attempt::Failed {
             self.line = None;
@@ -193,18 +189,26 @@ impl Caller {
             return Err(Error::not_ready(format!("no address of node {asked} is known")));
         };
         let addr = info.peer_addr;
+        let limit = LIMIT.max(self.node.options.timing.election_min);
+        let silent = || Error::not_ready(format!("no node answers at {addr}"));
         let channel = match self.line.take() {
             Some((id, at, channel)) if id == asked && at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.node.env, &addr);
-                connecting
+                tokio::time::timeout(limit, connecting)
                     .await
-                    .map_err(|_| Error::not_ready(format!("no node answers at {addr}")))?
+                    .ok()
+                    .and_then(Result::ok)
+                    .ok_or_else(silent)?
             }
         };
-        self.line = Some((asked, addr, channel.clone()));
+        self.line = Some((asked, addr.clone(), channel.clone()));
         let mut client = PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES);
-        let answered = client.heartbeat(request).await.map_err(|status| error_of(&status))?;
+        // An admission also waits for a commit. A joining node has no links yet that would tell the round trip.
+        let is_joining = self.node.opening_host().is_none();
+        let limit = if is_joining { limit * 4 } else { self.node.with_latency(limit) };
+        let answered = tokio::time::timeout(limit, client.heartbeat(request)).await;
+        let answered = answered.map_err(|_| silent())?.map_err(|status| error_of(&status))?;
         Ok((cluster, answered.into_inner()))
     }
 

@@ -10,15 +10,13 @@
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_proto::v1::admin_client::AdminClient;
 use annulus_raft::Host;
-use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NodeInfo, ReplicaId};
 
 use crate::relay::passed_on;
 use crate::{Lead, Node};
 
-/// A node that does not answer within this is left out of the state.
+/// A node that does not answer within this, plus the time on the network, is left out of the state.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 /// So is the manager.
 const MANAGER_LIMIT: Duration = Duration::from_millis(300);
@@ -72,30 +70,27 @@ impl Node {
 
     async fn ask_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {
         let asked = async {
-            let channel = annulus_peers::channel(&self.env, &info.addr).await.ok()?;
-            let mut client = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
+            let mut client = self.admin_at(info.id).await?;
             let request = v1::StatusRequest { header: None, local: true };
             client.status(request).await.ok()?.into_inner().nodes.into_iter().next()
         };
-        tokio::time::timeout(STATUS_LIMIT, asked).await.ok().flatten()
+        tokio::time::timeout(self.with_latency(STATUS_LIMIT), asked).await.ok().flatten()
     }
 
     async fn ask_overview(&self) -> Option<v1::OverviewReply> {
+        let limit = self.with_latency(MANAGER_LIMIT);
         let asked = async {
             match self.lead() {
                 Lead::Here(manager) => manager.overview().await.ok(),
                 Lead::At(leader) => {
-                    let addr = self.book.find(leader)?.addr;
-                    let channel = annulus_peers::channel(&self.env, &addr).await.ok()?;
-                    let mut client =
-                        AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-                    let request = passed_on(v1::OverviewRequest::default(), MANAGER_LIMIT);
+                    let mut client = self.admin_at(leader).await?;
+                    let request = passed_on(v1::OverviewRequest::default(), limit);
                     Some(client.overview(request).await.ok()?.into_inner())
                 }
                 Lead::Unknown => None,
             }
         };
-        tokio::time::timeout(MANAGER_LIMIT, asked).await.ok().flatten()
+        tokio::time::timeout(limit, asked).await.ok().flatten()
     }
 
     /// What this node says of itself.

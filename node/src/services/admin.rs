@@ -19,7 +19,7 @@ use annulus_proto::v1::admin_server::Admin;
 use annulus_proto::{Headed, v1};
 use annulus_server::deadline::{deadline_of, working_limit};
 use annulus_shard_manager::Manager;
-use annulus_types::limits::{DEADLINE_DEFAULT, DEADLINE_MOST, DECODE_BYTES};
+use annulus_types::limits::{DEADLINE_DEFAULT, DEADLINE_MOST};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId};
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
@@ -102,14 +102,12 @@ impl AdminService {
         let Some(info) = self.0.book.find(leader) else { return Err(not_leader(Some(leader))) };
         let clock = &self.0.env.clock;
         let began_us = clock.monotonic_us();
-        let connecting = annulus_peers::channel(&self.0.env, &info.addr);
-        let Ok(Ok(channel)) = tokio::time::timeout(limit, connecting).await else {
-            let addr = info.addr;
-            let reason = format!("node {leader}, which leads {what}, is not there at {addr}");
+        let Ok(Some(client)) = tokio::time::timeout(limit, self.0.admin_at(leader)).await else {
+            let addr = info.peer_addr;
+            let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
             return Err(refuse(Error::not_ready(reason)));
         };
         let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
-        let client = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
         let answered = there(client, passed_on(message, limit.saturating_sub(spent))).await;
         // What the transport adds belongs to that connection.
         let answered = answered.map(|response| Response::new(response.into_inner()));

@@ -61,6 +61,7 @@ impl Peer for PeerService {
             cluster_id: cluster_bytes(identity.cluster),
             info: Some((&self.0.info).into()),
             incarnation: identity.incarnation,
+            features: annulus_peers::Abilities::OWN.features,
         }))
     }
 

@@ -1,0 +1,181 @@
+//! A three-node cluster on a simulated network.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use annulus_client::{Client, NodeState};
+use annulus_engine::EngineKind;
+use annulus_node::{LogDriver, Memory, Node, Options};
+use annulus_peers::{MACHINE_PROPOSED, Timing};
+use annulus_runtime::{Blocking, Clock, Env, OnEnd, Random, Tasks};
+use annulus_simulated::Cut;
+use annulus_simulated::{SimDisk, SimWorld};
+use annulus_types::{NodeId, token_of};
+use annulus_wal::{Wal, Writer};
+use tokio::sync::Notify;
+
+use crate::ms;
+
+/// The host on which clients run.
+pub const CLIENT: u8 = 200;
+
+fn host(id: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, id])
+}
+
+/// Where node `id` listens for clients.
+pub fn addr(id: u8) -> String {
+    format!("{}:7400", host(id))
+}
+
+pub fn peer_addr(id: u8) -> String {
+    format!("{}:7401", host(id))
+}
+
+/// Polls until `holds`, for at most a simulated minute.
+pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
+    let polling = async {
+        while !holds().await {
+            tokio::time::sleep(ms(500)).await;
+        }
+    };
+    assert!(tokio::time::timeout(ms(60_000), Box::pin(polling)).await.is_ok(), "never: {what}");
+}
+
+pub struct Cluster {
+    pub world: SimWorld,
+    pub timing: Timing,
+    /// The client address that a node advertises.
+    pub advertise: fn(u8) -> String,
+    /// A key led by each of the nodes 1 to 3.
+    pub keys: Vec<String>,
+}
+
+impl Default for Cluster {
+    /// Rare heartbeats make simulated seconds cheap.
+    fn default() -> Self {
+        Self::with_timing(5)
+    }
+}
+
+impl Cluster {
+    /// With the default timing multiplied by `scale`.
+    pub fn with_timing(scale: u32) -> Self {
+        let default = Timing::default();
+        let timing = Timing {
+            heartbeat: default.heartbeat * scale,
+            election_min: default.election_min * scale,
+            lease: default.lease * scale,
+            ping: default.ping * scale,
+            poll: ms(1_000) * scale,
+        };
+        Self { world: SimWorld::new(Random::seeded(1)), timing, advertise: addr, keys: Vec::new() }
+    }
+
+    /// Bootstraps nodes 1 to 3 and waits until each leads its group.
+    pub async fn start(mut self) -> Self {
+        for id in 1..=3 {
+            self.start_node(id, &[1, 2, 3]).await;
+        }
+        let client = self.client(1).await;
+        until("bootstrap", async || client.init(8, 1, 3).await.is_ok()).await;
+        until("every home leads", async || {
+            let table = client.routes().await;
+            table.is_ok_and(|table| table.groups.iter().all(|it| it.leader == Some(it.home)))
+        })
+        .await;
+        let table = client.routes().await.unwrap();
+        let home = |key: &String| {
+            table.group(table.shard_of(token_of(key.as_bytes())).unwrap().group).unwrap().home
+        };
+        let key_at = |id| (0..1_000).map(|n| format!("k{n}")).find(|key| home(key) == NodeId(id));
+        self.keys = (1..=3).filter_map(key_at).collect();
+        self
+    }
+
+    pub fn env(&self, id: u8) -> Env {
+        Env {
+            clock: Clock::simulated(1000, 0),
+            random: Random::seeded(id.into()),
+            network: Arc::new(self.world.network(host(id))),
+            disk: Arc::new(SimDisk::new(Random::seeded(1)).process()),
+            tasks: Tasks::new(),
+            blocking: Blocking::Inline,
+        }
+    }
+
+    /// A client on the host of node `id`, whose only endpoint is that node.
+    pub async fn client(&self, id: u8) -> Client {
+        let builder = Client::builder().env(self.env(id)).deadline(ms(30_000));
+        builder.endpoints([addr(id)]).connect().await.unwrap()
+    }
+
+    /// Node `id` falls silent for everybody; its connections stay open.
+    pub fn freeze(&self, id: u8) {
+        for other in [1, 2, 3, 4, CLIENT] {
+            self.world.cut(host(id), host(other), Cut::Hold);
+        }
+    }
+
+    /// Whether node `id` gets a status from `nodes` nodes, and the manager has as many up.
+    pub async fn sees_all(&self, id: u8, nodes: usize) -> bool {
+        let Ok(status) = self.client(id).await.status(false).await else { return false };
+        let known = status.overview.iter().flat_map(|overview| &overview.nodes);
+        status.nodes.len() == nodes
+            && known.filter(|node| node.state() == NodeState::Up).count() == nodes
+    }
+
+    pub async fn start_node(&self, id: u8, join: &[u8]) {
+        let at = |port| SocketAddr::new(host(id), port);
+        let options = Options {
+            node_id: NodeId(id.into()),
+            data_dir: "/data".into(),
+            listen: at(7400),
+            peer_listen: at(7401),
+            http_listen: at(7402),
+            advertise: (self.advertise)(id),
+            peer_advertise: String::new(),
+            join: join.iter().copied().map(peer_addr).collect(),
+            zone: String::new(),
+            weight: 100,
+            is_storage: true,
+            is_manager: true,
+            engine: EngineKind::Memory,
+            timing: self.timing,
+            memory: Memory::usual(),
+            engine_at_hand: None,
+            log: annulus_wal::Options {
+                segment_bytes: 256 << 10,
+                tail_bytes: 4 << 20,
+                checked_bytes: u64::MAX,
+            },
+            log_budget: u64::MAX,
+            snapshot_rate: 0,
+            log_driver: Arc::new(InstantLog),
+            verify_every: None,
+            slow_apply: ms(0),
+            machine_goal: MACHINE_PROPOSED,
+        };
+        Box::pin(Node::start(self.env(id), options)).await.unwrap();
+    }
+}
+
+/// Syncs the log in no simulated time.
+#[derive(Debug)]
+struct InstantLog;
+
+impl LogDriver for InstantLog {
+    fn drive(&self, env: &Env, log: &Wal, mut writer: Writer) -> io::Result<()> {
+        let work = Arc::new(Notify::new());
+        let notify = Arc::clone(&work);
+        log.on_work(Box::new(move || notify.notify_one()));
+        env.tasks.spawn("log writer", OnEnd::StopNode, async move {
+            loop {
+                work.notified().await;
+                while writer.step().unwrap() > 0 {}
+            }
+        });
+        Ok(())
+    }
+}

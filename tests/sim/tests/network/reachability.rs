@@ -1,0 +1,125 @@
+//! One reachable node is enough, whatever the advertised client addresses lead to.
+
+use annulus_client::{Consistency, ErrorKind, MayHaveApplied, NodeId};
+use annulus_proto::v1;
+use annulus_proto::v1::kv_client::KvClient;
+
+use crate::cluster::{CLIENT, Cluster, addr, peer_addr, until};
+use crate::ms;
+use crate::wan::{Finds, Wan};
+
+#[tokio::test(start_paused = true)]
+async fn nodes_do_not_need_each_others_client_addresses() {
+    let advertise = |_| "10.0.0.99:7400".to_owned();
+    let cluster = Cluster { advertise, ..Cluster::default() }.start().await;
+    for id in 1..=3 {
+        let channel = annulus_peers::channel(&cluster.env(CLIENT), &addr(id)).await.unwrap();
+        for key in &cluster.keys {
+            let put = v1::PutRequest { key: key.clone().into(), ..Default::default() };
+            KvClient::new(channel.clone()).put(put).await.unwrap();
+        }
+        until("status is complete", async || cluster.sees_all(id, 3).await).await;
+        let client = cluster.client(id).await;
+        client.admin().settings().await.unwrap();
+        for group in &client.routes().await.unwrap().groups {
+            client.admin().verify(group.id.0).await.unwrap();
+        }
+    }
+    // The new node finds the manager's leader only in the routing table of the node that it knows.
+    let leader = cluster.client(1).await.admin().overview().await.unwrap().leader;
+    cluster.start_node(4, &[if leader == 2 { 3 } else { 2 }]).await;
+    until("node 4 joins", async || cluster.sees_all(4, 4).await).await;
+}
+
+/// Makes every kind of call while the addresses of nodes 2 and 3 lead to `finds`.
+async fn falls_back(cluster: &Cluster, finds: Finds) {
+    for exactly_once in [true, false] {
+        let wan = Wan::to(cluster);
+        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), finds.clone())));
+        let builder = wan.client().exactly_once(exactly_once).deadline(ms(1_000));
+        let client = builder.connect().await.unwrap();
+        for key in &cluster.keys {
+            client.put(key.clone(), "v").await.unwrap();
+            client.get(key.clone()).consistency(Consistency::Any).await.unwrap();
+            assert_eq!(client.get(key.clone()).await.unwrap().attempts, 1);
+        }
+        client.multi_get(cluster.keys.clone()).await.unwrap();
+        client.admin().overview().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_falls_back_when_connections_are_refused() {
+    falls_back(&Cluster::default().start().await, Finds::Refusal).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_falls_back_from_a_black_hole() {
+    falls_back(&Cluster::default().start().await, Finds::BlackHole).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_falls_back_from_other_services() {
+    let cluster = Cluster::default().start().await;
+    falls_back(&cluster, Finds::Banner("HTTP/1.1 400 Bad Request\r\n\r\n")).await;
+    falls_back(&cluster, Finds::Banner("")).await;
+    falls_back(&cluster, Finds::Address(peer_addr(2))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_falls_back_from_a_node_outside_the_cluster() {
+    let cluster = Cluster::default().start().await;
+    cluster.start_node(9, &[]).await;
+    falls_back(&cluster, Finds::Address(addr(9))).await;
+    cluster.client(9).await.init(1, 1, 1).await.unwrap();
+    falls_back(&cluster, Finds::Address(addr(9))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tunnel_may_occupy_the_address_of_another_node() {
+    let cluster = Cluster::default().start().await;
+    falls_back(&cluster, Finds::Address(addr(1))).await;
+
+    let wan = Wan::to(&cluster);
+    wan.shape().addresses.insert(addr(1), Finds::Address(addr(2)));
+    wan.shape().addresses.extend([2, 3].map(|id| (addr(id), Finds::Refusal)));
+    let client = wan.client().deadline(ms(1_000)).connect().await.unwrap();
+    for key in &cluster.keys {
+        client.put(key.clone(), "v").await.unwrap();
+    }
+    let read_at = |id| client.get("k").consistency(Consistency::Any).from_node(NodeId(id));
+    assert_eq!(read_at(2).await.unwrap().receipt.node, NodeId(2));
+    read_at(1).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_client_falls_back_from_an_address_that_stops_working() {
+    let cluster = Cluster::default().start().await;
+    let wan = Wan::to(&cluster);
+    let client = wan.client().connect().await.unwrap();
+    client.put(cluster.keys[1].clone(), "v").await.unwrap();
+    wan.shape().only = Some(addr(2));
+    wan.shape().round_trip = ms(3_600_000);
+    client.put(cluster.keys[1].clone(), "w").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_majority_is_still_reported_as_no_quorum() {
+    let cluster = Cluster::with_timing(1).start().await;
+    for id in [2, 3] {
+        cluster.freeze(id);
+    }
+    for finds in [Finds::Refusal, Finds::BlackHole] {
+        let wan = Wan::to(&cluster);
+        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), finds.clone())));
+        let put = async |key: &String| {
+            let client = wan.client().connect().await.unwrap();
+            let error = client.put(key.clone(), "v").await.unwrap_err();
+            let told = (error.kind, error.may_have_applied);
+            assert_eq!(told, (ErrorKind::NoQuorum, MayHaveApplied::No), "{finds:?} {key}");
+            let error = client.get(key.clone()).deadline(ms(1_000)).await.unwrap_err();
+            assert_eq!(error.kind, ErrorKind::NoQuorum, "{finds:?} {key}");
+        };
+        futures_util::future::join_all(cluster.keys.iter().map(&put)).await;
+    }
+}

@@ -1,0 +1,47 @@
+//! The round trips between nodes that `docs/operations.md` promises.
+
+use crate::cluster::{Cluster, until};
+use crate::ms;
+
+/// Bootstraps, serves, adds a node and fails over, with the default timing multiplied by `scale`.
+async fn operates_at(round_trip_ms: u64, scale: u32) {
+    let cluster = Cluster::with_timing(scale);
+    cluster.world.set_latency(ms(round_trip_ms / 2 - 2)..=ms(round_trip_ms / 2));
+    let cluster = cluster.start().await;
+    let client = cluster.client(2).await;
+    let serves = async || {
+        for key in &cluster.keys {
+            client.put(key.clone(), "v").await.unwrap();
+            client.get(key.clone()).await.unwrap();
+            client.get(key.clone()).strict(true).await.unwrap();
+        }
+    };
+    serves().await;
+    for id in 1..=3 {
+        assert!(cluster.sees_all(id, 3).await, "status at node {id}");
+    }
+    let group = client.routes().await.unwrap().groups[0].id;
+    client.admin().verify(group.0).await.unwrap();
+
+    cluster.start_node(4, &[1]).await;
+    until("a replica moves to node 4", async || {
+        let moves = client.admin().moves(true).await.unwrap_or_default();
+        moves.iter().any(|it| it.state() == annulus_client::MoveState::Done)
+    })
+    .await;
+
+    cluster.freeze(1);
+    let put = client.put(cluster.keys[0].clone(), "w");
+    put.deadline(ms(6_000) * scale).await.unwrap();
+    serves().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_timing_tolerates_300_ms() {
+    Box::pin(operates_at(300, 1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn doubled_timing_tolerates_600_ms() {
+    Box::pin(operates_at(600, 2)).await;
+}
