@@ -213,7 +213,7 @@ impl FjallEngine {
             }
             let threads = writer::start(&shared, numbers).map_err(unusable)?.into();
             let mut closing = Closing { shared: Some(Arc::clone(&shared)), threads };
-            let reclaimer = Reclaimer::new(&shared, options.memtable_bytes);
+            let reclaimer = Reclaimer::new(&shared, options);
             let reclaiming = thread::Builder::new().name("engine reclaim".to_owned());
             closing.threads.push(reclaiming.spawn(|| reclaimer.run()).map_err(unusable)?);
             Ok(Self { shared, _closing: closing })
@@ -463,6 +463,9 @@ fn is_of_machine(error: &::fjall::Error) -> bool {
 fn open_error(dir: &Path, error: &::fjall::Error) -> EngineError {
     match error {
         ::fjall::Error::Locked => EngineError::failed(OPEN, "it is in use"),
+        ::fjall::Error::JournalRecovery(::fjall::JournalRecoveryError::InvalidFileName) => {
+            EngineError::failed(OPEN, "remove the stray *.jnl file whose name is not a number")
+        }
         _ if is_of_machine(error) => EngineError::failed(OPEN, error),
         _ => EngineError::does_not_open(dir, error),
     }

@@ -47,6 +47,12 @@ impl Cancel {
         PENDING.take().map(|cancel| Self { first_output: cancel.tree.next_table_id(), ..cancel })
     }
 
+    /// Whether a flush has queued compactions behind this one. A fjall worker spins until they can run.
+    pub(super) fn is_blocking(&self) -> bool {
+        let version = self.tree.current_version();
+        version.iter_tables().any(|table| table.id() >= self.first_output)
+    }
+
     /// Fails if the compaction is cancelled.
     pub(super) fn check(&self) -> io::Result<()> {
         if !(self.is_wanted)() {

@@ -35,8 +35,8 @@ pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
     if RealDisk.exists(&dir.join(DAMAGED))? {
         return Ok(Err("something in it did not match its checksum".to_owned()));
     }
-    let trees: Vec<PathBuf> =
-        RealDisk.list(&trees)?.into_iter().map(|name| trees.join(name)).collect();
+    let names = RealDisk.list(&trees)?.into_iter().filter(|name| name.parse::<u64>().is_ok());
+    let trees: Vec<PathBuf> = names.map(|name| trees.join(name)).collect();
     let mut has_tables = false;
     for tree in &trees {
         let tables = tree.join(TABLES);

@@ -16,7 +16,7 @@ use ::fjall::AbstractTree as _;
 use annulus_runtime::{Disk as _, RealDisk};
 
 use super::writer::Shared;
-use super::{cancel, garbage, unreadable};
+use super::{FjallOptions, cancel, garbage, unreadable};
 use crate::EngineError;
 use crate::common::LastChanges;
 
@@ -28,10 +28,12 @@ const COMPACTED_BYTES_PER_SECOND: u64 = 64 << 20;
 const MIN_GARBAGE_BYTES: u64 = 4 << 20;
 /// Tables are rewritten when they are at most this many times as large as their garbage.
 const MAX_REWRITE_FACTOR: u64 = 8;
-/// Free space that a rewrite leaves untouched, or a quarter of a smaller disk. It covers a node's default reserve.
+/// A rewrite leaves this much free space plus the engine's memory, which covers the node's reserve.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// The approximate memtable overhead of a row.
 const ROW_OVERHEAD_BYTES: usize = 64;
+/// The interval doubles after each cancelled rewrite, up to this factor.
+const MAX_BACKOFF: u32 = 64;
 const POLL: Duration = Duration::from_millis(50);
 
 /// Writes since the last round.
@@ -59,14 +61,24 @@ pub(super) struct Reclaimer {
     shared: Arc<Shared>,
     /// The engine is quiet if it takes no more writes than this in an interval.
     quiet_bytes: u64,
+    reserved_bytes: u64,
+    backoff: u32,
     may_have_garbage: bool,
     /// Bytes of replaced tables that survived the last flush because a view holds them.
     pinned_bytes: u64,
 }
 
 impl Reclaimer {
-    pub(super) fn new(shared: &Arc<Shared>, quiet_bytes: u64) -> Self {
-        Self { shared: Arc::clone(shared), quiet_bytes, may_have_garbage: true, pinned_bytes: 0 }
+    pub(super) fn new(shared: &Arc<Shared>, options: FjallOptions) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            quiet_bytes: options.memtable_bytes,
+            // The caches are half of the memory.
+            reserved_bytes: RESERVED_BYTES + 2 * (options.cache_bytes + options.row_cache_bytes),
+            backoff: 1,
+            may_have_garbage: true,
+            pinned_bytes: 0,
+        }
     }
 
     /// Runs until the engine closes or fails.
@@ -82,13 +94,15 @@ impl Reclaimer {
 
     fn interval(&self) -> Duration {
         let rewrite_s = self.shared.keyspace.disk_space() / COMPACTED_BYTES_PER_SECOND;
-        MIN_INTERVAL + Duration::from_secs(rewrite_s)
+        (MIN_INTERVAL + Duration::from_secs(rewrite_s)) * self.backoff
     }
 
     fn round(&mut self) -> Result<(), EngineError> {
-        let Shared { activity, database, keyspace, .. } = &*self.shared;
+        let shared = Arc::clone(&self.shared);
+        let Shared { activity, database, keyspace, .. } = &*shared;
         self.may_have_garbage |= activity.has_deletes.swap(false, Ordering::Relaxed);
-        let is_quiet = activity.bytes.swap(0, Ordering::Relaxed) <= self.quiet_bytes;
+        let is_quiet =
+            activity.bytes.swap(0, Ordering::Relaxed) <= self.quiet_bytes * u64::from(self.backoff);
         if !is_quiet || database.active_compactions() > 0 {
             return Ok(());
         }
@@ -106,7 +120,7 @@ impl Reclaimer {
     }
 
     /// Rewrites the tables if that is worthwhile. Returns false if it has to be retried.
-    fn compact_garbage(&self) -> Result<bool, EngineError> {
+    fn compact_garbage(&mut self) -> Result<bool, EngineError> {
         let (shared, tree) = (&self.shared, &self.shared.keyspace.tree);
         let table_bytes = tree.disk_space();
         let garbage_bytes =
@@ -114,15 +128,22 @@ impl Reclaimer {
         if garbage_bytes < MIN_GARBAGE_BYTES.max(table_bytes / MAX_REWRITE_FACTOR) {
             return Ok(true);
         }
-        if !has_room(shared, table_bytes.saturating_sub(garbage_bytes)) {
+        let (live_bytes, reserved_bytes) =
+            (table_bytes.saturating_sub(garbage_bytes), self.reserved_bytes);
+        if !has_room(shared, live_bytes + live_bytes / 8, reserved_bytes) {
             return Ok(false);
         }
         shared.flush()?;
         // The flush has queued compactions, and a fjall worker would spin while they wait for ours.
         while shared.pace.sleep(POLL) && shared.database.active_compactions() > 0 {}
         let watched = Arc::clone(shared);
-        let should_cancel =
-            move || watched.pace.is_over() || watched.trickle.is_behind() || !has_room(&watched, 0);
+        let should_cancel = move || {
+            watched.pace.is_over()
+                || watched.trickle.is_behind()
+                || !has_room(&watched, 0, reserved_bytes)
+        };
+        // Dropped last, so that the files are unlinked here and not under the lock that readers take.
+        let _input = tree.current_version();
         let is_done = !should_cancel()
             && cancel::compact_unless(
                 tree,
@@ -131,7 +152,9 @@ impl Reclaimer {
                 should_cancel,
             )
             .map_err(|error| shared.reclaim_failed(&error.into()))?;
+        self.backoff = if is_done { 1 } else { MAX_BACKOFF.min(2 * self.backoff) };
         if is_done {
+            shared.flush()?;
             let (before_bytes, after_bytes) = (table_bytes, tree.disk_space());
             tracing::info!(before_bytes, after_bytes, "reclaimed the space of deleted keys");
         }
@@ -150,9 +173,9 @@ impl Reclaimer {
     }
 }
 
-fn has_room(shared: &Shared, bytes: u64) -> bool {
+fn has_room(shared: &Shared, bytes: u64, reserved_bytes: u64) -> bool {
     let space = RealDisk.space(&shared.dir);
-    space.is_ok_and(|space| space.free > bytes + RESERVED_BYTES.min(space.total / 4))
+    space.is_ok_and(|space| space.free > bytes + reserved_bytes.min(space.total / 4))
 }
 
 #[cfg(test)]

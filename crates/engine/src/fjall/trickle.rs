@@ -38,6 +38,7 @@ const NEWEST_TABLES: usize = 8;
 /// A compaction that handles fewer tombstones, or skips fewer deleted bytes, is considered stuck.
 const MIN_TOMBSTONES_PER_SECOND: u64 = 25_000;
 const MIN_DELETED_BYTES_PER_SECOND: u64 = 8 << 20;
+const MAX_GRACE_S: u64 = 1_800;
 
 /// See the module. Clones are the same.
 #[derive(Clone)]
@@ -88,7 +89,7 @@ impl Trickle {
             let deleted_bytes = keyspace.disk_space().min(tombstones * VALUE_BYTES as u64);
             let grace_s = tombstones / MIN_TOMBSTONES_PER_SECOND
                 + deleted_bytes / MIN_DELETED_BYTES_PER_SECOND;
-            self.0.grace_s.fetch_max(grace_s, Ordering::Relaxed);
+            self.0.grace_s.fetch_max(grace_s.min(MAX_GRACE_S), Ordering::Relaxed);
         } else {
             self.0.grace_s.store(0, Ordering::Release);
         }
@@ -185,7 +186,7 @@ impl CompactionFilter for Compaction {
             if let Some(cancel) = &self.cancel {
                 cancel.check()?;
             }
-            if self.trickle.has_time() {
+            if self.trickle.has_time() && !self.cancel.as_ref().is_some_and(Cancel::is_blocking) {
                 // A table may be gone by now. Failures of the disk reach fjall as well.
                 let _ = self.sync_grown();
                 std::thread::sleep(REST);

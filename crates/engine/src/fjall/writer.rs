@@ -264,6 +264,9 @@ fn watch(shared: &Arc<Shared>) {
     while let Some(turn) = shared.pace.look(LOOK) {
         if watchdog.tick(turn, &shared.trickle) {
             shared.pace.fail(&format!("a batch takes longer than {} s", watchdog.stalled_s));
+        } else if watchdog.stalled_s == PATIENCE {
+            let grace_s = shared.trickle.grace_s();
+            tracing::warn!(grace_s, "writes are waiting for a compaction of deleted keys");
         } else if watchdog.stalled_s == 1 {
             probe(shared);
         }

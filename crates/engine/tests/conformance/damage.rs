@@ -134,6 +134,16 @@ fn a_list_of_tables_that_is_not_the_one_meant_is_damage() {
 }
 
 #[test]
+fn stray_files_are_not_damage() {
+    let folder = with_tables();
+    let create = |name| RealDisk.open(&folder.engine().join(name), Open::CreateNew).expect("room");
+    create("keyspaces/.DS_Store");
+    drop(open(&folder).expect("it opens"));
+    create("._1.jnl");
+    assert!(matches!(open(&folder), Err(EngineError::Failed { .. })));
+}
+
+#[test]
 fn tables_without_what_names_them_are_damage() {
     for missing in ["version", "keyspaces/1/current", "keyspaces/0/current", ".jnl"] {
         let folder = with_tables();

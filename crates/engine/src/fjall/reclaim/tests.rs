@@ -61,7 +61,7 @@ fn a_cancelled_compaction_removes_its_output_and_keeps_concurrent_flushes() {
     };
     let tree = &engine.shared.keyspace.tree;
     assert!(!cancel::compact_unless(tree, 3 * VALUE_BYTES, 0, flush_and_cancel).unwrap());
-    assert_eq!(Reclaimer::new(&engine.shared, 0).replaced_bytes(), 0);
+    assert_eq!(Reclaimer::new(&engine.shared, FjallOptions::default()).replaced_bytes(), 0);
     assert!(cancel::compact_unless(tree, 30 * VALUE_BYTES, 0, || false).unwrap());
     drop(engine);
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
@@ -79,7 +79,7 @@ fn space_returns_without_further_writes_once_no_view_holds_it() {
     until("the tables shrink", &|| engine.shared.keyspace.disk_space() < 12 * VALUE_BYTES);
     assert_eq!(view.rows(keys(0..100), usize::MAX).unwrap().len(), 100);
     drop(view);
-    let files = Reclaimer::new(&engine.shared, 0);
+    let files = Reclaimer::new(&engine.shared, FjallOptions::default());
     until("the old files are removed", &|| files.replaced_bytes() == 0);
     assert_eq!(engine.rows(keys(0..7_000), usize::MAX).unwrap().len(), 5_010);
 }
