@@ -25,7 +25,9 @@
 //! All groups of all nodes do so at the same moments by the wall clock, so that their entries share writes of the log.
 //! A group in which nothing has a deadline proposes nothing by itself. The leader retries a failed time entry. An
 //! entry's time is read after its operations were taken: a deadline that counts from it then counts from no moment
-//! before the request.
+//! before the request. Entries are paced while a backlog of keys expires (`expiry`).
+
+mod expiry;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,6 +44,8 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+pub(crate) use self::expiry::ExpiryPacer;
+use self::expiry::NotBefore;
 use crate::entry::{EntryBody, OPERATION_OVERHEAD, Operation};
 use crate::proposal::{Answer, Proposal, Proposed, give, refuse};
 use crate::replica::{AppliedAt, ReplicaState};
@@ -397,12 +401,15 @@ impl Packer {
     }
 
     /// Runs until the node stops.
-    pub(crate) async fn run(self: Arc<Self>, raft: Raft<TypeConfig, StateMachine>) {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        raft: Raft<TypeConfig, StateMachine>,
+        pacer: ExpiryPacer,
+    ) {
         let _emptying = Emptying(&self);
         let mut gate = self.replica.gate.watch();
         let mut clock: Option<GroupClock> = None;
-        // No time entry before this moment of the monotonic clock.
-        let mut rests_until_us: u64 = 0;
+        let mut not_before = NotBefore::default();
         loop {
             let view = *gate.borrow_and_update();
             let mut pause = None;
@@ -411,25 +418,35 @@ impl Packer {
                 Some(vote) if !self.is_held() && self.may_propose() => {
                     let time_ms = self.group_time(&mut clock, vote);
                     let now_us = self.env.clock.monotonic_us();
-                    let rest = Duration::from_micros(rests_until_us.saturating_sub(now_us));
+                    let until = |at_us: u64| Duration::from_micros(at_us.saturating_sub(now_us));
                     // What a leader applies went through here, so that no deadline comes unseen.
                     let applied = self.replica.progress.applied();
                     let wall_ms = self.env.clock.wall_ms();
                     pause = until_time_entry(applied, time_ms, wall_ms, self.step_ms())
-                        .map(|pause| pause.max(rest));
+                        .map(|pause| pause.max(until(not_before.time_entry_us)));
                     let is_due = pause.is_some_and(|pause| pause.is_zero());
-                    let is_empty = self.queue.lock().waiting.is_empty();
-                    if is_due || !is_empty {
+                    if !self.queue.lock().waiting.is_empty() {
+                        pause = Some(until(not_before.operations_us));
+                    }
+                    if pause.is_some_and(|pause| pause.is_zero()) {
                         self.in_flight.send_replace(true);
                         // `hold` is set before `idle` is asked, and this is the other order: one of
                         // the two sees the other.
                         if !self.is_held() {
                             let (taken, time_ms) = self.take_timed(&mut clock, vote);
-                            let is_needed = is_due || !taken.is_empty();
-                            if is_needed
-                                && !self.propose_one(&raft, taken, time_ms, &mut gate).await
-                            {
-                                rests_until_us = self.env.clock.monotonic_us() + TIME_RETRY_US;
+                            if is_due || !taken.is_empty() {
+                                let is_applied =
+                                    self.propose_one(&raft, taken, time_ms, &mut gate).await;
+                                let ended_us = self.env.clock.monotonic_us();
+                                if is_applied {
+                                    not_before = pacer.after(
+                                        self.replica.progress.applied(),
+                                        now_us,
+                                        ended_us,
+                                    );
+                                } else {
+                                    not_before.time_entry_us = ended_us + TIME_RETRY_US;
+                                }
                             }
                         }
                         self.in_flight.send_replace(false);

@@ -11,6 +11,7 @@ use crate::digest::Maker;
 use crate::group::Group;
 use crate::host::Host;
 use crate::leadership::tell_leadership;
+use crate::packer::ExpiryPacer;
 use crate::weaken::Weaken;
 
 impl Host {
@@ -18,8 +19,12 @@ impl Host {
     pub(crate) fn tend(&self, group: &Arc<Group>, held: bool) {
         let (packer, raft) = (Arc::clone(&group.packer), group.raft.clone());
         let (replica, tasks) = (Arc::clone(&group.replica), self.env.tasks.clone());
+        let pacer = ExpiryPacer {
+            engine: Arc::clone(&self.engine),
+            max_backlog_bytes: self.options.backlog_bytes,
+        };
         self.env.tasks.spawn("packer", OnEnd::Ignore, async move {
-            let packing = AssertUnwindSafe(packer.run(raft)).catch_unwind();
+            let packing = AssertUnwindSafe(packer.run(raft, pacer)).catch_unwind();
             tokio::select! {
                 // However it ended: a part is missing.
                 _ = packing => tasks.request_stop("task packer ended"),

@@ -54,13 +54,16 @@ pub(super) struct Deadlines {
     next_ms: Option<u64>,
     /// A row at the bound was removed: the earliest deadline may be later.
     is_unsure: bool,
+    /// No row is before this key. Many keys can share a millisecond, and a scan from the bound alone would walk over the
+    /// tombstones of all those that earlier entries expired.
+    cursor: Bytes,
 }
 
 impl Deadlines {
     /// Reads the earliest deadline of a prefix.
     pub(super) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
         let next_ms = earliest(engine, key::deadlines_range(prefix))?;
-        Ok(Self { next_ms, is_unsure: false })
+        Ok(Self { next_ms, ..Self::default() })
     }
 
     /// No deadline is before this, milliseconds of shard time; `None`: there is none.
@@ -82,7 +85,7 @@ impl Deadlines {
             && (is_idle || next_ms <= now_ms)
         {
             // Nothing is before the bound, apart from traces of what was there.
-            self.next_ms = earliest(engine, onwards(prefix, next_ms))?;
+            self.next_ms = earliest(engine, self.onwards(prefix, next_ms))?;
             self.is_unsure = false;
         }
         Ok(())
@@ -101,10 +104,13 @@ impl Deadlines {
         let Some(next_ms) = self.next_ms.filter(|next_ms| *next_ms <= now_ms) else {
             return Ok(Vec::new());
         };
-        let later = onwards(prefix, now_ms.saturating_add(1));
-        let reached = key::deadlines_from(prefix, next_ms)..later.start.clone();
+        let later = self.onwards(prefix, now_ms.saturating_add(1));
+        let reached = self.onwards(prefix, next_ms).start..later.start.clone();
         // One more, which tells what comes next.
         let rows = in_place(|| engine.rows(reached, most.saturating_add(1)))?;
+        if let Some((row, _)) = rows.last() {
+            self.cursor = row.clone();
+        }
         let mut due = rows.into_iter().map(due_of).collect::<Result<Vec<Due>, EngineError>>()?;
         self.next_ms = match due.get(most) {
             Some(left) => Some(left.deadline_ms),
@@ -118,6 +124,7 @@ impl Deadlines {
     /// This key, and those that were taken behind it, do not end yet.
     pub(super) fn give_back(&mut self, first: &Due) {
         self.next_ms = Some(first.deadline_ms);
+        self.cursor = key::deadline(&first.physical, first.deadline_ms);
     }
 
     /// A key gets a deadline; it has none now.
@@ -128,7 +135,11 @@ impl Deadlines {
         bytes: u64,
         batch: &mut Batch,
     ) {
-        batch.put(key::deadline(physical, deadline_ms), Ending { bytes }.encode());
+        let row = key::deadline(physical, deadline_ms);
+        if row < self.cursor {
+            self.cursor = row.clone();
+        }
+        batch.put(row, Ending { bytes }.encode());
         if self.next_ms.is_none_or(|next_ms| deadline_ms <= next_ms) {
             self.next_ms = Some(deadline_ms);
             self.is_unsure = false;
@@ -140,11 +151,12 @@ impl Deadlines {
         batch.delete(key::deadline(physical, deadline_ms));
         self.is_unsure |= self.next_ms == Some(deadline_ms);
     }
-}
 
-/// The deadlines of a prefix that are not before a shard time, milliseconds.
-fn onwards(prefix: Prefix, deadline_ms: u64) -> Range<Bytes> {
-    key::deadlines_from(prefix, deadline_ms)..key::deadlines_range(prefix).end
+    /// The deadlines of a prefix that are not before a shard time, milliseconds.
+    fn onwards(&self, prefix: Prefix, deadline_ms: u64) -> Range<Bytes> {
+        let start = key::deadlines_from(prefix, deadline_ms).max(self.cursor.clone());
+        start..key::deadlines_range(prefix).end
+    }
 }
 
 /// The earliest deadline in a range of the index, milliseconds of shard time.
@@ -165,4 +177,27 @@ fn due_of((row, value): Row) -> Result<Due, EngineError> {
 
 fn no_deadline() -> EngineError {
     unreadable("a row among the deadlines is none")
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::MemoryEngine;
+    use annulus_types::{NamespaceId, Token};
+
+    use super::*;
+
+    #[test]
+    fn keys_of_one_millisecond_are_not_scanned_again() {
+        let (engine, prefix) = (MemoryEngine::new(), Prefix(1));
+        let keys = [1, 2, 3, 4, 5].map(|name| key::data(prefix, NamespaceId(0), Token(0), &[name]));
+        let (mut deadlines, mut batch) = (Deadlines::default(), Batch::default());
+        keys.iter().for_each(|key| deadlines.set(key, 7, 0, &mut batch));
+        engine.apply(batch).unwrap();
+        // The rows stay in the engine in place of their tombstones, so a scan that passes them returns them.
+        for expected in keys.chunks(2) {
+            let due = deadlines.take_due(&engine, prefix, 7, 2).unwrap();
+            assert_eq!(due.into_iter().map(|due| due.physical).collect::<Vec<_>>(), expected);
+        }
+        assert_eq!(deadlines.next_ms(), None);
+    }
 }

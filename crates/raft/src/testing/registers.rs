@@ -22,6 +22,8 @@ const PREFIX: Prefix = Prefix(1);
 
 /// The register that ends by itself.
 pub(super) const ENDS: &str = "ends";
+/// While this register exists, [`ENDS`] stays due, like more keys than an entry can expire.
+pub(super) const BACKLOG: &str = "backlog";
 
 /// See the module.
 pub(super) struct Registers(pub(super) Arc<dyn Engine>);
@@ -70,7 +72,9 @@ impl Machine for Registers {
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
-        if self.ends_ms()?.is_some_and(|ends_ms| ends_ms <= at.group_time_ms) {
+        if self.ends_ms()?.is_some_and(|ends_ms| ends_ms <= at.group_time_ms)
+            && self.0.get(&[&row_of(BACKLOG.as_bytes())])? == [None]
+        {
             batch.delete(row_of(ENDS.as_bytes()));
         }
         let mut replies = Vec::with_capacity(operations.len());

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::cluster::{LONG, TestCluster, ms, pass, until};
 use super::node::End;
-use super::registers::ENDS;
+use super::registers::{BACKLOG, ENDS};
 use crate::gate::Core;
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
@@ -65,6 +65,22 @@ async fn entries_with_operations_make_time_entries_superfluous() {
         cluster.propose(1, "x", value, LONG).await.expect("the cluster works");
     }
     assert_eq!(cluster.applied(1).index - first, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expiry_backlog_gets_spaced_time_entries_that_delay_no_write() {
+    let cluster = Box::pin(TestCluster::new(3, 308, Weakened::default())).await;
+    cluster.propose(1, BACKLOG, 1, LONG).await.expect("the cluster works");
+    end_after(&cluster, 0).await;
+    let (first, begun) = (cluster.applied(1).index, Instant::now());
+    cluster.group(1).replica.progress.wait_applied(first + 50).await;
+    let expiring = begun.elapsed();
+    for value in 0..50 {
+        cluster.propose(1, "x", value, LONG).await.expect("the cluster works");
+    }
+    // The time is simulated.
+    let writing = begun.elapsed() - expiring;
+    assert!(expiring > 5 * writing, "50 time entries took {expiring:?}, 50 writes {writing:?}");
 }
 
 #[tokio::test(start_paused = true)]
