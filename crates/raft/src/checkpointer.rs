@@ -25,7 +25,6 @@ use std::time::Duration;
 use annulus_wal::StreamId;
 use tokio::time::{Instant, sleep};
 
-use crate::disk_room::DiskRoom;
 use crate::group::Group;
 use crate::host::Host;
 use crate::machine::Machine;
@@ -118,8 +117,7 @@ impl Checkpointer {
             host.verify_checkpoint(group).await;
         }
         let (started, log_bytes) = (Instant::now(), host.wal.stats().bytes_written);
-        let is_paused = self.pause.as_ref().is_some_and(|pause| pause.is_active(log_bytes))
-            && !host.disk_room.is_at_most(DiskRoom::Little);
+        let is_paused = self.pause.as_ref().is_some_and(|pause| pause.is_active(log_bytes));
         let segment = host.oldest_wanted_segment().filter(|_| !is_paused);
         let mut exported_bytes = 0;
         for group in groups {

@@ -33,7 +33,8 @@ pub(crate) fn open_engine(
     }
     let dir = options.data_dir.join(format!("engine-{}", options.engine));
     let memory = options.memory.engine;
-    // The log of sled is cut only behind checkpoint files, so its engine is never the only copy.
+    // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay absent, and the
+    // quarantined directory remains for repair.
     if is_only && options.engine != EngineKind::Sled {
         let opened = annulus_engine::open(options.engine, &dir, memory);
         let advice =

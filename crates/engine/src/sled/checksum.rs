@@ -8,7 +8,8 @@
 //! ```
 //!
 //! A database that matches it is the result of a prefix of the batches, and the log supplies the rest. A database
-//! without the row is new or from an earlier release, and gets it when it is opened.
+//! without the row is new or from an earlier release, and gets it when it is opened. Writes by such a release after a
+//! downgrade look like damage, so the next upgrade rebuilds the engine.
 
 use std::io;
 
