@@ -1,6 +1,8 @@
 //! Nodes tell each other the addresses that they advertise, not those that they listen on: with a proxy there,
 //! all that they say to each other goes through it, and a leader that is cut off there is replaced.
 
+#![cfg(target_os = "linux")]
+
 use std::path::Path;
 use std::time::Duration;
 

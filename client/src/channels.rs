@@ -243,6 +243,15 @@ impl Channels {
         self.link(to, REDIAL).await.is_ok()
     }
 
+    /// Drops an identified connection to `addr`, so that the address is resolved again.
+    pub(crate) fn disconnect(&self, addr: &str) {
+        for connection in self.working() {
+            if connection.addr == addr && connection.identified().is_some() {
+                connection.traffic.close();
+            }
+        }
+    }
+
     /// The addresses of the working connections to `cluster`; with `node`, only those that lead to it.
     pub(crate) fn connected(
         &self,
@@ -253,6 +262,13 @@ impl Channels {
             |it: &Identity| Some(it.cluster) == cluster && (node.is_none() || it.node == node);
         let fitting = self.working().into_iter().filter(|it| it.identified().is_some_and(fits));
         fitting.map(|it| it.addr.clone()).collect()
+    }
+
+    /// Whether the node at `addr` is known to be of an older release.
+    pub(crate) fn is_legacy(&self, addr: &str) -> bool {
+        self.working()
+            .iter()
+            .any(|it| it.addr == addr && it.identified().is_some_and(|it| it.is_legacy))
     }
 
     pub(crate) fn has_fast_connection(&self) -> bool {
@@ -371,7 +387,7 @@ fn unconnected(addr: &str) -> Failure {
     Failure::Delayed(format!("no connection to {addr} in time"))
 }
 
-fn late(addr: &str) -> Error {
+pub(crate) fn late(addr: &str) -> Error {
     Error::unknown(ErrorKind::DeadlineExceeded { stage: format!("waiting for {addr}") })
 }
 

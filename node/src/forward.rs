@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_client::Client;
+use annulus_peers::PEER_FORWARDING;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::Host;
@@ -59,7 +60,7 @@ impl Network for ByNodeId {
 /// Forwards the calls of clients that have no routing table.
 pub(crate) struct Forwarder {
     env: Env,
-    own: NodeId,
+    host: Weak<Host>,
     tables: Arc<Tables>,
     client: OnceCell<Client>,
     /// For calls that wait, KiB.
@@ -79,7 +80,7 @@ impl Forwarder {
         let room = Semaphore::new(room_bytes / 1_024);
         Self {
             env,
-            own: host.options().own.info.id,
+            host: Arc::downgrade(host),
             tables: Arc::clone(tables),
             client: OnceCell::new(),
             room,
@@ -88,12 +89,18 @@ impl Forwarder {
 
     async fn client(&self, limit: Duration) -> Result<&Client, annulus_client::Error> {
         let connect = || async {
-            let Some(table) = self.tables.current() else {
+            let (Some(table), Some(host)) = (self.tables.current(), self.host.upgrade()) else {
                 let reason = "the routing table is on its way to this node".to_owned();
                 return Err(Error::not_ready(reason).into());
             };
-            let others = table.nodes.iter().map(|node| node.id).filter(|id| *id != self.own);
-            let endpoints = std::iter::once(self.own).chain(others).map(name_of);
+            // The first reply decides the client's cluster, so only verified peer addresses are asked.
+            let own = host.options().own.info.id;
+            let is_verified = |id: &NodeId| {
+                host.abilities(*id).is_some_and(|it| it.features & PEER_FORWARDING != 0)
+            };
+            let others =
+                table.nodes.iter().map(|node| node.id).filter(|id| *id != own && is_verified(id));
+            let endpoints = std::iter::once(own).chain(others).map(name_of);
             Client::builder()
                 .env(self.env.clone())
                 .inside_node(name_of)

@@ -16,6 +16,8 @@ pub(super) struct Identity {
     pub(super) cluster: ClusterId,
     /// `None` from an older release.
     pub(super) node: Option<NodeId>,
+    /// The node is of a release that knows neither probes nor work timeouts.
+    pub(super) is_legacy: bool,
     /// The peers that answered the node's pings at that moment.
     pub(super) live_peers: Vec<NodeId>,
 }
@@ -31,7 +33,12 @@ pub(super) async fn probe(channel: Channel) -> Result<Identity, Error> {
         text.unwrap_or_default().split(',').filter_map(|id| id.parse().ok().map(NodeId))
     };
     let (node, live_peers) = (ids(metadata::NODE).next(), ids(metadata::LIVE_PEERS).collect());
-    Ok(Identity { cluster: cluster_of(&reply.get_ref().cluster_id)?, node, live_peers })
+    Ok(Identity {
+        cluster: cluster_of(&reply.get_ref().cluster_id)?,
+        node,
+        is_legacy: node.is_none(),
+        live_peers,
+    })
 }
 
 /// The id of a node that does not put it into its reply to a probe.

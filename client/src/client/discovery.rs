@@ -134,6 +134,11 @@ impl Inner {
                 if channels.reaches(to).await {
                     break;
                 }
+                // It may lead to the wrong node only for now. A user's endpoint stays: it carries the forwarded calls.
+                let is_endpoint = cache.lock().endpoints().contains(&addr);
+                if !is_endpoint || cache.lock().is_forwarder() {
+                    channels.disconnect(&addr);
+                }
                 drop(channels);
                 tokio::time::sleep(pause).await;
             }

@@ -13,9 +13,11 @@ use annulus_types::{Error, ErrorKind, TableVersion, Token};
 use super::Inner;
 use super::named::Name;
 use crate::calls::Call;
-use crate::channels::{Deadline, Letter, Limits};
+use crate::channels::{Deadline, Letter, Limits, late};
 use crate::retry::{Access, Failure, Retry, Shares, Step};
 use crate::routes::{Target, Want};
+
+const DETOUR_RECHECK: Duration = Duration::from_secs(1);
 
 /// How far a call has come.
 pub(super) struct Course {
@@ -201,7 +203,13 @@ impl Inner {
             return Some(Target { addr: addr.unwrap_or(target.addr), ..target });
         }
         let failed = last.filter(|last| last.is_detour).map(|last| last.addr.as_str());
-        Some(cache.detour(target, &self.channels.connected(cache.cluster(), None), failed, now_us))
+        // An older release would forward to the same advertised address, so it is the last choice.
+        let mut connected = self.channels.connected(cache.cluster(), None);
+        let is_current = |addr: &String| !self.channels.is_legacy(addr);
+        if connected.iter().any(is_current) {
+            connected.retain(is_current);
+        }
+        Some(cache.detour(target, &connected, failed, now_us))
     }
 
     /// The node to ask after `last` did not serve, with routes fetched if they must be.
@@ -251,7 +259,13 @@ impl Inner {
         };
         let to = self.cache.lock().destination(target);
         let answer = if target.is_detour {
-            self.channels.carry_alone(to, &letter, limit).await?
+            tokio::select! {
+                biased;
+                answer = self.channels.carry_alone(to, &letter, limit) => answer?,
+                () = self.detour_obsolete(target), if letter.repeatable => {
+                    return Err(Failure::Silent(late(&target.addr)));
+                }
+            }
         } else {
             self.channels.carry(to, &letter, limit).await?
         };
@@ -268,6 +282,18 @@ impl Inner {
             self.elected.notify_waiters();
         }
         Ok(output)
+    }
+
+    /// Resolves when a detour through an older release can be replaced by a direct call. Such a node forwards over
+    /// client addresses, and may spend the whole deadline failing to.
+    async fn detour_obsolete(&self, target: &Target) {
+        loop {
+            tokio::time::sleep(DETOUR_RECHECK).await;
+            let is_bypassed = self.cache.lock().is_bypassed(target.node, self.now_us());
+            if !is_bypassed && self.channels.is_legacy(&target.addr) {
+                return;
+            }
+        }
     }
 
     /// Repairs the routes by what a failure tells. Returns whether it told whom to ask instead.

@@ -77,8 +77,11 @@ impl RouteCache {
         failed: Option<&str>,
         now_us: u64,
     ) -> Target {
-        let known = if connected.is_empty() { self.endpoints() } else { connected };
-        let others: Vec<_> = known.iter().filter(|addr| Some(addr.as_str()) != failed).collect();
+        let is_other = |addr: &&String| Some(addr.as_str()) != failed;
+        let mut others: Vec<&String> = connected.iter().filter(is_other).collect();
+        if others.is_empty() {
+            others = self.endpoints.iter().filter(is_other).collect();
+        }
         // The clock spreads the calls, even if it advances by whole milliseconds.
         let turn = usize::try_from((now_us + now_us / 1_000) % 65_536).unwrap_or_default();
         match others.get(turn % others.len().max(1)).copied().or(connected.first()) {

@@ -371,3 +371,10 @@ fn a_failing_endpoint_takes_turns_with_the_advertised_address() {
     assert_eq!(cache.detour(target(1), &[], Some("tunnel:1"), 0), target(1));
     assert_eq!(cache.detour(target(1), &cache.endpoints, Some("tunnel:1"), 0).addr, "tunnel:1");
 }
+
+#[test]
+fn unconnected_endpoints_are_tried_when_the_connected_one_fails() {
+    let mut cache = cache(Some(1));
+    cache.endpoints = vec!["a:1".to_owned(), "b:1".to_owned()];
+    assert_eq!(cache.detour(target(1), &cache.endpoints[..1], Some("a:1"), 0).addr, "b:1");
+}

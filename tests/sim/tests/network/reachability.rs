@@ -123,3 +123,14 @@ async fn a_lost_majority_is_still_reported_as_no_quorum() {
         futures_util::future::join_all(cluster.keys.iter().map(&put)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_address_is_used_again_once_it_leads_to_the_right_node() {
+    let cluster = Cluster::default().start().await;
+    let wan = Wan::to(&cluster);
+    wan.shape().addresses.insert(addr(2), Finds::Address(addr(3)));
+    let client = wan.client().connect().await.unwrap();
+    client.put(cluster.keys[1].clone(), "v").await.unwrap();
+    wan.shape().addresses.clear();
+    client.get(cluster.keys[1].clone()).from_node(NodeId(2)).await.unwrap();
+}
