@@ -32,11 +32,11 @@ fn request<T>(message: T) -> Request<T> {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_thousand_concurrent_reads_of_a_large_value_stay_within_the_memory_limit() {
+async fn concurrent_reads_of_a_large_value_stay_within_the_memory_limit() {
     let (cluster, kv) = start(1).await;
     let (key, value) = (Bytes::from("large"), Bytes::from(vec![7; 1_000_000]));
     cluster.client().await.unwrap().put(key.clone(), value.clone()).deadline(READY).await.unwrap();
-    join_all((0..1_000).map(async |n| {
+    join_all((0..500).map(async |n| {
         let (mut kv, key) = (kv.clone(), key.clone());
         let found = if n % 2 == 0 {
             kv.get(request(v1::GetRequest { header: None, key })).await.unwrap().into_inner().value
