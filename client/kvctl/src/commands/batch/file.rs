@@ -93,6 +93,15 @@ pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)
     Ok(parser.steps)
 }
 
+/// Reads a record of the form `["delete", "k"]`, which released versions accept, and returns its length.
+fn positional(text: &str) -> Option<(Record, usize)> {
+    let mut arrays = serde_json::Deserializer::from_str(text).into_iter::<Vec<serde_json::Value>>();
+    let fields = arrays.next()?.ok().filter(|fields| fields.len() <= 4)?;
+    let third = if fields.first()? == "expect_version" { "version" } else { "value" };
+    let object = ["op", "key", third, "ttl"].into_iter().zip(fields).collect();
+    Some((serde_json::from_value(object).ok()?, arrays.byte_offset()))
+}
+
 fn error_at(line: usize, why: &str) -> Error {
     Error::bad_request("file", format!("line {line}: {why}"))
 }
@@ -122,6 +131,9 @@ impl Parser<'_> {
     }
 
     fn array(&mut self) -> Result<(), Error> {
+        if let Some((record, bytes)) = positional(self.rest) {
+            return self.push(record, bytes);
+        }
         let first_line = self.line;
         self.advance(1);
         if self.peek() != Some(']') {
@@ -144,13 +156,17 @@ impl Parser<'_> {
         let mut records = serde_json::Deserializer::from_str(self.rest).into_iter::<Record>();
         let record =
             records.next().filter(|_| is_object).ok_or_else(|| self.expected("an object"))?;
-        let step = record.map_err(|error| self.explain(&error))?.into_step(self.encoding);
+        self.push(record.map_err(|error| self.explain(&error))?, records.byte_offset())
+    }
+
+    fn push(&mut self, record: Record, bytes: usize) -> Result<(), Error> {
+        let step = record.into_step(self.encoding);
         // A whole array may be on one line, so the line alone does not identify the operation.
         let number = self.steps.len() + 1;
         let step =
             step.map_err(|why| error_at(self.line, &format!("operation {number}: {why}")))?;
         self.steps.push((self.line, step));
-        self.advance(records.byte_offset());
+        self.advance(bytes);
         Ok(())
     }
 
@@ -214,6 +230,14 @@ mod tests {
         let op: String = op.chars().map(|c| pick(random, &[c, c.to_ascii_uppercase()])).collect();
         (object["op"], object["key"]) = (op.into(), key.into());
         (step, object)
+    }
+
+    #[test]
+    fn positional_records_stay_accepted() {
+        let file = br#"["put", "k", "v", null] ["expect_version", "k", 7]"#;
+        let steps = parse(file, Encoding::from_flags(false, false).unwrap()).unwrap();
+        let put = Step::Put("k".into(), "v".into(), None);
+        assert_eq!(steps, [(1, put), (1, Step::ExpectVersion("k".into(), Revision(7)))]);
     }
 
     #[test]
