@@ -356,6 +356,13 @@ impl Group {
         }
     }
 
+    /// Whether this replica has heard from a leader within `span`, even one missing from its membership.
+    #[must_use]
+    pub fn has_heard_leader(&self, span: Duration) -> bool {
+        let (now, heard) = (self.env.clock.boot(), self.replica.promises.heard());
+        heard.is_some_and(|heard| now.since(heard.at) <= span)
+    }
+
     pub(crate) fn not_leader(&self) -> Error {
         let leader = self.replica.believed_leader();
         let other = leader.filter(|(id, _)| *id != self.replica.me).map(|(_, node)| node);
