@@ -52,6 +52,30 @@ async fn concurrent_reads_of_a_large_value_stay_within_the_memory_limit() {
 }
 
 #[tokio::test]
+async fn a_pipeline_that_is_not_read_does_not_block_other_clients() {
+    let (cluster, mut kv) = start(1).await;
+    let client = cluster.client().await.unwrap();
+    client.put("large", vec![7; 1_000_000]).deadline(READY).await.unwrap();
+    let call =
+        Some(v1::pipeline_call::Call::Get(v1::GetRequest { header: None, key: "large".into() }));
+    let sections = (0..100).map(|id| v1::PipelineSection {
+        header: None,
+        calls: vec![v1::PipelineCall { id, limit_ms: 60_000, op: None, call: call.clone() }],
+    });
+    let requests = tokio_stream::once(v1::PipelineRequest { sections: sections.collect() });
+    let mut stalled = kv.pipeline(requests).await.unwrap().into_inner();
+    for _ in 0..20 {
+        assert!(client.get("large").deadline(READY).await.unwrap().value.is_some());
+    }
+    let mut found = 0;
+    while let Some(reply) = stalled.message().await.unwrap() {
+        let answers = reply.answers.into_iter().filter_map(|it| it.answer);
+        found += answers.filter(|it| matches!(it, v1::pipeline_answer::Answer::Found(_))).count();
+    }
+    assert_eq!(found, 100);
+}
+
+#[tokio::test]
 async fn a_stock_client_with_gzip_pages_through_a_large_multi_get() {
     let (cluster, kv) = start(3).await;
     let mut kv = kv.send_compressed(CompressionEncoding::Gzip);

@@ -3,10 +3,14 @@
 //!
 //! Bounded: at most [`RUNNING_MOST`] jobs run at once, and each ends with the value with which it has
 //! [`ROOM_BYTES`]. Keys left out are read again.
+//!
+//! A job that has to wait becomes a task. The stream is not polled while its client is not reading, and an unpolled job
+//! would keep its disk reader from every other client.
 
 use std::collections::VecDeque;
+use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use annulus_proto::convert::{Header, header_of};
@@ -14,9 +18,9 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_types::Error;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::FutureExt as _;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::kv::budget::{ReplyBudget, Reservation};
@@ -59,12 +63,12 @@ pub(super) struct Reads {
     readers: Arc<Readers>,
     budget: ReplyBudget,
     waiting: VecDeque<(Arc<Batch>, Part)>,
-    running: FuturesUnordered<BoxFuture<'static, Done>>,
+    running: JoinSet<Done>,
 }
 
 impl Reads {
     pub(super) fn new(readers: Arc<Readers>, budget: ReplyBudget) -> Self {
-        Self { readers, budget, waiting: VecDeque::new(), running: FuturesUnordered::new() }
+        Self { readers, budget, waiting: VecDeque::new(), running: JoinSet::new() }
     }
 
     /// Begins reads that share a header. Returns those that are refused at once.
@@ -109,19 +113,31 @@ impl Reads {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<(Vec<Read>, Option<Reservation>)>> {
-        while self.running.len() < RUNNING_MOST
-            && let Some((batch, part)) = self.waiting.pop_front()
-        {
-            self.running.push(Box::pin(read(
-                Arc::clone(&self.readers),
-                self.budget.clone(),
-                batch,
-                part,
-            )));
+        let done = ready!(self.poll_done(cx));
+        Poll::Ready(done.map(|(batch, told, held)| (self.told(&batch, told), held)))
+    }
+
+    fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<Option<Done>> {
+        loop {
+            // Finished jobs come first: they hold reply memory.
+            match self.running.poll_join_next(cx) {
+                Poll::Ready(Some(Ok(done))) => return Poll::Ready(Some(done)),
+                Poll::Ready(Some(Err(error))) if error.is_panic() => {
+                    resume_unwind(error.into_panic())
+                }
+                Poll::Pending if self.running.len() >= RUNNING_MOST => return Poll::Pending,
+                _ => {}
+            }
+            let Some((batch, part)) = self.waiting.pop_front() else {
+                return if self.running.is_empty() { Poll::Ready(None) } else { Poll::Pending };
+            };
+            let mut job =
+                Box::pin(read(Arc::clone(&self.readers), self.budget.clone(), batch, part));
+            if let Some(done) = job.as_mut().now_or_never() {
+                return Poll::Ready(Some(done));
+            }
+            self.running.spawn(job);
         }
-        self.running
-            .poll_next_unpin(cx)
-            .map(|done| done.map(|(batch, told, held)| (self.told(&batch, told), held)))
     }
 
     fn told(&mut self, batch: &Arc<Batch>, told: Vec<Told>) -> Vec<Read> {
