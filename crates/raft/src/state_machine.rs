@@ -226,7 +226,10 @@ impl StateMachine {
     }
 
     async fn apply_opened(&mut self, id: LogId, opened: Opened) -> io::Result<Reply> {
-        let long_work = self.long_work.clone().filter(|_| opened.is_long());
+        // While keys are overdue, even an empty entry expires a thousand of them.
+        let last = self.replica.progress.applied();
+        let is_expiring = last.next_end_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
+        let long_work = self.long_work.clone().filter(|_| is_expiring || opened.is_long());
         match long_work {
             Some(long_work) => long_work.run(|| self.apply_one(id, opened)).await,
             None => self.apply_one(id, opened),
