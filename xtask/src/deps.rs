@@ -121,8 +121,12 @@ const NODE: &[&str] = &[
 const NEVER_USED: &[&str] = &["annulus-sim", "annulus-xtask"];
 
 /// Families of external crates, and the one package of ours that may name them.
-const HELD: &[(&str, &str)] =
-    &[("openraft", "annulus-raft"), ("fjall", "annulus-engine"), ("sled", "annulus-engine")];
+const HELD: &[(&str, &str)] = &[
+    ("openraft", "annulus-raft"),
+    ("fjall", "annulus-engine"),
+    ("lsm-tree", "annulus-engine"),
+    ("sled", "annulus-engine"),
+];
 
 /// Pre-releases whose parts ask for each other by caret: without an exact version of every part
 /// cargo may combine parts of different releases.
