@@ -7,10 +7,12 @@
 //! A node tells every replica that its folder holds. One that is not open (it is damaged, its state is lost,
 //! it is being destroyed) has a reason in `halted`, no role, and nothing else: it leads and serves nothing.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::Host;
+use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NodeInfo, ReplicaId};
 
 use crate::relay::passed_on;
@@ -30,7 +32,12 @@ impl Node {
             let reason = "this node belongs to no cluster yet".to_owned();
             return Err(Error::not_ready(reason));
         };
-        let mut nodes = vec![self.own_status()];
+        let mut own = in_place(|| self.own_status());
+        if self.is_leaving.load(Ordering::Relaxed) {
+            // `can-stop` must not count on the replicas of a node that is shutting down.
+            own.replicas.iter_mut().for_each(|replica| replica.leader = None);
+        }
+        let mut nodes = vec![own];
         let table = self.tables.annotated(&host);
         let mut overview = None;
         if !local {
@@ -51,7 +58,8 @@ impl Node {
             (None, Lead::Unknown) => None,
         };
         let manager = match (&overview, host.group(GroupId::MANAGER)) {
-            (_, Some(group)) => group
+            (Some(overview), _) => overview.manager.clone(),
+            (None, Some(group)) => group
                 .status()
                 .members
                 .iter()
@@ -61,7 +69,6 @@ impl Node {
                     v1::MemberRoute::from(&MemberRoute { node, replica, role })
                 })
                 .collect(),
-            (Some(overview), None) => overview.manager.clone(),
             (None, None) => Vec::new(),
         };
         let table = table.as_ref().map(v1::RoutingTable::from);
