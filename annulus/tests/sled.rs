@@ -1,5 +1,7 @@
 //! A single node on sled cuts its log, and loses nothing when sled comes back old, empty or corrupt.
 
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
 use std::path::Path;
 
 use annulus_harness::cluster::{Cluster, Layout, READY};
