@@ -12,10 +12,8 @@ use std::path::Path;
 use annulus_client::Error;
 use annulus_runtime::{OnEnd, RealDisk, Tasks, disk};
 use annulus_types::limits;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-
-const BASE64_DIGITS: &[u8; 64] =
-    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// More than anybody answers to a question.
 const LINE_BYTES: u64 = 1024;
@@ -52,8 +50,11 @@ impl Encoding {
     pub fn decode(self, field: &str, text: &str) -> Result<Bytes, Error> {
         let decoded = match self {
             Self::Text => Ok(text.as_bytes().to_vec()),
-            Self::Hex => hex_decode(text),
-            Self::Base64 => base64_decode(text),
+            Self::Hex => hex::decode(text)
+                .map_err(|_| "expected pairs of hexadecimal digits (0-9, a-f)".to_owned()),
+            Self::Base64 => BASE64_STANDARD.decode(text).map_err(|error| {
+                format!("expected base64 (A-Z, a-z, 0-9, + and /, padded with =): {error}")
+            }),
         };
         decoded.map(Bytes::from).map_err(|why| Error::bad_request(field, why))
     }
@@ -89,9 +90,9 @@ impl Encoding {
     pub fn show(self, bytes: &[u8]) -> (String, bool) {
         match (self, printable(bytes)) {
             (Self::Text, Some(text)) => (text.to_owned(), false),
-            (Self::Text, None) => (base64_encode(bytes), true),
-            (Self::Hex, _) => (hex_encode(bytes), false),
-            (Self::Base64, _) => (base64_encode(bytes), false),
+            (Self::Text, None) => (BASE64_STANDARD.encode(bytes), true),
+            (Self::Hex, _) => (hex::encode(bytes), false),
+            (Self::Base64, _) => (BASE64_STANDARD.encode(bytes), false),
         }
     }
 }
@@ -127,7 +128,7 @@ pub fn unseen(bytes: &[u8]) -> Option<&'static str> {
 pub fn json_forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(base64_encode(bytes))),
+        Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),
     }
 }
 
@@ -248,85 +249,6 @@ async fn read_aside(
     }
 }
 
-fn hex_encode(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn hex_decode(text: &str) -> Result<Vec<u8>, String> {
-    if !text.len().is_multiple_of(2) {
-        return Err("hexadecimal digits come in pairs".to_owned());
-    }
-    let digit = |byte: u8| {
-        char::from(byte)
-            .to_digit(16)
-            .ok_or_else(|| "not only hexadecimal digits (0-9, a-f)".to_owned())
-    };
-    text.as_bytes()
-        .chunks_exact(2)
-        .map(|pair| Ok((digit(pair[0])? * 16 + digit(pair[1])?) as u8))
-        .collect()
-}
-
-/// Base64 with the standard alphabet and padding.
-#[must_use]
-pub fn base64_encode(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let byte = |at: usize| chunk.get(at).copied().unwrap_or(0);
-        let bits = u32::from_be_bytes([0, byte(0), byte(1), byte(2)]);
-        for position in 0..4 {
-            // n bytes fill n + 1 digits; the rest of the four is padding.
-            if position <= chunk.len() {
-                let digit = (bits >> (18 - 6 * position)) & 63;
-                text.push(char::from(BASE64_DIGITS[digit as usize]));
-            } else {
-                text.push('=');
-            }
-        }
-    }
-    text
-}
-
-fn base64_decode(text: &str) -> Result<Vec<u8>, String> {
-    let raw = text.as_bytes();
-    let padding = raw.iter().rev().take_while(|&&digit| digit == b'=').count();
-    if !raw.len().is_multiple_of(4) || padding > 2 {
-        return Err("base64 comes in groups of four digits, the last one padded with =".to_owned());
-    }
-    let mut bytes = Vec::with_capacity(raw.len() / 4 * 3);
-    for chunk in raw[..raw.len() - padding].chunks(4) {
-        let mut bits = 0u32;
-        for &digit in chunk {
-            let value = base64_value(digit).ok_or_else(|| {
-                "not only base64 digits (A-Z, a-z, 0-9, + and /, = at the end)".to_owned()
-            })?;
-            bits = (bits << 6) | value;
-        }
-        // n digits hold n - 1 bytes; the bits that are left over belong to no byte.
-        bits <<= 6 * (4 - chunk.len());
-        let [_, first, second, third] = bits.to_be_bytes();
-        let group = [first, second, third];
-        let (whole, left_over) = group.split_at(chunk.len() - 1);
-        if left_over.iter().any(|&byte| byte != 0) {
-            return Err("the last base64 digit has bits that belong to no byte".to_owned());
-        }
-        bytes.extend_from_slice(whole);
-    }
-    Ok(bytes)
-}
-
-fn base64_value(digit: u8) -> Option<u32> {
-    let value = match digit {
-        b'A'..=b'Z' => digit - b'A',
-        b'a'..=b'z' => digit - b'a' + 26,
-        b'0'..=b'9' => digit - b'0' + 52,
-        b'+' => 62,
-        b'/' => 63,
-        _ => return None,
-    };
-    Some(u32::from(value))
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_types::ErrorKind;
@@ -334,42 +256,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn base64_matches_the_examples_of_its_standard() {
-        for (bytes, text) in [
-            ("", ""),
-            ("f", "Zg=="),
-            ("fo", "Zm8="),
-            ("foo", "Zm9v"),
-            ("foob", "Zm9vYg=="),
-            ("fooba", "Zm9vYmE="),
-            ("foobar", "Zm9vYmFy"),
+    fn accepts_standard_base64_and_hex_in_either_case() {
+        for (encoding, text, bytes) in [
+            (Encoding::Base64, "", &b""[..]),
+            (Encoding::Base64, "Zg==", b"f"),
+            (Encoding::Base64, "+/8=", b"\xfb\xff"),
+            (Encoding::Hex, "", b""),
+            (Encoding::Hex, "00fFA9", b"\x00\xff\xa9"),
         ] {
-            assert_eq!(base64_encode(bytes.as_bytes()), text);
-            assert_eq!(base64_decode(text), Ok(bytes.as_bytes().to_vec()), "{text}");
+            assert_eq!(encoding.decode("value", text).as_deref(), Ok(bytes), "{text}");
         }
-    }
-
-    #[test]
-    fn both_codecs_return_every_byte_at_every_position() {
-        let all: Vec<u8> = (0..=255).collect();
-        for start in 0..3 {
-            for end in [253, 254, 255, 256] {
-                let bytes = &all[start..end];
-                assert_eq!(base64_decode(&base64_encode(bytes)), Ok(bytes.to_vec()));
-                assert_eq!(hex_decode(&hex_encode(bytes)), Ok(bytes.to_vec()));
-            }
-        }
-        assert_eq!(hex_decode("00fFA9"), Ok(vec![0, 255, 0xa9]));
     }
 
     #[test]
     fn what_no_encoder_writes_is_refused() {
         for bad in ["Zg", "Zg=", "Z===", "====", "Zh==", "Zm9=", "Zg==Zg==", "Zm-v", "Zm v", "Zmé"]
         {
-            assert!(base64_decode(bad).is_err(), "{bad}");
+            assert!(Encoding::Base64.decode("value", bad).is_err(), "{bad}");
         }
         for bad in ["0", "0g", "+1", "0x", " 1", "é"] {
-            assert!(hex_decode(bad).is_err(), "{bad}");
+            assert!(Encoding::Hex.decode("value", bad).is_err(), "{bad}");
         }
     }
 

@@ -183,8 +183,7 @@ fn different_files(told: &v1::ReplicaDigest, leader: &v1::ReplicaDigest) -> BTre
 }
 
 fn hex(digest: &Bytes) -> Option<String> {
-    let bytes = <[u8; 16]>::try_from(&digest[..]).ok()?;
-    Some(format!("{:032x}", u128::from_be_bytes(bytes)))
+    (digest.len() == 16).then(|| hex::encode(digest))
 }
 
 fn answer(format: Format, views: &[GroupView], shard: Option<u64>) -> Answer {
