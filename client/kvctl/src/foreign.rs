@@ -128,28 +128,8 @@ fn argument(word: &str, line: &[&str]) -> Option<String> {
 /// The name that a word was probably meant to be: at most a third of its letters are wrong.
 pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let most = word.chars().count().div_ceil(3).min(3);
-    let near = names.into_iter().map(|name| (distance(word, name), name));
+    let near = names.into_iter().map(|name| (strsim::osa_distance(word, name), name));
     near.filter(|(far, _)| *far <= most).min().map(|(_, name)| name)
-}
-
-/// How many letters must be changed, added, left out or exchanged with their neighbour.
-fn distance(one: &str, other: &str) -> usize {
-    let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
-    let mut rows = vec![(0..=other.len()).collect::<Vec<usize>>()];
-    for i in 1..=one.len() {
-        let mut row = vec![i];
-        for j in 1..=other.len() {
-            let wrong = usize::from(one[i - 1] != other[j - 1]);
-            let mut least =
-                (rows[i - 1][j - 1] + wrong).min(rows[i - 1][j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && one[i - 1] == other[j - 2] && one[i - 2] == other[j - 1] {
-                least = least.min(rows[i - 2][j - 2] + 1);
-            }
-            row.push(least);
-        }
-        rows.push(row);
-    }
-    rows[one.len()][other.len()]
 }
 
 #[cfg(test)]
