@@ -222,7 +222,7 @@ fn all_problems_are_told_at_once() {
     assert_eq!(found, BTreeSet::from(expected));
     assert_eq!(errors.problems.len(), expected.len(), "{errors}");
     assert_eq!(errors.to_string().lines().count(), expected.len(), "{errors}");
-    for told in ["ANNULUS_INSECURE gives \"maybe\"", "as in 100ms, got \"100\"", "as in 16MiB"] {
+    for told in ["ANNULUS_INSECURE gives \"maybe\"", "100ms for milliseconds", "as in 16MiB"] {
         assert!(errors.to_string().contains(told), "{told}: {errors}");
     }
 }
@@ -478,44 +478,6 @@ fn the_docs_cover_every_setting() {
         "| `wal.segment-bytes` | `\"16MiB\"` |  | `ANNULUS_WAL_SEGMENT_BYTES` | ",
     ] {
         assert!(docs.contains(row), "{row}\n{docs}");
-    }
-}
-
-#[test]
-fn units_are_read_and_written() {
-    for (text, millis, written) in [
-        ("0ms", 0, "0ms"),
-        ("0m", 0, "0ms"),
-        ("1ms", 1, "1ms"),
-        ("999ms", 999, "999ms"),
-        ("1000ms", 1_000, "1s"),
-        ("90s", 90_000, "90s"),
-        ("2m", 120_000, "2m"),
-        ("1h", 3_600_000, "60m"),
-    ] {
-        let duration: Duration = text.parse().unwrap();
-        assert_eq!(duration.get(), std::time::Duration::from_millis(millis), "{text}");
-        assert_eq!(duration.to_string(), written);
-        assert_eq!(written.parse(), Ok(duration));
-    }
-    for (text, bytes, written) in [
-        ("0GiB", 0, "0B"),
-        ("1023B", 1023, "1023B"),
-        ("4096B", 4096, "4KiB"),
-        ("1536KiB", 1536 << 10, "1536KiB"),
-        ("16MiB", 16 << 20, "16MiB"),
-        ("1024MiB", 1 << 30, "1GiB"),
-    ] {
-        let size: ByteSize = text.parse().unwrap();
-        assert_eq!(size, ByteSize(bytes), "{text}");
-        assert_eq!(size.to_string(), written);
-        assert_eq!(written.parse(), Ok(size));
-    }
-    for bad in ["", "1", "ms", "-1s", "1.5s", "1 s", "1d", "1S", "s1", "18446744073709551615s"] {
-        assert!(bad.parse::<Duration>().is_err(), "{bad}");
-    }
-    for bad in ["", "1", "16MB", "16M", "16 MiB", "1.5GiB", "17179869184GiB"] {
-        assert!(bad.parse::<ByteSize>().is_err(), "{bad}");
     }
 }
 

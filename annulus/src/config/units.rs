@@ -1,6 +1,6 @@
 //! Values with units: their form in files, variables, flags and messages.
 //!
-//! Owns parsing and printing. Knows no limits: those belong to the settings.
+//! Durations and sizes come from [`annulus_kvctl::units`]. Limits belong to the settings.
 //!
 //! Invariant: what is displayed is parsed back as the same value.
 //!
@@ -11,6 +11,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
+pub use annulus_kvctl::units::{ByteSize, Duration};
 use serde::{Deserialize, Serialize};
 
 /// A text is not a value of its type.
@@ -19,83 +20,6 @@ use serde::{Deserialize, Serialize};
 pub struct BadText {
     expected: &'static str,
     text: String,
-}
-
-/// A time, written as a whole number with its unit: `100ms`, `2s`, `1m`, `1h`. Kept in milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Duration(u64);
-
-/// Largest first. Hours are understood, but not written: older programs read what is printed.
-const TIME_UNITS: &[(&str, u64)] = &[("m", 60_000), ("s", 1_000), ("ms", 1)];
-
-impl Duration {
-    /// So many milliseconds.
-    #[must_use]
-    pub const fn from_millis(millis: u64) -> Self {
-        Self(millis)
-    }
-
-    /// As the rest of the program counts time.
-    #[must_use]
-    pub fn get(self) -> std::time::Duration {
-        std::time::Duration::from_millis(self.0)
-    }
-}
-
-impl FromStr for Duration {
-    type Err = BadText;
-
-    fn from_str(text: &str) -> Result<Self, BadText> {
-        let expected = "a whole number with ms, s, m or h, as in 100ms";
-        let bad = || BadText { expected, text: text.to_owned() };
-        let hours = || parse_units(text, &[("h", 3_600_000)]);
-        parse_units(text, TIME_UNITS).or_else(hours).map(Self).ok_or_else(bad)
-    }
-}
-
-impl fmt::Display for Duration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_units(f, self.0, TIME_UNITS)
-    }
-}
-
-/// A number of bytes, written as a whole number with its unit: `4096B`, `64KiB`, `16MiB`, `1GiB`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ByteSize(pub u64);
-
-/// Largest first.
-const SIZE_UNITS: &[(&str, u64)] =
-    &[("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-
-impl FromStr for ByteSize {
-    type Err = BadText;
-
-    fn from_str(text: &str) -> Result<Self, BadText> {
-        let expected = "a whole number with B, KiB, MiB or GiB, as in 16MiB";
-        let bad = || BadText { expected, text: text.to_owned() };
-        parse_units(text, SIZE_UNITS).map(Self).ok_or_else(bad)
-    }
-}
-
-impl fmt::Display for ByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_units(f, self.0, SIZE_UNITS)
-    }
-}
-
-fn parse_units(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let (_, each) = units.iter().find(|(name, _)| *name == unit)?;
-    number.parse::<u64>().ok()?.checked_mul(*each)
-}
-
-/// In the largest unit that leaves a whole number.
-fn write_units(f: &mut fmt::Formatter<'_>, amount: u64, units: &[(&str, u64)]) -> fmt::Result {
-    let whole = |each: u64| amount >= each && amount.is_multiple_of(each);
-    let found = units.iter().find(|(_, each)| whole(*each)).or(units.last());
-    let (unit, each) = found.copied().unwrap_or(("", 1));
-    write!(f, "{}{unit}", amount / each)
 }
 
 /// A weight in hundredths, written as a decimal: `Weight(150)` is `1.5`.

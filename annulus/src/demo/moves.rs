@@ -12,13 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, RoutingTable};
+use annulus_kvctl::units::human_bytes;
 use annulus_proto::v1;
 use annulus_runtime::Env;
 use annulus_types::MemberRole;
 use anyhow::bail;
 
 use super::report::Report;
-use super::text::{mebibytes, seconds};
+use super::text::seconds;
 
 /// One question.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
@@ -130,7 +131,7 @@ fn line(step: &v1::Move) -> String {
     let (from, to) = (node(&step.from), node(&step.to));
     let what = match step.kind() {
         v1::MoveKind::Reseat => {
-            let sent = mebibytes(step.bytes_done);
+            let sent = human_bytes(step.bytes_done);
             format!("group {group}: seat from {from} to {to}, {sent} copied")
         }
         v1::MoveKind::Rehome => format!("group {group}: at home on {to}"),

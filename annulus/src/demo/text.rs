@@ -33,12 +33,6 @@ pub(super) fn millis(us: u64) -> String {
     format!("{} ms", grouped(us.saturating_add(500) / 1000))
 }
 
-/// Bytes as MiB with one digit.
-pub(super) fn mebibytes(bytes: u64) -> String {
-    let tenths = bytes.saturating_mul(10) / (1024 * 1024);
-    format!("{}.{} MiB", grouped(tenths / 10), tenths % 10)
-}
-
 /// So many per second.
 pub(super) fn per_second(count: u64, us: u64) -> u64 {
     count.saturating_mul(1_000_000) / us.max(1)
@@ -92,7 +86,6 @@ mod tests {
         assert_eq!(counted(1, "file") + ", " + &counted(2000, "file"), "1 file, 2,000 files");
         assert_eq!([49_999, 1_949_999, 61_000_000].map(seconds), ["0.0 s", "1.9 s", "61.0 s"]);
         assert_eq!(millis(812_499), "812 ms");
-        assert_eq!(mebibytes(1024 * 1024 * 3 / 2), "1.5 MiB");
         assert_eq!((per_second(300, 100_000), per_second(1, 0)), (3000, 1_000_000));
     }
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, Session};
+use annulus_kvctl::units::human_bytes;
 use annulus_runtime::{Env, Random};
 use anyhow::Context as _;
 
@@ -21,7 +22,7 @@ use super::files::{Picked, Taken};
 use super::load::{Load, bear};
 use super::moves::{Join, Joined, before_and_after, shares};
 use super::report::Report;
-use super::text::{counted, grouped, mebibytes, millis, per_second, seconds};
+use super::text::{counted, grouped, millis, per_second, seconds};
 use crate::cluster::{LocalCluster, Port, connect, wait_ready};
 use crate::init::{self, PATIENCE, Settings};
 
@@ -124,7 +125,7 @@ impl Tour<'_> {
         let Picked { root, files, bytes, left_out } = self.picked;
         self.report.step(&format!("2. Real files go in, from {}", root.display()));
         let total = files.len() as u64;
-        self.report.note(&format!("{}, {}", counted(total, "file"), mebibytes(*bytes)));
+        self.report.note(&format!("{}, {}", counted(total, "file"), human_bytes(*bytes)));
         let rest = left_out.line();
         if !rest.is_empty() {
             self.report.note(&rest);
@@ -145,10 +146,10 @@ impl Tour<'_> {
         }
         let speed = format!(
             "{} in {} ({} puts/s, {}/s)",
-            mebibytes(done.bytes),
+            human_bytes(done.bytes),
             seconds(done.us),
             grouped(per_second(count, done.us)),
-            mebibytes(per_second(done.bytes, done.us))
+            human_bytes(per_second(done.bytes, done.us))
         );
         self.report.note(&format!("{}, {speed}", counted(count, "file")));
         self.report.check("every put was acknowledged by a majority of replicas", &done.problems);
@@ -210,7 +211,7 @@ impl Tour<'_> {
             "{} of {}, {} copied, in {}",
             grouped(*ended),
             counted(*moves, "move"),
-            mebibytes(*bytes),
+            human_bytes(*bytes),
             seconds(*moving_us)
         );
         self.report.note(&format!("node {id} was up after {}; {cost}", seconds(*up_us)));

@@ -418,29 +418,10 @@ impl Action {
     }
 }
 
-/// A whole number with its unit: `500ms`, `5s`, `1m`, `1h`, `7d`.
+/// Parses a duration that is greater than zero.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong =
-        || "expected a whole number with ms, s, m, h or d, as in 500ms, 5s or 1h".to_owned();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        "" => {
-            return Err(format!("it has no unit: {number}s are seconds, {number}ms milliseconds"));
-        }
-        _ => return Err(wrong()),
-    };
-    match number.checked_mul(unit_ms) {
-        Some(0) => Err("must be longer than nothing".to_owned()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
-        None => Err("too long".to_owned()),
-    }
+    let duration = text.parse::<crate::units::Duration>()?.get();
+    if duration.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(duration) }
 }
 
 fn parse_consistency(text: &str) -> Result<Consistency, String> {

@@ -17,6 +17,7 @@ mod errors;
 mod foreign;
 pub mod output;
 pub mod text;
+pub mod units;
 mod values;
 
 use std::ffi::OsString;

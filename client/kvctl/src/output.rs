@@ -189,25 +189,6 @@ pub fn commas<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     if words.is_empty() { "-".to_owned() } else { words.join(", ") }
 }
 
-/// A number of bytes with three or four digits and a binary unit.
-#[must_use]
-pub fn human_bytes(bytes: u64) -> String {
-    let mut unit = 1u64;
-    let mut name = "B";
-    for larger in ["KiB", "MiB", "GiB", "TiB", "PiB"] {
-        if bytes / unit < 1024 {
-            break;
-        }
-        unit *= 1024;
-        name = larger;
-    }
-    if unit == 1 {
-        return format!("{bytes} B");
-    }
-    let tenths = u128::from(bytes) * 10 / u128::from(unit);
-    format!("{}.{} {name}", tenths / 10, tenths % 10)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,21 +217,6 @@ mod tests {
             pairs(&[("key", "a".to_owned()), ("routing key", "b".to_owned())]),
             "key          a\nrouting key  b\n"
         );
-    }
-
-    #[test]
-    fn bytes_get_the_largest_unit_that_keeps_a_digit() {
-        for (bytes, text) in [
-            (0, "0 B"),
-            (1023, "1023 B"),
-            (1024, "1.0 KiB"),
-            (1536, "1.5 KiB"),
-            (1024 * 1024 - 1, "1023.9 KiB"),
-            (5 << 30, "5.0 GiB"),
-            (u64::MAX, "16383.9 PiB"),
-        ] {
-            assert_eq!(human_bytes(bytes), text);
-        }
     }
 
     #[test]

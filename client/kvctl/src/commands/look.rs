@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::args::Shards;
 use crate::cluster::{Baseline, Cluster, GroupView, MemberView, NodeView, ShardView, StatusView};
 use crate::commands::Context;
-use crate::output::{Answer, Table, commas, human_bytes, numbers, or_dash, pairs, words};
+use crate::output::{Answer, Table, commas, numbers, or_dash, pairs, words};
+use crate::units::human_bytes;
 
 /// A replica that trails its group by more than this is catching up.
 const MAX_LAG: Duration = Duration::from_secs(1);
@@ -269,9 +270,9 @@ groups         2, 1 without leader; 2 lack a replica or the leader
 shards         2, 1 without leader; 2 lack a replica or the leader
 
 node  state  address  zone  shards  homes  leaders    bytes  disk free
-   1  up     n1:7400  z1         2      1        1   1000 B    4.8 KiB
+   1  up     n1:7400  z1         2      1        1   1000 B    4.9 KiB
    2  down   n2:7400  z2         2      1        0        -          -
-   3  up     n3:7400  -          2      0        0  2.9 KiB    4.8 KiB
+   3  up     n3:7400  -          2      0        0  2.9 KiB    4.9 KiB
 ";
         assert_eq!(status_table(&status), expected);
     }

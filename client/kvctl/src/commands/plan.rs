@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use annulus_proto::v1;
 use serde::Serialize;
 
-use crate::output::{Table, human_bytes, numbers, or_dash, words};
+use crate::output::{Table, numbers, or_dash, words};
+use crate::units::human_bytes;
 
 /// What a reseat is assumed to copy in a second. A guess that leaves room for traffic: no promise.
 const BYTES_PER_S: u64 = 16 << 20;

@@ -1,0 +1,186 @@
+//! Durations and byte sizes, shared by `kvctl` and the node configuration.
+//!
+//! Parsing never rounds a value or assumes a unit. `Display` prints a whole number with one unit,
+//! because older releases must be able to parse printed configuration and flags.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytesize::{GIB, KIB, MIB};
+
+/// The units that are printed, largest first. Older releases do not accept hours or days.
+const TIME_UNITS: &[(&str, u64)] = &[("m", 60_000), ("s", 1_000), ("ms", 1)];
+/// Largest first. `MB` and `M` are rejected because tools disagree on whether they mean `MiB`.
+const SIZE_UNITS: &[(&str, u64)] = &[("GiB", GIB), ("MiB", MIB), ("KiB", KIB), ("B", 1)];
+
+/// Excludes leading zeros. `humantime` panics if several terms add up to exactly 2^64 seconds,
+/// which takes more characters than this.
+const MAX_DURATION_CHARS: usize = 20;
+
+/// A whole number of milliseconds, written as `100ms`, `1.5s`, `1h30m` or `7d`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Duration(u64);
+
+impl Duration {
+    #[must_use]
+    pub const fn from_millis(millis: u64) -> Self {
+        Self(millis)
+    }
+
+    #[must_use]
+    pub fn get(self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.0)
+    }
+}
+
+impl FromStr for Duration {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // `humantime` counts `ms` in nanoseconds, which overflow before our milliseconds do.
+        if let Some(millis) = parse_exact(text, &[("ms", 1)]) {
+            return Ok(Self(millis));
+        }
+        if parse_exact(text, &[("", 1)]).is_some() {
+            return Err(format!(
+                "missing unit: use {text}s for seconds or {text}ms for milliseconds"
+            ));
+        }
+        let expected = |form| format!("expected {form}, got {text:?}");
+        let bad_form = || expected("a number with ms, s, m, h or d, as in 500ms, 1.5s or 1h30m");
+        let out_of_range = || expected("a whole number of milliseconds below 2^64");
+
+        // `humantime` would also read `1M` as a month and `1 5s` as 15 seconds.
+        let mut units = text.split(|c: char| c.is_ascii_digit() || c == '.');
+        if !units.all(|unit| matches!(unit, "" | "ms" | "s" | "m" | "h" | "d"))
+            || text.trim_start_matches('0').len() > MAX_DURATION_CHARS
+        {
+            return Err(bad_form());
+        }
+        let nanos = humantime::parse_duration(text).map_err(|_| bad_form())?.as_nanos();
+        if !nanos.is_multiple_of(1_000_000) {
+            return Err(out_of_range());
+        }
+        u64::try_from(nanos / 1_000_000).map(Self).map_err(|_| out_of_range())
+    }
+}
+
+impl fmt::Display for Duration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_exact(f, self.0, TIME_UNITS)
+    }
+}
+
+/// A number of bytes, written as `4096B`, `64KiB`, `16MiB` or `1GiB`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ByteSize(pub u64);
+
+impl FromStr for ByteSize {
+    type Err = String;
+
+    // The parser of `bytesize` truncates fractions and saturates on overflow without an error.
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_exact(text, SIZE_UNITS).map(Self).ok_or_else(|| {
+            format!("expected a whole number with B, KiB, MiB or GiB, as in 16MiB, got {text:?}")
+        })
+    }
+}
+
+impl fmt::Display for ByteSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_exact(f, self.0, SIZE_UNITS)
+    }
+}
+
+/// Formats a size for people, rounded to one decimal place: `1.5 KiB`.
+#[must_use]
+pub fn human_bytes(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
+}
+
+/// Parses a whole number followed by one of `units`.
+fn parse_exact(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
+    number.parse::<u64>().ok()?.checked_mul(*factor)
+}
+
+/// Writes `amount` in the largest unit that divides it.
+fn write_exact(f: &mut fmt::Formatter<'_>, amount: u64, units: &[(&str, u64)]) -> fmt::Result {
+    let divides = |factor: u64| amount >= factor && amount.is_multiple_of(factor);
+    let found = units.iter().find(|(_, factor)| divides(*factor)).or(units.last());
+    let (unit, factor) = found.copied().unwrap_or(("", 1));
+    write!(f, "{}{unit}", amount / factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_parse_and_print() {
+        for (text, millis, printed) in [
+            ("0m", 0, "0ms"),
+            ("999ms", 999, "999ms"),
+            ("1000ms", 1_000, "1s"),
+            ("90s", 90_000, "90s"),
+            ("0000000000000000000002m", 120_000, "2m"),
+            ("1h", 3_600_000, "60m"),
+            ("7d", 604_800_000, "10080m"),
+            ("18446744073709551615ms", u64::MAX, "18446744073709551615ms"),
+            ("1.5s", 1_500, "1500ms"),
+            ("1h30m", 5_400_000, "90m"),
+        ] {
+            assert_eq!(text.parse(), Ok(Duration(millis)), "{text}");
+            assert_eq!(Duration(millis).to_string(), printed);
+        }
+    }
+
+    #[test]
+    fn sizes_parse_and_print() {
+        for (text, bytes, printed) in [
+            ("0GiB", 0, "0B"),
+            ("1023B", 1023, "1023B"),
+            ("4096B", 4096, "4KiB"),
+            ("1536KiB", 1536 << 10, "1536KiB"),
+            ("16MiB", 16 << 20, "16MiB"),
+            ("1024MiB", 1 << 30, "1GiB"),
+        ] {
+            assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
+            assert_eq!(ByteSize(bytes).to_string(), printed);
+        }
+    }
+
+    #[test]
+    fn rejects_ambiguous_and_lossy_values() {
+        let malformed = ["", "0", "1", "1.5", "1m30", "ms", "s1", "-1s", "+1ms", "1 5s", "1S"];
+        let lossy = ["1M", "1y", "500us", "1.5ms", "1.0001s", "18446744073709552s"];
+        for text in malformed.into_iter().chain(lossy).chain(["18446744073709551615s1000ms"]) {
+            assert!(text.parse::<Duration>().is_err(), "{text}");
+        }
+        for text in ["", "1", "16MB", "16M", "16 MiB", "1.5GiB", "17179869184GiB"] {
+            assert!(text.parse::<ByteSize>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn whole_numbers_parse_exactly_and_round_trip() {
+        fn check<T>(units: &[(&str, u64)], new: fn(u64) -> T)
+        where
+            T: FromStr<Err = String> + fmt::Display + fmt::Debug + PartialEq,
+        {
+            let mut rng = fastrand::Rng::with_seed(1);
+            for (unit, factor) in units.iter().cycle().take(10_000) {
+                let number = rng.u64(..) >> rng.u32(..64);
+                let text = format!("{number}{unit}");
+                let expected = number.checked_mul(*factor).map(new);
+                assert_eq!(text.parse().ok(), expected, "{text}");
+                if let Some(value) = expected {
+                    assert_eq!(value.to_string().parse(), Ok(value));
+                }
+            }
+        }
+        check(&[TIME_UNITS, &[("h", 3_600_000), ("d", 86_400_000)]].concat(), Duration);
+        check(SIZE_UNITS, ByteSize);
+    }
+}
