@@ -6,6 +6,9 @@ use std::fmt::Write as _;
 
 use annulus_benches::cost::Count;
 use annulus_benches::{Report, Workload};
+use tabled::builder::Builder;
+use tabled::settings::object::Columns;
+use tabled::settings::{Alignment, Style};
 
 use crate::bench::{Findings, Sample, Subject};
 
@@ -161,33 +164,16 @@ fn thousands(value: f64) -> String {
     text
 }
 
-/// A table that can be read as it stands, too: the first row is the head, and all but the second column are
-/// numbers.
+/// Renders an aligned Markdown table. The first row is the header. The second column is
+/// left-aligned text, and the other columns are right-aligned numbers.
 fn markdown(rows: &[Vec<String>]) -> String {
-    let columns = rows.first().map_or(0, Vec::len);
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0).max(3)).collect();
-    let mut text = String::new();
-    for (number, row) in rows.iter().enumerate() {
-        for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
-            let _ = match column {
-                1 => write!(text, "| {cell:<width$} "),
-                _ => write!(text, "| {cell:>width$} "),
-            };
-        }
-        text.push_str("|\n");
-        if number == 0 {
-            for (column, width) in widths.iter().enumerate() {
-                let line = "-".repeat(width - 1);
-                let _ = match column {
-                    1 => write!(text, "| {line}- "),
-                    _ => write!(text, "| {line}: "),
-                };
-            }
-            text.push_str("|\n");
-        }
-    }
-    text
+    let mut table = Builder::from_iter(rows).build();
+    table.with(Style::markdown()).with(Alignment::right());
+    table.modify(Columns::one(1), Alignment::left());
+    // `tabled` does not write Markdown's alignment markers. Add one to every column, then remove
+    // the second.
+    let text = format!("{table}\n").replace("|-", "| ").replace("--|", ": |");
+    text.replacen(": |", "- |", 2).replacen("- |", ": |", 1)
 }
 
 #[cfg(test)]

@@ -10,6 +10,9 @@ use std::io::{ErrorKind, Write};
 
 use clap::ValueEnum;
 use serde::Serialize;
+use tabled::builder::Builder;
+use tabled::settings::object::Columns;
+use tabled::settings::{Alignment, Padding, Style};
 
 use crate::errors::exit;
 
@@ -100,19 +103,19 @@ pub fn json_line<T: Serialize + ?Sized>(view: &T) -> String {
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
     name: &'static str,
-    right: bool,
+    alignment: Alignment,
 }
 
 /// A column of words.
 #[must_use]
 pub const fn words(name: &'static str) -> Column {
-    Column { name, right: false }
+    Column { name, alignment: Alignment::left() }
 }
 
 /// A column of numbers.
 #[must_use]
 pub const fn numbers(name: &'static str) -> Column {
-    Column { name, right: true }
+    Column { name, alignment: Alignment::right() }
 }
 
 /// A column, and what it shows of an item.
@@ -146,27 +149,14 @@ impl<const N: usize> Table<N> {
 
 impl<const N: usize> fmt::Display for Table<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut widths = self.columns.map(|column| column.name.chars().count());
-        for row in &self.rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
-            }
+        let mut builder = Builder::from_iter(&self.rows);
+        builder.insert_record(0, self.columns.map(|column| column.name));
+        let mut table = builder.build();
+        table.with(Style::empty()).with(Padding::new(0, 2, 0, 0));
+        for (index, column) in self.columns.iter().enumerate() {
+            table.modify(Columns::one(index), column.alignment);
         }
-        let headings = self.columns.map(|column| column.name.to_owned());
-        for row in std::iter::once(&headings).chain(&self.rows) {
-            let mut line = String::new();
-            for ((cell, width), column) in row.iter().zip(widths).zip(self.columns) {
-                let padded = if column.right {
-                    format!("{cell:>width$}")
-                } else {
-                    format!("{cell:<width$}")
-                };
-                line.push_str(&padded);
-                line.push_str("  ");
-            }
-            writeln!(f, "{}", line.trim_end())?;
-        }
-        Ok(())
+        table.to_string().lines().try_for_each(|line| writeln!(f, "{}", line.trim_end()))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::args::Get;
 use crate::commands::Context;
 use crate::commands::session::Kept;
 use crate::errors::exit;
-use crate::output::{Answer, Format, Table, words};
+use crate::output::{Answer, Format};
 use crate::values::Encoding;
 
 pub(super) async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
@@ -51,13 +51,15 @@ fn answer(format: Format, encoding: Encoding, reads: &[Read<'_>]) -> Answer {
             Answer { code, ..Answer::list(format, &views, |_| String::new()) }
         }
         Format::Table => {
-            let mut table = Table::new([words("key"), words("value")]);
-            for read in reads {
-                if let Some(value) = read.value {
-                    table.row([encoding.show(read.key).0, encoding.show_line(value).0]);
-                }
-            }
-            Answer { out: table.to_string().into_bytes(), err: missing(), code }
+            // A `Table` would indent multi-line values and pad every row to the largest value.
+            let mut rows = vec![("key".to_owned(), "value".to_owned())];
+            rows.extend(reads.iter().filter_map(|read| {
+                Some((encoding.show(read.key).0, encoding.show_line(read.value?).0))
+            }));
+            let width = rows.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
+            let lines = rows.iter().map(|(key, value)| format!("{key:<width$}  {value}"));
+            let out: String = lines.map(|line| format!("{}\n", line.trim_end())).collect();
+            Answer { out: out.into_bytes(), err: missing(), code }
         }
         Format::Value => {
             // An absent key has an empty line, so that the others keep their places.
@@ -79,10 +81,10 @@ mod tests {
     use super::*;
     use crate::commands::data::tests::{document, text, write_receipt};
 
-    fn shown(format: Format, values: [Option<&'static str>; 3]) -> Answer {
+    fn shown(format: Format, values: [Option<&str>; 3]) -> Answer {
         let receipt = write_receipt();
         let keys = ["a", "b\r", "long"].map(|key| Bytes::from_static(key.as_bytes()));
-        let values = values.map(|value| value.map(|text| Bytes::from_static(text.as_bytes())));
+        let values = values.map(|value| value.map(|text| Bytes::from(text.to_owned())));
         let reads: Vec<Read<'_>> = keys
             .iter()
             .zip(&values)
@@ -114,5 +116,12 @@ mod tests {
         let value = shown(Format::Value, some);
         assert_eq!((text(&value), value.code), ("one\n\nthree\n", 1));
         assert_eq!(shown(Format::Jsonl, [Some("1"), Some("2"), Some("3")]).code, 0);
+    }
+
+    #[test]
+    fn table_prints_large_and_multi_line_values_unchanged() {
+        let large = "x".repeat(70_000);
+        let table = shown(Format::Table, [Some("1\n2"), None, Some(&large)]);
+        assert_eq!(text(&table), format!("key   value\na     1\n2\nlong  {large}\n"));
     }
 }
