@@ -8,7 +8,7 @@ use annulus_runtime::Env;
 use futures_util::stream::{self, StreamExt as _};
 
 use super::files::Taken;
-use super::text::Progress;
+use super::text::progress;
 
 /// Calls under way at once.
 const AT_ONCE: usize = 32;
@@ -43,7 +43,7 @@ pub(super) async fn import(
     let clock = &env.clock;
     let began_us = clock.monotonic_us();
     let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-    let progress = Progress::new("imported", files.len());
+    let progress = progress("imported", files.len());
     let in_time =
         |_: &&Taken| std::future::ready(clock.monotonic_us().saturating_sub(began_us) < limit_us);
     let mut puts = stream::iter(files)
@@ -52,7 +52,7 @@ pub(super) async fn import(
         .buffer_unordered(AT_ONCE);
     let mut imported = Imported::default();
     while let Some((file, outcome)) = puts.next().await {
-        progress.step();
+        progress.inc(1);
         imported.files += 1;
         imported.bytes += file.data.len() as u64;
         match outcome {
@@ -143,12 +143,12 @@ pub(super) async fn read_back(
     how: How<'_>,
 ) -> ReadBack {
     let began_us = env.clock.monotonic_us();
-    let progress = Progress::new("read back", files.len());
+    let progress = progress("read back", files.len());
     let mut reads =
         stream::iter(files).map(|file| compare(env, client, file, how)).buffer_unordered(AT_ONCE);
     let mut back = ReadBack::default();
     while let Some(outcome) = reads.next().await {
-        progress.step();
+        progress.inc(1);
         match outcome {
             Ok(Equal { node, is_late, age_us }) => {
                 back.equal += 1;

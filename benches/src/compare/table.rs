@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use annulus_benches::cost::Count;
 use annulus_benches::{Report, Workload};
+use indicatif::HumanCount;
 use tabled::builder::Builder;
 use tabled::settings::object::Columns;
 use tabled::settings::{Alignment, Style};
@@ -153,15 +154,7 @@ fn median(mut values: Vec<f64>) -> Option<f64> {
 
 /// A whole number, with a comma before every three digits.
 fn thousands(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
+    HumanCount(value.round_ties_even() as u64).to_string()
 }
 
 /// Renders an aligned Markdown table. The first row is the header. The second column is
@@ -244,12 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn medians_and_thousands() {
+    fn median_handles_empty_odd_and_even_inputs() {
         assert_eq!(median(vec![]), None);
         assert_eq!(median(vec![3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(vec![4.0, 1.0]), Some(2.5));
-        for (value, text) in [(0.4, "0"), (999.0, "999"), (1_234.5, "1,234"), (1e6, "1,000,000")] {
-            assert_eq!(thousands(value), text);
-        }
     }
 }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::io::{ErrorKind, Write};
 
 use clap::ValueEnum;
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tabled::builder::Builder;
 use tabled::settings::object::Columns;
@@ -97,6 +98,17 @@ pub fn json_line<T: Serialize + ?Sized>(view: &T) -> String {
     let mut line = serde_json::to_string(view).expect("a view is plain data");
     line.push('\n');
     line
+}
+
+/// Creates a progress line from an `indicatif` template. The line is drawn on stderr if that is a
+/// terminal, and is cleared on drop.
+///
+/// # Panics
+/// If `template` is invalid.
+#[must_use]
+pub fn progress_line(template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
+    ProgressBar::no_length().with_style(style)
 }
 
 /// A column: its heading and the side on which its cells are aligned.

@@ -5,19 +5,19 @@
 //! is printed; once more ends the removal of keys, and what is left is said.
 
 use std::fmt::Write as _;
-use std::io::{IsTerminal as _, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_benches::{Cluster, Failure, Meter, Plan, Report, Second, Space, Workload};
 use annulus_client::{Client, Error, ErrorKind, RoutingTable};
 use annulus_runtime::Env;
+use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::args::Bench;
 use crate::commands::Context;
 use crate::errors::exit;
-use crate::output::{Answer, Format, json_line};
+use crate::output::{Answer, Format, json_line, progress_line};
 
 /// What all keys of all runs begin with.
 const PREFIX: &str = "kvctl-bench:";
@@ -80,9 +80,10 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
     };
     let prefix = format!("{PREFIX}{run}:");
     let space = Arc::new(Space::new(&prefix, args.keys, args.value_bytes, &env.random));
+    let progress = progress_line("{msg}");
     let measured = match args.remove {
         Some(_) => Ok(None),
-        None => Box::pin(measure(&env, &client, &cluster, &space, args)).await,
+        None => Box::pin(measure(&env, &client, &cluster, &space, args, &progress)).await,
     };
     let written = match args.remove {
         Some(_) => (0..args.keys).collect(),
@@ -93,11 +94,11 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
     let (left, problem) = match args.keep {
         true => (count, None),
         false => {
-            tell("removing the keys");
+            progress.set_message("removing the keys");
             Box::pin(clear(&cluster, &space, written)).await
         }
     };
-    tell("");
+    progress.finish_and_clear();
     // Writers that cannot be closed in time end by themselves.
     let _ = tokio::time::timeout(context.limit, client.close()).await;
     let remains = Remains { prefix, written: count, left, problem };
@@ -126,10 +127,11 @@ async fn measure(
     cluster: &Cluster,
     space: &Arc<Space>,
     args: &Bench,
+    progress: &ProgressBar,
 ) -> Result<Option<Report>, Error> {
     let workload = Workload::from(args.workload);
     if workload.needs_keys() {
-        tell(&format!("writing {} keys", args.keys));
+        progress.set_message(format!("writing {} keys", args.keys));
         tokio::select! {
             written = annulus_benches::fill(cluster, space, SETUP_IN_FLIGHT) => {
                 written.map_err(|failure| not_written(&failure))?;
@@ -152,7 +154,7 @@ async fn measure(
     let target = cluster.clone();
     let driven =
         annulus_benches::drive(env, target, space, &plan, &meter, interrupted(), |second| {
-            tell(&live(second));
+            progress.set_message(live(second));
         });
     let outcome = driven.await.map_err(|error| internal(&error))?;
     let is_empty = outcome.seconds.is_empty();
@@ -195,15 +197,6 @@ async fn clear(cluster: &Cluster, space: &Space, keys: Vec<u64>) -> (u64, Option
 async fn interrupted() {
     if tokio::signal::ctrl_c().await.is_err() {
         std::future::pending::<()>().await;
-    }
-}
-
-/// Shows `line` in place of the last one, if somebody looks; an empty one clears it.
-fn tell(line: &str) {
-    let mut err = std::io::stderr();
-    if err.is_terminal() {
-        // Where even standard error is gone, nobody is left to be told.
-        let _ = write!(err, "\r\x1b[K{line}").and_then(|()| err.flush());
     }
 }
 
