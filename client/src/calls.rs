@@ -8,11 +8,12 @@
 
 use std::time::Duration;
 
+use annulus_proto::calls::{Effect, KvRequest as _, Routing};
 use annulus_proto::convert::{ConvertError, Header};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Token, limits};
+use annulus_types::{Error, Receipt, limits};
 
 use crate::retry::Access;
 use crate::routes::Want;
@@ -57,49 +58,90 @@ pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
 pub use write::{Cas, Delete, Put, Written};
 
-pub(crate) use forwarded::Sorted;
 pub(crate) use status::Question;
 pub(crate) use writer::{CloseWriter, OpenWriter};
 
 /// Room that a message needs besides key and value: header, lengths, receipt.
 const MESSAGE_REST_BYTES: usize = 128 * 1024;
 
-/// What the driver in `client` must know of a call.
+/// A call as the retry loop in `client` sees it. Its shard and whether it is a mutation follow from its message.
 pub(crate) trait Call: Sync {
-    /// What the caller gets.
     type Output: Send;
-    /// Whether it may change something. What has [`Access::Write`] gets an operation id if the client
-    /// gives any.
-    const ACCESS: Access;
 
-    /// Of its key.
-    fn token(&self) -> Token;
-    /// Refuses what cannot be sent.
+    /// Rejects a call that cannot be sent.
     fn check(&self) -> Result<(), Error> {
         Ok(())
     }
-    /// Whom to ask; `turn` counts the calls of the client.
+    /// Which replica to ask, if the table of calls allows a choice. `turn` counts the client's calls.
     fn want(&self, _turn: usize) -> Want {
         Want::Leader
     }
-    /// Completes the header.
+    /// Adds the call's own fields to the client's header.
     fn header(&self, header: Header) -> Header {
         header
     }
-    /// The operation id that it came with.
+    /// The operation id that a forwarded call came with.
     fn op(&self) -> Option<v1::OpId> {
         None
     }
-    /// As it travels, without a header.
+    /// The wire message, without a header.
     fn message(&self) -> Message;
-    /// Reads the answer, which came after so many attempts.
+    /// Decodes the answer.
     fn open(&self, answer: Answer, attempts: u32) -> Result<Self::Output, ConvertError>;
-    /// The answer of an operation whose own one was lost, from what is known of it since.
-    fn settled(&self, _report: &OpReport, _attempts: u32) -> Option<Self::Output> {
-        None
-    }
-    /// The receipt of an answer.
     fn receipt(output: &Self::Output) -> &Receipt;
+}
+
+/// A call with its wire message, which is built once for all attempts.
+pub(crate) struct Prepared<'a, C> {
+    pub(crate) call: &'a C,
+    pub(crate) message: Message,
+    pub(crate) access: Access,
+}
+
+impl<'a, C: Call> Prepared<'a, C> {
+    pub(crate) fn new(call: &'a C) -> Self {
+        let message = call.message();
+        let access = match message.spec().effect {
+            Effect::Read | Effect::Control => Access::Read,
+            _ if call.op().is_some() => Access::Named,
+            _ => Access::Write,
+        };
+        Self { call, message, access }
+    }
+
+    pub(crate) fn want(&self, turn: usize) -> Want {
+        match self.message.spec().routing {
+            Routing::Consistency => self.call.want(turn),
+            _ => Want::Leader,
+        }
+    }
+
+    /// Reconstructs the lost answer of an applied mutation from its status. The receipt is that of the status
+    /// request, at the revision of the mutation.
+    pub(crate) fn recover(&self, status: &OpReport, attempts: u32) -> Option<C::Output> {
+        let receipt = Receipt { revision: status.revision, ..status.receipt.clone() };
+        let (receipt, version) = (Some((&receipt).into()), status.version.0);
+        let answer = match &self.message {
+            Message::Put(_) | Message::Delete(_) | Message::Cas(_) => {
+                Answer::Written(v1::WriteReply { receipt, version })
+            }
+            Message::Incr(_) => {
+                let result = v1::IncrResult::Done.into();
+                Answer::Counted(v1::IncrReply { receipt, result, value: status.value?, version })
+            }
+            Message::Batch(batch) => {
+                let put = i32::from(v1::BatchKind::Put);
+                let versions =
+                    batch.kinds.iter().map(|kind| if *kind == put { version } else { 0 });
+                Answer::BatchWritten(v1::BatchReply { receipt, versions: versions.collect() })
+            }
+            Message::Get(_)
+            | Message::OpenWriter(_)
+            | Message::CloseWriter(_)
+            | Message::OpStatus(_) => return None,
+        };
+        self.call.open(answer, attempts).ok()
+    }
 }
 
 /// What says something to another kind of call.
@@ -110,11 +152,6 @@ fn unfitting(answer: &Answer) -> ConvertError {
 fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
     let missing = || ConvertError { field: "receipt", problem: "missing".to_owned() };
     Receipt::try_from(wire.ok_or_else(missing)?)
-}
-
-/// The receipt of a mutation whose own one was lost: that of the question, at the revision of the mutation.
-fn settled_receipt(report: &OpReport) -> Receipt {
-    Receipt { revision: report.revision, ..report.receipt.clone() }
 }
 
 /// A time to live in the wire's unit. Rounded up: nothing ends before its time.

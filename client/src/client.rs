@@ -32,7 +32,7 @@ use tonic::transport::Channel;
 
 use self::named::Desk;
 use crate::calls::{
-    Batch, Call, Cas, CloseWriter, Delete, Get, Incr, MultiGet, OpStatus, Put, Sorted,
+    Batch, Call, Cas, CloseWriter, Delete, Get, Incr, MultiGet, OpStatus, Prepared, Put,
 };
 use crate::channels::{Channels, Deadline, Destination, Limits, Sending, timed};
 use crate::error::Error;
@@ -280,26 +280,6 @@ impl Client {
         Batch::new(self.clone())
     }
 
-    /// Takes a call that somebody else has made to the node that answers it, until `deadline` at most: for gateways,
-    /// which need not know what calls are about. Its header says what it asks for; cluster and routes are this
-    /// client's. A mutation without an operation id gets one, as all mutations of this client do.
-    ///
-    /// # Errors
-    /// As the call itself.
-    pub async fn forward(
-        &self,
-        call: v1::pipeline_call::Call,
-        deadline: Duration,
-    ) -> Result<v1::pipeline_answer::Answer, Error> {
-        let deadline = Some(deadline);
-        let answered = match Sorted::from_wire(call)? {
-            Sorted::Read(call) => self.run(&call, deadline).await,
-            Sorted::Write(call) => self.run(&call, deadline).await,
-            Sorted::Named(call) => self.run(&call, deadline).await,
-        };
-        Ok(answered?.0)
-    }
-
     /// Asks what became of a mutation, by the id that its error bears. The answer is final: one that was
     /// not applied is refused from then on.
     pub fn op_status(&self, id: OpIdText) -> OpStatus {
@@ -400,7 +380,8 @@ impl Client {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
         inner.counters.begin(1);
-        let done = if inner.exactly_once && C::ACCESS == Access::Write {
+        let call = &Prepared::new(call);
+        let done = if inner.exactly_once && call.access == Access::Write {
             inner.run_named(call, span).await
         } else {
             let deadline = Deadline::after(&inner.env.clock, span);
@@ -410,7 +391,7 @@ impl Client {
         };
         let output = done.inspect_err(|error| inner.counters.failed(error))?;
         self.remember(C::receipt(&output))
-            .map_err(|error| Error { may_have_applied: C::ACCESS.after_answer(), ..error })?;
+            .map_err(|error| Error { may_have_applied: call.access.after_answer(), ..error })?;
         Ok(output)
     }
 
@@ -458,7 +439,9 @@ impl Inner {
     /// Ends a writer, if that can be done in time.
     async fn close(&self, token: Token, writer: Revision, deadline: &Deadline) {
         let closing = CloseWriter { token, writer };
-        if let Err(error) = self.drive(&closing, Want::Leader, deadline, false).await {
+        if let Err(error) =
+            self.drive(&Prepared::new(&closing), Want::Leader, deadline, false).await
+        {
             tracing::debug!(%writer, %error, "a writer was not closed and ends by itself");
         }
     }

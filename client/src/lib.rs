@@ -132,10 +132,7 @@ pub use annulus_types::{
     ClusterId, Consistency, ErrorKind, MayHaveApplied, Mode, NodeId, Receipt, Revision, Role,
     RoutingTable, ServedBy, ShardId, Token,
 };
-pub use calls::{
-    Batch, BatchWritten, Cas, Counted, Delete, Found, Get, Incr, KeyError, MultiGet, OpReport,
-    OpStatus, Put, Written,
-};
+pub use calls::*;
 pub use client::{Builder, Client};
 pub use error::Error;
 pub use op_id::{OpIdText, ParseOpIdError};

@@ -26,26 +26,16 @@ pub(crate) fn alone(
 ) -> Sending<Answer> {
     let mut kv = kv(channel);
     macro_rules! send {
-        ($($call:ident => $method:ident => $answer:ident),* $(,)?) => {
+        ($($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {
             match call {
                 $(Call::$call(mut message) => {
                     message.header = Some(header);
                     Box::pin(async move {
-                        Ok(kv.$method(timed(message, limit)).await?.map(Answer::$answer))
+                        Ok(kv.$rpc(timed(message, limit)).await?.map(Answer::$answer))
                     })
-                })*
+                })+
             }
         };
     }
-    send!(
-        Put => put => Written,
-        Get => get => Found,
-        Delete => delete => Written,
-        Cas => cas => Written,
-        Incr => incr => Counted,
-        Batch => batch => BatchWritten,
-        OpenWriter => open_writer => WriterOpened,
-        CloseWriter => close_writer => WriterClosed,
-        OpStatus => op_status => OpStatus,
-    )
+    annulus_proto::for_each_call!(send)
 }

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 mod date;
 pub(crate) mod http;
 mod incoming;
+mod metrics;
 pub(crate) mod peer;
 
 use std::sync::Arc;
@@ -45,13 +46,15 @@ impl Node {
         peer: Arc<dyn Listener>,
         http: Arc<dyn Listener>,
         health: HealthServer<impl Health>,
-    ) -> Result<(), tonic_reflection::server::Error> {
+    ) -> anyhow::Result<()> {
         use annulus_proto::v1::admin_server::AdminServer;
         use annulus_proto::v1::kv_server::KvServer;
         use annulus_proto::v1::peer_server::PeerServer;
         use annulus_proto::v1::routes_server::RoutesServer;
         let reply_bytes = self.options.memory.replies;
-        let kv = KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes);
+        let registry = prometheus::Registry::new();
+        let kv =
+            KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes, &registry)?;
         let kv = KvServer::new(kv)
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
@@ -104,7 +107,7 @@ impl Node {
         let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));
         let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
-        let page = http::run(Arc::clone(self), http);
+        let page = http::run(Arc::clone(self), registry, http);
         self.env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! Payloads are decoded to [`bytes::Bytes`] without a copy: a stored `Bytes` would pin its whole
 //! decode buffer, so whoever keeps one copies it first.
 
-mod call;
+pub mod calls;
 pub mod convert;
 mod headed;
 pub mod metadata;

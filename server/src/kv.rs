@@ -1,44 +1,45 @@
-//! The `Kv` service: checks a request (`admit`), finds its shard, asks the group (`read`, `multi`,
-//! `write`), answers with a receipt. `forward` does that for a single call, `pipeline` for many at once. `decide` is
-//! what a read follows, `look` how it looks at shards, `readers` where it may wait for a disk.
-//! `budget` bounds the memory of replies.
+//! The `Kv` service. Every call takes the same path:
+//!
+//! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`metrics`).
+//! 2. `admit` checks it with its `Context`, and its module in [`crate::operation`] validates it.
+//! 3. `write` proposes it to its group, or `multi` and `read` read its keys.
+//! 4. If another node must execute it and the caller cannot route, `forward` sends it there.
 //!
 //! # Invariants
 //!
-//! - Every refusal before the operation is handed to the group says NO; what the group says later is
-//!   passed on as it is (W4).
-//! - The work belongs to the group: a caller that goes away loses the answer, nothing else.
-//! - A value is checked against the client's checksum before it is proposed, and again when it is
-//!   read back.
+//! - A rejection before the operation reaches its group says "not applied". The group's own errors are returned
+//!   unchanged (W4).
+//! - The group owns the work, so a caller that disconnects loses only the reply.
+//! - A value is checked against the client's checksum before it is proposed, and again when it is read back.
 
 mod admit;
 mod budget;
 mod decide;
 mod forward;
 mod look;
+mod metrics;
 mod multi;
 mod pipeline;
 mod read;
 mod readers;
+mod unary;
 mod write;
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
+use annulus_proto::calls::Pipelined;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv;
-use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Env};
 use annulus_types::{Error, ErrorKind, NodeId, SessionToken, Token};
-use futures_util::future::BoxFuture;
+use prometheus::Registry;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::budget::Charge;
 pub use self::budget::{ReplyBudget, Unsent};
 pub use self::forward::Forward;
+use self::metrics::RequestMetrics;
 use self::pipeline::Pipeline;
 use self::readers::Readers;
 use crate::shards::{Shard, Shards};
@@ -100,14 +101,27 @@ impl ServingCell {
 pub struct KvService {
     serving: Arc<ServingCell>,
     readers: Arc<Readers>,
+    metrics: Arc<RequestMetrics>,
 }
 
 impl KvService {
     /// A service that answers `NotReady` until the node belongs to a cluster. Disk reads in progress hold about
     /// `reply_bytes`.
-    #[must_use]
-    pub fn new(serving: Arc<ServingCell>, blocking: Blocking, reply_bytes: usize) -> Self {
-        Self { serving, readers: Arc::new(Readers::new(blocking, reply_bytes)) }
+    pub fn new(
+        serving: Arc<ServingCell>,
+        blocking: Blocking,
+        reply_bytes: usize,
+        registry: &Registry,
+    ) -> prometheus::Result<Self> {
+        let readers = Arc::new(Readers::new(blocking, reply_bytes));
+        Ok(Self { serving, readers, metrics: Arc::new(RequestMetrics::register(registry)?) })
+    }
+
+    async fn unary<R: Pipelined>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
+        let response = self.serve_call(request.map(R::into_call)).await?;
+        let (metadata, answer, extensions) = response.into_parts();
+        let reply = R::reply(answer).ok_or_else(|| Status::internal("unexpected reply type"))?;
+        Ok(Response::from_parts(metadata, reply, extensions))
     }
 }
 
@@ -151,80 +165,31 @@ impl Serving {
     }
 }
 
-/// Splits a request into its time limit, its connection's reply budget and its message.
-fn opened<T>(request: Request<T>) -> (Duration, ReplyBudget, T) {
-    let (metadata, mut extensions, message) = request.into_parts();
-    let budget = extensions.remove().expect("every connection has a reply budget");
-    (admit::working_limit(&metadata), budget, message)
-}
-
-/// A response that stays charged until it is sent.
-fn charged<T>(reply: T, charge: Charge<'_>) -> Response<T> {
-    let mut response = Response::new(reply);
-    if let Some(reservation) = charge.finish() {
-        response.extensions_mut().get_or_insert_default::<Unsent>().push(reservation);
-    }
-    response
-}
-
-/// Makes the methods of [`Kv`] that are calls of a pipeline by themselves. They have the signature that `async_trait`
-/// gives to an `async fn`.
-macro_rules! single {
-    ($($name:ident: $call:ident($request:ident) -> $answer:ident($reply:ident);)+) => {$(
-        fn $name<'s, 'f>(
-            &'s self,
-            request: Request<v1::$request>,
-        ) -> BoxFuture<'f, Result<Response<v1::$reply>, Status>>
-        where
-            's: 'f,
-            Self: 'f,
-        {
-            Box::pin(async move {
-                let (limit, budget, request) = opened(request);
-                let charge = budget.charge();
-                match self.answer_one(Call::$call(request), limit, &charge).await? {
-                    Answer::$answer(reply) => Ok(charged(reply, charge)),
-                    _ => Err(Status::internal("an answer of another kind")),
-                }
-            })
-        }
-    )+};
+fn budget_of<T>(request: &Request<T>) -> ReplyBudget {
+    request.extensions().get().cloned().expect("every connection has a reply budget")
 }
 
 #[tonic::async_trait]
 impl Kv for KvService {
     type PipelineStream = Pipeline;
 
-    async fn pipeline(
-        &self,
-        request: Request<Streaming<v1::PipelineRequest>>,
-    ) -> Result<Response<Pipeline>, Status> {
-        let (_, budget, requests) = opened(request);
-        let unsent = Unsent::default();
-        let mut response = Response::new(Pipeline::new(self, requests, budget, unsent.clone()));
-        response.extensions_mut().insert(unsent);
-        Ok(response)
-    }
-
-    single! {
-        put: Put(PutRequest) -> Written(WriteReply);
-        get: Get(GetRequest) -> Found(GetReply);
-        cas: Cas(CasRequest) -> Written(WriteReply);
-        delete: Delete(DeleteRequest) -> Written(WriteReply);
-        incr: Incr(IncrRequest) -> Counted(IncrReply);
-        batch: Batch(BatchRequest) -> BatchWritten(BatchReply);
-        open_writer: OpenWriter(OpenWriterRequest) -> WriterOpened(OpenWriterReply);
-        close_writer: CloseWriter(CloseWriterRequest) -> WriterClosed(CloseWriterReply);
-        op_status: OpStatus(OpStatusRequest) -> OpStatus(OpStatusReply);
-    }
+    annulus_proto::for_each_call!(annulus_proto::unary_methods, unary);
 
     async fn multi_get(
         &self,
         request: Request<v1::MultiGetRequest>,
     ) -> Result<Response<v1::MultiGetReply>, Status> {
-        let (limit, budget, request) = opened(request);
-        let charge = budget.charge();
-        let reply = self.answer_many(request, limit, &charge).await?;
-        Ok(charged(reply, charge))
+        self.serve_multi_get(request).await
+    }
+
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<v1::PipelineRequest>>,
+    ) -> Result<Response<Pipeline>, Status> {
+        let (budget, unsent) = (budget_of(&request), Unsent::default());
+        let pipeline = Pipeline::new(self, request.into_inner(), budget, unsent.clone());
+        let mut response = Response::new(pipeline);
+        response.extensions_mut().insert(unsent);
+        Ok(response)
     }
 }

@@ -11,12 +11,15 @@
 pub mod deadline;
 pub mod kv;
 pub mod operation;
+pub mod outcome;
 pub mod routes;
 pub mod shards;
 pub mod stored;
 pub mod tables;
 pub mod writers;
 
+mod deadlines;
+mod txn;
 mod weaken;
 
 pub use kv::KvService;

@@ -1,252 +1,210 @@
-//! The operations of an entry and their replies. Pure.
+//! The operations of the `Kv` service, one module each. Pure.
 //!
-//! ```text
-//! operation   kind u8
-//!   1 put     namespace u32 | key | value crc u32 | value
-//!   2 delete  namespace u32 | expect | key
-//!   3 cas     namespace u32 | expect | key | value crc u32 | value
-//!   4 create  first micro-slice u16 | micro-slices u16 | epoch u64
-//!   5 named   writer u64 | seq u64 | lowest unacked u64 | token u32
-//!             | mutation: an operation of kind 1, 2, 3 or 9 to 12
-//!   6 open    token u32
-//!   7 close   token u32 | writer u64
-//!   8 status  token u32 | writer u64 | seq u64
-//!   9 incr    namespace u32 | delta i64 | bounds u8 | [least i64] | [most i64] | key
-//!   10 batch  namespace u32 | guards u16 | per guard: expect | key
-//!             | items u16 | per item: 1 u8: put | key | value crc u32 | value length u32 | value
-//!                                     2 u8: delete | key
-//!                                     3 u8: put | ttl ms u64 | key | value crc u32
-//!                                           | value length u32 | value
-//!   11 put    namespace u32 | ttl ms u64 | key | value crc u32 | value
-//!   12 cas    namespace u32 | ttl ms u64 | expect | key | value crc u32 | value
-//! key         length u16 | bytes
-//! expect      0 u8: anything | 1 u8: absent | 2 u8, version u64 | 3 u8: present
-//! bounds      1: a least value follows | 2: a greatest value follows | 3: both
-//! ```
+//! A module is named after its row in the table of calls (`annulus_proto::calls`). It has:
 //!
-//! Numbers are big-endian. These bytes are in the log: a new layout takes a new kind. A repeated
-//! mutation is recognised by its bytes (W3): what a request says must be encoded alike by every
-//! version that may see its repetition.
+//! - `validate`, which checks the request and says what the node must do for it and how to build the reply;
+//! - for a call that goes through the log, an [`Operation`] with its encoding and its effect on the shard.
 //!
-//! A ttl is the time to live of what is set, never 0: it ends that much, and one millisecond, after the shard
-//! time of the entry, which is cut to whole milliseconds (W5). Without one what is set never ends, also where
-//! something stood that would have.
+//! An encoded operation starts with a kind byte, and each module documents the rest. Integers are big-endian.
 //!
-//! A token stands where no key tells which shard is meant; it decides after a shard was divided.
-//! Replies are in [`outcome`].
+//! # Invariants
+//!
+//! - The encodings are stored in the log, so a new layout needs a new kind.
+//! - A retried mutation is recognized by its bytes (W3), so every version must encode a request identically.
+//! - An operation without a key carries a token, which identifies the shard even after a split.
 
-pub mod outcome;
+mod batch;
+mod cas;
+mod close_writer;
+mod create;
+mod delete;
+mod fields;
+pub(crate) mod get;
+mod identified;
+mod incr;
+pub(crate) mod multi_get;
+mod op_status;
+mod open_writer;
+mod put;
 
-mod decode;
-mod encode;
+use annulus_proto::calls::Pipelined;
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::{Error, NamespaceId, ShardId, Token};
+use bytes::{Buf as _, Bytes, BytesMut};
 
-use std::num::NonZeroU64;
+pub use self::batch::{Guard, Item};
+pub use self::fields::Expect;
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{RowKey, Txn};
+use crate::writers::OpId;
 
-use annulus_types::{Epoch, NamespaceId, Revision, Token};
-use bytes::Bytes;
+/// Upper bound on the encoded size of an operation without its [`Operation::payload_bytes`].
+const MAX_FIXED_BYTES: usize = 40;
 
-pub use self::outcome::{Finding, Outcome, Point};
-
-/// The version that a key must have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Expect {
-    /// Any, or no key.
-    Anything,
-    /// The key must not exist.
-    Absent,
-    /// Exactly this one.
-    Version(Revision),
-    /// The key must exist.
-    Present,
+/// The part of a shard that an operation applies to.
+pub(crate) enum Scope<'a> {
+    /// A mutation of one key.
+    Key(NamespaceId, &'a Bytes),
+    /// A mutation of several keys.
+    Keys(NamespaceId, Vec<&'a Bytes>),
+    /// The writer table of the shard that owns the token.
+    Shard(Token),
+    /// Nothing in an existing shard. `shards::apply` handles the operation itself.
+    None,
 }
 
-/// Names a mutation within its shard (W3).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OpId {
-    /// The writer, by the revision that its opening took.
-    pub writer: Revision,
-    /// Number of the mutation within the writer, from 1.
-    pub seq: u64,
-    /// The writer has the answers of all lower ones and will never repeat them.
-    pub lowest_unacked: u64,
+/// An operation in the log.
+pub(crate) trait Operation: Sized {
+    /// Whether `apply` needs the number in the old value. Otherwise only the metadata of the key is loaded.
+    const READS_NUMBER: bool = false;
+
+    fn scope(&self) -> Scope<'_>;
+
+    /// Whether the operation can store more data, and is therefore rejected while a disk is full (N4).
+    fn grows(&self) -> bool;
+
+    /// Upper bound on the encoded size of the variable-length fields.
+    fn payload_bytes(&self) -> usize {
+        0
+    }
+
+    /// Appends the kind byte and the fields.
+    fn encode(&self, out: &mut BytesMut);
+
+    /// Reads the fields that follow the kind byte. Keys and values share the input buffer.
+    fn decode(kind: u8, input: &mut Bytes) -> Result<Self, Undecodable>;
+
+    /// Applies the operation. `keys` are the row keys for its scope, in the same order. Must be deterministic.
+    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome;
 }
 
-/// What must hold of a key for a batch to be applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Guard {
-    /// Key.
-    pub key: Bytes,
-    /// The version it must have.
-    pub expect: Expect,
+macro_rules! operations {
+    ($($module:ident::$name:ident: $($kind:ident)|+,)+) => {
+        $(pub use self::$module::$name;)+
+
+        /// Any operation in the log.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Op { $($name($name)),+ }
+
+        impl Op {
+            pub(crate) fn reads_number(&self) -> bool {
+                match self { $(Self::$name(_) => $name::READS_NUMBER),+ }
+            }
+
+            pub(crate) fn scope(&self) -> Scope<'_> {
+                match self { $(Self::$name(op) => op.scope()),+ }
+            }
+
+            pub(crate) fn grows(&self) -> bool {
+                match self { $(Self::$name(op) => op.grows()),+ }
+            }
+
+            pub(crate) fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+                match self { $(Self::$name(op) => op.apply(txn, keys)),+ }
+            }
+
+            fn max_encoded_bytes(&self) -> usize {
+                MAX_FIXED_BYTES + match self { $(Self::$name(op) => op.payload_bytes()),+ }
+            }
+
+            fn encode_into(&self, out: &mut BytesMut) {
+                match self { $(Self::$name(op) => op.encode(out)),+ }
+            }
+
+            /// Fails on truncated input, trailing bytes and unknown kinds, identically on every replica.
+            pub fn decode(mut input: Bytes) -> Result<Self, Undecodable> {
+                let kind = input.try_get_u8()?;
+                let op = match kind {
+                    $($($module::$kind)|+ => Self::$name($name::decode(kind, &mut input)?),)+
+                    _ => return Err(Undecodable("operation kind")),
+                };
+                if input.has_remaining() { Err(Undecodable("operation")) } else { Ok(op) }
+            }
+        }
+    };
 }
 
-/// One change of a batch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Item {
-    /// Sets a key.
-    Put {
-        /// Key.
-        key: Bytes,
-        /// CRC-32 of the value.
-        crc: u32,
-        /// Value.
-        value: Bytes,
-        /// Time to live, milliseconds; `None`: for ever.
-        ttl_ms: Option<NonZeroU64>,
-    },
-    /// Removes a key.
-    Delete {
-        /// Key.
-        key: Bytes,
-    },
+// Kinds 1 to 12 are taken. Using one twice is an unreachable pattern, which CI rejects.
+operations! {
+    put::Put: KIND | KIND_WITH_TTL,
+    delete::Delete: KIND,
+    cas::Cas: KIND | KIND_WITH_TTL,
+    incr::Incr: KIND,
+    batch::Batch: KIND,
+    open_writer::OpenWriter: KIND,
+    close_writer::CloseWriter: KIND,
+    op_status::OpStatus: KIND,
+    create::Create: KIND,
+    identified::Identified: KIND,
 }
-
-/// One operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
-    /// Sets a key.
-    Put {
-        /// Namespace.
-        namespace: NamespaceId,
-        /// Key.
-        key: Bytes,
-        /// CRC-32 of the value.
-        crc: u32,
-        /// Value.
-        value: Bytes,
-        /// Time to live, milliseconds; `None`: for ever.
-        ttl_ms: Option<NonZeroU64>,
-    },
-    /// Removes a key.
-    Delete {
-        /// Namespace.
-        namespace: NamespaceId,
-        /// Key.
-        key: Bytes,
-        /// The version it must have.
-        expect: Expect,
-    },
-    /// Sets a key that is at a version.
-    Cas {
-        /// Namespace.
-        namespace: NamespaceId,
-        /// Key.
-        key: Bytes,
-        /// The version it must have.
-        expect: Expect,
-        /// CRC-32 of the value.
-        crc: u32,
-        /// Value.
-        value: Bytes,
-        /// Time to live, milliseconds; `None`: for ever.
-        ttl_ms: Option<NonZeroU64>,
-    },
-    /// Brings a shard of a new cluster into being.
-    Create {
-        /// First micro-slice of its run.
-        first: u16,
-        /// Micro-slices in its run.
-        count: u16,
-        /// Its first epoch.
-        epoch: Epoch,
-    },
-    /// A mutation with a name: it takes effect once, however often it comes (W3).
-    Named {
-        /// Its name.
-        id: OpId,
-        /// The token of its key.
-        token: Token,
-        /// The mutation, encoded: by these bytes a repetition is recognised.
-        body: Bytes,
-    },
-    /// Opens a writer.
-    OpenWriter {
-        /// A token of the shard.
-        token: Token,
-    },
-    /// Ends a writer.
-    CloseWriter {
-        /// A token of the shard.
-        token: Token,
-        /// The writer.
-        writer: Revision,
-    },
-    /// Asks what became of a mutation, and refuses it for good if it is not known.
-    OpStatus {
-        /// The token of its key.
-        token: Token,
-        /// The writer.
-        writer: Revision,
-        /// The mutation.
-        seq: u64,
-    },
-    /// Adds to the decimal number that a key holds; an absent key counts as 0. The key ends when it would
-    /// have ended.
-    Incr {
-        /// Namespace.
-        namespace: NamespaceId,
-        /// Key.
-        key: Bytes,
-        /// What is added.
-        delta: i64,
-        /// The sum must not be below this.
-        min: Option<i64>,
-        /// The sum must not be above this.
-        max: Option<i64>,
-    },
-    /// Changes several keys, all or none.
-    Batch {
-        /// Namespace.
-        namespace: NamespaceId,
-        /// What must hold, all of it.
-        guards: Vec<Guard>,
-        /// The changes, in order.
-        items: Vec<Item>,
-    },
-}
-
-/// Bytes that do not decode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} does not decode")]
-pub struct Undecodable(pub &'static str);
-
-const PUT: u8 = 1;
-const DELETE: u8 = 2;
-const CAS: u8 = 3;
-const CREATE: u8 = 4;
-const NAMED: u8 = 5;
-const OPEN_WRITER: u8 = 6;
-const CLOSE_WRITER: u8 = 7;
-const OP_STATUS: u8 = 8;
-const INCR: u8 = 9;
-const BATCH: u8 = 10;
-const PUT_TTL: u8 = 11;
-const CAS_TTL: u8 = 12;
-
-const HAS_MIN: u8 = 1;
-const HAS_MAX: u8 = 2;
-
-const ITEM_PUT: u8 = 1;
-const ITEM_DELETE: u8 = 2;
-const ITEM_PUT_TTL: u8 = 3;
 
 impl Op {
-    /// Whether a client may give it a name.
     #[must_use]
-    pub fn is_mutation(&self) -> bool {
-        match self {
-            Self::Put { .. }
-            | Self::Delete { .. }
-            | Self::Cas { .. }
-            | Self::Incr { .. }
-            | Self::Batch { .. } => true,
-            Self::Create { .. }
-            | Self::Named { .. }
-            | Self::OpenWriter { .. }
-            | Self::CloseWriter { .. }
-            | Self::OpStatus { .. } => false,
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(self.max_encoded_bytes());
+        self.encode_into(&mut out);
+        out.freeze()
+    }
+
+    /// Encodes this mutation inside an [`Identified`], without copying its value twice.
+    pub(crate) fn encode_with_id(&self, id: OpId, token: Token) -> Bytes {
+        let mut out = BytesMut::with_capacity(identified::HEADER_BYTES + self.max_encoded_bytes());
+        Identified { id, token, body: Bytes::new() }.encode(&mut out);
+        self.encode_into(&mut out);
+        out.freeze()
+    }
+
+    /// Whether it changes keys, and can therefore have an operation id.
+    pub(crate) fn is_mutation(&self) -> bool {
+        matches!(self.scope(), Scope::Key(..) | Scope::Keys(..))
+    }
+
+    /// Upper bound on the keys and writers that will have to expire because of this operation.
+    pub(crate) fn max_expirations(&self) -> usize {
+        match self.scope() {
+            Scope::Key(..) => 1,
+            Scope::Keys(_, keys) => keys.len(),
+            Scope::Shard(_) | Scope::None => usize::from(matches!(self, Self::OpenWriter(_))),
         }
     }
+}
+
+/// Builds the answer from an outcome and its receipt. Returns `None` if the operation cannot have that outcome.
+pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Answer> + Send>;
+
+/// What a node must do for a valid call.
+pub(crate) enum Work {
+    Read(Bytes),
+    Propose {
+        op: Op,
+        /// The shard that the caller expects, if it names one.
+        shard: Option<ShardId>,
+        answer: BuildAnswer,
+    },
+}
+
+impl Work {
+    /// Proposes `op` for a request of type `R`.
+    fn propose<R: Pipelined>(
+        op: Op,
+        shard: Option<ShardId>,
+        reply: impl FnOnce(Outcome, Option<v1::Receipt>) -> Option<R::Reply> + Send + 'static,
+    ) -> Self {
+        let answer = Box::new(|outcome, receipt| reply(outcome, Some(receipt)).map(R::answer));
+        Self::Propose { op, shard, answer }
+    }
+}
+
+/// Validates everything in a call except its header and the length of its keys.
+pub(crate) fn validate(call: Call, namespace: NamespaceId) -> Result<Work, Error> {
+    macro_rules! dispatch {
+        ($($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {
+            match call { $(Call::$call(request) => $rpc::validate(request, namespace)),+ }
+        };
+    }
+    annulus_proto::for_each_call!(dispatch)
 }
 
 #[cfg(test)]

@@ -24,9 +24,7 @@
 //!   has ended it, on every replica the same one.
 
 mod apply;
-mod deadlines;
 mod graves;
-mod judge;
 mod records;
 mod shown;
 mod snapshot;
@@ -43,10 +41,10 @@ use annulus_types::{GroupId, NamespaceId, ShardId, Token, token_of};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use self::deadlines::Deadlines;
 use self::graves::Graves;
 use self::shown::Shown;
-use crate::stored::{Head, Value};
+use crate::deadlines::Deadlines;
+use crate::stored::{Head, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
 
@@ -130,10 +128,6 @@ pub struct Shards {
 }
 
 const NEXT_PREFIX: &str = "next-prefix";
-
-fn unreadable(error: impl std::fmt::Display) -> EngineError {
-    EngineError::Failed { action: "read a shard", reason: error.to_string() }
-}
 
 /// What one point of a shard's history holds.
 struct State {

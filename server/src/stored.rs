@@ -15,7 +15,12 @@ use annulus_engine::key::Prefix;
 use annulus_types::{Epoch, Revision, Token};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::operation::Undecodable;
+use crate::outcome::Undecodable;
+
+/// Turns a decoding failure into an engine error, which stops the replica.
+pub(crate) fn unreadable(error: impl std::fmt::Display) -> annulus_engine::EngineError {
+    annulus_engine::EngineError::Failed { action: "read a shard", reason: error.to_string() }
+}
 
 const HEAD_VERSION: u8 = 1;
 const VALUE_VERSION: u8 = 1;

@@ -58,7 +58,7 @@
 //!                               | seq u64 | 1 u8 | hash 16 bytes | length u8 | reply
 //! ```
 //!
-//! Numbers are big-endian, replies as in [`crate::operation::outcome`]. All operations of a writer in
+//! Numbers are big-endian, replies as in [`crate::outcome`]. All operations of a writer in
 //! one entry change its row once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,8 +67,19 @@ use annulus_types::Revision;
 use annulus_types::limits::{SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_WINDOW};
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
-use crate::operation::{OpId, Outcome, Undecodable};
+use crate::outcome::{Outcome, Undecodable};
 use crate::weaken::{Weaken, Weakened};
+
+/// Identifies a mutation within its shard (W3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OpId {
+    /// The revision at which the writer was opened.
+    pub writer: Revision,
+    /// The writer's sequence number, starting at 1.
+    pub seq: u64,
+    /// The client has received the replies to all lower sequence numbers and will not retry them.
+    pub lowest_unacked: u64,
+}
 
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
 

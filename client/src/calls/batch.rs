@@ -11,12 +11,11 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, KEY_BYTES};
-use annulus_types::{Error, Receipt, Revision, Token, routing_key, token_of};
+use annulus_types::{Error, Receipt, Revision, routing_key};
 use bytes::Bytes;
 
-use super::{Call, OpReport, check_ttl, receipt, settled_receipt, ttl_ms, unfitting};
+use super::{Call, check_ttl, receipt, ttl_ms, unfitting};
 use crate::client::Client;
-use crate::retry::Access;
 
 /// Characters of a key that an error shows: enough to know it by.
 const SHOWN: usize = 64;
@@ -175,11 +174,6 @@ pub(super) fn shown(key: &[u8]) -> String {
 
 impl Call for Batch {
     type Output = BatchWritten;
-    const ACCESS: Access = Access::Write;
-
-    fn token(&self) -> Token {
-        self.changes.first().map(|change| token_of(&change.key)).unwrap_or_default()
-    }
 
     fn check(&self) -> Result<(), Error> {
         self.check_amounts()?;
@@ -219,18 +213,6 @@ impl Call for Batch {
         Ok(BatchWritten {
             versions: reply.versions.into_iter().map(Revision).collect(),
             receipt: receipt(reply.receipt)?,
-            attempts,
-        })
-    }
-
-    fn settled(&self, report: &OpReport, attempts: u32) -> Option<BatchWritten> {
-        let version = |change: &Change| match change.value {
-            Some(_) => report.version,
-            None => Revision(0),
-        };
-        Some(BatchWritten {
-            versions: self.changes.iter().map(version).collect(),
-            receipt: settled_receipt(report),
             attempts,
         })
     }

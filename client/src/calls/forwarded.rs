@@ -1,79 +1,50 @@
-//! A call of somebody else, in its wire form. A gateway or node that forwards calls need not know their meaning.
+//! Another caller's request in wire form. A gateway or node can forward it without knowing what it means.
 
-use annulus_proto::convert::{ConvertError, Header, IncrResult, header_of, mutation_of};
+use std::time::Duration;
+
+use annulus_proto::calls::KvRequest as _;
+use annulus_proto::convert::{ConvertError, Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Token};
+use annulus_types::Receipt;
 
 use super::read::want_of;
-use super::{Call, OpReport, receipt, settled_receipt, unfitting};
-use crate::retry::Access;
+use super::{Call, receipt, unfitting};
+use crate::client::Client;
 use crate::routes::Want;
 
-/// How a forwarded call may be repeated.
-pub(crate) const READ: u8 = 0;
-/// It gets an operation id here.
-pub(crate) const WRITE: u8 = 1;
-/// It has one of its sender's.
-pub(crate) const NAMED: u8 = 2;
+impl Client {
+    /// Forwards another caller's request to the node that can execute it, and retries until `deadline`. This is for
+    /// gateways. The request keeps its own header, except for the cluster id and routing table version. A mutation
+    /// without an operation id gets one, like this client's own mutations.
+    ///
+    /// # Errors
+    /// Those of the forwarded call.
+    pub async fn forward(
+        &self,
+        mut call: Message,
+        deadline: Duration,
+    ) -> Result<Answer, crate::Error> {
+        let wire = call.header_mut().take();
+        let header = shared_header_of(wire.as_ref())?;
+        let op = wire.and_then(|wire| wire.op);
+        op_for(call.spec().effect, &header, op.as_ref())?;
+        Ok(self.run(&Forwarded { header, op, message: call }, Some(deadline)).await?.0)
+    }
+}
 
-/// See the module. `KIND` is one of the above.
-#[derive(Debug)]
-pub(crate) struct Forwarded<const KIND: u8> {
+struct Forwarded {
     header: Header,
     op: Option<v1::OpId>,
     message: Message,
 }
 
-/// A forwarded call by its kind.
-pub(crate) enum Sorted {
-    Read(Forwarded<READ>),
-    Write(Forwarded<WRITE>),
-    Named(Forwarded<NAMED>),
-}
-
-impl Sorted {
-    /// Reads what a call says of itself.
-    pub(crate) fn from_wire(mut message: Message) -> Result<Self, Error> {
-        let wire = message.header_mut().take();
-        let is_mutation = matches!(
-            message,
-            Message::Put(_)
-                | Message::Delete(_)
-                | Message::Cas(_)
-                | Message::Incr(_)
-                | Message::Batch(_)
-        );
-        if !is_mutation {
-            let header = header_of(wire.as_ref())?;
-            return Ok(Self::Read(Forwarded { header, op: None, message }));
-        }
-        let (header, _) = mutation_of(wire.as_ref())?;
-        Ok(match wire.and_then(|wire| wire.op) {
-            None => Self::Write(Forwarded { header, op: None, message }),
-            op => Self::Named(Forwarded { header, op, message }),
-        })
-    }
-}
-
-impl<const KIND: u8> Call for Forwarded<KIND> {
+impl Call for Forwarded {
     type Output = (Answer, Receipt);
-    const ACCESS: Access = match KIND {
-        READ => Access::Read,
-        WRITE => Access::Write,
-        _ => Access::Named,
-    };
-
-    fn token(&self) -> Token {
-        self.message.token()
-    }
 
     fn want(&self, turn: usize) -> Want {
-        match self.message {
-            Message::Get(_) => want_of(&self.header.consistency, turn),
-            _ => Want::Leader,
-        }
+        want_of(&self.header.consistency, turn)
     }
 
     fn header(&self, own: Header) -> Header {
@@ -89,33 +60,8 @@ impl<const KIND: u8> Call for Forwarded<KIND> {
     }
 
     fn open(&self, answer: Answer, _attempts: u32) -> Result<Self::Output, ConvertError> {
-        let told = answer.receipt().cloned();
-        if told.is_none() {
-            return Err(unfitting(&answer));
-        }
-        let receipt = receipt(told)?;
-        Ok((answer, receipt))
-    }
-
-    fn settled(&self, report: &OpReport, _attempts: u32) -> Option<Self::Output> {
-        let receipt = settled_receipt(report);
-        let (told, version) = (Some((&receipt).into()), report.version.0);
-        let answer = match &self.message {
-            Message::Incr(_) => Answer::Counted(v1::IncrReply {
-                receipt: told,
-                result: v1::IncrResult::from(IncrResult::Done).into(),
-                value: report.value?,
-                version,
-            }),
-            Message::Batch(batch) => {
-                let is_put = |kind: &i32| *kind == i32::from(v1::BatchKind::Put);
-                let versions =
-                    batch.kinds.iter().map(|kind| if is_put(kind) { version } else { 0 });
-                Answer::BatchWritten(v1::BatchReply { receipt: told, versions: versions.collect() })
-            }
-            _ => Answer::Written(v1::WriteReply { receipt: told, version }),
-        };
-        Some((answer, receipt))
+        let wire = answer.receipt().cloned().ok_or_else(|| unfitting(&answer))?;
+        Ok((answer, receipt(Some(wire))?))
     }
 
     fn receipt((_, receipt): &Self::Output) -> &Receipt {

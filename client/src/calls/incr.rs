@@ -6,12 +6,11 @@ use annulus_proto::convert::{ConvertError, IncrResult, incr_result_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Revision, Token, token_of};
+use annulus_types::{Error, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, OpReport, check_key, receipt, settled_receipt, unfitting};
+use super::{Call, check_key, receipt, unfitting};
 use crate::client::Client;
-use crate::retry::Access;
 
 /// The answer to an addition. A refusal is an answer: see `result`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,11 +70,6 @@ impl Incr {
 
 impl Call for Incr {
     type Output = Counted;
-    const ACCESS: Access = Access::Write;
-
-    fn token(&self) -> Token {
-        token_of(&self.key)
-    }
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
@@ -106,16 +100,6 @@ impl Call for Incr {
             value: reply.value,
             version: Revision(reply.version),
             receipt: receipt(reply.receipt)?,
-            attempts,
-        })
-    }
-
-    fn settled(&self, report: &OpReport, attempts: u32) -> Option<Counted> {
-        Some(Counted {
-            result: IncrResult::Done,
-            value: report.value?,
-            version: report.version,
-            receipt: settled_receipt(report),
             attempts,
         })
     }

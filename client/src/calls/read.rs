@@ -6,12 +6,11 @@ use annulus_proto::convert::{ConvertError, Header};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Consistency, Error, NodeId, Receipt, Revision, Token, token_of};
+use annulus_types::{Consistency, Error, NodeId, Receipt, Revision};
 use bytes::Bytes;
 
 use super::{Call, check_key, expires_in, receipt, unfitting};
 use crate::client::Client;
-use crate::retry::Access;
 use crate::routes::Want;
 
 /// The answer to a read. An absent key is an answer.
@@ -84,11 +83,6 @@ pub(super) fn want_of(consistency: &Consistency, turn: usize) -> Want {
 
 impl Call for Get {
     type Output = Found;
-    const ACCESS: Access = Access::Read;
-
-    fn token(&self) -> Token {
-        token_of(&self.key)
-    }
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)

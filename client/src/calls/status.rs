@@ -6,13 +6,12 @@ use annulus_proto::convert::{ConvertError, Header, OpState, op_state_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Receipt, Revision, Token};
+use annulus_types::{Receipt, Revision};
 use futures_util::future::BoxFuture;
 
 use super::{Call, receipt, unfitting};
 use crate::client::Client;
 use crate::op_id::OpIdText;
-use crate::retry::Access;
 
 /// What is known of a mutation. Whatever it is, it stays true, but for one thing: a writer that has ended
 /// makes [`OpState::Ended`] of everything else.
@@ -72,11 +71,6 @@ pub(crate) struct Question {
 
 impl Call for Question {
     type Output = OpReport;
-    const ACCESS: Access = Access::Read;
-
-    fn token(&self) -> Token {
-        self.id.token
-    }
 
     fn header(&self, header: Header) -> Header {
         // Of the id, not of the client: another cluster knows nothing of the operation.

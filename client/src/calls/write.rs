@@ -6,14 +6,11 @@ use annulus_proto::convert::ConvertError;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Revision, Token, token_of};
+use annulus_types::{Error, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{
-    Call, OpReport, check_key, check_ttl, check_value, receipt, settled_receipt, ttl_ms, unfitting,
-};
+use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unfitting};
 use crate::client::Client;
-use crate::retry::Access;
 
 /// The answer to a mutation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,21 +110,11 @@ impl Delete {
 macro_rules! answered_as_written {
     () => {
         type Output = Written;
-        const ACCESS: Access = Access::Write;
-
-        fn token(&self) -> Token {
-            token_of(&self.key)
-        }
 
         fn open(&self, answer: Answer, attempts: u32) -> Result<Written, ConvertError> {
             let Answer::Written(reply) = answer else { return Err(unfitting(&answer)) };
             let receipt = receipt(reply.receipt)?;
             Ok(Written { version: Revision(reply.version), receipt, attempts })
-        }
-
-        fn settled(&self, report: &OpReport, attempts: u32) -> Option<Written> {
-            let receipt = settled_receipt(report);
-            Some(Written { version: report.version, receipt, attempts })
         }
 
         fn receipt(output: &Written) -> &Receipt {

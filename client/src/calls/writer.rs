@@ -8,7 +8,6 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Receipt, Revision, Token};
 
 use super::{Call, receipt, unfitting};
-use crate::retry::Access;
 
 /// Opens a writer in the shard that owns a token.
 #[derive(Clone, Copy, Debug)]
@@ -32,11 +31,6 @@ pub(crate) struct CloseWriter {
 
 impl Call for OpenWriter {
     type Output = Opened;
-    const ACCESS: Access = Access::Read;
-
-    fn token(&self) -> Token {
-        self.token
-    }
 
     fn message(&self) -> Message {
         let message = v1::OpenWriterRequest { header: None, token: self.token.0 };
@@ -56,11 +50,6 @@ impl Call for OpenWriter {
 
 impl Call for CloseWriter {
     type Output = Receipt;
-    const ACCESS: Access = Access::Read;
-
-    fn token(&self) -> Token {
-        self.token
-    }
 
     fn message(&self) -> Message {
         let message =

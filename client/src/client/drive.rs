@@ -12,7 +12,7 @@ use annulus_types::{Error, ErrorKind, TableVersion, Token};
 
 use super::Inner;
 use super::named::Name;
-use crate::calls::Call;
+use crate::calls::{Call, Prepared};
 use crate::channels::{Deadline, Letter, Limits, late};
 use crate::retry::{Access, Failure, Retry, Shares, Step};
 use crate::routes::{Target, Want};
@@ -57,17 +57,17 @@ impl Inner {
     /// Takes a call that has no operation id from attempt to attempt. `is_counted`: it is a caller's call.
     pub(super) async fn drive<C: Call>(
         &self,
-        call: &C,
+        call: &Prepared<'_, C>,
         want: Want,
         deadline: &Deadline,
         is_counted: bool,
     ) -> Result<C::Output, Error> {
         let mut course = Course {
-            token: call.token(),
+            token: call.message.token(),
             want,
             deadline: deadline.clone(),
             shares: None,
-            retry: Retry::new(C::ACCESS, matches!(want, Want::Node(_))),
+            retry: Retry::new(call.access, matches!(want, Want::Node(_))),
             last: None,
             asked: 0,
             is_counted,
@@ -81,17 +81,17 @@ impl Inner {
     /// Sends a call, under its name if it has one, until it is judged.
     pub(super) async fn attempt<C: Call>(
         &self,
-        call: &C,
+        call: &Prepared<'_, C>,
         mut name: Option<&mut Name<'_>>,
         course: &mut Course,
     ) -> Result<C::Output, End> {
-        while course.limit(C::ACCESS).is_some() {
+        while course.limit(call.access).is_some() {
             let (failure, repaired) = match self.aim_on(course).await {
                 // The rest of the time is for the question whether the call was applied.
-                Err(_) if course.shares.is_some() && course.limit(C::ACCESS).is_none() => break,
+                Err(_) if course.shares.is_some() && course.limit(call.access).is_none() => break,
                 Err(failure) => (failure, false),
                 Ok(target) => {
-                    let Some(limit) = course.limit(C::ACCESS) else { break };
+                    let Some(limit) = course.limit(call.access) else { break };
                     let attempts = course.retry.attempts() + 1;
                     if course.is_counted {
                         self.counters.attempt(&mut course.asked);
@@ -245,17 +245,17 @@ impl Inner {
     /// One attempt of a call, under a name if it has one.
     pub(super) async fn ask<C: Call>(
         &self,
-        call: &C,
+        call: &Prepared<'_, C>,
         name: Option<v1::OpId>,
         target: &Target,
         limit: Limits,
         attempt: u32,
     ) -> Result<C::Output, Failure> {
         let letter = Letter {
-            header: v1::RequestHeader::from(&call.header(self.header_for(target))),
-            op: name.or_else(|| call.op()),
-            call: call.message(),
-            repeatable: C::ACCESS != Access::Write || name.is_some(),
+            header: v1::RequestHeader::from(&call.call.header(self.header_for(target))),
+            op: name.or_else(|| call.call.op()),
+            call: call.message.clone(),
+            repeatable: call.access != Access::Write || name.is_some(),
         };
         let to = self.cache.lock().destination(target);
         let answer = if target.is_detour {
@@ -269,11 +269,11 @@ impl Inner {
         } else {
             self.channels.carry(to, &letter, limit).await?
         };
-        let output = call.open(answer, attempt).map_err(|problem| {
+        let output = call.call.open(answer, attempt).map_err(|problem| {
             let id = format!("the answer of node {}: {problem}", target.node);
             Failure::Said(Error {
                 kind: ErrorKind::Internal { id },
-                may_have_applied: C::ACCESS.after_answer(),
+                may_have_applied: call.access.after_answer(),
                 retry_after_ms: 0,
             })
         })?;

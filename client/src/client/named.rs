@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use super::Inner;
 use super::drive::{Course, End};
-use crate::calls::{Call, OpenWriter, Question};
+use crate::calls::{Call, OpenWriter, Prepared, Question};
 use crate::channels::{Deadline, Limits};
 use crate::error::Error;
 use crate::op_id::OpIdText;
@@ -110,11 +110,11 @@ impl Inner {
     /// Takes a mutation from attempt to attempt.
     pub(super) async fn run_named<C: Call>(
         &self,
-        call: &C,
+        call: &Prepared<'_, C>,
         span: Duration,
     ) -> Result<C::Output, Error> {
         let mut course = Course {
-            token: call.token(),
+            token: call.message.token(),
             want: Want::Leader,
             deadline: Deadline::after(&self.env.clock, span),
             shares: Some(Shares::of(span)),
@@ -187,7 +187,7 @@ impl Inner {
         limit: Limits,
     ) -> Result<Ticket, (Failure, bool)> {
         let mut opening = Opening { desk: &self.desk, shard: target.shard, is_done: false };
-        match self.ask(&OpenWriter { token }, None, target, limit, 1).await {
+        match self.ask(&Prepared::new(&OpenWriter { token }), None, target, limit, 1).await {
             Ok(opened) => {
                 opening.is_done = true;
                 Ok(self.desk.opened(target.shard, opened.receipt.shard, opened.writer, token))
@@ -202,7 +202,7 @@ impl Inner {
     /// The end of a call without an answer: in doubt, what the shard says of the operation.
     async fn conclude<C: Call>(
         &self,
-        call: &C,
+        call: &Prepared<'_, C>,
         name: &mut Name<'_>,
         error: AttemptError,
         course: &Course,
@@ -214,10 +214,12 @@ impl Inner {
         let cluster = self.cache.lock().cluster().unwrap_or_default();
         let id = OpIdText { cluster, shard, writer, seq, token: course.token };
         if error.may_have_applied == MayHaveApplied::Unknown {
-            match self.drive(&Question { id }, Want::Leader, &course.deadline, false).await {
+            let question = Question { id };
+            match self.drive(&Prepared::new(&question), Want::Leader, &course.deadline, false).await
+            {
                 Ok(report) => match report.state {
                     OpState::Applied => {
-                        if let Some(output) = call.settled(&report, course.retry.attempts()) {
+                        if let Some(output) = call.recover(&report, course.retry.attempts()) {
                             return Ok(output);
                         }
                     }

@@ -9,7 +9,7 @@ use annulus_proto::v1;
 use annulus_raft::{Group, GroupSpec, Host, HostError, Machine};
 use annulus_runtime::OnEnd;
 use annulus_runtime::blocking::in_place;
-use annulus_server::operation::Op;
+use annulus_server::operation::{Create, Op};
 use annulus_shard_manager::state::from_plan;
 use annulus_shard_manager::{Driver, ManagerMachine};
 use annulus_types::token::MICRO_SLICES;
@@ -190,7 +190,7 @@ async fn propose_shards(table: &RoutingTable, missing: &[&ShardRoute], group: &G
     };
     let creations = missing.iter().map(|shard| async {
         let first = u16::try_from(shard.slice).unwrap_or(u16::MAX).saturating_mul(count);
-        let op = Op::Create { first, count, epoch: shard.epoch };
+        let op = Op::Create(Create { first, count, epoch: shard.epoch });
         let created = group.propose(shard.id, op.encode(), Duration::from_secs(2)).await;
         if let Err(error) = &created {
             tracing::info!(group = %group.id(), shard = %shard.id, %error, "a shard is not created yet");

@@ -27,6 +27,7 @@ pub use multi::{Item, Items};
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use receipt::{mode_of, role_of, served_by_of};
 
+use crate::calls::Effect;
 use crate::v1;
 
 /// A message that says something the domain types cannot hold.
@@ -120,42 +121,62 @@ impl From<&Header> for v1::RequestHeader {
     }
 }
 
-/// Checks the header of a request that is no mutation; an absent one means all defaults. Whose cluster a
-/// session token is of is for the node to judge.
+/// Validates the header of a request that is not a mutation. An absent header means all defaults. The node checks
+/// later whether a session token belongs to its cluster.
 ///
 /// # Errors
-/// `BadRequest` with the field's name, also for an operation id; `Unimplemented` for fences, which this
-/// version must not ignore: they promise something.
+/// `BadRequest` with the field's name, also for an operation id. `Unimplemented` for a fence, because ignoring it
+/// would break the caller's expectation.
 pub fn header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
-    let (header, op) = checked(wire)?;
-    if op.is_some() {
-        return Err(Error::bad_request("op", "names mutations, and this request is none"));
-    }
+    let header = shared_header_of(wire)?;
+    op_for(Effect::Read, &header, wire.and_then(|wire| wire.op.as_ref()))?;
     Ok(header)
 }
 
-/// Checks the header of a mutation, and its name if it has one; an absent header means all defaults.
+/// Validates the header of a mutation, and its operation id if it has one.
 ///
 /// # Errors
-/// As [`header_of`], but for the operation id, which is checked, and for a session token, which is
-/// refused: a mutation is judged by the newest state, and has seen all that its session has.
+/// As [`shared_header_of`] and [`op_for`].
 pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<OpId>), Error> {
-    let (header, op) = checked(wire)?;
-    if header.session.is_some() {
-        return Err(Error::bad_request(TOKEN, "goes with reads, and this request is a mutation"));
-    }
+    let header = shared_header_of(wire)?;
+    let op = op_for(Effect::Mutation, &header, wire.and_then(|wire| wire.op.as_ref()))?;
     Ok((header, op))
+}
+
+/// Validates the operation id of one call, and that the header suits a call with this effect.
+///
+/// # Errors
+/// `BadRequest` for an operation id on anything but a mutation, and for a session token on a mutation, which always
+/// sees the newest state.
+pub fn op_for(
+    effect: Effect,
+    header: &Header,
+    op: Option<&v1::OpId>,
+) -> Result<Option<OpId>, Error> {
+    let op = op.map(op_of).transpose()?;
+    match effect {
+        Effect::Mutation if header.session.is_some() => {
+            Err(Error::bad_request(TOKEN, "is only allowed on reads, not on mutations"))
+        }
+        Effect::Read | Effect::Control if op.is_some() => {
+            Err(Error::bad_request("op", "is only allowed on mutations"))
+        }
+        Effect::Mutation | Effect::Read | Effect::Control => Ok(op),
+    }
 }
 
 /// The field of a session token.
 const TOKEN: &str = "session_token";
 
-fn checked(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<OpId>), Error> {
-    let Some(wire) = wire else { return Ok((Header::default(), None)) };
+/// Validates the header fields that pipelined calls share, which is all but the operation id.
+///
+/// # Errors
+/// As [`header_of`].
+pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
+    let Some(wire) = wire else { return Ok(Header::default()) };
     if wire.fence.is_some() {
         return Err(Error::refused(ErrorKind::Unimplemented));
     }
-    let op = wire.op.as_ref().map(op_of).transpose()?;
     let cluster =
         if wire.cluster_id.is_empty() { None } else { Some(cluster_of(&wire.cluster_id)?) };
     if wire.namespace != 0 {
@@ -172,7 +193,7 @@ fn checked(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<OpId>), E
     }
     let consistency = consistency_of(wire.consistency, wire.bound_us)?;
     let session = session_of(&wire.session_token, &consistency)?;
-    let header = Header {
+    Ok(Header {
         cluster,
         namespace: NamespaceId(wire.namespace),
         table_version: TableVersion(wire.table_version),
@@ -181,8 +202,7 @@ fn checked(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<OpId>), E
         strict: wire.strict,
         yielding: wire.priority == 1,
         explain: wire.explain,
-    };
-    Ok((header, op))
+    })
 }
 
 /// What to ask for by whoever would accept no age at all.

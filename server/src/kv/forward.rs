@@ -1,26 +1,24 @@
-//! Single calls, and calls of clients that cannot find the node that answers them.
+//! Forwards the calls of clients that cannot route them.
 //!
-//! Our client holds a routing table, says so in the header, and follows redirects. A client made of stock stubs holds
-//! none. Its call is answered by any node: by this one if it can, else through the one that can, which never passes it
-//! on. Its errors have the form that gRPC libraries expect.
+//! Our client has a routing table, says so in the header, and follows redirects. A client built from stock gRPC stubs
+//! has none, so any node serves it: locally if possible, otherwise through the right node. That node admits the call
+//! like any other and never forwards it again.
 //!
-//! Invariant (W4): a call is passed on only after a refusal here that says NO.
+//! Invariant (W4): a call is forwarded only after a local rejection that proves it was not applied.
 
 use std::time::Duration;
 
-use annulus_proto::convert::{Item, Items, foreign_status_of, header_of, status_of};
+use annulus_proto::convert::{Item, Items};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Receipt, Revision};
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::Instant;
-use tonic::Status;
 
+use super::Serving;
+use super::admit::Context;
 use super::budget::Charge;
-use super::multi::{reply_within, value_bytes, value_room};
-use super::pipeline::{admitted, answer_of};
-use super::{KvService, Serving, admit};
+use super::multi::{value_bytes, value_room};
 
 /// Keys of one multi-get that are asked for elsewhere at a time: their values are in memory together.
 const FORWARDED_AT_ONCE: usize = 8;
@@ -31,13 +29,8 @@ pub trait Forward: Send + Sync {
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>>;
 }
 
-/// Whether the caller finds its way by itself.
-fn has_routes(header: Option<&v1::RequestHeader>) -> bool {
-    header.is_some_and(|header| header.table_version != 0)
-}
-
 /// Whether another node may answer what this one has refused.
-fn is_elsewhere(error: &Error) -> bool {
+pub(super) fn is_elsewhere(error: &Error) -> bool {
     let concerns_node = matches!(
         error.kind,
         ErrorKind::NotLeader { .. }
@@ -49,13 +42,8 @@ fn is_elsewhere(error: &Error) -> bool {
     concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
-/// The error in the form that the caller can read.
-fn status_for(has_routes: bool, error: &Error) -> Status {
-    if has_routes { status_of(error) } else { foreign_status_of(error) }
-}
-
 /// Forwards a call, and charges the value that it returns.
-async fn forward(
+pub(super) async fn forward(
     serving: &Serving,
     call: Call,
     limit: Duration,
@@ -69,114 +57,44 @@ async fn forward(
     Ok(answer)
 }
 
-fn left(end: Instant) -> Duration {
-    end.saturating_duration_since(Instant::now())
-}
-
-impl KvService {
-    /// Answers a single call.
-    pub(super) async fn answer_one(
-        &self,
-        mut call: Call,
-        limit: Duration,
-        charge: &Charge<'_>,
-    ) -> Result<Answer, Status> {
-        let header = call.header_mut().take();
-        let (has_routes, end) = (has_routes(header.as_ref()), Instant::now() + limit);
-        let attempt = || async {
-            let here = self.answer_here(header.clone(), call.clone(), end, charge).await;
-            match (here, self.serving.peek()) {
-                (Err(error), Some(serving)) if !has_routes && is_elsewhere(&error) => {
-                    let mut call = call.clone();
-                    call.header_mut().clone_from(&header);
-                    forward(serving, call, left(end), charge).await
-                }
-                (here, _) => here,
-            }
-        };
-        // Only the value of a get is charged, so a mutation never runs twice.
-        charge.run(end, attempt).await.flatten().map_err(|error| status_for(has_routes, &error))
-    }
-
-    async fn answer_here(
-        &self,
-        header: Option<v1::RequestHeader>,
-        call: Call,
-        end: Instant,
-        charge: &Charge<'_>,
-    ) -> Result<Answer, Error> {
-        if let Call::Get(call) = call {
-            let header = header_of(header.as_ref())?;
-            admit::check_key("key", &call.key)?;
-            return self.read(&header, &call.key, end, charge).await.map(Answer::Found);
-        }
-        let (ready, kind) = admitted(header, call)?;
-        answer_of(&self.judged(ready, left(end)).await?, &kind)
-    }
-
-    /// Answers a multi-get.
-    pub(super) async fn answer_many(
-        &self,
-        request: v1::MultiGetRequest,
-        limit: Duration,
-        charge: &Charge<'_>,
-    ) -> Result<v1::MultiGetReply, Status> {
-        let (has_routes, end) = (has_routes(request.header.as_ref()), Instant::now() + limit);
-        let attempt = || async {
-            let header = admit::multi_get(&request)?;
-            if has_routes {
-                return self.read_many(&header, &request, end, charge).await;
-            }
-            // A group here that has no quorum must leave time for the keys of other nodes.
-            let items = self.read_many(&header, &request, end - left(end) / 2, charge).await?;
-            Ok(self.read_elsewhere(&request, items, end, charge).await)
-        };
-        match charge.run(end, attempt).await.flatten() {
-            Ok(items) => Ok(reply_within(items, request.max_reply_bytes)),
-            Err(error) => Err(status_for(has_routes, &error)),
-        }
-    }
-
-    /// Reads through other nodes what this one could not answer, key by key, as far as the reply has room.
-    async fn read_elsewhere(
-        &self,
-        request: &v1::MultiGetRequest,
-        mut items: Items,
-        end: Instant,
-        charge: &Charge<'_>,
-    ) -> Items {
-        let Some(serving) = self.serving.peek() else { return items };
-        let lacks = |item: &Item| match item {
-            Item::Failed { error } => items.errors.get(*error).is_some_and(is_elsewhere),
-            _ => false,
-        };
-        let places: Vec<usize> =
-            items.items.iter().enumerate().filter(|(_, item)| lacks(item)).map(|it| it.0).collect();
-        let room = value_room(request);
-        let mut bytes: usize = items.items.iter().map(value_bytes).sum();
-        for some in places.chunks(FORWARDED_AT_ONCE) {
-            // One that waits for its group leaves time for those behind it.
-            let limit = left(end) / 2;
-            let is_full = bytes >= room || charge.add(0).is_err();
-            let asked = some.iter().filter(|_| !is_full).filter_map(|place| {
-                let (header, key) = (request.header.clone(), request.keys.get(*place)?.clone());
-                Some(forward(serving, Call::Get(v1::GetRequest { header, key }), limit, charge))
-            });
-            let mut answers = join_all(asked).await.into_iter();
-            for place in some {
-                let item = match answers.next().filter(|_| bytes < room) {
-                    Some(answer) => item_of(answer, &mut items.receipts, &mut items.errors),
-                    None => Item::LeftOut,
-                };
-                bytes += value_bytes(&item);
-                if let Some(slot) = items.items.get_mut(*place) {
-                    *slot = item;
-                }
+/// Forwards the keys of a multi-get that this node could not read, one by one, until the reply is full.
+pub(super) async fn read_elsewhere(
+    serving: &Serving,
+    context: &Context,
+    request: &v1::MultiGetRequest,
+    mut items: Items,
+    charge: &Charge<'_>,
+) -> Items {
+    let lacks = |item: &Item| match item {
+        Item::Failed { error } => items.errors.get(*error).is_some_and(is_elsewhere),
+        _ => false,
+    };
+    let places: Vec<usize> =
+        items.items.iter().enumerate().filter(|(_, item)| lacks(item)).map(|it| it.0).collect();
+    let room = value_room(request);
+    let mut bytes: usize = items.items.iter().map(value_bytes).sum();
+    for some in places.chunks(FORWARDED_AT_ONCE) {
+        // One that waits for its group leaves time for those behind it.
+        let limit = context.remaining() / 2;
+        let is_full = bytes >= room || charge.add(0).is_err();
+        let asked = some.iter().filter(|_| !is_full).filter_map(|place| {
+            let (header, key) = (request.header.clone(), request.keys.get(*place)?.clone());
+            Some(forward(serving, Call::Get(v1::GetRequest { header, key }), limit, charge))
+        });
+        let mut answers = join_all(asked).await.into_iter();
+        for place in some {
+            let item = match answers.next().filter(|_| bytes < room) {
+                Some(answer) => item_of(answer, &mut items.receipts, &mut items.errors),
+                None => Item::LeftOut,
+            };
+            bytes += value_bytes(&item);
+            if let Some(slot) = items.items.get_mut(*place) {
+                *slot = item;
             }
         }
-        drop_settled(&mut items);
-        items
     }
+    drop_settled(&mut items);
+    items
 }
 
 /// Drops the errors that no key points to any more.

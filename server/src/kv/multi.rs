@@ -18,12 +18,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
 
+use super::admit::Context;
 use super::budget::Charge;
 use super::look::Share;
-use super::read::{Answer, Message, Reading, Vouched, Voucher};
+use super::read::{Answer, Message, NoAnswer, Reading, Vouched, Voucher};
 use super::{KvService, Serving};
+use crate::operation::get;
 use crate::shards::Shard;
 use crate::stored::Value;
 
@@ -51,38 +52,62 @@ pub(super) type Told = (Vec<usize>, Result<Answer, Error>);
 struct Gathered(Items);
 
 impl KvService {
+    pub(super) async fn read_one(
+        &self,
+        serving: &Serving,
+        context: &Context,
+        key: Bytes,
+        charge: &Charge<'_>,
+    ) -> Result<v1::GetReply, Error> {
+        let missing = || serving.defect("read failed", &NoAnswer);
+        let shard = self.read_keys(serving, context, &[key], usize::MAX, charge).await.pop();
+        let Answer { receipt, mut values } = shard.ok_or_else(missing)?.1?;
+        Ok(get::reply(&receipt, values.pop().ok_or_else(missing)?))
+    }
+
     pub(super) async fn read_many(
         &self,
-        header: &Header,
+        serving: &Serving,
+        context: &Context,
         request: &v1::MultiGetRequest,
-        deadline: Instant,
         charge: &Charge<'_>,
-    ) -> Result<Items, Error> {
-        let keys = &request.keys[..];
-        let serving: &Serving = self.serving.get(header)?;
-        let mut gathered = Gathered::of(keys.len());
-        let room = Mutex::new(value_room(request));
-        let (lots, misplaced) = sorted(serving, keys);
-        for (places, error) in misplaced {
-            gathered.failed(&places, error);
-        }
-        let message =
-            Message { readers: &self.readers, serving, header, deadline, room: &room, charge };
-        let parts = parted(serving, header, lots);
-        let answers = join_all(parts.iter().map(|part| read_part(message, part, keys))).await;
-        let places = parts.into_iter().flat_map(Part::into_places);
-        for (places, answer) in places.zip(answers.into_iter().flatten()) {
+    ) -> Items {
+        let mut gathered = Gathered::of(request.keys.len());
+        let room = value_room(request);
+        for (places, answer) in self.read_keys(serving, context, &request.keys, room, charge).await
+        {
             match answer {
                 Ok(answer) => gathered.answered(&places, answer),
                 Err(error) => gathered.failed(&places, error),
             }
         }
-        Ok(gathered.0)
+        gathered.0
+    }
+
+    /// Reads all parts concurrently, until the values fill `room` bytes.
+    async fn read_keys(
+        &self,
+        serving: &Serving,
+        context: &Context,
+        keys: &[Bytes],
+        room: usize,
+        charge: &Charge<'_>,
+    ) -> Vec<Told> {
+        let room = &Mutex::new(room);
+        let message = Message { readers: &self.readers, serving, context, room, charge };
+        let (parts, misplaced) = plan(serving, &context.header, keys);
+        let answers = join_all(parts.iter().map(|part| read_part(message, part, keys))).await;
+        let read = parts.into_iter().flat_map(Part::into_places).zip(answers.into_iter().flatten());
+        misplaced.into_iter().map(|(places, error)| (places, Err(error))).chain(read).collect()
     }
 }
 
-/// Sorts the items by group and shard.
-pub(super) fn sorted(serving: &Serving, keys: &[Bytes]) -> (Vec<Lot>, Vec<Misplaced>) {
+/// Groups keys by group and shard into parts that can be read independently.
+pub(super) fn plan(
+    serving: &Serving,
+    header: &Header,
+    keys: &[Bytes],
+) -> (Vec<Part>, Vec<Misplaced>) {
     let mut lots: BTreeMap<GroupId, Lot> = BTreeMap::new();
     let (mut misplaced, mut elsewhere) = (Vec::new(), Vec::new());
     for (place, key) in keys.iter().enumerate() {
@@ -101,11 +126,11 @@ pub(super) fn sorted(serving: &Serving, keys: &[Bytes]) -> (Vec<Lot>, Vec<Mispla
     if !elsewhere.is_empty() {
         misplaced.push((elsewhere, serving.stale_route()));
     }
-    (lots.into_values().collect(), misplaced)
+    (parted(serving, header, lots.into_values()), misplaced)
 }
 
 /// Parts groups that grant the read at once from those that have to be asked.
-pub(super) fn parted(serving: &Serving, header: &Header, lots: Vec<Lot>) -> Vec<Part> {
+fn parted(serving: &Serving, header: &Header, lots: impl Iterator<Item = Lot>) -> Vec<Part> {
     let is_gated = header.consistency == Consistency::Linearizable && !header.strict;
     let (mut granted, mut parts) = (Vec::new(), Vec::new());
     for lot in lots {
@@ -129,7 +154,7 @@ pub(super) async fn read_part(
     let shares_of = |lot: &Lot| {
         let shares = lot.shards.values().map(|(shard, items)| {
             let asked = items.iter().filter_map(|place| keys.get(*place).cloned()).collect();
-            Arc::new(Share::new(Arc::clone(shard), asked, message.header))
+            Arc::new(Share::new(Arc::clone(shard), asked, &message.context.header))
         });
         shares.collect::<Vec<_>>()
     };

@@ -32,20 +32,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::EngineError;
-use annulus_proto::convert::Header;
-use annulus_proto::v1;
 use annulus_raft::{Group, ReadGrant};
 use annulus_runtime::BootTime;
-use annulus_types::{Consistency, Error, ErrorKind, Mode, Receipt, Role, ServedBy, token_of};
-use bytes::Bytes;
+use annulus_types::{Consistency, Error, ErrorKind, Mode, Receipt, Role, ServedBy};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::Serving;
+use super::admit::Context;
 use super::budget::Charge;
 use super::decide::{self, Before, Position, Step};
 use super::look::{Share, ShareReader};
 use super::readers::Readers;
-use super::{KvService, Serving};
 use crate::shards::{Looked, SeenAll};
 use crate::stored::Value;
 use crate::weaken::Weakened;
@@ -76,8 +74,7 @@ pub(super) struct Voucher {
 pub(super) struct Message<'a> {
     pub(super) readers: &'a Readers,
     pub(super) serving: &'a Serving,
-    pub(super) header: &'a Header,
-    pub(super) deadline: Instant,
+    pub(super) context: &'a Context,
     /// Bytes of values that the reply has room for. Held over a look, which may wait for the disk: the next
     /// look must know what this one leaves.
     pub(super) room: &'a Mutex<usize>,
@@ -100,44 +97,12 @@ pub(super) struct Vouched {
 /// A read came back without what was asked.
 #[derive(Debug, thiserror::Error)]
 #[error("a read of one key has no answer for it")]
-struct NoAnswer;
-
-impl KvService {
-    pub(super) async fn read(
-        &self,
-        header: &Header,
-        key: &Bytes,
-        deadline: Instant,
-        charge: &Charge<'_>,
-    ) -> Result<v1::GetReply, Error> {
-        let serving: &Serving = self.serving.get(header)?;
-        let (shard, group) = serving.locate(token_of(key))?;
-        let shares = [Arc::new(Share::new(shard, vec![key.clone()], header))];
-        let room = Mutex::new(usize::MAX);
-        let readers = &*self.readers;
-        let message = Message { readers, serving, header, deadline, room: &room, charge };
-        let answer = Reading { message, group }.answer(&shares).await.pop();
-        let lacking = || serving.defect("a read", &NoAnswer);
-        let Answer { receipt, values } = answer.ok_or_else(lacking)??;
-        let value = values.into_iter().next().ok_or_else(lacking)?;
-        Ok(found(&receipt, value))
-    }
-}
-
-/// The answer about one key.
-pub(super) fn found(receipt: &Receipt, value: Option<Value>) -> v1::GetReply {
-    let receipt = Some(receipt.into());
-    let Some(Value { revision, deadline_ms, crc, value }) = value else {
-        return v1::GetReply { receipt, ..Default::default() };
-    };
-    let version = revision.0;
-    v1::GetReply { receipt, found: true, value, version, value_crc32: crc, deadline_ms }
-}
+pub(super) struct NoAnswer;
 
 impl Reading<'_> {
     /// One answer for each share, in their order.
     pub(super) async fn answer(&self, shares: &[Arc<Share>]) -> Vec<Result<Answer, Error>> {
-        let answers = match &self.message.header.consistency {
+        let answers = match &self.message.context.header.consistency {
             Consistency::Linearizable => self.linearizable(shares).await,
             Consistency::Session => Ok(self.session(shares).await),
             Consistency::Bounded(limit) => self.bounded(shares, *limit).await,
@@ -150,7 +115,7 @@ impl Reading<'_> {
         &self,
         shares: &[Arc<Share>],
     ) -> Result<Vec<Result<Answer, Error>>, Error> {
-        let voucher = self.granted(self.message.header.strict).await?;
+        let voucher = self.granted(self.message.context.header.strict).await?;
         Ok(self.look(shares, Mode::Linearizable, voucher).await)
     }
 
@@ -199,7 +164,7 @@ impl Reading<'_> {
         shares: &[Arc<Share>],
         answers: &mut BTreeMap<usize, Result<Answer, Error>>,
     ) -> Result<(), Error> {
-        let patience = self.message.deadline.min(Instant::now() + SESSION_PATIENCE);
+        let patience = self.message.context.deadline.min(Instant::now() + SESSION_PATIENCE);
         let (mut waited, mut confirmed) = (false, None);
         let mut open: Vec<(usize, Arc<Share>)> = shares.iter().cloned().enumerate().collect();
         loop {
@@ -259,7 +224,7 @@ impl Reading<'_> {
     /// Vouched for by a linearizable point.
     async fn granted(&self, strict: bool) -> Result<Voucher, Error> {
         let asked = self.message.serving.env.clock.boot();
-        let left = self.message.deadline.saturating_duration_since(Instant::now());
+        let left = self.message.context.remaining();
         Ok(Voucher::of(self.group.read_grant(strict, left).await?, asked))
     }
 
@@ -306,12 +271,12 @@ impl Message<'_> {
         let shares: Vec<Arc<Share>> = lots.iter().flat_map(|lot| lot.shares.clone()).collect();
         let looked = async {
             let mut room = self.room.lock().await;
-            let Self { readers, serving, header, deadline, .. } = *self;
+            let Self { readers, serving, context, .. } = *self;
             let reader = ShareReader {
                 readers,
                 shards: &serving.shards,
-                namespace: header.namespace,
-                deadline,
+                namespace: context.header.namespace,
+                deadline: context.deadline,
             };
             self.charge.add(0)?;
             let looked = reader.look(shares, &mut room).await;

@@ -1,202 +1,135 @@
-//! Calls that go through the log: mutations, and the life of writers (W3).
+//! Executes calls that go through the log: routes each to its group and turns the outcome into an answer.
 //!
-//! Invariant (W4): a reply that refuses was applied, and the log proves that nothing was changed by this
-//! attempt: NO. A repetition is answered as its original was, with the original's revision.
+//! Invariant (W4): when the state machine rejects an operation, the log proves that this attempt changed nothing, so
+//! the error says "not applied". A retry gets the answer of its original, with the original's revision.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use annulus_proto::convert::{IncrResult, OpState};
-use annulus_proto::v1;
+use annulus_proto::calls::{CallSpec, Effect};
+use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
-use annulus_types::{
-    Error, ErrorKind, Mode, Receipt, ReplicaId, Revision, Role, ServedBy, ShardId,
-};
+use annulus_types::{Error, ErrorKind, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
+use bytes::Bytes;
 
-use super::admit::Ready;
-use super::{KvService, Serving};
-use crate::operation::{Finding, Outcome, Point};
-use crate::shards::Shard;
+use super::Serving;
+use super::admit::Write;
+use crate::operation::BuildAnswer;
+use crate::outcome::Outcome;
 
-/// How long a client waits before it asks a full table again.
-const FULL_RETRY_MS: u32 = 1_000;
+/// How long a client should wait when a shard's writer table is full.
+const WRITERS_FULL_RETRY_MS: u32 = 1_000;
 
-/// What the log has made of an operation.
-pub(super) struct Judged<'a> {
-    serving: &'a Serving,
-    shard: ShardId,
-    replica: ReplicaId,
-    term: u64,
-    outcome: Outcome,
+/// A write that is ready to be proposed.
+pub(super) struct Routed {
+    pub(super) group: Arc<Group>,
+    pub(super) body: Bytes,
+    pub(super) pending: PendingWrite,
 }
+
+/// What is needed to answer a write once it has been applied.
+pub(super) struct PendingWrite {
+    pub(super) shard: ShardId,
+    replica: ReplicaId,
+    spec: &'static CallSpec,
+    answer: BuildAnswer,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the outcome does not match the operation")]
+struct MismatchedOutcome;
 
 impl Serving {
-    /// Where a mutation is judged.
-    pub(super) fn aim(&self, ready: &Ready) -> Result<(Arc<Shard>, Arc<Group>), Error> {
-        let Ready { shard: meant, token, grows, .. } = ready;
-        let (shard, group) = self.locate(*token)?;
-        if *grows {
+    /// Finds the group for a write, and checks that the group can take it.
+    pub(super) fn route(&self, write: Write) -> Result<Routed, Error> {
+        let Write { spec, token, shard: expected, grows, body, answer } = write;
+        let (shard, group) = self.locate(token)?;
+        check_version(spec.min_machine_version, || (group.machine_version(), group.role().0))?;
+        if grows {
             group.check_growth()?;
         }
-        match meant {
-            Some(meant) if *meant != shard.id => {
-                let message =
-                    format!("token {token} belongs to shard {}, not to {meant}", shard.id);
-                Err(Error::bad_request("shard", message))
-            }
-            _ => Ok((shard, group)),
+        if let Some(expected) = expected.filter(|expected| *expected != shard.id) {
+            let message = format!("token {token} belongs to shard {}, not to {expected}", shard.id);
+            return Err(Error::bad_request("shard", message));
         }
-    }
-
-    /// Reads what the log has made of an operation.
-    pub(super) fn judged(
-        &self,
-        shard: ShardId,
-        replica: ReplicaId,
-        proposed: Proposed,
-    ) -> Result<Judged<'_>, Error> {
-        let Proposed { reply, term } = proposed;
-        let outcome = Outcome::decode(reply)
-            .map_err(|error| self.defect("a reply does not decode", &error))?;
-        Ok(Judged { serving: self, shard, replica, term, outcome })
+        let pending = PendingWrite { shard: shard.id, replica: group.replica(), spec, answer };
+        Ok(Routed { group, body, pending })
     }
 }
 
-impl KvService {
-    pub(super) async fn judged(&self, ready: Ready, limit: Duration) -> Result<Judged<'_>, Error> {
-        let serving: &Serving = self.serving.get(&ready.header)?;
-        let (shard, group) = serving.aim(&ready)?;
-        let proposed = group.propose(shard.id, ready.body, limit).await?;
-        serving.judged(shard.id, group.replica(), proposed)
+/// Rejects an operation that some replicas of the group might not understand (W8).
+fn check_version(required: u16, replica: impl FnOnce() -> (u16, Role)) -> Result<(), Error> {
+    // Every group is at version 1 or higher, so most calls need not look.
+    match (required > 1).then(replica) {
+        Some((version, role)) if version < required => Err(match role {
+            Role::Leader => Error::refused(ErrorKind::UnsupportedVersion),
+            // A follower may not have applied the version upgrade yet.
+            _ => Error::refused(ErrorKind::NotLeader { leader: None }),
+        }),
+        _ => Ok(()),
     }
 }
 
-impl Judged<'_> {
-    /// Put, cas, delete.
-    pub(super) fn written(&self) -> Result<v1::WriteReply, Error> {
-        let (version, at) = self.done()?;
-        Ok(v1::WriteReply { receipt: Some(self.receipt(at)), version: version.0 })
-    }
-
-    pub(super) fn counted(&self) -> Result<v1::IncrReply, Error> {
-        let (result, value, version, at) = match self.outcome {
-            Outcome::Counted { number, at } => (IncrResult::Done, number, at.revision, at),
-            Outcome::OutOfBounds { number, at } => {
-                (IncrResult::OutOfBounds, number, Revision(0), at)
-            }
-            Outcome::NotANumber { at } => (IncrResult::NotANumber, 0, Revision(0), at),
-            _ => return Err(self.refusal()),
-        };
-        Ok(v1::IncrReply {
-            receipt: Some(self.receipt(at)),
-            result: v1::IncrResult::from(result).into(),
-            value,
-            version: version.0,
-        })
-    }
-
-    /// `sets` says of each item whether it sets its key.
-    pub(super) fn batch_written(&self, sets: &[bool]) -> Result<v1::BatchReply, Error> {
-        let (version, at) = self.done()?;
-        let versions = sets.iter().map(|sets| if *sets { version.0 } else { 0 });
-        Ok(v1::BatchReply { receipt: Some(self.receipt(at)), versions: versions.collect() })
-    }
-
-    pub(super) fn writer_opened(&self) -> Result<v1::OpenWriterReply, Error> {
-        let (_, at) = self.done()?;
-        let writer = at.revision.0;
-        Ok(v1::OpenWriterReply { receipt: Some(self.receipt(at)), writer })
-    }
-
-    pub(super) fn writer_closed(&self) -> Result<v1::CloseWriterReply, Error> {
-        let (_, at) = self.done()?;
-        Ok(v1::CloseWriterReply { receipt: Some(self.receipt(at)) })
-    }
-
-    pub(super) fn status(&self) -> Result<v1::OpStatusReply, Error> {
-        let (finding, at) = match self.outcome {
-            Outcome::Status { finding, at } => (finding, at),
-            Outcome::OutsideWindow => {
-                let message = "no writer of this shard can have used it yet, or too many others \
-                               of this writer are asked about";
-                return Err(Error::bad_request("seq", message));
-            }
-            _ => return Err(self.refusal()),
-        };
-        let none = (Revision(0), Revision(0), None);
-        let (state, (version, revision, value)) = match finding {
-            Finding::Applied { version, revision, number } => {
-                (OpState::Applied, (version, revision, number))
-            }
-            Finding::Failed => (OpState::Failed, none),
-            Finding::NotApplied => (OpState::NotApplied, none),
-            Finding::NotKept => (OpState::Settled, none),
-            Finding::Ended => (OpState::Ended, none),
-        };
-        Ok(v1::OpStatusReply {
-            receipt: Some(self.receipt(at)),
-            state: v1::OpState::from(state).into(),
-            version: version.0,
-            revision: revision.0,
-            value,
-        })
-    }
-
-    /// The version, and the point of the receipt, of an operation that was done.
-    fn done(&self) -> Result<(Revision, Point), Error> {
-        match self.outcome {
-            Outcome::Done { version, revision, epoch, shard_time_ms } => {
-                Ok((version, Point { revision, epoch, shard_time_ms }))
-            }
-            _ => Err(self.refusal()),
-        }
-    }
-
-    fn receipt(&self, at: Point) -> v1::Receipt {
+impl PendingWrite {
+    pub(super) fn finish(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
+        let outcome = Outcome::decode(applied.reply)
+            .map_err(|error| serving.defect("cannot decode an outcome", &error))?;
+        let Some(at) = outcome.point() else { return Err(self.rejection(serving, outcome)) };
         let receipt = Receipt {
             mode: Mode::Write,
             shard: self.shard,
             epoch: at.epoch,
-            node: self.serving.node,
+            node: serving.node,
             replica: self.replica,
             role: Role::Leader,
             served_by: ServedBy::Log,
-            term: self.term,
+            term: applied.term,
             revision: at.revision,
             staleness_bound_us: None,
             shard_time_ms: at.shard_time_ms,
-            table_version: self.serving.tables.version(),
+            table_version: serving.tables.version(),
         };
-        (&receipt).into()
+        (self.answer)(outcome, (&receipt).into())
+            .ok_or_else(|| serving.defect("unexpected outcome", &MismatchedOutcome))
     }
 
-    /// The error of an operation that changed nothing.
-    fn refusal(&self) -> Error {
-        match self.outcome {
+    fn rejection(&self, serving: &Serving, outcome: Outcome) -> Error {
+        match outcome {
             Outcome::PreconditionFailed { current } => {
                 Error::refused(ErrorKind::PreconditionFailed { current })
             }
-            Outcome::NotHere => self.serving.stale_route(),
+            Outcome::NotHere => serving.stale_route(),
             Outcome::OpIdReused => Error::refused(ErrorKind::OpIdReused),
             Outcome::WriterExpired => Error::refused(ErrorKind::WriterExpired),
-            Outcome::OutsideWindow => {
-                let message = "no number that this writer may use now";
-                Error::bad_request("op.seq", message)
+            Outcome::OutsideWindow if self.spec.effect == Effect::Mutation => {
+                Error::bad_request("op.seq", "is outside the writer's window of sequence numbers")
             }
+            Outcome::OutsideWindow => Error::bad_request(
+                "seq",
+                "no writer of this shard can have used it yet, or the writer has too many status \
+                 requests outstanding",
+            ),
             Outcome::WritersFull => {
                 let full = Error::refused(ErrorKind::Overloaded);
-                Error { retry_after_ms: FULL_RETRY_MS, ..full }
+                Error { retry_after_ms: WRITERS_FULL_RETRY_MS, ..full }
             }
             Outcome::Done { .. }
             | Outcome::Counted { .. }
             | Outcome::OutOfBounds { .. }
             | Outcome::NotANumber { .. }
-            | Outcome::Status { .. } => self.serving.defect("a reply of another kind", &Unexpected),
+            | Outcome::Status { .. } => serving.defect("unexpected outcome", &MismatchedOutcome),
         }
     }
 }
 
-/// The machine answered one operation with the result of another kind.
-#[derive(Debug, thiserror::Error)]
-#[error("the machine's answer does not fit the operation")]
-struct Unexpected;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_is_rejected_until_its_group_reaches_the_minimum_version() {
+        let check = |version, role| check_version(3, || (version, role)).map_err(|it| it.kind);
+        assert_eq!(check(2, Role::Leader), Err(ErrorKind::UnsupportedVersion));
+        assert_eq!(check(2, Role::Follower), Err(ErrorKind::NotLeader { leader: None }));
+        assert_eq!(check(3, Role::Leader), Ok(()));
+    }
+}

@@ -1,6 +1,11 @@
 //! The bytes of operations and replies.
 
+use std::num::NonZeroU64;
+
+use annulus_types::{Epoch, Revision};
+
 use super::*;
+use crate::outcome::{Finding, Point};
 
 const DEFAULT: NamespaceId = NamespaceId(0);
 
@@ -13,7 +18,7 @@ fn value() -> Bytes {
 }
 
 fn put() -> Op {
-    Op::Put { namespace: DEFAULT, key: key(), crc: 9, value: value(), ttl_ms: None }
+    Op::Put(Put { namespace: DEFAULT, key: key(), crc: 9, value: value(), ttl_ms: None })
 }
 
 fn id() -> OpId {
@@ -35,41 +40,44 @@ fn pinned() -> Vec<(Op, &'static [u8])> {
     let items = vec![set(None), Item::Delete { key: key() }];
     let ttl_ms = NonZeroU64::new(0x0102);
     let expect = Expect::Version(Revision(3));
-    let incr = |min, max| Op::Incr { namespace: DEFAULT, key: key(), delta: -1, min, max };
+    let incr = |min, max| Op::Incr(Incr { namespace: DEFAULT, key: key(), delta: -1, min, max });
     vec![
         pin(put(), b"\x01\0\0\0\0\0\x01k\0\0\0\x09v"),
         pin(
-            Op::Delete { namespace: DEFAULT, key: key(), expect: Expect::Anything },
+            Op::Delete(Delete { namespace: DEFAULT, key: key(), expect: Expect::Anything }),
             b"\x02\0\0\0\0\0\0\x01k",
         ),
         pin(
-            Op::Delete { namespace: DEFAULT, key: key(), expect: Expect::Absent },
+            Op::Delete(Delete { namespace: DEFAULT, key: key(), expect: Expect::Absent }),
             b"\x02\0\0\0\0\x01\0\x01k",
         ),
         pin(
-            Op::Cas {
+            Op::Cas(Cas {
                 namespace: DEFAULT,
                 key: key(),
                 expect,
                 crc: 9,
                 value: value(),
                 ttl_ms: None,
-            },
+            }),
             b"\x03\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\x01k\0\0\0\x09v",
         ),
         pin(
-            Op::Create { first: 8, count: 8, epoch: Epoch(1) },
+            Op::Create(Create { first: 8, count: 8, epoch: Epoch(1) }),
             b"\x04\0\x08\0\x08\0\0\0\0\0\0\0\x01",
         ),
         pin(
-            Op::Named { id: id(), token, body: put().encode() },
+            Op::Identified(Identified { id: id(), token, body: put().encode() }),
             b"\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\x01\x02\x03\x04\
               \x01\0\0\0\0\0\x01k\0\0\0\x09v",
         ),
-        pin(Op::OpenWriter { token }, b"\x06\x01\x02\x03\x04"),
-        pin(Op::CloseWriter { token, writer }, b"\x07\x01\x02\x03\x04\0\0\0\0\0\0\0\x07"),
+        pin(Op::OpenWriter(OpenWriter { token }), b"\x06\x01\x02\x03\x04"),
         pin(
-            Op::OpStatus { token, writer, seq: 3 },
+            Op::CloseWriter(CloseWriter { token, writer }),
+            b"\x07\x01\x02\x03\x04\0\0\0\0\0\0\0\x07",
+        ),
+        pin(
+            Op::OpStatus(OpStatus { token, writer, seq: 3 }),
             b"\x08\x01\x02\x03\x04\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03",
         ),
         pin(incr(None, None), b"\x09\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0\0\x01k"),
@@ -83,21 +91,21 @@ fn pinned() -> Vec<(Op, &'static [u8])> {
               \0\0\0\0\0\0\0\x05\0\x01k",
         ),
         pin(
-            Op::Batch { namespace: DEFAULT, guards, items },
+            Op::Batch(Batch { namespace: DEFAULT, guards, items }),
             b"\x0a\0\0\0\0\0\x02\x02\0\0\0\0\0\0\0\x03\0\x01k\x03\0\x01k\
               \0\x02\x01\0\x01k\0\0\0\x09\0\0\0\x01v\x02\0\x01k",
         ),
         pin(
-            Op::Batch { namespace: DEFAULT, guards: Vec::new(), items: vec![set(ttl_ms)] },
+            Op::Batch(Batch { namespace: DEFAULT, guards: Vec::new(), items: vec![set(ttl_ms)] }),
             b"\x0a\0\0\0\0\0\0\0\x01\x03\0\0\0\0\0\0\x01\x02\0\x01k\0\0\0\x09\
               \0\0\0\x01v",
         ),
         pin(
-            Op::Put { namespace: DEFAULT, key: key(), crc: 9, value: value(), ttl_ms },
+            Op::Put(Put { namespace: DEFAULT, key: key(), crc: 9, value: value(), ttl_ms }),
             b"\x0b\0\0\0\0\0\0\0\0\0\0\x01\x02\0\x01k\0\0\0\x09v",
         ),
         pin(
-            Op::Cas { namespace: DEFAULT, key: key(), expect, crc: 9, value: value(), ttl_ms },
+            Op::Cas(Cas { namespace: DEFAULT, key: key(), expect, crc: 9, value: value(), ttl_ms }),
             b"\x0c\0\0\0\0\0\0\0\0\0\0\x01\x02\x02\0\0\0\0\0\0\0\x03\0\x01k\
               \0\0\0\x09v",
         ),
@@ -121,8 +129,8 @@ fn what_is_cut_short_or_too_long_does_not_decode() {
     for (op, bytes) in pinned() {
         // These end in something that may have any length.
         let open_end = match op {
-            Op::Put { .. } | Op::Cas { .. } => Some(1),
-            Op::Named { .. } => Some(put().encode().len()),
+            Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
+            Op::Identified(Identified { .. }) => Some(put().encode().len()),
             _ => None,
         };
         for length in 0..bytes.len() - open_end.unwrap_or(0) {
@@ -138,15 +146,15 @@ fn what_is_cut_short_or_too_long_does_not_decode() {
 fn a_name_goes_before_the_bytes_of_its_mutation() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
-        let named = Op::Named { id: id(), token, body: op.encode() };
-        assert_eq!(op.encode_named(&id(), token), named.encode());
+        let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
+        assert_eq!(op.encode_with_id(id(), token), named.encode());
     }
 }
 
 #[test]
 fn no_encoding_outgrows_what_was_set_aside_for_it() {
     for (op, bytes) in pinned() {
-        assert!(op.bytes_most() >= bytes.len(), "{op:?}");
+        assert!(op.max_encoded_bytes() >= bytes.len(), "{op:?}");
     }
 }
 

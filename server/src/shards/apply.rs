@@ -15,18 +15,20 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{Applying, Operation};
 use annulus_runtime::blocking::in_place;
-use annulus_types::{Epoch, Revision, ShardId, Token};
+use annulus_types::{Epoch, Revision, ShardId, Token, token_of};
 use bytes::Bytes;
 
-use super::deadlines::Deadlines;
-use super::judge::{Known, Scene, number_of};
 use super::{Applied, Held, ShardMachine, records, shard_of, unreadable};
-use crate::operation::{Finding, Op, OpId, Outcome, Point};
+use crate::deadlines::Deadlines;
+use crate::operation::{Create, Identified, Op, Scope};
+use crate::outcome::{Outcome, Point};
 use crate::stored::{Head, VALUE_HEADER, Value};
-use crate::writers::{Refusal, RequestHash, Standing, Verdict, Writers};
+use crate::txn::{KeyState, RowKey, Txn, parse_number};
+use crate::writers::{OpId, Refusal, RequestHash, Verdict, Writers};
 
 /// Former values that are read at a time: they may be of the longest.
 const VALUES_AT_ONCE: usize = 32;
@@ -46,14 +48,14 @@ struct OneOperation {
     /// refusing it is the same on every replica of this version (W8).
     op: Option<Op>,
     /// Tokens and physical keys, if the shard was there before the entry.
-    keys: Vec<(Token, Bytes)>,
+    keys: Vec<RowKey>,
 }
 
 impl OneOperation {
     fn of(operation: Operation) -> Self {
         let Operation { shard, body } = operation;
         let (name, op) = match Op::decode(body) {
-            Ok(Op::Named { id, token, body }) => {
+            Ok(Op::Identified(Identified { id, token, body })) => {
                 let name = Name { id, token, hash: RequestHash::of(&body) };
                 (Some(name), Op::decode(body).ok().filter(Op::is_mutation))
             }
@@ -70,7 +72,7 @@ struct Entry<'a> {
     is_idle: bool,
     /// How many keys and writers it may still end.
     ends_left: usize,
-    known: HashMap<Bytes, Option<Known>>,
+    known: HashMap<Bytes, Option<KeyState>>,
     batch: &'a mut Batch,
 }
 
@@ -98,7 +100,7 @@ impl ShardMachine {
         let mut replies = Vec::with_capacity(steps.len());
         for OneOperation { shard, name, op, keys } in steps {
             let outcome = match (op, shards.get_mut(&shard)) {
-                (Some(Op::Create { first, count, epoch }), None) => {
+                (Some(Op::Create(Create { first, count, epoch })), None) => {
                     let held = self.create(first, count, epoch)?;
                     created.push(shard_of(self.group, shard, &held.head));
                     changed.insert(shard);
@@ -128,14 +130,14 @@ impl ShardMachine {
         &self,
         shards: &BTreeMap<ShardId, Held>,
         steps: &mut [OneOperation],
-    ) -> Result<HashMap<Bytes, Option<Known>>, EngineError> {
+    ) -> Result<HashMap<Bytes, Option<KeyState>>, EngineError> {
         let mut keys: Vec<Bytes> = Vec::with_capacity(steps.len());
         let mut counted: HashSet<Bytes> = HashSet::new();
         for step in steps {
             let (Some(op), Some(held)) = (&step.op, shards.get(&step.shard)) else { continue };
-            step.keys = op.located(held.head.prefix);
-            let physical = step.keys.iter().map(|(_, physical)| physical.clone());
-            if matches!(op, Op::Incr { .. }) {
+            step.keys = row_keys(op, held.head.prefix);
+            let physical = step.keys.iter().map(|key| key.bytes.clone());
+            if op.reads_number() {
                 counted.extend(physical.clone());
             }
             keys.extend(physical);
@@ -204,22 +206,23 @@ impl ShardMachine {
 }
 
 /// What a stored value tells. One that is counted on is checked: a sum would hide that it is rotten.
-fn known_of(stored: Bytes, counts: bool) -> Result<Known, EngineError> {
+fn known_of(stored: Bytes, counts: bool) -> Result<KeyState, EngineError> {
     let bytes = (stored.len() - VALUE_HEADER.min(stored.len())) as u64;
     let stored = Value::decode(stored).map_err(unreadable)?;
     let Value { revision: version, deadline_ms, crc, value } = stored;
     if counts && crc32fast::hash(&value) != crc {
         return Err(unreadable("a value does not match its checksum"));
     }
-    let number = if counts { number_of(&value) } else { None };
-    Ok(Known { version, bytes, number, deadline_ms })
+    let number = if counts { parse_number(&value) } else { None };
+    Ok(KeyState { version, value_bytes: bytes, number, deadline_ms })
 }
 
 /// How many keys and writers an entry may end. Twice as many as it can add: so while anything is left over,
 /// each entry ends more than it adds, and what is left over comes to an end under any load. By the entry's
 /// own bytes alone, whichever of its operations are refused, so that all replicas agree.
 fn ends_most(least: usize, steps: &[OneOperation]) -> usize {
-    let named: usize = steps.iter().filter_map(|step| step.op.as_ref()).map(Op::names).sum();
+    let named: usize =
+        steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
     least.max(2 * named)
 }
 
@@ -275,19 +278,20 @@ impl Held {
                 self.deadlines.give_back(&due);
                 return Ok(());
             }
-            self.scene(entry).end(due);
+            self.txn(entry).expire(due);
             entry.ends_left -= 1;
         }
         entry.ends_left -= self.writers.expire(now_ms, entry.ends_left).len();
         Ok(())
     }
 
-    fn scene<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> Scene<'a> {
+    fn txn<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> Txn<'a> {
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        Scene {
+        Txn {
+            writers: &mut self.writers,
             head: &mut self.head,
             deadlines: &mut self.deadlines,
-            known: &mut entry.known,
+            states: &mut entry.known,
             batch: &mut *entry.batch,
             shard_time_ms,
         }
@@ -303,61 +307,29 @@ impl Held {
         &mut self,
         name: Option<Name>,
         op: Op,
-        keys: Vec<(Token, Bytes)>,
+        keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Outcome {
-        let group_time_ms = entry.group_time_ms;
-        match op {
-            Op::OpenWriter { token } if self.head.owns(token) => self.open_writer(group_time_ms),
-            Op::CloseWriter { token, writer } if self.head.owns(token) => {
-                self.writers.close(writer);
-                Outcome::done(Revision(0), self.point(group_time_ms))
-            }
-            Op::OpStatus { token, writer, seq } if self.head.owns(token) => {
-                self.op_status(writer, seq, group_time_ms)
-            }
-            op if op.is_mutation() => self.mutate(name, op, keys, entry),
-            _ => Outcome::NotHere,
+        match op.scope() {
+            Scope::Key(..) | Scope::Keys(..) => self.mutate(name, op, keys, entry),
+            Scope::Shard(token) if self.head.owns(token) => op.apply(&mut self.txn(entry), &[]),
+            Scope::Shard(_) | Scope::None => Outcome::NotHere,
         }
-    }
-
-    fn open_writer(&mut self, group_time_ms: u64) -> Outcome {
-        let id = Revision(self.head.revision.0 + 1);
-        if !self.writers.open(id, self.head.shard_time_ms(group_time_ms)) {
-            return Outcome::WritersFull;
-        }
-        self.head.revision = id;
-        Outcome::done(Revision(0), self.point(group_time_ms))
-    }
-
-    fn op_status(&mut self, writer: Revision, seq: u64, group_time_ms: u64) -> Outcome {
-        // Nothing is promised about a writer that may yet be opened.
-        if writer > self.head.revision {
-            return Outcome::OutsideWindow;
-        }
-        let finding = match self.writers.status(writer, seq) {
-            Standing::Applied(outcome) => finding_of(outcome),
-            Standing::NotApplied => Finding::NotApplied,
-            Standing::SettledNotKept => Finding::NotKept,
-            Standing::Unknown => Finding::Ended,
-            Standing::NoRoom => return Outcome::OutsideWindow,
-        };
-        Outcome::Status { finding, at: self.point(group_time_ms) }
     }
 
     fn mutate(
         &mut self,
         name: Option<Name>,
         op: Op,
-        keys: Vec<(Token, Bytes)>,
+        keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Outcome {
         // The shard may have come into being in this very entry.
-        let keys = if keys.is_empty() { op.located(self.head.prefix) } else { keys };
+        let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
         let is_ours = |token: Token| {
             self.head.owns(token) && name.as_ref().is_none_or(|name| name.token == token)
         };
-        if keys.is_empty() || !keys.iter().all(|(token, _)| is_ours(*token)) {
+        if keys.is_empty() || !keys.iter().all(|key| is_ours(key.token)) {
             return Outcome::NotHere;
         }
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
@@ -370,8 +342,7 @@ impl Held {
                 Verdict::Refused(Refusal::OutsideWindow) => return Outcome::OutsideWindow,
             }
         }
-        let physical = keys.into_iter().map(|(_, physical)| physical);
-        let outcome = self.scene(entry).judge(op, physical);
+        let outcome = op.apply(&mut self.txn(entry), &keys);
         if let Some(name) = &name {
             self.writers.record(&name.id, name.hash, outcome);
         }
@@ -379,24 +350,15 @@ impl Held {
     }
 }
 
-/// What a kept result says to whoever asks for the status.
-fn finding_of(outcome: Outcome) -> Finding {
-    match outcome {
-        Outcome::Done { version, revision, .. } => {
-            Finding::Applied { version, revision, number: None }
-        }
-        Outcome::Counted { number, at } => {
-            Finding::Applied { version: at.revision, revision: at.revision, number: Some(number) }
-        }
-        // The last six are no results of a mutation.
-        Outcome::PreconditionFailed { .. }
-        | Outcome::OutOfBounds { .. }
-        | Outcome::NotANumber { .. }
-        | Outcome::NotHere
-        | Outcome::OpIdReused
-        | Outcome::WriterExpired
-        | Outcome::OutsideWindow
-        | Outcome::WritersFull
-        | Outcome::Status { .. } => Finding::Failed,
+/// The row keys for the scope of a mutation.
+pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
+    let row_key = |namespace, user_key: &Bytes| {
+        let token = token_of(user_key);
+        RowKey { token, bytes: key::data(prefix, namespace, token, user_key) }
+    };
+    match op.scope() {
+        Scope::Key(namespace, key) => vec![row_key(namespace, key)],
+        Scope::Keys(namespace, keys) => keys.iter().map(|key| row_key(namespace, key)).collect(),
+        Scope::Shard(_) | Scope::None => Vec::new(),
     }
 }

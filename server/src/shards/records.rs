@@ -15,8 +15,8 @@ use annulus_engine::{Engine, EngineError, key};
 use annulus_types::{GroupId, Revision, ShardId};
 use bytes::Bytes;
 
-use super::deadlines::Deadlines;
 use super::{Held, unreadable};
+use crate::deadlines::Deadlines;
 use crate::stored::Head;
 use crate::writers::Writers;
 

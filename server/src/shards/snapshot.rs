@@ -25,9 +25,9 @@ use annulus_raft::{FileSpec, Import};
 use annulus_types::{GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::deadlines::Deadlines;
 use super::records::{self, HEAD, WRITER};
 use super::{Held, ShardMachine, shard_of, unreadable};
+use crate::deadlines::Deadlines;
 use crate::stored::Head;
 use crate::writers::Writers;
 

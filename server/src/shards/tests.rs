@@ -14,7 +14,8 @@ use annulus_engine::MemoryEngine;
 use annulus_types::{Epoch, ReplicaId, Revision};
 
 use super::*;
-use crate::operation::{Expect, Op, Outcome};
+use crate::operation::{self as op, Expect, Op};
+use crate::outcome::Outcome;
 
 const SHARD: ShardId = ShardId(3);
 const DEFAULT: NamespaceId = NamespaceId(0);
@@ -35,7 +36,7 @@ impl Fixture {
 
     fn weakened(weakened: Weakened) -> Self {
         let mut fixture = Self::over(Arc::new(MemoryEngine::default()), weakened);
-        let create = Op::Create { first: 0, count: 1024, epoch: Epoch(1) };
+        let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
         fixture.apply(vec![(SHARD, create)]);
         fixture
     }
@@ -98,23 +99,25 @@ impl Fixture {
 
 fn put(key: &str, value: &str) -> Op {
     let value = Bytes::copy_from_slice(value.as_bytes());
-    Op::Put {
+    Op::Put(op::Put {
         namespace: DEFAULT,
         key: Bytes::copy_from_slice(key.as_bytes()),
         crc: crc32fast::hash(&value),
         value,
         ttl_ms: None,
-    }
+    })
 }
 
 fn delete(key: &str) -> Op {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Op::Delete { namespace: DEFAULT, key, expect: Expect::Anything }
+    Op::Delete(op::Delete { namespace: DEFAULT, key, expect: Expect::Anything })
 }
 
 fn cas(key: &str, expect: Expect, value: &str) -> Op {
-    let Op::Put { namespace, key, crc, value, ttl_ms } = put(key, value) else { unreachable!() };
-    Op::Cas { namespace, key, expect, crc, value, ttl_ms }
+    let Op::Put(op::Put { namespace, key, crc, value, ttl_ms }) = put(key, value) else {
+        unreachable!()
+    };
+    Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms })
 }
 
 fn version(outcome: &Outcome) -> u64 {
@@ -164,7 +167,7 @@ fn overwriting_and_deleting_keep_the_counts_exact() {
 fn a_shard_refuses_keys_that_it_does_not_own_and_is_created_once() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let mut fixture = Fixture::open(engine);
-    let create = |epoch| Op::Create { first: 8, count: 8, epoch: Epoch(epoch) };
+    let create = |epoch| Op::Create(op::Create { first: 8, count: 8, epoch: Epoch(epoch) });
     fixture.apply(vec![(SHARD, create(1))]);
     assert_eq!(fixture.apply(vec![(SHARD, create(2))]), [Outcome::NotHere]);
     let micro = u32::from(token_of(b"hello").micro_slice());
@@ -234,7 +237,7 @@ fn install(fixture: &Fixture, files: Files) {
 /// Two shards with keys in both, some of them written twice, some deleted.
 fn two_shards() -> Fixture {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
-    let create = |first| Op::Create { first, count: 512, epoch: Epoch(1) };
+    let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create(0)), (ShardId(4), create(512))]);
     for number in 0..20 {
         let key = format!("key {number}");

@@ -3,7 +3,7 @@
 use annulus_types::Epoch;
 
 use super::*;
-use crate::operation::Point;
+use crate::outcome::Point;
 
 const WRITER: Revision = Revision(5);
 

@@ -3,13 +3,11 @@
 
 use std::net::SocketAddr;
 
+use annulus_proto::calls::Pipelined;
 use annulus_proto::v1::kv_server::{Kv, KvServer};
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::{
-    BatchReply, BatchRequest, CasRequest, CloseWriterReply, CloseWriterRequest, DeleteRequest,
-    GetReply, GetRequest, IncrReply, IncrRequest, MultiGetReply, MultiGetRequest, OpStatusReply,
-    OpStatusRequest, OpenWriterReply, OpenWriterRequest, PipelineAnswer, PipelineReply,
-    PipelineRequest, PutRequest, WriteReply,
+    GetReply, MultiGetReply, MultiGetRequest, PipelineAnswer, PipelineReply, PipelineRequest,
 };
 use annulus_types::limits::CLIENT_WINDOW_BYTES;
 use anyhow::{Context as _, Result};
@@ -39,21 +37,17 @@ fn found() -> GetReply {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-fn not_needed<T>() -> Reply<T> {
-    Err(Status::unimplemented("the floors only need Get, Put and Pipeline"))
+impl Echo {
+    async fn reply<R: Pipelined<Reply: Default>>(&self, _: Request<R>) -> Reply<R::Reply> {
+        Ok(Response::new(R::reply(Answer::Found(found())).unwrap_or_default()))
+    }
 }
 
 #[tonic::async_trait]
 impl Kv for Echo {
     type PipelineStream = BoxStream<'static, Result<PipelineReply, Status>>;
 
-    async fn get(&self, _: Request<GetRequest>) -> Reply<GetReply> {
-        Ok(Response::new(found()))
-    }
-
-    async fn put(&self, _: Request<PutRequest>) -> Reply<WriteReply> {
-        Ok(Response::new(WriteReply::default()))
-    }
+    annulus_proto::for_each_call!(annulus_proto::unary_methods, reply);
 
     async fn pipeline(
         &self,
@@ -68,34 +62,6 @@ impl Kv for Echo {
     }
 
     async fn multi_get(&self, _: Request<MultiGetRequest>) -> Reply<MultiGetReply> {
-        not_needed()
-    }
-
-    async fn delete(&self, _: Request<DeleteRequest>) -> Reply<WriteReply> {
-        not_needed()
-    }
-
-    async fn cas(&self, _: Request<CasRequest>) -> Reply<WriteReply> {
-        not_needed()
-    }
-
-    async fn incr(&self, _: Request<IncrRequest>) -> Reply<IncrReply> {
-        not_needed()
-    }
-
-    async fn batch(&self, _: Request<BatchRequest>) -> Reply<BatchReply> {
-        not_needed()
-    }
-
-    async fn open_writer(&self, _: Request<OpenWriterRequest>) -> Reply<OpenWriterReply> {
-        not_needed()
-    }
-
-    async fn close_writer(&self, _: Request<CloseWriterRequest>) -> Reply<CloseWriterReply> {
-        not_needed()
-    }
-
-    async fn op_status(&self, _: Request<OpStatusRequest>) -> Reply<OpStatusReply> {
-        not_needed()
+        Err(Status::unimplemented("the echo server does not implement MultiGet"))
     }
 }

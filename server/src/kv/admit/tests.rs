@@ -1,8 +1,34 @@
 //! A refusal names its field and says NO; an accepted request keeps its content.
 
-use annulus_types::{ErrorKind, MayHaveApplied};
+use std::num::NonZeroU64;
+
+use annulus_proto::calls::Pipelined;
+use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MULTI_GET_KEYS, TTL_MS_MOST, VALUE_BYTES};
+use annulus_types::{ErrorKind, MayHaveApplied, NamespaceId, Revision, token_of};
 
 use super::*;
+use crate::operation::{self as op, Expect, Guard, Item, Op};
+use crate::outcome::{Outcome, Point};
+
+/// Admits a write as a unary RPC does.
+fn write(request: impl Pipelined) -> Result<Write, Error> {
+    let call = request.into_call();
+    let id = call.header().and_then(|header| header.op);
+    match admit(&Context::new(call.header(), Instant::now())?, id.as_ref(), call)? {
+        Admitted::Write(write) => Ok(write),
+        Admitted::Read(_) => panic!("not a write"),
+    }
+}
+
+fn rejected(request: impl Pipelined) -> (String, String) {
+    field(write(request).err().unwrap())
+}
+
+fn multi_get(request: &v1::MultiGetRequest) -> Result<(), Error> {
+    let id = request.header().and_then(|header| header.op);
+    check(&Context::new(request.header(), Instant::now())?, id.as_ref(), request)?;
+    op::multi_get::validate(request)
+}
 
 fn field(error: Error) -> (String, String) {
     assert_eq!(error.may_have_applied, MayHaveApplied::No);
@@ -23,35 +49,31 @@ fn named(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHeader
 
 #[test]
 fn calls_have_a_limit_that_leaves_the_answer_its_way() {
-    let most = deadline::working_limit(DEADLINE_MOST);
-    let mut metadata = MetadataMap::new();
-    assert_eq!(working_limit(&metadata), deadline::working_limit(DEADLINE_DEFAULT));
-    for (text, expected) in [
-        ("100m", Duration::from_millis(90)),
-        ("99999999H", most),
-        ("nonsense", Duration::from_millis(4_800)),
-    ] {
-        metadata.insert("grpc-timeout", text.parse().unwrap());
-        assert_eq!(working_limit(&metadata), expected, "{text}");
+    let now = Instant::now();
+    for (timeout_ms, expected_ms) in [(None, 4_800), (Some(100), 90), (Some(u64::MAX), 59_800)] {
+        let deadline = deadline_for(now, timeout_ms.map(Duration::from_millis));
+        assert_eq!(deadline - now, Duration::from_millis(expected_ms), "{timeout_ms:?}");
     }
 }
 
 #[test]
 fn bad_input_names_field_and_limit() {
-    assert_eq!(field(check_key("key", &Bytes::new()).unwrap_err()).0, "key");
-    let long = Bytes::from(vec![0; KEY_BYTES + 1]);
-    assert!(field(check_key("key", &long).unwrap_err()).1.contains("4096"));
-    let big = Bytes::from(vec![0; VALUE_BYTES + 1]);
-    assert_eq!(field(crc_of(VALUE, &big, None).unwrap_err()).0, "value");
-    let value = text("v");
-    assert_eq!(field(crc_of(VALUE, &value, Some(1)).unwrap_err()).0, "value_crc32");
-    assert!(crc_of(VALUE, &value, Some(crc32fast::hash(b"v"))).is_ok());
+    let put = |key_bytes, value_bytes, value_crc32| {
+        let (key, value) = (vec![0; key_bytes].into(), vec![0; value_bytes].into());
+        v1::PutRequest { key, value, value_crc32, ..Default::default() }
+    };
+    assert_eq!(rejected(put(0, 1, None)).0, "key");
+    assert!(rejected(put(KEY_BYTES + 1, 1, None)).1.contains("4096"));
+    assert_eq!(rejected(put(1, VALUE_BYTES + 1, None)).0, "value");
+    assert_eq!(rejected(put(1, 1, Some(1))).0, "value_crc32");
+    assert!(write(put(KEY_BYTES, 1, Some(crc32fast::hash(&[0])))).is_ok());
+    assert_eq!(rejected(v1::GetRequest::default()).0, "key");
 }
 
 #[test]
 fn many_keys_have_their_limits_too() {
     let asked = |keys: Vec<Bytes>| multi_get(&v1::MultiGetRequest { keys, ..Default::default() });
-    assert_eq!(asked(vec![text("k"); MULTI_GET_KEYS]), Ok(Header::default()));
+    assert_eq!(asked(vec![text("k"); MULTI_GET_KEYS]), Ok(()));
     let many = field(asked(vec![text("k"); MULTI_GET_KEYS + 1]).unwrap_err());
     assert!(many.0 == "keys" && many.1.contains("1000"), "{many:?}");
     assert_eq!(field(asked(vec![]).unwrap_err()).0, "keys");
@@ -70,43 +92,46 @@ fn a_named_mutation_becomes_a_named_operation() {
         value_crc32: None,
         ttl_ms: None,
     };
-    let plain = put(request(None)).unwrap();
+    let plain = write(request(None)).unwrap();
     let op = Op::decode(plain.body.clone()).unwrap();
-    assert!(matches!(&op, Op::Put { key, value, .. } if key == "k" && value == "v"), "{op:?}");
+    assert!(
+        matches!(&op, Op::Put(op::Put { key, value, .. }) if key == "k" && value == "v"),
+        "{op:?}"
+    );
     assert_eq!(plain.token, token_of(b"k"));
 
-    let ready = put(request(named(9, 4, 2))).unwrap();
-    let id = operation::OpId { writer: Revision(9), seq: 4, lowest_unacked: 2 };
-    let expected = Op::Named { id, token: token_of(b"k"), body: plain.body };
+    let ready = write(request(named(9, 4, 2))).unwrap();
+    let id = OpId { writer: Revision(9), seq: 4, lowest_unacked: 2 };
+    let expected = Op::Identified(op::Identified { id, token: token_of(b"k"), body: plain.body });
     assert_eq!(Op::decode(ready.body), Ok(expected));
 
-    assert_eq!(field(put(request(named(0, 4, 2))).unwrap_err()).0, "op.writer");
-    assert_eq!(field(put(request(named(9, 0, 0))).unwrap_err()).0, "op.seq");
-    assert_eq!(field(put(request(named(9, 1_024, 0))).unwrap_err()).0, "op.seq");
-    assert_eq!(field(put(request(named(9, 4, 5))).unwrap_err()).0, "op.lowest_unacked");
+    assert_eq!(rejected(request(named(0, 4, 2))).0, "op.writer");
+    assert_eq!(rejected(request(named(9, 0, 0))).0, "op.seq");
+    assert_eq!(rejected(request(named(9, 1_024, 0))).0, "op.seq");
+    assert_eq!(rejected(request(named(9, 4, 5))).0, "op.lowest_unacked");
 }
 
 #[test]
 fn a_time_to_live_has_limits_that_its_refusal_names() {
     let setting = |ttl_ms| {
-        put(v1::PutRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
+        write(v1::PutRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
     };
     let swapping = |ttl_ms| {
-        cas(v1::CasRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
+        write(v1::CasRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
     };
     let crc = crc32fast::hash(b"v");
     let most = NonZeroU64::new(TTL_MS_MOST);
     for (told, ttl_ms) in [(None, None), (Some(1), NonZeroU64::new(1)), (Some(TTL_MS_MOST), most)] {
         let (namespace, key, value) = (Default::default(), text("k"), text("v"));
-        let op = Op::Put { namespace, key, crc, value, ttl_ms };
+        let op = Op::Put(op::Put { namespace, key, crc, value, ttl_ms });
         assert_eq!(Op::decode(setting(told).unwrap().body), Ok(op));
         let (key, value, expect) = (text("k"), text("v"), Expect::Absent);
-        let op = Op::Cas { namespace, key, expect, crc, value, ttl_ms };
+        let op = Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms });
         assert_eq!(Op::decode(swapping(told).unwrap().body), Ok(op));
     }
     for told in [0, TTL_MS_MOST + 1, u64::MAX] {
         for refused in [setting(Some(told)), swapping(Some(told))] {
-            let (refused, message) = field(refused.unwrap_err());
+            let (refused, message) = field(refused.err().unwrap());
             assert_eq!(refused, "ttl_ms", "{told}");
             assert!(message.contains("1 to 3155760000000 ms"), "{message}");
         }
@@ -116,37 +141,37 @@ fn a_time_to_live_has_limits_that_its_refusal_names() {
 #[test]
 fn only_mutations_have_names() {
     let opening = v1::OpenWriterRequest { header: named(9, 4, 2), token: 7 };
-    assert_eq!(field(open_writer(opening.clone()).unwrap_err()).0, "op");
+    assert_eq!(rejected(opening.clone()).0, "op");
     let opening = v1::OpenWriterRequest { header: None, token: 7 };
-    let ready = open_writer(opening).unwrap();
-    assert_eq!(Op::decode(ready.body), Ok(Op::OpenWriter { token: Token(7) }));
+    let ready = write(opening).unwrap();
+    assert_eq!(Op::decode(ready.body), Ok(Op::OpenWriter(op::OpenWriter { token: Token(7) })));
 }
 
 #[test]
 fn writers_and_numbers_are_checked_where_they_are_asked_about() {
-    let close = |writer| close_writer(v1::CloseWriterRequest { header: None, token: 7, writer });
-    assert_eq!(field(close(0).unwrap_err()).0, "writer");
-    let closing = Op::CloseWriter { token: Token(7), writer: Revision(9) };
+    let close = |writer| write(v1::CloseWriterRequest { header: None, token: 7, writer });
+    assert_eq!(field(close(0).err().unwrap()).0, "writer");
+    let closing = Op::CloseWriter(op::CloseWriter { token: Token(7), writer: Revision(9) });
     assert_eq!(Op::decode(close(9).unwrap().body), Ok(closing));
 
     let asked = |writer, seq| {
-        op_status(v1::OpStatusRequest { header: None, token: 7, writer, seq, shard: Some(3) })
+        write(v1::OpStatusRequest { header: None, token: 7, writer, seq, shard: Some(3) })
     };
-    assert_eq!(field(asked(1 << 53, 1).unwrap_err()).0, "writer");
-    assert_eq!(field(asked(9, 0).unwrap_err()).0, "seq");
+    assert_eq!(field(asked(1 << 53, 1).err().unwrap()).0, "writer");
+    assert_eq!(field(asked(9, 0).err().unwrap()).0, "seq");
     let ready = asked(9, 4).unwrap();
     assert_eq!(ready.shard, Some(ShardId(3)));
-    let asking = Op::OpStatus { token: Token(7), writer: Revision(9), seq: 4 };
+    let asking = Op::OpStatus(op::OpStatus { token: Token(7), writer: Revision(9), seq: 4 });
     assert_eq!(Op::decode(ready.body), Ok(asking));
 }
 
 #[test]
 fn the_bounds_of_an_addition_have_an_order() {
     let request = |min, max| v1::IncrRequest { header: None, key: text("k"), delta: -2, min, max };
-    assert_eq!(field(incr(request(Some(2), Some(1))).unwrap_err()).0, "max");
-    let ready = incr(request(Some(1), Some(1))).unwrap();
-    let (namespace, key) = (ready.header.namespace, text("k"));
-    let op = Op::Incr { namespace, key, delta: -2, min: Some(1), max: Some(1) };
+    assert_eq!(rejected(request(Some(2), Some(1))).0, "max");
+    let ready = write(request(Some(1), Some(1))).unwrap();
+    let (namespace, key) = (NamespaceId(0), text("k"));
+    let op = Op::Incr(op::Incr { namespace, key, delta: -2, min: Some(1), max: Some(1) });
     assert_eq!(Op::decode(ready.body), Ok(op));
 }
 
@@ -167,10 +192,13 @@ fn good() -> v1::BatchRequest {
 
 #[test]
 fn a_batch_becomes_one_operation() {
-    let (ready, sets) = batch(good()).unwrap();
-    assert_eq!((ready.token, sets), (token_of(b"{t}a"), vec![true, false]));
-    let op = Op::Batch {
-        namespace: ready.header.namespace,
+    let ready = write(good()).unwrap();
+    assert_eq!(ready.token, token_of(b"{t}a"));
+    let at = Point { revision: Revision(7), epoch: annulus_types::Epoch(1), shard_time_ms: 0 };
+    let answer = (ready.answer)(Outcome::done(Revision(7), at), v1::Receipt::default());
+    assert_eq!(answer.and_then(v1::BatchRequest::reply).unwrap().versions, [7, 0]);
+    let op = Op::Batch(op::Batch {
+        namespace: NamespaceId(0),
         guards: vec![Guard { key: text("{t}c"), expect: Expect::Version(Revision(4)) }],
         items: vec![
             Item::Put {
@@ -181,14 +209,14 @@ fn a_batch_becomes_one_operation() {
             },
             Item::Delete { key: text("{t}b") },
         ],
-    };
+    });
     assert_eq!(Op::decode(ready.body), Ok(op));
 
     let mut unchecked = good();
     unchecked.value_crc32s.clear();
     unchecked.ttls_ms.clear();
     unchecked.guard_kinds = vec![v1::GuardKind::Absent.into()];
-    assert!(batch(unchecked).is_ok());
+    assert!(write(unchecked).is_ok());
 }
 
 #[test]
@@ -196,7 +224,7 @@ fn a_batch_that_is_none_is_refused_by_field() {
     let bad = |spoil: &dyn Fn(&mut v1::BatchRequest)| {
         let mut request = good();
         spoil(&mut request);
-        field(batch(request).unwrap_err()).0
+        rejected(request).0
     };
     assert_eq!(bad(&|r| r.keys.clear()), "keys");
     assert_eq!(bad(&|r| r.keys = vec![text("{t}a"); BATCH_ITEMS + 1]), "keys");
@@ -228,7 +256,7 @@ fn a_batch_that_is_none_is_refused_by_field() {
 fn keys_without_a_common_tag_are_no_batch_even_if_they_share_a_shard() {
     let mut request = good();
     request.keys = vec![text("a"), text("b")];
-    let (refused, message) = field(batch(request).unwrap_err());
+    let (refused, message) = rejected(request);
     assert_eq!(refused, "keys");
     assert!(message.contains("{tag}"), "{message}");
 }
@@ -242,7 +270,7 @@ fn a_batch_has_a_limit_in_bytes() {
     request.values = vec![Bytes::from(vec![0; VALUE_BYTES]); places];
     request.value_crc32s.clear();
     request.ttls_ms.clear();
-    let (refused, message) = field(batch(request).unwrap_err());
+    let (refused, message) = rejected(request);
     assert_eq!(refused, "values");
     assert!(message.contains("8388608"), "{message}");
 }

@@ -9,7 +9,7 @@ use annulus_runtime::Blocking;
 use annulus_types::{Epoch, ErrorKind, GroupId, ReplicaId, ShardId, Token};
 
 use super::*;
-use crate::operation::Op;
+use crate::operation::{self as op, Op};
 use crate::shards::ShardMachine;
 
 const DEFAULT: NamespaceId = NamespaceId(0);
@@ -59,11 +59,11 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
     let engine = Arc::new(Half::default());
     let shards = Shards::open(Arc::clone(&engine) as Arc<dyn Engine>).unwrap();
     let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
-    let create = Op::Create { first: 0, count: 1024, epoch: Epoch(1) };
+    let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
     let put = |key: &&'static str| {
         let value = Bytes::from_static(key.as_bytes());
         let crc = crc32fast::hash(&value);
-        Op::Put { namespace: DEFAULT, key: value.clone(), value, crc, ttl_ms: None }
+        Op::Put(op::Put { namespace: DEFAULT, key: value.clone(), value, crc, ttl_ms: None })
     };
     let ops = std::iter::once(create).chain(keys.iter().map(put));
     let operations = ops.map(|op| Operation { shard: ShardId(3), body: op.encode() }).collect();

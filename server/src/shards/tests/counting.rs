@@ -8,7 +8,7 @@ fn key(key: &str) -> Bytes {
 }
 
 fn within(name: &str, delta: i64, min: Option<i64>, max: Option<i64>) -> Op {
-    Op::Incr { namespace: DEFAULT, key: key(name), delta, min, max }
+    Op::Incr(op::Incr { namespace: DEFAULT, key: key(name), delta, min, max })
 }
 
 pub(super) fn incr(name: &str, delta: i64) -> Op {
@@ -16,7 +16,7 @@ pub(super) fn incr(name: &str, delta: i64) -> Op {
 }
 
 pub(super) fn set(name: &str, value: &str) -> Item {
-    let Op::Put { key, crc, value, ttl_ms, .. } = put(name, value) else { unreachable!() };
+    let Op::Put(op::Put { key, crc, value, ttl_ms, .. }) = put(name, value) else { unreachable!() };
     Item::Put { key, crc, value, ttl_ms }
 }
 
@@ -29,7 +29,7 @@ pub(super) fn guard(name: &str, expect: Expect) -> Guard {
 }
 
 pub(super) fn batch(guards: Vec<Guard>, items: Vec<Item>) -> Op {
-    Op::Batch { namespace: DEFAULT, guards, items }
+    Op::Batch(op::Batch { namespace: DEFAULT, guards, items })
 }
 
 pub(super) fn counted(outcome: Outcome) -> i64 {
@@ -174,7 +174,7 @@ fn a_batch_that_finds_nothing_to_change_takes_no_revision() {
 fn a_batch_is_refused_if_one_of_its_keys_or_guards_is_not_owned() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let first = token_of(b"{here}").micro_slice();
-    fixture.one(Op::Create { first, count: 1, epoch: Epoch(1) });
+    fixture.one(Op::Create(op::Create { first, count: 1, epoch: Epoch(1) }));
     let elsewhere = "{there}x";
     assert_ne!(token_of(elsewhere.as_bytes()).micro_slice(), first);
     let here = || set("{here}x", "1");

@@ -12,11 +12,11 @@ use crate::operation::Item;
 pub(super) fn living(op: Op, ttl_ms: u64) -> Op {
     let ttl_ms = NonZeroU64::new(ttl_ms);
     match op {
-        Op::Put { namespace, key, crc, value, .. } => {
-            Op::Put { namespace, key, crc, value, ttl_ms }
+        Op::Put(op::Put { namespace, key, crc, value, .. }) => {
+            Op::Put(op::Put { namespace, key, crc, value, ttl_ms })
         }
-        Op::Cas { namespace, key, expect, crc, value, .. } => {
-            Op::Cas { namespace, key, expect, crc, value, ttl_ms }
+        Op::Cas(op::Cas { namespace, key, expect, crc, value, .. }) => {
+            Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms })
         }
         other => panic!("{other:?} sets nothing"),
     }
@@ -232,7 +232,7 @@ fn what_an_entry_may_end_depends_on_its_bytes_alone() {
     let items = (0..200).map(|number| unset(&format!("{{t}}{number}"))).collect();
     fixture.one(batch(guards, items));
     assert_eq!(index_of(&fixture).len(), 3_400, "guards and items");
-    let openings = (0..600).map(|_| (SHARD, Op::OpenWriter { token: Token(0) }));
+    let openings = (0..600).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
     fixture.apply(openings.collect());
     assert_eq!(index_of(&fixture).len(), 2_200, "writers");
 }

@@ -179,9 +179,10 @@ impl Model {
                 let items = vec![living_item(set(&name(*key), "7"), *ttl_ms), unset(&next)];
                 (key.0, batch(Vec::new(), items))
             }
-            Act::Open(place) => {
-                (*place, Op::OpenWriter { token: token_of(TAGS[*place].as_bytes()) })
-            }
+            Act::Open(place) => (
+                *place,
+                Op::OpenWriter(op::OpenWriter { token: token_of(TAGS[*place].as_bytes()) }),
+            ),
             Act::Write(which) => {
                 let (place, writer) = self.opened[*which];
                 let op = living(put(&name((place, 0)), "7"), WRITTEN_MS);
@@ -292,7 +293,7 @@ fn with_little(fixture: Fixture, ends_least: usize) -> Fixture {
 
 fn replica(weakened: Weakened) -> Fixture {
     let mut fixture = Fixture::over(Arc::new(MemoryEngine::default()), weakened);
-    let create = |first| Op::Create { first, count: 512, epoch: Epoch(1) };
+    let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
     fixture.apply(vec![(SHARDS[0], create(0)), (SHARDS[1], create(512))]);
     with_little(fixture, LEAST)
 }

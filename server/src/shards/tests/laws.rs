@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use super::counting::incr;
 use super::once::{named, open, status};
 use super::*;
-use crate::operation::Finding;
+use crate::outcome::Finding;
 use crate::weaken::Weaken;
 
 const CLIENTS: usize = 3;
@@ -126,7 +126,7 @@ impl World {
             Event::Ask(client, which) => self.ask(client, which)?,
             Event::Close(client) => {
                 if let Some(Client { writer, .. }) = self.clients[client].take() {
-                    self.fixture.one(Op::CloseWriter { token: Token(0), writer });
+                    self.fixture.one(Op::CloseWriter(op::CloseWriter { token: Token(0), writer }));
                     self.ended.insert(writer);
                 }
             }

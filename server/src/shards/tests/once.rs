@@ -2,28 +2,34 @@
 
 use super::counting::{batch, counted, incr};
 use super::*;
-use crate::operation::{Finding, Guard, Item, OpId};
+use crate::operation::{Guard, Item};
+use crate::outcome::Finding;
 use crate::weaken::Weaken;
+use crate::writers::OpId;
 
 pub(super) fn named(writer: Revision, seq: u64, lowest_unacked: u64, op: &Op) -> Op {
-    let token = op.located(Prefix(0))[0].0;
-    Op::Named { id: OpId { writer, seq, lowest_unacked }, token, body: op.encode() }
+    let token = apply::row_keys(op, Prefix(0))[0].token;
+    Op::Identified(op::Identified {
+        id: OpId { writer, seq, lowest_unacked },
+        token,
+        body: op.encode(),
+    })
 }
 
 pub(super) fn open(fixture: &mut Fixture) -> Revision {
-    match fixture.one(Op::OpenWriter { token: Token(0) }) {
+    match fixture.one(Op::OpenWriter(op::OpenWriter { token: Token(0) })) {
         Outcome::Done { version: Revision(0), revision, .. } => revision,
         other => panic!("{other:?}"),
     }
 }
 
 fn close(fixture: &mut Fixture, writer: Revision) {
-    let outcome = fixture.one(Op::CloseWriter { token: Token(0), writer });
+    let outcome = fixture.one(Op::CloseWriter(op::CloseWriter { token: Token(0), writer }));
     assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
 }
 
 pub(super) fn status(fixture: &mut Fixture, writer: Revision, seq: u64) -> Finding {
-    match fixture.one(Op::OpStatus { token: Token(0), writer, seq }) {
+    match fixture.one(Op::OpStatus(op::OpStatus { token: Token(0), writer, seq })) {
         Outcome::Status { finding, .. } => finding,
         other => panic!("{other:?}"),
     }
@@ -193,7 +199,7 @@ fn a_status_is_final() {
     let writer = open(&mut fixture);
     let late = named(writer, 1, 1, &put("a", "1"));
     // The question overtakes the original, in one entry.
-    let asked = Op::OpStatus { token: Token(0), writer, seq: 1 };
+    let asked = Op::OpStatus(op::OpStatus { token: Token(0), writer, seq: 1 });
     let outcomes = fixture.apply(vec![(SHARD, asked), (SHARD, late.clone())]);
     assert!(matches!(outcomes[0], Outcome::Status { finding: Finding::NotApplied, .. }));
     assert_eq!(outcomes[1], Outcome::OpIdReused);
@@ -210,7 +216,7 @@ fn a_status_is_final() {
     assert_eq!(status(&mut fixture, writer, 3), removed);
     assert_eq!(fixture.revision(), 3, "asking takes no revision");
     // A writer that may yet be opened is not spoken of.
-    let early = Op::OpStatus { token: Token(0), writer: Revision(4), seq: 1 };
+    let early = Op::OpStatus(op::OpStatus { token: Token(0), writer: Revision(4), seq: 1 });
     assert_eq!(fixture.one(early), Outcome::OutsideWindow);
 }
 
@@ -238,9 +244,9 @@ fn writers_end_by_group_time_before_the_entry_that_reaches_their_deadline() {
 #[test]
 fn an_entry_ends_a_thousand_writers_at_most() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
-    let create = |first| Op::Create { first, count: 512, epoch: Epoch(1) };
+    let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create(0)), (ShardId(4), create(512))]);
-    let opening = |shard, token| (shard, Op::OpenWriter { token: Token(token) });
+    let opening = |shard, token| (shard, Op::OpenWriter(op::OpenWriter { token: Token(token) }));
     fixture.apply((0..600).map(|_| opening(ShardId(4), u32::MAX)).collect());
     fixture.apply((0..600).map(|_| opening(SHARD, 0)).collect());
     assert_eq!(stored(&fixture).len(), 1_200);
@@ -259,10 +265,13 @@ fn an_entry_ends_a_thousand_writers_at_most() {
 fn a_full_table_refuses_a_new_writer_and_keeps_old_ones_working() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let openings = (1..8_192).map(|_| (SHARD, Op::OpenWriter { token: Token(0) }));
+    let openings = (1..8_192).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
     fixture.apply(openings.collect());
     assert_eq!(fixture.revision(), 8_192);
-    assert_eq!(fixture.one(Op::OpenWriter { token: Token(0) }), Outcome::WritersFull);
+    assert_eq!(
+        fixture.one(Op::OpenWriter(op::OpenWriter { token: Token(0) })),
+        Outcome::WritersFull
+    );
     assert_eq!(fixture.revision(), 8_192, "a refusal takes no revision");
     assert_eq!(counted(fixture.one(named(writer, 1, 1, &incr("n", 1)))), 1);
     close(&mut fixture, Revision(8_192));
@@ -272,26 +281,26 @@ fn a_full_table_refuses_a_new_writer_and_keeps_old_ones_working() {
 #[test]
 fn a_shard_answers_for_its_own_tokens_only() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
-    fixture.one(Op::Create { first: 0, count: 512, epoch: Epoch(1) });
+    fixture.one(Op::Create(op::Create { first: 0, count: 512, epoch: Epoch(1) }));
     let (mine, other) = (Token(0), Token(u32::MAX));
-    assert_eq!(fixture.one(Op::OpenWriter { token: other }), Outcome::NotHere);
+    assert_eq!(fixture.one(Op::OpenWriter(op::OpenWriter { token: other })), Outcome::NotHere);
     let writer = open(&mut fixture);
     for op in [
-        Op::CloseWriter { token: other, writer },
-        Op::OpStatus { token: other, writer, seq: 1 },
+        Op::CloseWriter(op::CloseWriter { token: other, writer }),
+        Op::OpStatus(op::OpStatus { token: other, writer, seq: 1 }),
         named(writer, 1, 1, &put("n", "1")),
         // The name belongs to another key than the mutation.
-        Op::Named {
+        Op::Identified(op::Identified {
             id: OpId { writer, seq: 1, lowest_unacked: 1 },
             token: mine,
             body: put("a", "1").encode(),
-        },
+        }),
         // What is no mutation has no name.
-        Op::Named {
+        Op::Identified(op::Identified {
             id: OpId { writer, seq: 1, lowest_unacked: 1 },
             token: mine,
-            body: Op::OpenWriter { token: mine }.encode(),
-        },
+            body: Op::OpenWriter(op::OpenWriter { token: mine }).encode(),
+        }),
     ] {
         assert_eq!(fixture.one(op.clone()), Outcome::NotHere, "{op:?}");
     }

@@ -115,7 +115,7 @@ impl Engine for Overtaken {
 fn a_read_that_an_entry_overtakes_tells_of_one_state() {
     let engine = Arc::new(Overtaken::default());
     let mut fixture = Fixture::over(Arc::clone(&engine) as Arc<dyn Engine>, Weakened::default());
-    let create = Op::Create { first: 0, count: 1024, epoch: Epoch(1) };
+    let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create), (SHARD, put("a", "1"))]);
     let (shards, shard) = (Arc::clone(&fixture.shards), fixture.shards.find(Token(0)).unwrap());
     // The reader has taken the head, and gets to the data when the entry is through.

@@ -26,7 +26,16 @@
 use annulus_types::{Epoch, Revision};
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
-use super::Undecodable;
+/// Stored bytes that cannot be decoded, with the name of the part that failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot decode {0}")]
+pub struct Undecodable(pub &'static str);
+
+impl From<TryGetError> for Undecodable {
+    fn from(_: TryGetError) -> Self {
+        Self("a truncated record")
+    }
+}
 
 /// Where a shard stood when it judged an operation: what a receipt says of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,10 +142,6 @@ const STATUS: u8 = 10;
 
 const POINT_BYTES: usize = 24;
 
-fn short(_: TryGetError) -> Undecodable {
-    Undecodable("reply")
-}
-
 impl Point {
     fn put_into(self, out: &mut BytesMut) {
         out.put_u64(self.revision.0);
@@ -146,9 +151,9 @@ impl Point {
 
     fn take(bytes: &mut Bytes) -> Result<Self, Undecodable> {
         Ok(Self {
-            revision: Revision(bytes.try_get_u64().map_err(short)?),
-            epoch: Epoch(bytes.try_get_u64().map_err(short)?),
-            shard_time_ms: bytes.try_get_u64().map_err(short)?,
+            revision: Revision(bytes.try_get_u64()?),
+            epoch: Epoch(bytes.try_get_u64()?),
+            shard_time_ms: bytes.try_get_u64()?,
         })
     }
 }
@@ -171,12 +176,12 @@ impl Finding {
     }
 
     fn take(bytes: &mut Bytes) -> Result<Self, Undecodable> {
-        match bytes.try_get_u8().map_err(short)? {
+        match bytes.try_get_u8()? {
             0 => {
-                let version = Revision(bytes.try_get_u64().map_err(short)?);
-                let revision = Revision(bytes.try_get_u64().map_err(short)?);
-                let has_number = bytes.try_get_u8().map_err(short)? == 1;
-                let number = bytes.try_get_i64().map_err(short)?;
+                let version = Revision(bytes.try_get_u64()?);
+                let revision = Revision(bytes.try_get_u64()?);
+                let has_number = bytes.try_get_u8()? == 1;
+                let number = bytes.try_get_i64()?;
                 Ok(Self::Applied { version, revision, number: has_number.then_some(number) })
             }
             1 => Ok(Self::Failed),
@@ -194,6 +199,25 @@ impl Outcome {
     pub fn done(version: Revision, at: Point) -> Self {
         let Point { revision, epoch, shard_time_ms } = at;
         Self::Done { version, revision, epoch, shard_time_ms }
+    }
+
+    /// The state of the shard for the receipt. `None` if the operation was rejected.
+    pub(crate) fn point(&self) -> Option<Point> {
+        match *self {
+            Self::Done { revision, epoch, shard_time_ms, .. } => {
+                Some(Point { revision, epoch, shard_time_ms })
+            }
+            Self::Counted { at, .. }
+            | Self::OutOfBounds { at, .. }
+            | Self::NotANumber { at }
+            | Self::Status { at, .. } => Some(at),
+            Self::PreconditionFailed { .. }
+            | Self::NotHere
+            | Self::OpIdReused
+            | Self::WriterExpired
+            | Self::OutsideWindow
+            | Self::WritersFull => None,
+        }
     }
 
     /// The form in which a proposer gets it.
@@ -266,14 +290,14 @@ impl Outcome {
     /// # Errors
     /// When it is cut short, has bytes left over, or is of an unknown kind.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
-        let outcome = match bytes.try_get_u8().map_err(short)? {
+        let outcome = match bytes.try_get_u8()? {
             DONE => {
-                let version = Revision(bytes.try_get_u64().map_err(short)?);
+                let version = Revision(bytes.try_get_u64()?);
                 Self::done(version, Point::take(&mut bytes)?)
             }
             PRECONDITION_FAILED => {
-                let exists = bytes.try_get_u8().map_err(short)? == 1;
-                let version = Revision(bytes.try_get_u64().map_err(short)?);
+                let exists = bytes.try_get_u8()? == 1;
+                let version = Revision(bytes.try_get_u64()?);
                 Self::PreconditionFailed { current: exists.then_some(version) }
             }
             NOT_HERE => Self::NotHere,
@@ -282,11 +306,11 @@ impl Outcome {
             OUTSIDE_WINDOW => Self::OutsideWindow,
             WRITERS_FULL => Self::WritersFull,
             COUNTED => {
-                let number = bytes.try_get_i64().map_err(short)?;
+                let number = bytes.try_get_i64()?;
                 Self::Counted { number, at: Point::take(&mut bytes)? }
             }
             OUT_OF_BOUNDS => {
-                let number = bytes.try_get_i64().map_err(short)?;
+                let number = bytes.try_get_i64()?;
                 Self::OutOfBounds { number, at: Point::take(&mut bytes)? }
             }
             NOT_A_NUMBER => Self::NotANumber { at: Point::take(&mut bytes)? },

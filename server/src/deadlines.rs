@@ -33,23 +33,22 @@ use annulus_engine::{Batch, Engine, EngineError, Row};
 use annulus_runtime::blocking::in_place;
 use bytes::Bytes;
 
-use super::unreadable;
-use crate::stored::Ending;
+use crate::stored::{Ending, unreadable};
 
 /// A key whose deadline is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Due {
+pub(crate) struct Due {
     /// In shard time, milliseconds.
-    pub(super) deadline_ms: u64,
+    pub(crate) deadline_ms: u64,
     /// The key under which the engine holds the value.
-    pub(super) physical: Bytes,
+    pub(crate) physical: Bytes,
     /// Bytes of the value.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     /// The bound, milliseconds of shard time.
     next_ms: Option<u64>,
     /// A row at the bound was removed: the earliest deadline may be later.
@@ -61,19 +60,19 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     /// Reads the earliest deadline of a prefix.
-    pub(super) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
+    pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
         let next_ms = earliest(engine, key::deadlines_range(prefix))?;
         Ok(Self { next_ms, ..Self::default() })
     }
 
     /// No deadline is before this, milliseconds of shard time; `None`: there is none.
-    pub(super) fn next_ms(&self) -> Option<u64> {
+    pub(crate) fn next_ms(&self) -> Option<u64> {
         self.next_ms
     }
 
     /// Looks for the earliest deadline if it is in doubt, and the bound is reached at `now_ms` or nothing
     /// else is to be done. Before anything of the entry has changed the index.
-    pub(super) fn look(
+    pub(crate) fn look(
         &mut self,
         engine: &dyn Engine,
         prefix: Prefix,
@@ -94,7 +93,7 @@ impl Deadlines {
     /// Takes the keys that are due at `now_ms`, in the order of their deadlines, `most` at most. They are to
     /// be ended, or [given back](Self::give_back). After [`Self::look`], and before anything of the entry
     /// has changed the index.
-    pub(super) fn take_due(
+    pub(crate) fn take_due(
         &mut self,
         engine: &dyn Engine,
         prefix: Prefix,
@@ -122,13 +121,13 @@ impl Deadlines {
     }
 
     /// This key, and those that were taken behind it, do not end yet.
-    pub(super) fn give_back(&mut self, first: &Due) {
+    pub(crate) fn give_back(&mut self, first: &Due) {
         self.next_ms = Some(first.deadline_ms);
         self.cursor = key::deadline(&first.physical, first.deadline_ms);
     }
 
     /// A key gets a deadline; it has none now.
-    pub(super) fn set(
+    pub(crate) fn set(
         &mut self,
         physical: &Bytes,
         deadline_ms: u64,
@@ -147,7 +146,7 @@ impl Deadlines {
     }
 
     /// A key loses the deadline that it has.
-    pub(super) fn clear(&mut self, physical: &Bytes, deadline_ms: u64, batch: &mut Batch) {
+    pub(crate) fn clear(&mut self, physical: &Bytes, deadline_ms: u64, batch: &mut Batch) {
         batch.delete(key::deadline(physical, deadline_ms));
         self.is_unsure |= self.next_ms == Some(deadline_ms);
     }

@@ -1,0 +1,298 @@
+//! The table of `Kv` calls: the only place that says what kind of call each RPC is.
+//!
+//! Clients decide from it how to route and retry a call. Nodes decide from it which keys to check and how to label
+//! metrics. Both generate their dispatch code from it with [`for_each_call!`](crate::for_each_call), so an RPC
+//! without a row does not compile, and neither does a row without an implementation.
+
+use annulus_types::{Token, token_of};
+use bytes::Bytes;
+
+use crate::v1;
+use crate::v1::pipeline_answer::Answer;
+use crate::v1::pipeline_call::Call;
+
+/// Invokes a macro with the table of calls.
+///
+/// A row has the RPC with its request and reply, their variants of `PipelineCall` and `PipelineAnswer`, and then the
+/// [`Effect`], the [`Routing`], the minimum state machine version and the request fields that hold keys. The first
+/// field selects the shard; it may be a token instead of a key. The rows after the `;` cannot be pipelined.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! for_each_call {
+    ($($callback:ident)::+ $(, $argument:tt)?) => {
+        $($callback)::+! { $($argument)?
+            get(GetRequest) -> GetReply, Get -> Found
+                { Read, Consistency, 1, key }
+            put(PutRequest) -> WriteReply, Put -> Written
+                { Mutation, Leader, 1, key }
+            delete(DeleteRequest) -> WriteReply, Delete -> Written
+                { Mutation, Leader, 1, key }
+            cas(CasRequest) -> WriteReply, Cas -> Written
+                { Mutation, Leader, 1, key }
+            incr(IncrRequest) -> IncrReply, Incr -> Counted
+                { Mutation, Leader, 1, key }
+            batch(BatchRequest) -> BatchReply, Batch -> BatchWritten
+                { Mutation, Leader, 1, keys, guard_keys }
+            open_writer(OpenWriterRequest) -> OpenWriterReply, OpenWriter -> WriterOpened
+                { Control, Leader, 1, token }
+            close_writer(CloseWriterRequest) -> CloseWriterReply, CloseWriter -> WriterClosed
+                { Control, Leader, 1, token }
+            op_status(OpStatusRequest) -> OpStatusReply, OpStatus -> OpStatus
+                { Control, Leader, 1, token }
+            ;
+            multi_get(MultiGetRequest) -> MultiGetReply
+                { Read, Consistency, 1, keys }
+        }
+    };
+}
+
+/// What a call does to its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Effect {
+    /// Changes nothing and does not go through the log.
+    Read,
+    /// Changes keys. After an unknown outcome it may be retried only with an operation id (W3).
+    Mutation,
+    /// Goes through the log but changes no key. It is always safe to retry.
+    Control,
+}
+
+/// Which replicas can execute a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Routing {
+    /// Only the leader of the shard's group.
+    Leader,
+    /// Any replica that satisfies the consistency in the request header.
+    Consistency,
+}
+
+/// The static properties of a call.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CallSpec {
+    /// The position in [`CALLS`].
+    pub index: usize,
+    /// The RPC name in snake case.
+    pub name: &'static str,
+    pub effect: Effect,
+    pub routing: Routing,
+    /// The lowest state machine version that can apply the call (W8).
+    pub min_machine_version: u16,
+}
+
+/// A request to the `Kv` service: a [`Call`], or a request that cannot be pipelined.
+pub trait KvRequest {
+    fn spec(&self) -> &'static CallSpec;
+
+    /// Visits every key that the request touches, with the name of its field, and stops at the first error.
+    fn try_for_each_key<E>(
+        &self,
+        visit: impl FnMut(&'static str, &Bytes) -> Result<(), E>,
+    ) -> Result<(), E>;
+
+    /// The request header. A pipelined call has none; it uses the header of its section.
+    fn header(&self) -> Option<&v1::RequestHeader>;
+}
+
+/// A request that has a variant in [`Call`].
+pub trait Pipelined {
+    type Reply;
+
+    fn into_call(self) -> Call;
+    fn answer(reply: Self::Reply) -> Answer;
+    /// Returns `None` if the answer is an error or belongs to another kind of call.
+    fn reply(answer: Answer) -> Option<Self::Reply>;
+}
+
+/// A request field that selects a shard.
+trait KeyField {
+    fn keys(&self) -> &[Bytes];
+
+    fn token(&self) -> Token {
+        self.keys().first().map(|key| token_of(key)).unwrap_or_default()
+    }
+}
+
+impl KeyField for Bytes {
+    fn keys(&self) -> &[Bytes] {
+        std::slice::from_ref(self)
+    }
+}
+
+impl KeyField for Vec<Bytes> {
+    fn keys(&self) -> &[Bytes] {
+        self
+    }
+}
+
+impl KeyField for u32 {
+    fn keys(&self) -> &[Bytes] {
+        &[]
+    }
+
+    fn token(&self) -> Token {
+        Token(*self)
+    }
+}
+
+macro_rules! specs {
+    ($($rpc:ident $request:ident { $effect:ident, $routing:ident, $version:literal, $($field:ident),+ })+) => {
+        #[expect(clippy::enum_variant_names, reason = "named after the request types")]
+        enum Index { $($request),+ }
+
+        /// All calls of the `Kv` service.
+        pub static CALLS: &[CallSpec] = &[$(CallSpec {
+            index: Index::$request as usize,
+            name: stringify!($rpc),
+            effect: Effect::$effect,
+            routing: Routing::$routing,
+            min_machine_version: $version,
+        }),+];
+
+        $(impl KvRequest for v1::$request {
+            fn spec(&self) -> &'static CallSpec {
+                &CALLS[Index::$request as usize]
+            }
+
+            fn try_for_each_key<E>(
+                &self,
+                mut visit: impl FnMut(&'static str, &Bytes) -> Result<(), E>,
+            ) -> Result<(), E> {
+                $(self.$field.keys().iter().try_for_each(|key| visit(stringify!($field), key))?;)+
+                Ok(())
+            }
+
+            fn header(&self) -> Option<&v1::RequestHeader> {
+                self.header.as_ref()
+            }
+        })+
+    };
+}
+
+macro_rules! calls {
+    (
+        $($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident
+            { $effect:ident, $routing:ident, $version:literal, $first:ident $(, $field:ident)* })+ ;
+        $($unary_rpc:ident($unary_request:ident) -> $unary_reply:ident $unary_spec:tt)+
+    ) => {
+        specs! {
+            $($rpc $request { $effect, $routing, $version, $first $(, $field)* })+
+            $($unary_rpc $unary_request $unary_spec)+
+        }
+
+        $(impl Pipelined for v1::$request {
+            type Reply = v1::$reply;
+
+            fn into_call(self) -> Call {
+                Call::$call(self)
+            }
+
+            fn answer(reply: v1::$reply) -> Answer {
+                Answer::$answer(reply)
+            }
+
+            fn reply(answer: Answer) -> Option<v1::$reply> {
+                if let Answer::$answer(reply) = answer { Some(reply) } else { None }
+            }
+        })+
+
+        impl KvRequest for Call {
+            fn spec(&self) -> &'static CallSpec {
+                match self { $(Self::$call(request) => request.spec()),+ }
+            }
+
+            fn try_for_each_key<E>(
+                &self,
+                visit: impl FnMut(&'static str, &Bytes) -> Result<(), E>,
+            ) -> Result<(), E> {
+                match self { $(Self::$call(request) => request.try_for_each_key(visit)),+ }
+            }
+
+            fn header(&self) -> Option<&v1::RequestHeader> {
+                match self { $(Self::$call(request) => request.header()),+ }
+            }
+        }
+
+        impl Call {
+            /// The request header. A pipelined call has none; it uses the header of its section.
+            pub const fn header_mut(&mut self) -> &mut Option<v1::RequestHeader> {
+                match self { $(Self::$call(request) => &mut request.header),+ }
+            }
+
+            /// The token that selects the shard. A batch uses its first key.
+            #[must_use]
+            pub fn token(&self) -> Token {
+                match self { $(Self::$call(request) => request.$first.token()),+ }
+            }
+        }
+    };
+}
+
+for_each_call!(calls);
+
+impl Answer {
+    /// The receipt, unless the answer is an error.
+    #[must_use]
+    pub const fn receipt(&self) -> Option<&v1::Receipt> {
+        match self {
+            Self::Written(reply) => reply.receipt.as_ref(),
+            Self::Found(reply) => reply.receipt.as_ref(),
+            Self::Counted(reply) => reply.receipt.as_ref(),
+            Self::BatchWritten(reply) => reply.receipt.as_ref(),
+            Self::WriterOpened(reply) => reply.receipt.as_ref(),
+            Self::WriterClosed(reply) => reply.receipt.as_ref(),
+            Self::OpStatus(reply) => reply.receipt.as_ref(),
+            Self::Error(_) => None,
+        }
+    }
+}
+
+/// Implements the unary methods of the `Kv` trait. Each one that can be pipelined calls `self.$handler(request)`,
+/// which is generic over [`Pipelined`]. Use it as `for_each_call!(unary_methods, handler)` inside the `impl`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! unary_methods {
+    ($handler:ident $($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {$(
+        // This is the signature that `async_trait` gives to an `async fn`.
+        fn $rpc<'s: 'f, 'f>(
+            &'s self,
+            request: tonic::Request<$crate::v1::$request>,
+        ) -> futures_util::future::BoxFuture<'f, Result<tonic::Response<$crate::v1::$reply>, tonic::Status>> {
+            Box::pin(self.$handler(request))
+        }
+    )+};
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn every_unary_rpc_has_a_row() {
+        let files = prost_types::FileDescriptorSet::decode(crate::DESCRIPTORS).unwrap().file;
+        let kv = files.iter().flat_map(|file| &file.service).find(|it| it.name() == "Kv").unwrap();
+        let unary = kv.method.iter().filter(|method| !method.client_streaming());
+        let mut rpcs: Vec<String> = unary.map(|method| method.name().to_lowercase()).collect();
+        let mut rows: Vec<String> = CALLS.iter().map(|spec| spec.name.replace('_', "")).collect();
+        rpcs.sort();
+        rows.sort();
+        assert_eq!(rows, rpcs);
+    }
+
+    #[test]
+    fn batch_touches_its_guard_keys_and_routes_by_its_first_key() {
+        let (keys, guard_keys) = (vec!["a".into(), "b".into()], vec!["c".into()]);
+        let call = v1::BatchRequest { keys, guard_keys, ..Default::default() }.into_call();
+        let mut seen = Vec::new();
+        let Ok(()) = call.try_for_each_key(|field, key| {
+            seen.push((field, key[0]));
+            Ok::<_, std::convert::Infallible>(())
+        });
+        assert_eq!(seen, [("keys", b'a'), ("keys", b'b'), ("guard_keys", b'c')]);
+        assert_eq!((call.token(), call.spec().effect), (token_of(b"a"), Effect::Mutation));
+    }
+}

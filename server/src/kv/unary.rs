@@ -1,0 +1,124 @@
+//! Serves calls that arrive as RPCs of their own, and forwards them if the caller cannot route.
+
+use annulus_proto::calls::KvRequest;
+use annulus_proto::convert::{foreign_status_of, status_of};
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::Error;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::admit::{self, Admitted, Context};
+use super::budget::{Charge, ReplyBudget, Unsent};
+use super::forward::{forward, is_elsewhere, read_elsewhere};
+use super::metrics::Timer;
+use super::multi::reply_within;
+use super::write::Routed;
+use super::{KvService, budget_of};
+use crate::deadline::deadline_of;
+use crate::operation::multi_get;
+
+/// The state of one unary RPC.
+struct Rpc {
+    timer: Timer,
+    deadline: Instant,
+    budget: ReplyBudget,
+    /// Whether the caller has a routing table. If not, the node forwards for it and uses standard gRPC error details.
+    has_routes: bool,
+}
+
+impl KvService {
+    pub(super) async fn serve_call(
+        &self,
+        request: Request<Call>,
+    ) -> Result<Response<Answer>, Status> {
+        let (rpc, call) = self.start(request);
+        let charge = rpc.budget.charge();
+        let attempt = || async {
+            let context = Context::new(call.header(), rpc.deadline)?;
+            match (self.execute(&context, call.clone(), &charge).await, self.serving.peek()) {
+                (Err(error), Some(serving)) if !rpc.has_routes && is_elsewhere(&error) => {
+                    forward(serving, call.clone(), context.remaining(), &charge).await
+                }
+                (local, _) => local,
+            }
+        };
+        // Only the value of a get is charged, so a mutation never runs twice.
+        let result = charge.run(rpc.deadline, attempt).await.flatten();
+        self.finish(&rpc, result, charge)
+    }
+
+    pub(super) async fn serve_multi_get(
+        &self,
+        request: Request<v1::MultiGetRequest>,
+    ) -> Result<Response<v1::MultiGetReply>, Status> {
+        let (rpc, request) = self.start(request);
+        let charge = rpc.budget.charge();
+        let attempt = || async {
+            let context = Context::new(request.header(), rpc.deadline)?;
+            admit::check(&context, op_of(&request).as_ref(), &request)?;
+            multi_get::validate(&request)?;
+            let serving = self.serving.get(&context.header)?;
+            if rpc.has_routes {
+                return Ok(self.read_many(serving, &context, &request, &charge).await);
+            }
+            // A local group without a quorum must leave time for the keys on other nodes.
+            let deadline = context.deadline - context.remaining() / 2;
+            let local = Context { deadline, ..context.clone() };
+            let items = self.read_many(serving, &local, &request, &charge).await;
+            Ok(read_elsewhere(serving, &context, &request, items, &charge).await)
+        };
+        let result = charge.run(rpc.deadline, attempt).await.flatten();
+        self.finish(&rpc, result.map(|items| reply_within(items, request.max_reply_bytes)), charge)
+    }
+
+    async fn execute(
+        &self,
+        context: &Context,
+        call: Call,
+        charge: &Charge<'_>,
+    ) -> Result<Answer, Error> {
+        let admitted = admit::admit(context, op_of(&call).as_ref(), call)?;
+        let serving = self.serving.get(&context.header)?;
+        match admitted {
+            Admitted::Read(key) => {
+                self.read_one(serving, context, key, charge).await.map(Answer::Found)
+            }
+            Admitted::Write(write) => {
+                let Routed { group, body, pending } = serving.route(write)?;
+                let applied = group.propose(pending.shard, body, context.remaining()).await?;
+                pending.finish(serving, applied)
+            }
+        }
+    }
+
+    fn start<R: KvRequest>(&self, request: Request<R>) -> (Rpc, R) {
+        let (now, budget) = (Instant::now(), budget_of(&request));
+        let deadline = admit::deadline_for(now, deadline_of(request.metadata()));
+        let request = request.into_inner();
+        let timer = self.metrics.start(request.spec(), request.header(), now);
+        let has_routes = request.header().is_some_and(|header| header.table_version != 0);
+        (Rpc { timer, deadline, budget, has_routes }, request)
+    }
+
+    /// Builds the response, which stays charged to the reply budget until it is sent.
+    fn finish<T>(
+        &self,
+        rpc: &Rpc,
+        result: Result<T, Error>,
+        charge: Charge<'_>,
+    ) -> Result<Response<T>, Status> {
+        self.metrics.finish(rpc.timer, result.as_ref().err(), Instant::now());
+        let status = if rpc.has_routes { status_of } else { foreign_status_of };
+        let mut response = Response::new(result.map_err(|error| status(&error))?);
+        if let Some(reservation) = charge.finish() {
+            response.extensions_mut().get_or_insert_default::<Unsent>().push(reservation);
+        }
+        Ok(response)
+    }
+}
+
+fn op_of(request: &impl KvRequest) -> Option<v1::OpId> {
+    request.header()?.op
+}

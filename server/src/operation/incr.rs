@@ -1,0 +1,106 @@
+//! Adds to the decimal number in a key. An absent key counts as 0. The key keeps its expiry time.
+//!
+//! ```text
+//! kind u8 | namespace u32 | delta i64 | bounds u8 | [min i64] | [max i64] | key
+//! bounds  bit 0: min follows | bit 1: max follows
+//! ```
+
+use annulus_proto::v1;
+use annulus_types::{Error, NamespaceId};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use super::fields::{put_key, take_key};
+use super::{Op, Operation, Scope, Work};
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{KeyState, RowKey, Txn};
+
+pub(super) const KIND: u8 = 9;
+const HAS_MIN: u8 = 1;
+const HAS_MAX: u8 = 2;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Incr {
+    pub namespace: NamespaceId,
+    pub key: Bytes,
+    pub delta: i64,
+    /// Inclusive lower bound on the sum.
+    pub min: Option<i64>,
+    /// Inclusive upper bound on the sum.
+    pub max: Option<i64>,
+}
+
+pub(super) fn validate(request: v1::IncrRequest, namespace: NamespaceId) -> Result<Work, Error> {
+    let v1::IncrRequest { key, delta, min, max, .. } = request;
+    if let (Some(min), Some(max)) = (min, max)
+        && min > max
+    {
+        return Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")));
+    }
+    let op = Incr { namespace, key, delta, min, max };
+    Ok(Work::propose::<v1::IncrRequest>(Op::Incr(op), None, reply))
+}
+
+fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1::IncrReply> {
+    let (result, value, version) = match outcome {
+        Outcome::Counted { number, at } => (v1::IncrResult::Done, number, at.revision.0),
+        Outcome::OutOfBounds { number, .. } => (v1::IncrResult::OutOfBounds, number, 0),
+        Outcome::NotANumber { .. } => (v1::IncrResult::NotANumber, 0, 0),
+        _ => return None,
+    };
+    Some(v1::IncrReply { receipt, result: result.into(), value, version })
+}
+
+impl Operation for Incr {
+    const READS_NUMBER: bool = true;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key(self.namespace, &self.key)
+    }
+
+    fn grows(&self) -> bool {
+        true
+    }
+
+    fn payload_bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_u32(self.namespace.0);
+        out.put_i64(self.delta);
+        out.put_u8(self.min.map_or(0, |_| HAS_MIN) | self.max.map_or(0, |_| HAS_MAX));
+        for bound in [self.min, self.max].into_iter().flatten() {
+            out.put_i64(bound);
+        }
+        put_key(out, &self.key);
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        let namespace = NamespaceId(input.try_get_u32()?);
+        let delta = input.try_get_i64()?;
+        let bounds = input.try_get_u8()?;
+        if bounds & !(HAS_MIN | HAS_MAX) != 0 {
+            return Err(Undecodable("bounds"));
+        }
+        let mut bound = |flag: u8| (bounds & flag != 0).then(|| input.try_get_i64()).transpose();
+        let (min, max) = (bound(HAS_MIN)?, bound(HAS_MAX)?);
+        Ok(Self { namespace, key: take_key(input)?, delta, min, max })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+        let (number, deadline_ms) = match txn.get(&keys[0]) {
+            None => (0, 0),
+            Some(KeyState { number: Some(number), deadline_ms, .. }) => (number, deadline_ms),
+            Some(_) => return Outcome::NotANumber { at: txn.point() },
+        };
+        let bounds = self.min.unwrap_or(i64::MIN)..=self.max.unwrap_or(i64::MAX);
+        let Some(sum) = number.checked_add(self.delta).filter(|sum| bounds.contains(sum)) else {
+            return Outcome::OutOfBounds { number, at: txn.point() };
+        };
+        let text = Bytes::from(sum.to_string());
+        txn.advance_revision();
+        txn.set(&keys[0], crc32fast::hash(&text), text, deadline_ms);
+        Outcome::Counted { number: sum, at: txn.point() }
+    }
+}

@@ -1,0 +1,113 @@
+//! Reports the outcome of a mutation by its operation id. A mutation that has not been applied is rejected from
+//! then on, which makes the answer final (W4).
+//!
+//! ```text
+//! kind u8 | token u32 | writer u64 | seq u64
+//! ```
+
+use annulus_proto::convert::{number_of, writer_of};
+use annulus_proto::v1;
+use annulus_types::{Error, NamespaceId, Revision, ShardId, Token};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use super::{Op, Operation, Scope, Work};
+use crate::outcome::{Finding, Outcome, Undecodable};
+use crate::txn::{RowKey, Txn};
+use crate::writers::Standing;
+
+pub(super) const KIND: u8 = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpStatus {
+    pub token: Token,
+    pub writer: Revision,
+    pub seq: u64,
+}
+
+pub(super) fn validate(request: v1::OpStatusRequest, _: NamespaceId) -> Result<Work, Error> {
+    let op = Op::OpStatus(OpStatus {
+        token: Token(request.token),
+        writer: writer_of("writer", request.writer)?,
+        seq: number_of("seq", request.seq)?,
+    });
+    Ok(Work::propose::<v1::OpStatusRequest>(op, request.shard.map(ShardId), reply))
+}
+
+fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1::OpStatusReply> {
+    let Outcome::Status { finding, .. } = outcome else { return None };
+    let mut reply = v1::OpStatusReply { receipt, ..Default::default() };
+    let state = match finding {
+        Finding::Applied { version, revision, number } => {
+            (reply.version, reply.revision, reply.value) = (version.0, revision.0, number);
+            v1::OpState::Applied
+        }
+        Finding::Failed => v1::OpState::Failed,
+        Finding::NotApplied => v1::OpState::NotApplied,
+        Finding::NotKept => v1::OpState::Settled,
+        Finding::Ended => v1::OpState::Ended,
+    };
+    reply.set_state(state);
+    Some(reply)
+}
+
+impl Operation for OpStatus {
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(self.token)
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_u32(self.token.0);
+        out.put_u64(self.writer.0);
+        out.put_u64(self.seq);
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        Ok(Self {
+            token: Token(input.try_get_u32()?),
+            writer: Revision(input.try_get_u64()?),
+            seq: input.try_get_u64()?,
+        })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        // A writer with this id could still be opened, so no answer would be final.
+        if self.writer > txn.head.revision {
+            return Outcome::OutsideWindow;
+        }
+        let finding = match txn.writers.status(self.writer, self.seq) {
+            Standing::Applied(outcome) => finding_of(outcome),
+            Standing::NotApplied => Finding::NotApplied,
+            Standing::SettledNotKept => Finding::NotKept,
+            Standing::Unknown => Finding::Ended,
+            Standing::NoRoom => return Outcome::OutsideWindow,
+        };
+        Outcome::Status { finding, at: txn.point() }
+    }
+}
+
+/// The status of a mutation whose outcome the writer table still holds.
+fn finding_of(outcome: Outcome) -> Finding {
+    match outcome {
+        Outcome::Done { version, revision, .. } => {
+            Finding::Applied { version, revision, number: None }
+        }
+        Outcome::Counted { number, at } => {
+            Finding::Applied { version: at.revision, revision: at.revision, number: Some(number) }
+        }
+        // The writer table never holds the last six.
+        Outcome::PreconditionFailed { .. }
+        | Outcome::OutOfBounds { .. }
+        | Outcome::NotANumber { .. }
+        | Outcome::NotHere
+        | Outcome::OpIdReused
+        | Outcome::WriterExpired
+        | Outcome::OutsideWindow
+        | Outcome::WritersFull
+        | Outcome::Status { .. } => Finding::Failed,
+    }
+}

@@ -1,0 +1,56 @@
+//! Opens a writer (W3). Its id is the revision that this operation takes.
+//!
+//! ```text
+//! kind u8 | token u32
+//! ```
+
+use annulus_proto::v1;
+use annulus_types::{Error, NamespaceId, Revision, Token};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use super::{Op, Operation, Scope, Work};
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{RowKey, Txn};
+
+pub(super) const KIND: u8 = 6;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenWriter {
+    pub token: Token,
+}
+
+pub(super) fn validate(request: v1::OpenWriterRequest, _: NamespaceId) -> Result<Work, Error> {
+    let op = Op::OpenWriter(OpenWriter { token: Token(request.token) });
+    Ok(Work::propose::<v1::OpenWriterRequest>(op, None, |outcome, receipt| {
+        let Outcome::Done { revision, .. } = outcome else { return None };
+        Some(v1::OpenWriterReply { receipt, writer: revision.0 })
+    }))
+}
+
+impl Operation for OpenWriter {
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(self.token)
+    }
+
+    /// A client needs a writer even to delete keys from a full disk.
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_u32(self.token.0);
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        Ok(Self { token: Token(input.try_get_u32()?) })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        if !txn.writers.open(Revision(txn.head.revision.0 + 1), txn.shard_time_ms) {
+            return Outcome::WritersFull;
+        }
+        txn.advance_revision();
+        txn.done(Revision(0))
+    }
+}

@@ -1,0 +1,134 @@
+//! An operation's access to its shard while an entry is applied. Pure: the keys of the entry are loaded beforehand,
+//! and changes go into the entry's engine batch.
+//!
+//! # Invariants
+//!
+//! - A mutation that changes anything takes exactly one revision, and so does each key that expires (W1).
+//! - Setting or removing a key also updates the shard's counts and its index of deadlines.
+//! - A key is visible until an entry expires it, and never expires before its TTL has passed (W5).
+
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+
+use annulus_engine::Batch;
+use annulus_engine::key::DATA_HEADER;
+use annulus_types::{Revision, Token};
+use bytes::Bytes;
+
+use crate::deadlines::{Deadlines, Due};
+use crate::outcome::{Outcome, Point};
+use crate::stored::{Head, Value};
+use crate::writers::Writers;
+
+/// The length of the longest `i64` in decimal, with its sign.
+const MAX_NUMBER_BYTES: usize = 20;
+
+/// A user's key as the engine stores it.
+pub(crate) struct RowKey {
+    pub(crate) token: Token,
+    pub(crate) bytes: Bytes,
+}
+
+/// The metadata of an existing key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct KeyState {
+    pub(crate) version: Revision,
+    pub(crate) value_bytes: u64,
+    /// The value as a decimal number. A stored value is parsed only if an operation of the entry needs it.
+    pub(crate) number: Option<i64>,
+    /// The shard time at which the key expires, or 0 for never.
+    pub(crate) deadline_ms: u64,
+}
+
+pub(crate) fn parse_number(value: &[u8]) -> Option<i64> {
+    if value.len() > MAX_NUMBER_BYTES {
+        return None;
+    }
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// The length of the user's part of a row key.
+fn key_bytes(row_key: &Bytes) -> u64 {
+    row_key.len().saturating_sub(DATA_HEADER) as u64
+}
+
+pub(crate) struct Txn<'a> {
+    pub(crate) head: &'a mut Head,
+    pub(crate) writers: &'a mut Writers,
+    pub(crate) deadlines: &'a mut Deadlines,
+    /// The current state of every key in the entry; `None` if the key does not exist.
+    pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
+    pub(crate) batch: &'a mut Batch,
+    pub(crate) shard_time_ms: u64,
+}
+
+impl Txn<'_> {
+    pub(crate) fn get(&self, key: &RowKey) -> Option<KeyState> {
+        self.states.get(&key.bytes).copied().flatten()
+    }
+
+    /// Takes the next revision. A mutation calls this once, before its first change.
+    pub(crate) fn advance_revision(&mut self) -> Revision {
+        self.head.revision.0 += 1;
+        self.head.revision
+    }
+
+    /// Sets a key at the current revision.
+    pub(crate) fn set(&mut self, key: &RowKey, crc: u32, value: Bytes, deadline_ms: u64) {
+        self.unindex(&key.bytes, self.get(key));
+        let (version, value_bytes) = (self.head.revision, value.len() as u64);
+        self.head.keys += 1;
+        self.head.bytes += value_bytes + key_bytes(&key.bytes);
+        if deadline_ms != 0 {
+            self.deadlines.set(&key.bytes, deadline_ms, value_bytes, self.batch);
+        }
+        let state = KeyState { version, value_bytes, number: parse_number(&value), deadline_ms };
+        let stored = Value { revision: version, deadline_ms, crc, value };
+        self.batch.put(key.bytes.clone(), stored.encode());
+        self.states.insert(key.bytes.clone(), Some(state));
+    }
+
+    pub(crate) fn remove(&mut self, key: &RowKey) {
+        self.remove_row(key.bytes.clone(), self.get(key));
+    }
+
+    /// Deletes an expired key. The index row has all the metadata, so the key is not read.
+    pub(crate) fn expire(&mut self, due: Due) {
+        let Due { deadline_ms, physical, bytes } = due;
+        self.advance_revision();
+        let state =
+            KeyState { version: Revision(0), value_bytes: bytes, number: None, deadline_ms };
+        self.remove_row(physical, Some(state));
+    }
+
+    /// The deadline of a key that is set now, or 0 without a TTL. Shard time is truncated to milliseconds, so one is
+    /// added to keep the key from expiring early.
+    pub(crate) fn deadline_ms(&self, ttl_ms: Option<NonZeroU64>) -> u64 {
+        ttl_ms.map_or(0, |ttl_ms| self.shard_time_ms.saturating_add(ttl_ms.get()).saturating_add(1))
+    }
+
+    pub(crate) fn point(&self) -> Point {
+        let Head { revision, epoch, .. } = *self.head;
+        Point { revision, epoch, shard_time_ms: self.shard_time_ms }
+    }
+
+    pub(crate) fn done(&self, version: Revision) -> Outcome {
+        Outcome::done(version, self.point())
+    }
+
+    fn remove_row(&mut self, row_key: Bytes, old: Option<KeyState>) {
+        self.unindex(&row_key, old);
+        self.batch.delete(row_key.clone());
+        self.states.insert(row_key, None);
+    }
+
+    /// Removes the old value of a key from the shard's counts and deadlines.
+    fn unindex(&mut self, row_key: &Bytes, old: Option<KeyState>) {
+        let Some(old) = old else { return };
+        self.head.bytes = self.head.bytes.saturating_sub(old.value_bytes + key_bytes(row_key));
+        self.head.keys = self.head.keys.saturating_sub(1);
+        if old.deadline_ms != 0 {
+            self.deadlines.clear(row_key, old.deadline_ms, self.batch);
+        }
+    }
+}
