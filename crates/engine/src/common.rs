@@ -1,8 +1,7 @@
-//! Code that the engines share: batches reduced to their last changes, reads with an end, ranges, errors
-//! and the guard around opening.
+//! Stateless helpers shared by all engines: batch deduplication, size-limited reads, ranges and error handling.
 //!
-//! Owns no state. Lengths are checked here, before an engine sees a batch, so that a key that one
-//! engine cannot hold is refused by all of them, and whole.
+//! Key and value lengths are validated here, before an engine sees the batch, so that all engines reject the same
+//! batches and none applies a part of one.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -16,20 +15,20 @@ use bytes::Bytes;
 
 use crate::{Batch, Change, EngineError};
 
-/// Longest key that every engine can hold: fjall counts key bytes in 16 bits.
-const KEY_BYTES_MOST: usize = u16::MAX as usize;
-/// Longest value that every engine can hold: fjall counts value bytes in 32 bits.
-const VALUE_BYTES_MOST: usize = u32::MAX as usize;
+/// fjall stores key lengths in 16 bits.
+const MAX_KEY_BYTES: usize = u16::MAX as usize;
+/// fjall stores value lengths in 32 bits.
+const MAX_VALUE_BYTES: usize = u32::MAX as usize;
 
 pub(crate) const APPLY: &str = "apply a batch";
 pub(crate) const READ: &str = "read";
-pub(crate) const OPEN: &str = "open its folder";
+pub(crate) const OPEN: &str = "open its directory";
 
 /// The last change of every key of a batch; `None` deletes.
 pub(crate) type LastChanges = BTreeMap<Bytes, Option<Bytes>>;
 
-/// Reduces a batch to the last change of every key. fjall gives all changes of a batch one sequence
-/// number, so that two changes of one key would be told apart by chance.
+/// Reduces a batch to the last change of each key. fjall gives all changes in a batch the same sequence number, so the
+/// order of two changes to one key would be undefined.
 pub(crate) fn last_changes(batch: Batch) -> Result<LastChanges, EngineError> {
     let mut last = LastChanges::new();
     for change in batch.changes {
@@ -37,12 +36,13 @@ pub(crate) fn last_changes(batch: Batch) -> Result<LastChanges, EngineError> {
             Change::Put(key, value) => (key, Some(value)),
             Change::Delete(key) => (key, None),
         };
-        if key.is_empty() || key.len() > KEY_BYTES_MOST {
-            let reason = format!("a key has {} bytes, of 1 to {KEY_BYTES_MOST}", key.len());
+        if key.is_empty() || key.len() > MAX_KEY_BYTES {
+            let reason =
+                format!("key length must be 1 to {MAX_KEY_BYTES} bytes, got {}", key.len());
             return Err(EngineError::failed(APPLY, reason));
         }
-        if value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MOST) {
-            let reason = format!("a value has more than {VALUE_BYTES_MOST} bytes");
+        if value.as_ref().is_some_and(|value| value.len() > MAX_VALUE_BYTES) {
+            let reason = format!("value length exceeds {MAX_VALUE_BYTES} bytes");
             return Err(EngineError::failed(APPLY, reason));
         }
         last.insert(key, value);
@@ -50,11 +50,11 @@ pub(crate) fn last_changes(batch: Batch) -> Result<LastChanges, EngineError> {
     Ok(last)
 }
 
-/// Reads `always`, and then `keys` until their values have `bytes_most` bytes together.
+/// Reads all of `always`, then reads `keys` until their values total at least `max_bytes`.
 pub(crate) fn read_within<E>(
     always: &[&[u8]],
     keys: &[&[u8]],
-    bytes_most: usize,
+    max_bytes: usize,
     mut read: impl FnMut(&[u8]) -> Result<Option<Bytes>, E>,
 ) -> Result<Vec<Option<Bytes>>, E> {
     let mut values = Vec::with_capacity(always.len() + keys.len());
@@ -66,20 +66,19 @@ pub(crate) fn read_within<E>(
         let value = read(key)?;
         bytes += value.as_ref().map_or(0, Bytes::len);
         values.push(value);
-        if bytes >= bytes_most {
+        if bytes >= max_bytes {
             break;
         }
     }
     Ok(values)
 }
 
-/// The same keys, with a start that is not above the end; some maps panic on the other order.
+/// Turns an inverted range into an empty one, because some maps panic on inverted ranges.
 pub(crate) fn ordered(range: Range<Bytes>) -> Range<Bytes> {
     if range.is_empty() { range.start.clone()..range.start } else { range }
 }
 
-/// The part of `range` that lies in `within`.
-pub(crate) fn cut(range: Range<Bytes>, within: &Range<Bytes>) -> Range<Bytes> {
+pub(crate) fn intersect(range: Range<Bytes>, within: &Range<Bytes>) -> Range<Bytes> {
     ordered(range.start.max(within.start.clone())..range.end.min(within.end.clone()))
 }
 
@@ -88,15 +87,15 @@ impl EngineError {
         Self::Failed { action, reason: reason.to_string() }
     }
 
-    pub(crate) fn does_not_open(folder: &Path, reason: impl Display) -> Self {
-        Self::DoesNotOpen { folder: folder.display().to_string(), reason: reason.to_string() }
+    pub(crate) fn does_not_open(dir: &Path, reason: impl Display) -> Self {
+        Self::DoesNotOpen { dir: dir.display().to_string(), reason: reason.to_string() }
     }
 }
 
-/// Whether an error tells of the machine and not of what is in the folder. Such a folder may be
-/// whole; moving it aside would throw it away and cure nothing.
-pub(crate) fn is_environment(error: &io::Error) -> bool {
-    // Too many open files, of the system and of the process; `ErrorKind` has no name for them.
+/// Whether the error comes from the environment rather than from the directory's contents. The data may then be intact,
+/// so a quarantine would discard it without fixing anything.
+pub(crate) fn is_environment_error(error: &io::Error) -> bool {
+    // Too many open files, system-wide and per process. `ErrorKind` has no variant for these.
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     let by_kind = matches!(
@@ -111,11 +110,10 @@ pub(crate) fn is_environment(error: &io::Error) -> bool {
     by_kind || matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
-/// Runs the opening of an engine and turns a panic into `DoesNotOpen`: both disk engines panic on
-/// some damaged folders. Nothing of a failed opening is used afterwards, so its broken invariants
-/// reach nobody. An opening that hangs, or that panics again while it unwinds (which aborts), is
-/// beyond this guard.
-pub(crate) fn guarded<T>(
+/// Runs `open` and converts a panic into `DoesNotOpen`, because both disk engines panic on some kinds of corruption. No
+/// state from a failed open is used afterwards, so unwind safety is not a concern. A hang, or a second panic during
+/// unwinding (which aborts), is not caught.
+pub(crate) fn catch_open_panic<T>(
     dir: &Path,
     open: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<T, EngineError> {
@@ -123,7 +121,7 @@ pub(crate) fn guarded<T>(
         Ok(outcome) => outcome,
         Err(payload) => {
             let text = panic_text(&*payload);
-            Err(EngineError::does_not_open(dir, format!("it panicked: {text}")))
+            Err(EngineError::does_not_open(dir, format!("panicked: {text}")))
         }
     }
 }
@@ -134,7 +132,7 @@ fn panic_text(payload: &(dyn Any + Send)) -> &str {
     } else if let Some(text) = payload.downcast_ref::<String>() {
         text
     } else {
-        "no text"
+        "no panic message"
     }
 }
 
@@ -147,22 +145,22 @@ mod tests {
     }
 
     #[test]
-    fn a_panic_while_opening_is_an_error_with_its_text() {
+    fn panic_during_open_becomes_error_with_message() {
         let dir = Path::new("somewhere");
         let page = String::from("page");
-        let plain: Result<(), _> = guarded(dir, || panic!("broken page"));
-        let made: Result<(), _> = guarded(dir, || panic!("broken {page}"));
+        let plain: Result<(), _> = catch_open_panic(dir, || panic!("broken page"));
+        let made: Result<(), _> = catch_open_panic(dir, || panic!("broken {page}"));
         for outcome in [plain, made] {
             let error = outcome.unwrap_err();
             assert!(matches!(error, EngineError::DoesNotOpen { .. }), "{error:?}");
-            let text = "the engine in somewhere does not open: it panicked: broken page";
+            let text = "cannot open the engine in somewhere: panicked: broken page";
             assert_eq!(error.to_string(), text);
         }
-        assert_eq!(guarded(dir, || Ok(7)).unwrap(), 7);
+        assert_eq!(catch_open_panic(dir, || Ok(7)).unwrap(), 7);
     }
 
     #[test]
-    fn the_last_change_of_a_key_is_kept() {
+    fn last_change_per_key_wins() {
         let mut batch = Batch::default();
         batch.put("a", "1");
         batch.delete("b");
@@ -173,21 +171,21 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_cut_and_never_inverted() {
+    fn range_intersection_is_never_inverted() {
         let within = bytes("c")..bytes("f");
-        assert_eq!(cut(bytes("a")..bytes("d"), &within), bytes("c")..bytes("d"));
-        assert_eq!(cut(bytes("d")..bytes("z"), &within), bytes("d")..bytes("f"));
+        assert_eq!(intersect(bytes("a")..bytes("d"), &within), bytes("c")..bytes("d"));
+        assert_eq!(intersect(bytes("d")..bytes("z"), &within), bytes("d")..bytes("f"));
         for outside in [bytes("a")..bytes("b"), bytes("x")..bytes("z"), bytes("e")..bytes("d")] {
-            let range = cut(outside, &within);
+            let range = intersect(outside, &within);
             assert_eq!(range.start, range.end);
         }
     }
 
     #[test]
-    fn a_full_disk_is_not_a_damaged_folder() {
-        assert!(is_environment(&ErrorKind::StorageFull.into()));
-        assert!(is_environment(&io::Error::from_raw_os_error(24)));
-        assert!(!is_environment(&ErrorKind::InvalidData.into()));
-        assert!(!is_environment(&ErrorKind::UnexpectedEof.into()));
+    fn full_disk_is_not_treated_as_corruption() {
+        assert!(is_environment_error(&ErrorKind::StorageFull.into()));
+        assert!(is_environment_error(&io::Error::from_raw_os_error(24)));
+        assert!(!is_environment_error(&ErrorKind::InvalidData.into()));
+        assert!(!is_environment_error(&ErrorKind::UnexpectedEof.into()));
     }
 }

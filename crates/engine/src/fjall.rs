@@ -1,40 +1,38 @@
-//! The default engine: fjall, a log-structured merge tree, behind a buffer in memory.
+//! The default engine: fjall, an LSM tree, behind an in-memory write buffer.
 //!
-//! Owns one fjall database in one folder, with one keyspace for all keys. fjall could give every
-//! replica a keyspace of its own; prefixes (E3) take that part instead, because a batch, its
-//! applied id and a switch of prefixes then never cross keyspaces, a thousand replicas need no
-//! thousand memtables and folders, and creating or destroying a replica is a batch like any other.
-//! The price is that a destroyed prefix is deleted key by key, in the background.
+//! The engine owns one fjall database with a single keyspace. Replicas are separated by key prefix (E3) rather than by
+//! keyspace. A batch, its applied id and a prefix switch therefore never span keyspaces, a thousand replicas do not
+//! need a thousand memtables and directories, and creating or destroying a replica is an ordinary batch. The cost is
+//! that a destroyed prefix must be deleted key by key, in the background.
 //!
-//! A batch is merged into the buffer (`buffer`) and touches no file: whoever applies waits for no
-//! disk. A thread of its own (`writer`) brings what has gathered into the tree, as one fjall batch:
-//! rows that change with every entry are written once for many of them. A crash takes the newest
-//! batches, never one out of the middle; `make_durable` waits until what was applied before it is in
-//! fjall's journal, and syncs that.
+//! Applying a batch merges it into the write buffer (`buffer`) and does no I/O. A background thread (`writer`) writes
+//! the accumulated changes to the tree as one fjall batch, so a row that changes with every log entry is written once
+//! for many entries. A crash loses only a suffix of the batches. `make_durable` waits until all earlier batches are in
+//! fjall's journal, then syncs the journal.
 //!
-//! One moment (R3): a reader sees the buffer, and the state of the tree that lies under it, under one
-//! lock. Rows that are on the disk only are read after that, from the same state.
+//! Consistent reads (R3): a reader captures the buffer and the matching tree snapshot under one lock. Rows that are
+//! only on disk are read afterwards from that snapshot.
 //!
-//! fjall cannot say whether a row is in memory. So the engine keeps rows that are asked for often
-//! (`row_cache.rs`). Its compactions are paced, so that the log gets its syncs through (`trickle`).
-//! The space of deleted keys is freed in the background (`reclaim`).
+//! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`). Compactions
+//! are throttled so that they do not delay WAL syncs (`throttle`). The space of deleted keys is reclaimed in the
+//! background (`reclaim`).
 //!
-//! Failures: the first failed write or sync, or one that hangs, ends the engine (`pace`). Every later
-//! batch is refused, whoever asked for it is told ([`Engine::on_failure`]), and reads go on from what is
-//! in memory and tables. Damage that fjall finds while it opens is an error, or a panic, caught; a panic
-//! while it holds its own table of keyspaces cannot be caught, because fjall panics again while it
-//! unwinds: such openings are counted (`aborts`). `check`, `journal` and `numbers` find damage that fjall would not notice.
+//! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
+//! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
+//! Corruption that fjall finds while opening surfaces as an error or a caught panic. A panic while fjall holds its
+//! keyspace table cannot be caught, because fjall panics again during unwinding; `aborts` counts those cases. `check`,
+//! `journal` and `numbers` detect corruption that fjall would miss.
 
 mod aborts;
 mod buffer;
 mod cancel;
 mod check;
+mod control;
 mod garbage;
 mod journal;
 mod numbers;
-mod pace;
 mod reclaim;
-mod trickle;
+mod throttle;
 mod view;
 mod writer;
 
@@ -55,57 +53,55 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use self::buffer::{Buffer, Overlay, merged};
-use self::numbers::Numbers;
-use self::pace::Pace;
+use self::control::WriterControl;
+use self::numbers::BatchNumbers;
 use self::reclaim::{Activity, Reclaimer};
-use self::trickle::Trickle;
+use self::throttle::Throttle;
 use self::view::FjallView;
-use self::writer::{Newest, Shared};
+use self::writer::{Latest, Shared};
 use crate::common::{
-    LastChanges, OPEN, READ, guarded, is_environment, last_changes, ordered, read_within,
+    LastChanges, OPEN, READ, catch_open_panic, is_environment_error, last_changes, ordered,
+    read_within,
 };
 use crate::row_cache::RowCache;
 use crate::{Batch, Engine, EngineError, EngineStats, MEMORY_USUAL, OnFailure, Row, View, key};
 
-/// The name on disk; never changed.
+/// Stored on disk; must never change.
 const KEYSPACE: &str = "annulus";
-/// fjall refuses a smaller limit for its journals.
-const JOURNAL_BYTES_LEAST: u64 = 64 * 1024 * 1024;
-/// Smaller ones make too many tables; larger ones make starts slow.
-const MEMTABLE_BYTES_LEAST: u64 = 4 * 1024 * 1024;
-const MEMTABLE_BYTES_MOST: u64 = 64 * 1024 * 1024;
-/// A table has the size of four memtables up to this one: a compaction may hold a whole table in memory.
-const TABLE_BYTES_MOST: u64 = 64 * 1024 * 1024;
-/// The first worker only flushes, and spins while a request for a compaction finds all others busy.
+/// fjall rejects a smaller journal size limit.
+const MIN_JOURNAL_BYTES: u64 = 64 * 1024 * 1024;
+/// Smaller memtables produce too many tables; larger ones slow down startup.
+const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// Caps the table size, normally four memtables, because a compaction may hold a whole table in memory.
+const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// The first worker only flushes. It spins while a compaction is requested and all other workers are busy.
 const WORKERS: usize = 5;
-/// An engine with so much cache can afford the memory of a compaction; one works in any case.
+/// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
 const CACHE_PER_COMPACTION: u64 = 96 * 1024 * 1024;
-/// The reserve of a disk has room for so many.
-const COMPACTIONS_MOST: u64 = 2;
-/// Tables that are kept open: a node has other uses for its files.
-const TABLES_OPEN_MOST: usize = 200;
-/// A page of rows looks at so many changes of the buffer at first: some of them delete rows.
-const OVERLAY_LEAST: usize = 64;
-/// Keys that one batch of a range delete removes.
+/// The disk space reserve has room for this many concurrent compactions.
+const MAX_COMPACTIONS: u64 = 2;
+/// Limits open table files, to leave file descriptors for the rest of the node.
+const MAX_OPEN_TABLES: usize = 200;
+/// A range read initially takes this many buffered changes beyond its limit, because some of them are deletes.
+const MIN_OVERLAY_CHANGES: usize = 64;
+/// Keys removed per batch of a range delete.
 const DELETE_KEYS: usize = 1_000;
-/// A range delete waits while the buffer holds more.
+/// A range delete waits while the write buffer holds more bytes than this.
 const DELETE_BACKLOG: usize = 16 * 1024 * 1024;
-/// A closing engine gives up what its disk does not take for so long.
-const CLOSING: Duration = Duration::from_secs(2);
+/// On close, the engine abandons writes that take longer than this.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sizes of a fjall engine.
+/// Memory and file size limits of a fjall engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FjallOptions {
-    /// Blocks of tables kept in memory, bytes.
     pub cache_bytes: u64,
-    /// Rows kept in memory, bytes.
     pub row_cache_bytes: u64,
-    /// A memtable is flushed when it is larger, bytes. Two exist at once, and each compaction keeps those that it
-    /// began with. Kept in the folder
-    /// from its creation on; another value here changes only new folders.
+    /// A memtable is flushed when it exceeds this size. Two exist at once, and each compaction pins those that existed
+    /// when it started. The value is stored when the directory is created, so a change affects only new directories.
     pub memtable_bytes: u64,
-    /// The oldest journals are flushed away when all are larger together, bytes; at least 64 MiB.
-    pub journal_bytes_most: u64,
+    /// The oldest journals are flushed and deleted when all journals together exceed this size. At least 64 MiB.
+    pub max_journal_bytes: u64,
 }
 
 impl Default for FjallOptions {
@@ -115,94 +111,93 @@ impl Default for FjallOptions {
 }
 
 impl FjallOptions {
-    /// Sizes that go with so much memory: half of it for caches, an eighth for each memtable, of which there are one or
-    /// two for the most part.
+    /// Derives the sizes from a memory budget: half for the caches and an eighth per memtable (usually one or two
+    /// exist).
     ///
-    /// fjall's own sizes (memtable 64 MiB, journals 512 MiB) made a node hold three times its live data
-    /// on disk until it closed, and made a restart replay up to 512 MiB.
+    /// With fjall's defaults (64 MiB memtable, 512 MiB of journals), a running node holds three times its live data on
+    /// disk and a restart replays up to 512 MiB.
     #[must_use]
     pub fn within(memory_bytes: u64) -> Self {
-        let memtable_bytes = (memory_bytes / 8).clamp(MEMTABLE_BYTES_LEAST, MEMTABLE_BYTES_MOST);
+        let memtable_bytes = (memory_bytes / 8).clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
         Self {
             cache_bytes: memory_bytes * 3 / 8,
             row_cache_bytes: memory_bytes / 8,
             memtable_bytes,
-            journal_bytes_most: (8 * memtable_bytes).max(JOURNAL_BYTES_LEAST),
+            max_journal_bytes: (8 * memtable_bytes).max(MIN_JOURNAL_BYTES),
         }
     }
 
     fn table_bytes(self) -> u64 {
-        (4 * self.memtable_bytes).min(TABLE_BYTES_MOST)
+        (4 * self.memtable_bytes).min(MAX_TABLE_BYTES)
     }
 }
 
-/// See the module.
 pub struct FjallEngine {
-    // First: the last holder closes the database.
+    // Must be dropped first, so that `_close_guard` holds the last reference and closes the database.
     shared: Arc<Shared>,
-    _closing: Closing,
+    _close_guard: CloseGuard,
 }
 
-/// Ends the threads of an engine, and closes its database within a limit.
-struct Closing {
+/// Stops the engine's threads and closes the database on drop, with a timeout.
+struct CloseGuard {
     shared: Option<Arc<Shared>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Drop for Closing {
-    /// Writes what is left. A database that has failed, or hangs, is left open: closing it would wait for ever.
+impl Drop for CloseGuard {
+    /// Writes the remaining changes. A failed or hung database is leaked, because closing it would block forever.
     fn drop(&mut self) {
         let Some(shared) = self.shared.take() else { return };
-        if !shared.pace.close(CLOSING) {
+        if !shared.control.close(CLOSE_TIMEOUT) {
             return std::mem::forget(shared);
         }
         let threads = std::mem::take(&mut self.threads);
         let (closed, is_closed) = mpsc::sync_channel(1);
         let close = move || {
-            // A thread that panicked has reported it.
+            // A thread that panicked has already reported its panic.
             threads.into_iter().for_each(|thread| drop(thread.join()));
-            shared.trickle.clone().hurried(|| drop(shared));
-            // Nobody waits any more if it took too long.
+            shared.throttle.clone().unthrottled(|| drop(shared));
+            // The receiver is gone if closing timed out.
             let _ = closed.send(());
         };
         if thread::Builder::new().name("engine close".to_owned()).spawn(close).is_ok() {
-            let _ = is_closed.recv_timeout(CLOSING);
+            let _ = is_closed.recv_timeout(CLOSE_TIMEOUT);
         }
     }
 }
 
 impl FjallEngine {
-    /// Opens the database in `dir`, creating what is missing. While the engine or a view of it
-    /// lives, the folder is locked.
+    /// Opens or creates the database in `dir`. The directory stays locked while the engine or any of its views exists.
     ///
     /// # Errors
-    /// `DoesNotOpen` when the folder is damaged, `Failed` when it is in use or the machine refuses.
+    /// `DoesNotOpen` if the directory is corrupt; `Failed` if it is locked or on an environment error such as a full
+    /// disk.
     pub fn open(dir: &Path, options: FjallOptions) -> Result<Self, EngineError> {
         let unusable = |error: io::Error| open_error(dir, &error.into());
         let damaged = |damage| EngineError::does_not_open(dir, damage);
         let watch = aborts::watch(dir).map_err(unusable)?.map_err(damaged)?;
         check::check(dir).map_err(unusable)?.map_err(damaged)?;
-        guarded(dir, || {
-            let trickle =
-                Trickle::new((options.cache_bytes / CACHE_PER_COMPACTION).min(COMPACTIONS_MOST));
-            let opened = open_database(dir, options, &trickle);
+        catch_open_panic(dir, || {
+            let throttle =
+                Throttle::new((options.cache_bytes / CACHE_PER_COMPACTION).min(MAX_COMPACTIONS));
+            let opened = open_database(dir, options, &throttle);
             let (database, keyspace) = opened.map_err(|error| open_error(dir, &error))?;
             let tree = database.snapshot();
-            let numbers = Numbers::read(&keyspace, &tree);
+            let numbers = BatchNumbers::read(&keyspace, &tree);
             let numbers = numbers.map_err(|error| open_error(dir, &error))?.map_err(damaged)?;
-            if check::is_doubted(dir).map_err(unusable)? {
+            if check::is_suspect(dir).map_err(unusable)? {
                 for row in tree.iter(&keyspace) {
                     row.into_inner().map_err(|error| open_error(dir, &error))?;
                 }
-                check::trust(dir).map_err(unusable)?;
+                check::clear_suspect(dir).map_err(unusable)?;
             }
             let shared = Arc::new(Shared {
-                newest: RwLock::new(Newest { buffer: Buffer::default(), tree: Arc::new(tree) }),
+                latest: RwLock::new(Latest { buffer: Buffer::default(), tree: Arc::new(tree) }),
                 rows: RowCache::new(options.row_cache_bytes),
-                pace: Pace::default(),
+                control: WriterControl::default(),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
-                trickle,
+                throttle,
                 table_bytes: options.table_bytes(),
                 dir: dir.to_owned(),
                 keyspace,
@@ -212,57 +207,57 @@ impl FjallEngine {
                 watch.passed().map_err(unusable)?;
             }
             let threads = writer::start(&shared, numbers).map_err(unusable)?.into();
-            let mut closing = Closing { shared: Some(Arc::clone(&shared)), threads };
+            let mut closing = CloseGuard { shared: Some(Arc::clone(&shared)), threads };
             let reclaimer = Reclaimer::new(&shared, options);
             let reclaiming = thread::Builder::new().name("engine reclaim".to_owned());
             closing.threads.push(reclaiming.spawn(|| reclaimer.run()).map_err(unusable)?);
-            Ok(Self { shared, _closing: closing })
+            Ok(Self { shared, _close_guard: closing })
         })
     }
 
-    /// As [`Engine::get_within`]; rows that the cache lacks are added to it if `is_kept` says so.
+    /// Like [`Engine::get_within`]. Rows read from the tree are cached if `should_cache` returns true.
     fn read(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
-        is_kept: impl Fn(&Option<Bytes>) -> bool,
+        max_bytes: usize,
+        should_cache: impl Fn(&Option<Bytes>) -> bool,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
         let (tree, known) = {
-            let newest = self.shared.newest.read();
+            let latest = self.shared.latest.read();
             let known: Vec<_> =
-                always.iter().chain(keys).map(|key| self.at_hand(&newest, key)).collect();
-            (Arc::clone(&newest.tree), known)
+                always.iter().chain(keys).map(|key| self.cached(&latest, key)).collect();
+            (Arc::clone(&latest.tree), known)
         };
         let (mut known, mut read) = (known.into_iter(), Vec::new());
-        let values = read_within(always, keys, bytes_most, |key| {
+        let values = read_within(always, keys, max_bytes, |key| {
             if let Some(value) = known.next().flatten() {
                 return Ok(value);
             }
             let value = value_of(&self.shared, &tree, key)?;
-            if is_kept(&value) {
+            if should_cache(&value) {
                 read.push((Bytes::copy_from_slice(key), value.clone()));
             }
             Ok(value)
         })?;
-        self.keep(&tree, read);
+        self.cache_rows(&tree, read);
         Ok(values)
     }
 
-    /// The value of a key, if it can be told from memory.
-    fn at_hand(&self, newest: &Newest, key: &[u8]) -> Option<Option<Bytes>> {
-        newest.buffer.get(key).cloned().or_else(|| self.shared.rows.get(key))
+    /// Looks up a key in the write buffer and the row cache. Returns `None` on a miss.
+    fn cached(&self, latest: &Latest, key: &[u8]) -> Option<Option<Bytes>> {
+        latest.buffer.get(key).cloned().or_else(|| self.shared.rows.get(key))
     }
 
-    /// Keeps rows that were read from `tree`, unless there is a newer state, or one of the row is on its way.
-    fn keep(&self, tree: &Arc<Snapshot>, read: Vec<(Bytes, Option<Bytes>)>) {
+    /// Caches rows read from `tree`, unless that snapshot is outdated or a newer value of the row is being written.
+    fn cache_rows(&self, tree: &Arc<Snapshot>, read: Vec<(Bytes, Option<Bytes>)>) {
         if read.is_empty() {
             return;
         }
-        let newest = self.shared.newest.read();
-        if Arc::ptr_eq(&newest.tree, tree) {
-            let lasting = read.into_iter().filter(|(key, _)| !newest.buffer.is_closing(key));
-            lasting.for_each(|(key, value)| self.shared.rows.keep(key, value));
+        let latest = self.shared.latest.read();
+        if Arc::ptr_eq(&latest.tree, tree) {
+            let lasting = read.into_iter().filter(|(key, _)| !latest.buffer.is_closing(key));
+            lasting.for_each(|(key, value)| self.shared.rows.cache_row(key, value));
         }
     }
 }
@@ -270,16 +265,16 @@ impl FjallEngine {
 fn open_database(
     dir: &Path,
     options: FjallOptions,
-    trickle: &Trickle,
+    throttle: &Throttle,
 ) -> ::fjall::Result<(Database, Keyspace)> {
     journal::seal(dir)?;
-    let filter: Arc<dyn Factory> = Arc::new(trickle.clone());
+    let filter: Arc<dyn Factory> = Arc::new(throttle.clone());
     let database = Database::builder(dir)
         .cache_size(options.cache_bytes)
-        .max_journaling_size(options.journal_bytes_most.max(JOURNAL_BYTES_LEAST))
+        .max_journaling_size(options.max_journal_bytes.max(MIN_JOURNAL_BYTES))
         .worker_threads(WORKERS)
         .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
-        .max_cached_files(Some(TABLES_OPEN_MOST))
+        .max_cached_files(Some(MAX_OPEN_TABLES))
         .open()?;
     let keyspace = database.keyspace(KEYSPACE, || {
         let strategy = Arc::new(Leveled::default().with_table_target_size(options.table_bytes()));
@@ -287,7 +282,7 @@ fn open_database(
             .max_memtable_size(options.memtable_bytes)
             .compaction_strategy(strategy)
     })?;
-    trickle.watch(&keyspace);
+    throttle.sample(&keyspace);
     Ok((database, keyspace))
 }
 
@@ -305,8 +300,7 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        // Writers look up keys that they are about to write. To keep that a new key was absent would push out rows
-        // that are read.
+        // Writers look up keys that they are about to create. Caching those absences would evict hot rows.
         self.read(keys, &[], 0, Option::is_some)
     }
 
@@ -314,29 +308,29 @@ impl Engine for FjallEngine {
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.read(always, keys, bytes_most, |_| true)
+        self.read(always, keys, max_bytes, |_| true)
     }
 
     fn get_at_hand(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
-        let newest = self.shared.newest.read();
-        let at_hand = |key: &[u8]| self.at_hand(&newest, key).ok_or(());
-        Ok(read_within(always, keys, bytes_most, at_hand).ok())
+        let latest = self.shared.latest.read();
+        let cached = |key: &[u8]| self.cached(&latest, key).ok_or(());
+        Ok(read_within(always, keys, max_bytes, cached).ok())
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         let range = ordered(range);
-        let mut most = limit.saturating_add(OVERLAY_LEAST);
+        let mut max_changes = limit.saturating_add(MIN_OVERLAY_CHANGES);
         loop {
             let (tree, Overlay { changes, until }) = {
-                let newest = self.shared.newest.read();
-                (Arc::clone(&newest.tree), newest.buffer.overlay(&range, most))
+                let latest = self.shared.latest.read();
+                (Arc::clone(&latest.tree), latest.buffer.overlay(&range, max_changes))
             };
             let is_all = until == range.end;
             let stored = stored(&self.shared, &tree, range.start.clone()..until);
@@ -344,8 +338,8 @@ impl Engine for FjallEngine {
             if is_all || rows.len() == limit {
                 return Ok(rows);
             }
-            // All rows are of one moment: from the start again.
-            most = most.saturating_mul(8);
+            // Restart with a larger overlay, because all rows must come from one snapshot.
+            max_changes = max_changes.saturating_mul(8);
         }
     }
 
@@ -357,14 +351,14 @@ impl Engine for FjallEngine {
         self.shared.drain()?;
         let Range { start: mut from, end } = range;
         while from < end {
-            let tree = Arc::clone(&self.shared.newest.read().tree);
+            let tree = Arc::clone(&self.shared.latest.read().tree);
             let mut changes = LastChanges::new();
             for row in tree.range(&self.shared.keyspace, from..end.clone()).take(DELETE_KEYS) {
-                let key = row.key().map_err(|error| unreadable(&self.shared, error))?;
+                let key = row.key().map_err(|error| read_failed(&self.shared, error))?;
                 changes.insert(Bytes::copy_from_slice(&key), None);
             }
             let Some((last, _)) = changes.last_key_value() else { break };
-            // Not from the start again: that would walk over all tombstones written so far.
+            // Resume after the last key. Restarting would scan all tombstones written so far.
             from = key::after(last);
             self.shared.merge(changes)?;
             self.wait_for_backlog(DELETE_BACKLOG);
@@ -374,23 +368,24 @@ impl Engine for FjallEngine {
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.shared.drain()?;
-        // Recovered batches are durable only once they are flushed (see `journal`). The first write waits for that too.
-        if self.shared.pace.last_written() == 0 {
+        // Recovered batches are durable only once they are flushed (see `journal`). The first write also waits for
+        // that.
+        if self.shared.control.last_written() == 0 {
             let flushed = self.shared.wait_for_flush();
             flushed.map_err(|error| EngineError::failed("flush its recovered journal", error))?;
         }
         let persist = |mode| self.shared.database.persist(mode);
-        // A flush that failed in the middle of the first call has told so by the second.
+        // The second call reports a flush that failed during the first.
         let persisted = persist(PersistMode::SyncAll).and_then(|()| persist(PersistMode::Buffer));
-        persisted.map_err(|error| EngineError::failed("make its journal durable", error))
+        persisted.map_err(|error| EngineError::failed("sync its journal", error))
     }
 
     fn give_back_space(&self) -> Result<(), EngineError> {
         let compacted = self.shared.flush().and_then(|()| {
-            // A compaction that runs out of room leaves files behind; the next opening removes them.
+            // A compaction that runs out of space leaves files behind; the next open removes them.
             self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))
         });
-        // fjall removes the files of tables that were replaced when it flushes next.
+        // fjall deletes the files of replaced tables on its next flush.
         compacted.and_then(|()| self.shared.flush())
     }
 
@@ -399,21 +394,22 @@ impl Engine for FjallEngine {
     }
 
     fn backlog(&self) -> usize {
-        self.shared.newest.read().buffer.bytes()
+        self.shared.latest.read().buffer.bytes()
     }
 
-    fn wait_for_backlog(&self, bytes_most: usize) {
+    fn wait_for_backlog(&self, max_bytes: usize) {
         loop {
-            let written = self.shared.pace.last_written();
-            // A failed engine tells the next batch.
-            if self.backlog() <= bytes_most || self.shared.pace.wait_written(written + 1).is_err() {
+            let written = self.shared.control.last_written();
+            // A failed engine reports its error to the next batch.
+            if self.backlog() <= max_bytes || self.shared.control.wait_written(written + 1).is_err()
+            {
                 return;
             }
         }
     }
 
-    fn on_failure(&self, tell: OnFailure) {
-        self.shared.pace.on_failure(tell);
+    fn on_failure(&self, callback: OnFailure) {
+        self.shared.control.on_failure(callback);
     }
 
     fn stats(&self) -> EngineStats {
@@ -421,13 +417,13 @@ impl Engine for FjallEngine {
     }
 }
 
-/// Something does not read. That ends the engine, unless the machine is to blame.
-fn unreadable(shared: &Shared, error: ::fjall::Error) -> EngineError {
-    if !is_of_machine(&error) {
+/// Handles a read error. The engine fails permanently unless the error comes from the environment.
+fn read_failed(shared: &Shared, error: ::fjall::Error) -> EngineError {
+    if !is_environmental(&error) {
         if let ::fjall::Error::Storage(damage) = &error
             && !matches!(damage, LsmError::Io(_))
         {
-            check::condemn(&shared.dir);
+            check::mark_corrupt(&shared.dir);
         }
         shared.fail(&error);
     }
@@ -435,11 +431,11 @@ fn unreadable(shared: &Shared, error: ::fjall::Error) -> EngineError {
 }
 
 fn value_of(shared: &Shared, tree: &Snapshot, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-    let value = tree.get(&shared.keyspace, key).map_err(|error| unreadable(shared, error))?;
+    let value = tree.get(&shared.keyspace, key).map_err(|error| read_failed(shared, error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-/// The rows of the tree.
+/// Iterates over a range of the tree, ignoring the write buffer.
 fn stored(
     shared: &Shared,
     tree: &Snapshot,
@@ -447,26 +443,28 @@ fn stored(
 ) -> impl Iterator<Item = Result<Row, EngineError>> {
     let rows = (!range.is_empty()).then(|| tree.range(&shared.keyspace, range));
     rows.into_iter().flatten().map(|row| {
-        let (key, value) = row.into_inner().map_err(|error| unreadable(shared, error))?;
+        let (key, value) = row.into_inner().map_err(|error| read_failed(shared, error))?;
         Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
     })
 }
 
-/// Whether an error tells of the machine and not of what the folder holds.
-fn is_of_machine(error: &::fjall::Error) -> bool {
+/// Whether the error comes from the environment rather than from the directory's contents.
+fn is_environmental(error: &::fjall::Error) -> bool {
     match error {
-        ::fjall::Error::Io(io) | ::fjall::Error::Storage(LsmError::Io(io)) => is_environment(io),
+        ::fjall::Error::Io(io) | ::fjall::Error::Storage(LsmError::Io(io)) => {
+            is_environment_error(io)
+        }
         _ => false,
     }
 }
 
 fn open_error(dir: &Path, error: &::fjall::Error) -> EngineError {
     match error {
-        ::fjall::Error::Locked => EngineError::failed(OPEN, "it is in use"),
+        ::fjall::Error::Locked => EngineError::failed(OPEN, "the directory is already in use"),
         ::fjall::Error::JournalRecovery(::fjall::JournalRecoveryError::InvalidFileName) => {
-            EngineError::failed(OPEN, "remove the stray *.jnl file whose name is not a number")
+            EngineError::failed(OPEN, "remove the unexpected *.jnl file whose name is not a number")
         }
-        _ if is_of_machine(error) => EngineError::failed(OPEN, error),
+        _ if is_environmental(error) => EngineError::failed(OPEN, error),
         _ => EngineError::does_not_open(dir, error),
     }
 }

@@ -1,18 +1,17 @@
-//! The layout of physical keys (E3, E4). All numbers big-endian, so that byte order is key order.
+//! The layout of physical keys (E3, E4). All numbers are big-endian, so that byte order is key order.
 //!
 //! ```text
 //! data     0x01 | prefix u64 | namespace u32 | micro-slice u16 | key
 //! deadline 0x01 | prefix u64 | 0xffffffff | shard time ms u64 | namespace u32 | micro-slice u16 | key
 //! record   0x02 | group u64 | shard u64 | part u8 [| rest]     part 0 is the head
 //! group    0x03 | group u64 | part u8 [| rest]                 applied id, membership, group time
-//! node     0x04 | name                                         next prefix and the like
-//! engine   eight times 0xff | rest                             nobody but an engine, for itself
+//! node     0x04 | name                                         node metadata, such as the next prefix
+//! engine   eight times 0xff | rest                             reserved for the engine's internal use
 //! ```
 //!
-//! The first byte keeps the four families apart. A prefix is a node-local number, never used twice;
-//! a shard's record names its prefix and its run of micro-slices. Deadlines are the index of a shard's keys
-//! by the time at which they end (W5). They lie in the range of its data, behind them, where a namespace
-//! would have a number that none has: so they come, travel and go with the data.
+//! The first byte separates the four key families. A prefix is a node-local number that is never reused. A shard's
+//! record names its prefix and its range of micro-slices. Deadline rows index a shard's keys by expiry time (W5). They
+//! use a reserved namespace at the end of the shard's data range, so they are copied and deleted with the data.
 
 use std::ops::Range;
 
@@ -24,14 +23,14 @@ const RECORD: u8 = 2;
 const GROUP: u8 = 3;
 const NODE: u8 = 4;
 
-/// Stands for the namespace in rows of deadlines.
+/// The reserved namespace of deadline rows.
 const DEADLINES: u32 = u32::MAX;
-/// Bytes of a data key before its namespace.
+/// Length of a data key up to its namespace.
 const PREFIX_BYTES: usize = 9;
-/// Bytes of a deadline's row before the namespace of its key.
+/// Length of a deadline row up to the namespace of the key it refers to.
 const DEADLINE_HEADER: usize = 21;
 
-/// Number of the key family of one replica of one shard on this node.
+/// Identifies the key range of one copy of a shard on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Prefix(pub u64);
 
@@ -47,10 +46,10 @@ pub fn data(prefix: Prefix, namespace: NamespaceId, token: Token, key: &[u8]) ->
     out.freeze()
 }
 
-/// Bytes before the user's key in a data key.
+/// Length of a data key up to the user's key.
 pub const DATA_HEADER: usize = 15;
 
-/// The user's part of a data key; `None` for keys of other families and for deadlines.
+/// Extracts the user's key from a data key. Returns `None` for deadline rows and other key families.
 #[must_use]
 pub fn user_key(physical: &[u8]) -> Option<&[u8]> {
     let is_data = physical.first() == Some(&DATA) && !is_deadline(physical);
@@ -62,10 +61,10 @@ fn is_deadline(row: &[u8]) -> bool {
     row.first() == Some(&DATA) && marker == Some(&DEADLINES.to_be_bytes()[..])
 }
 
-/// The row that says that the key whose data key this is ends at a shard time, milliseconds.
+/// The key of the deadline row that expires `data_key` at shard time `deadline_ms`.
 ///
 /// # Panics
-/// When `data_key` is shorter than any data key.
+/// If `data_key` is too short to be a data key.
 #[must_use]
 pub fn deadline(data_key: &[u8], deadline_ms: u64) -> Bytes {
     let (prefix, rest) = data_key.split_at(PREFIX_BYTES);
@@ -77,8 +76,7 @@ pub fn deadline(data_key: &[u8], deadline_ms: u64) -> Bytes {
     out.freeze()
 }
 
-/// What a deadline's row says: the shard time, milliseconds, and the data key that ends then; `None` for
-/// other rows.
+/// Decodes a deadline row into its expiry (shard time in milliseconds) and data key. Returns `None` for other rows.
 #[must_use]
 pub fn deadline_of(row: &[u8]) -> Option<(u64, Bytes)> {
     if !is_deadline(row) {
@@ -95,7 +93,7 @@ pub fn deadline_of(row: &[u8]) -> Option<(u64, Bytes)> {
     Some((u64::from_be_bytes(time), data_key.freeze()))
 }
 
-/// Where the rows of the deadlines of a prefix begin that are not before a shard time, milliseconds.
+/// The lower bound of the prefix's deadline rows that expire at or after shard time `deadline_ms`.
 #[must_use]
 pub fn deadlines_from(prefix: Prefix, deadline_ms: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(DEADLINE_HEADER);
@@ -106,13 +104,12 @@ pub fn deadlines_from(prefix: Prefix, deadline_ms: u64) -> Bytes {
     out.freeze()
 }
 
-/// All deadlines of a prefix, the earliest first.
+/// All deadline rows of a prefix, earliest first.
 #[must_use]
 pub fn deadlines_range(prefix: Prefix) -> Range<Bytes> {
     deadlines_from(prefix, 0)..data_range(prefix).end
 }
 
-/// All data keys of a prefix.
 #[must_use]
 pub fn data_range(prefix: Prefix) -> Range<Bytes> {
     let mut start = BytesMut::with_capacity(9);
@@ -121,7 +118,7 @@ pub fn data_range(prefix: Prefix) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of a shard's record: `part` 0 is its head.
+/// A key of a shard's record. `part` 0 is the record's head.
 #[must_use]
 pub fn record(group: GroupId, shard: ShardId, part: u8, rest: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(18 + rest.len());
@@ -152,7 +149,7 @@ pub fn record_range(group: GroupId, shard: ShardId) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of a group's own state.
+/// A key of a group's metadata.
 #[must_use]
 pub fn group(group: GroupId, part: u8, rest: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(10 + rest.len());
@@ -163,7 +160,7 @@ pub fn group(group: GroupId, part: u8, rest: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// All keys of a group's own state.
+/// All keys of a group's metadata.
 #[must_use]
 pub fn group_range(group: GroupId) -> Range<Bytes> {
     let mut start = BytesMut::with_capacity(9);
@@ -172,7 +169,7 @@ pub fn group_range(group: GroupId) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of the node itself.
+/// A key of the node's metadata.
 #[must_use]
 pub fn node(name: &str) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + name.len());
@@ -181,7 +178,7 @@ pub fn node(name: &str) -> Bytes {
     out.freeze()
 }
 
-/// The first key above `key`.
+/// The smallest key greater than `key`.
 #[must_use]
 pub fn after(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
@@ -190,10 +187,10 @@ pub fn after(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// From `start` to the first key that does not begin with it.
+/// The range of all keys that have `start` as a prefix.
 fn successor_range(start: BytesMut) -> Range<Bytes> {
     let mut end = start.clone();
-    // The first byte is a family number below 255, so a carry always finds a place.
+    // The first byte is a family number below 255, so the carry cannot overflow.
     for byte in end.iter_mut().rev() {
         let (next, overflow) = byte.overflowing_add(1);
         *byte = next;
@@ -221,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_lie_behind_the_data_of_their_prefix_in_the_order_of_time() {
+    fn deadlines_sort_after_data_by_expiry_time() {
         let key = data(Prefix(7), NamespaceId(1), Token(0xffc0_0000), b"k");
         let row = deadline(&key, 258);
         assert_eq!(
@@ -245,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_end_where_the_next_number_begins() {
+    fn data_range_covers_exactly_one_prefix() {
         for prefix in [0, 255, u64::MAX] {
             let range = data_range(Prefix(prefix));
             let key = data(Prefix(prefix), NamespaceId(u32::MAX), Token(u32::MAX), &[255; 40]);

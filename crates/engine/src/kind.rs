@@ -1,7 +1,7 @@
-//! Which engine a node runs, by name.
+//! Selects an engine by name.
 //!
-//! The names are configuration: they are not changed. An engine does not read the folder of another
-//! kind; a node that changes its kind starts from an empty folder and is refilled.
+//! The names appear in configuration and must not change. Engines cannot read each other's directories, so a node that
+//! switches engines starts with an empty directory and rebuilds it.
 
 use std::fmt;
 use std::path::Path;
@@ -13,23 +13,21 @@ use crate::memory::MemoryEngine;
 use crate::sled::{SledEngine, SledOptions};
 use crate::{Engine, EngineError};
 
-/// The engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
-    /// The default. Passed every crash run so far.
+    /// The default. It has passed every crash test so far.
     #[default]
     Fjall,
-    /// Selectable. Its files are no more than a cache; see its module for the reasons.
+    /// Optional. Its files are treated only as a cache; see [`crate::sled`] for the reasons.
     Sled,
     /// For tests and the simulation.
     Memory,
 }
 
 impl EngineKind {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::Fjall, Self::Sled, Self::Memory];
 
-    /// Its name in configuration and on `/metrics`.
+    /// The name used in configuration and on `/metrics`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -46,9 +44,8 @@ impl fmt::Display for EngineKind {
     }
 }
 
-/// A name that no engine has.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no engine is called {0:?}; there are fjall, sled and memory")]
+#[error("unknown engine {0:?}; expected fjall, sled or memory")]
 pub struct UnknownEngine(pub String);
 
 impl FromStr for EngineKind {
@@ -60,15 +57,15 @@ impl FromStr for EngineKind {
     }
 }
 
-/// Memory for the caches and for the unwritten rows of an engine, bytes, where nobody says anything else.
+/// The default memory budget for an engine's caches and unflushed rows, in bytes.
 pub const MEMORY_USUAL: u64 = 128 << 20;
 
-/// Opens the engine in `dir`, creating what is missing. It is to use about `memory_bytes` for what it keeps. The
-/// memory engine starts empty, does not look at `dir`, and needs as much as there is.
+/// Opens or creates the engine in `dir`, with a memory budget of about `memory_bytes`. The memory engine starts empty
+/// and ignores both `dir` and the budget.
 ///
 /// # Errors
-/// [`EngineError::DoesNotOpen`] when the folder is damaged, also where the engine itself panics;
-/// [`EngineError::Failed`] when the folder is in use or the machine refuses.
+/// [`EngineError::DoesNotOpen`] if the directory is corrupt, including when the engine panics while opening.
+/// [`EngineError::Failed`] if the directory is locked or on an environment error such as a full disk.
 pub fn open(
     kind: EngineKind,
     dir: &Path,
@@ -89,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_written() {
+    fn names_round_trip_and_are_case_sensitive() {
         for kind in EngineKind::ALL {
             assert_eq!(kind.to_string().parse::<EngineKind>(), Ok(kind));
         }

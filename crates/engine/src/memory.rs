@@ -1,12 +1,11 @@
-//! The engine of tests and of the simulation: a sorted map under a lock.
+//! The in-memory engine for tests and simulation: a sorted map behind a lock.
 //!
-//! Nothing is on a disk: it starts empty, a restart empties it, and `make_durable` promises nothing
-//! that could be lost. It fails only where every engine does, on keys and values of wrong lengths.
+//! It starts empty on every restart, and `make_durable` does nothing. Its only errors are invalid key and value
+//! lengths.
 //!
-//! A view copies the rows of its range when it is taken. The copy is of handles, not of bytes
-//! (`Bytes` counts references), and costs the view's own range; the other way, a shared map copied
-//! on the first write after each view, would let one view of one small shard charge a writer for
-//! the whole node.
+//! A view copies the rows in its range when it is taken. Only reference-counted `Bytes` handles are copied, so the cost
+//! is proportional to the range. A copy-on-write map would instead make a writer copy the whole node's data after each
+//! view of one small shard.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,10 +15,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use crate::common::{cut, last_changes, ordered, read_within};
+use crate::common::{intersect, last_changes, ordered, read_within};
 use crate::{Batch, Engine, EngineError, EngineStats, Row, View};
 
-/// See the module.
 #[derive(Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,
@@ -35,20 +33,20 @@ struct State {
 impl State {
     fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         let key_bytes = key.len();
-        let former = match value {
+        let previous = match value {
             Some(value) => {
                 self.bytes += key_bytes + value.len();
                 self.rows.insert(key, value)
             }
             None => self.rows.remove(&key),
         };
-        if let Some(former) = former {
-            self.bytes -= key_bytes + former.len();
+        if let Some(previous) = previous {
+            self.bytes -= key_bytes + previous.len();
         }
     }
 }
 
-/// Up to `limit` rows of `range`, which must be ordered.
+/// Returns up to `limit` rows of `range`, which must not be inverted.
 fn page(rows: &BTreeMap<Bytes, Bytes>, range: Range<Bytes>, limit: usize) -> Vec<Row> {
     rows.range::<Bytes, _>(range)
         .take(limit)
@@ -57,7 +55,6 @@ fn page(rows: &BTreeMap<Bytes, Bytes>, range: Range<Bytes>, limit: usize) -> Vec
 }
 
 impl MemoryEngine {
-    /// An empty engine.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -89,20 +86,20 @@ impl Engine for MemoryEngine {
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
         let state = self.state.read();
-        read_within(always, keys, bytes_most, |key| Ok(state.rows.get(key).cloned()))
+        read_within(always, keys, max_bytes, |key| Ok(state.rows.get(key).cloned()))
     }
 
-    /// Every row is. So a simulation needs no other thread to read, which could not share its time.
+    /// Always hits, so a simulation needs no reader threads, which could not share its simulated clock.
     fn get_at_hand(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
-        self.get_within(always, keys, bytes_most).map(Some)
+        self.get_within(always, keys, max_bytes).map(Some)
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
@@ -149,7 +146,7 @@ impl View for MemoryView {
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        Ok(page(&self.rows, cut(range, &self.range), limit))
+        Ok(page(&self.rows, intersect(range, &self.range), limit))
     }
 }
 
@@ -158,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_follow_the_rows() {
+    fn byte_count_tracks_rows() {
         let engine = MemoryEngine::new();
         let mut batch = Batch::default();
         batch.put("key", "value");

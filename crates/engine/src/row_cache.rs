@@ -1,9 +1,8 @@
-//! Rows of an engine's newest state in memory, those that are asked for often, so that reading them needs no disk
-//! and no other thread. That a key is absent is kept, too.
+//! A cache of hot rows, so that reading them needs neither the disk nor another thread. Absent keys are cached too.
 //!
-//! Owns no state of the engine and decides nothing about it. Its owner sees to it that every row is the one of
-//! the newest state: [`RowCache::changed`] for all changes of a batch before a reader can see any of
-//! them, and [`RowCache::keep`] only for what was read from the state that is still the newest.
+//! The owner must keep the cache consistent with the engine's latest state. It calls [`RowCache::update`] for a whole
+//! batch before any of its changes become visible, and [`RowCache::cache_row`] only for rows read from a state that is
+//! still the latest.
 
 use bytes::Bytes;
 use quick_cache::Weighter;
@@ -11,22 +10,22 @@ use quick_cache::sync::Cache;
 
 use crate::common::LastChanges;
 
-/// A larger row pushes out too many others.
-const ROW_BYTES_MOST: usize = 32 * 1024;
-/// Memory of a row besides its bytes: handles, places in the map and its lists, the allocator's share.
-const ROW_REST_BYTES: usize = 200;
-/// Bytes of a usual row. The cache derives from it how many parts it has and how many evicted keys it remembers.
-const USUAL_ROW_BYTES: u64 = 400;
+/// Larger rows are not cached, because they would evict too many others.
+const MAX_ROW_BYTES: usize = 32 * 1024;
+/// Memory overhead per row: `Bytes` handles, map and list entries, and allocator overhead.
+const ROW_OVERHEAD_BYTES: usize = 200;
+/// Estimated row size, from which the cache derives its shard count and how many evicted keys it tracks.
+const TYPICAL_ROW_BYTES: u64 = 400;
 
-/// See the module.
-pub(crate) struct RowCache(Cache<Bytes, Option<Bytes>, Weigh>);
+/// A size-bounded cache from key to value or absence.
+pub(crate) struct RowCache(Cache<Bytes, Option<Bytes>, RowWeighter>);
 
 #[derive(Clone)]
-struct Weigh;
+struct RowWeighter;
 
-impl Weighter<Bytes, Option<Bytes>> for Weigh {
+impl Weighter<Bytes, Option<Bytes>> for RowWeighter {
     fn weight(&self, key: &Bytes, value: &Option<Bytes>) -> u64 {
-        (bytes_of(key, value.as_ref()) + ROW_REST_BYTES) as u64
+        (bytes_of(key, value.as_ref()) + ROW_OVERHEAD_BYTES) as u64
     }
 }
 
@@ -36,30 +35,30 @@ fn bytes_of(key: &[u8], value: Option<&Bytes>) -> usize {
 
 impl RowCache {
     pub(crate) fn new(bytes: u64) -> Self {
-        let rows = usize::try_from(bytes / USUAL_ROW_BYTES).unwrap_or(usize::MAX);
-        Self(Cache::with_weighter(rows, bytes, Weigh))
+        let rows = usize::try_from(bytes / TYPICAL_ROW_BYTES).unwrap_or(usize::MAX);
+        Self(Cache::with_weighter(rows, bytes, RowWeighter))
     }
 
-    /// The value of a key, if it is known: `Some(None)` says that the key is absent.
+    /// Returns `None` on a miss and `Some(None)` if the key is known to be absent.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.0.get(key)
     }
 
-    /// A row was read.
-    pub(crate) fn keep(&self, key: Bytes, value: Option<Bytes>) {
-        if bytes_of(&key, value.as_ref()) <= ROW_BYTES_MOST {
+    /// Caches a row that was just read, unless it is too large.
+    pub(crate) fn cache_row(&self, key: Bytes, value: Option<Bytes>) {
+        if bytes_of(&key, value.as_ref()) <= MAX_ROW_BYTES {
             self.0.insert(key, value);
         }
     }
 
-    /// Rows have changed. The cache takes the new values of rows that it has, and no other rows.
-    pub(crate) fn changed(&self, changes: &LastChanges) {
-        // Most rows of a batch are not here, and to look costs less than to try.
+    /// Updates the rows that are already cached. Other changes are not inserted.
+    pub(crate) fn update(&self, changes: &LastChanges) {
+        // Most rows of a batch are not cached, and a lookup is cheaper than a failed replace.
         for (key, value) in changes.iter().filter(|(key, _)| self.0.contains_key(*key)) {
-            if bytes_of(key, value.as_ref()) > ROW_BYTES_MOST {
+            if bytes_of(key, value.as_ref()) > MAX_ROW_BYTES {
                 self.0.remove(key);
             } else {
-                // Refused if it does not fit any more; then the old row is gone, too.
+                // If the new value does not fit, the replace fails and also evicts the old row.
                 let _ = self.0.replace(key.clone(), value.clone(), true);
             }
         }
@@ -75,20 +74,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_follows_every_change() {
+    fn cached_rows_follow_every_change() {
         let cache = RowCache::new(1024 * 1024);
-        cache.changed(&changes(Some(Bytes::from_static(b"1"))));
-        assert_eq!(cache.get(b"k"), None, "it was not there");
-        cache.keep(Bytes::from_static(b"k"), None);
+        cache.update(&changes(Some(Bytes::from_static(b"1"))));
+        assert_eq!(cache.get(b"k"), None, "a change must not insert an uncached row");
+        cache.cache_row(Bytes::from_static(b"k"), None);
         assert_eq!(cache.get(b"k"), Some(None));
-        let large = Bytes::from(vec![0; ROW_BYTES_MOST]);
+        let large = Bytes::from(vec![0; MAX_ROW_BYTES]);
         for value in [Some(Bytes::from_static(b"2")), None, Some(Bytes::from_static(b"3"))] {
-            cache.changed(&changes(value.clone()));
+            cache.update(&changes(value.clone()));
             assert_eq!(cache.get(b"k"), Some(value));
         }
-        cache.changed(&changes(Some(large.clone())));
+        cache.update(&changes(Some(large.clone())));
         assert_eq!(cache.get(b"k"), None);
-        cache.keep(Bytes::from_static(b"k"), Some(large));
+        cache.cache_row(Bytes::from_static(b"k"), Some(large));
         assert_eq!(cache.get(b"k"), None);
     }
 }

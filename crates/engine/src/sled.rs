@@ -1,39 +1,35 @@
-//! A selectable engine: sled 0.34.7, one ordered tree with atomic batches. A cache, not a store.
+//! An optional engine backed by sled 0.34.7. Treat its files as a cache, not as durable storage.
 //!
-//! Owns one sled database in one folder: the default tree holds all keys, a second one the overflow
-//! of views. Everything else goes through [`crate::Engine`].
+//! The engine owns one sled database. The default tree holds all keys, and a second tree holds data spilled by views.
 //!
-//! Warnings, from its source and from crash runs:
-//! - **A power cut destroys it more often than not.** On Linux it writes with `sync_file_range`,
-//!   which commits neither the file's size nor the drive's cache, and returns from `flush` on that.
-//!   Of 15 stores cut off, 7 opened again and 6 of these had lost acknowledged flushes. With a sync
-//!   of our own of its file and folder, which `make_durable` adds, 12 of 15 were good, one had lost
-//!   everything and two reported corruption on the first read. Values over 128 KiB lie in files of
-//!   their own that nobody syncs. So nothing may be purged on its word (E1): the log is cut only
-//!   behind snapshot files, from which the engine can be rebuilt. `kill -9` and a clean close lost nothing.
-//! - It may open empty, without an error, where it held data. The caller compares its applied id
-//!   with the log.
-//! - It panics on some damage. While it opens that is caught, and all rows are compared with their
-//!   checksum (`checksum`), so opening takes time in proportion to the data.
-//! - Space: it holds about three times the live data, and its cleaning runs only on its own flush
-//!   thread, so that thread stays on. Memory: the cache limit is soft, budget two to three times.
-//! - It has no update since 2021. Its only known cure for a grown or slow folder is a fresh one.
+//! Warnings, based on sled's source and on crash tests:
+//! - **A power loss usually destroys the database.** On Linux, sled's `flush` relies on `sync_file_range`, which
+//!   persists neither the file size nor the drive's cache. Of 15 databases that lost power, 7 reopened, and 6 of those
+//!   had lost acknowledged flushes. With the file and directory sync that `make_durable` adds, 12 of 15 were intact,
+//!   one lost everything and two reported corruption on the first read. Values over 128 KiB are stored in separate
+//!   files that are never synced. The log is therefore purged only up to snapshot files, from which the engine can be
+//!   rebuilt (E1). `kill -9` and a clean close lost nothing.
+//! - A database that held data may open empty without an error. The caller compares its applied id with the log.
+//! - sled panics on some kinds of corruption. Panics during open are caught, and all rows are verified against a
+//!   checksum (`checksum`), so opening takes time proportional to the data size.
+//! - Disk usage is about three times the live data. Garbage collection runs only on sled's flush thread, so that thread
+//!   stays enabled. The cache limit is soft; budget two to three times as much memory.
+//! - sled has had no release since 2021. The only known fix for a bloated or slow directory is to recreate it.
 //!
-//! One moment (R3): a sled batch takes a lock of the whole process against every single read, but
-//! two reads may see different batches, and sled has no snapshots. Here a readers-writer lock, the
-//! *gate*, is held over a batch, and over all reads of one answer. A sequence counter with retries
-//! would wait for a running batch all the same, inside sled, and could be starved by writers.
+//! Consistent reads (R3): a sled batch excludes individual reads with a process-wide lock, but two reads may see
+//! different batches, and sled has no snapshots. This module therefore holds a readers-writer lock across each batch
+//! and across all reads of one call. A seqlock would still wait for a running batch inside sled, and writers could
+//! starve it.
 //!
-//! Views: before a batch is applied, the former values of its keys are saved for every view that is
-//! held and does not have them yet; a view reads those first and the tree second (E2). They are
-//! kept in memory up to a limit and in the second tree beyond it.
+//! Views: before a batch is applied, the old values of its keys are saved in the undo log of every open view that lacks
+//! them. A view reads its undo log first and the tree second (E2). Undo logs stay in memory up to a limit and then
+//! spill to the second tree.
 //!
-//! Failures: an error of sled is passed on and sled stops by itself; no error is retried, except
-//! that the lock of a folder is awaited for a second, because sled lets go of it only when its
-//! background threads have finished with an earlier instance.
+//! Failures: sled errors are propagated, and sled stops by itself. Only the directory lock is retried, for one second,
+//! because sled releases it only when the background threads of an earlier instance have finished.
 
 mod checksum;
-mod former;
+mod undo_log;
 
 use std::fmt;
 use std::ops::Range;
@@ -47,48 +43,48 @@ use annulus_runtime::{Disk, Open, RealDisk};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use self::former::{Former, ViewMemory};
+use self::undo_log::{UndoLog, ViewMemory};
 use crate::common::{
-    APPLY, LastChanges, OPEN, READ, cut, guarded, is_environment, last_changes, read_within,
+    APPLY, LastChanges, OPEN, READ, catch_open_panic, intersect, is_environment_error,
+    last_changes, read_within,
 };
 use crate::{Batch, Engine, EngineError, EngineStats, Row, View};
 
 /// How often sled's thread flushes, syncs and cleans. Without it sled never frees space.
-const FLUSH_EVERY_MS: u64 = 500;
-/// The tree of former values that no longer fit into memory.
+const FLUSH_INTERVAL_MS: u64 = 500;
+/// The tree for undo logs that no longer fit in memory.
 const OVERFLOW_TREE: &str = "former";
-/// Keys that one batch of a range delete removes: readers of the whole process wait for a batch.
+/// Keys removed per batch of a range delete. Kept small because a batch blocks all readers in the process.
 const DELETE_KEYS: usize = 256;
-/// Tries and pauses for a locked folder: one second in all.
-const LOCK_TRIES: u32 = 50;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+/// Retries for a locked directory, one second in total.
+const MAX_LOCK_ATTEMPTS: u32 = 50;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Sizes of a sled engine.
+/// Memory limits of a sled engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SledOptions {
-    /// Pages kept in memory, bytes; sled takes two to three times as much.
+    /// Size of the page cache. sled uses two to three times as much.
     pub cache_bytes: u64,
-    /// Former values that all views together keep in memory before they go to the disk, bytes (E2).
-    pub view_bytes_most: usize,
+    /// Memory for the undo logs of all views together, beyond which they spill to disk (E2).
+    pub max_view_bytes: usize,
 }
 
 impl Default for SledOptions {
     fn default() -> Self {
-        Self { cache_bytes: 128 * 1024 * 1024, view_bytes_most: 16 * 1024 * 1024 }
+        Self { cache_bytes: 128 * 1024 * 1024, max_view_bytes: 16 * 1024 * 1024 }
     }
 }
 
-/// See the module.
 pub struct SledEngine {
     shared: Arc<Shared>,
 }
 
-/// What the engine and its views have in common. Locks are taken in the order of the fields.
+/// State shared by the engine and its views. Locks are taken in field order.
 struct Shared {
-    /// Written over a batch, read over the reads of one answer. Holds the checksum of all rows.
-    gate: RwLock<u64>,
-    /// The views that may still be held.
-    views: Mutex<Vec<Weak<Former>>>,
+    /// Write-locked during a batch and read-locked during all reads of one call. Holds the checksum of all rows.
+    lock: RwLock<u64>,
+    /// The undo logs of views that may still be open.
+    views: Mutex<Vec<Weak<UndoLog>>>,
     next_view: AtomicU64,
     view_memory: Arc<ViewMemory>,
     dir: PathBuf,
@@ -98,27 +94,27 @@ struct Shared {
 }
 
 impl SledEngine {
-    /// Opens the database in `dir`, creating what is missing. While the engine or a view of it
-    /// lives, the folder is locked.
+    /// Opens or creates the database in `dir`. The directory stays locked while the engine or any of its views exists.
     ///
     /// # Errors
-    /// `DoesNotOpen` when the folder is damaged, `Failed` when it is in use or the machine refuses.
+    /// `DoesNotOpen` if the directory is corrupt; `Failed` if it is locked or on an environment error such as a full
+    /// disk.
     pub fn open(dir: &Path, options: SledOptions) -> Result<Self, EngineError> {
-        guarded(dir, || Self::start(dir, options).map_err(|error| open_error(dir, &error)))
+        catch_open_panic(dir, || Self::start(dir, options).map_err(|error| open_error(dir, &error)))
     }
 
     fn start(dir: &Path, options: SledOptions) -> ::sled::Result<Self> {
         let database = open_database(dir, options.cache_bytes)?;
         let tree = Tree::clone(&database);
         let checksum = checksum::verify(&tree)?;
-        // Left over by views that were held when the process ended.
+        // Discard data spilled by views that were open when the process exited.
         let overflow = database.open_tree(OVERFLOW_TREE)?;
         overflow.clear()?;
         let shared = Shared {
-            gate: RwLock::new(checksum),
+            lock: RwLock::new(checksum),
             views: Mutex::new(Vec::new()),
             next_view: AtomicU64::new(0),
-            view_memory: Arc::new(ViewMemory::new(options.view_bytes_most)),
+            view_memory: Arc::new(ViewMemory::new(options.max_view_bytes)),
             dir: dir.to_owned(),
             overflow,
             tree,
@@ -143,19 +139,19 @@ impl Shared {
                 None => batch.remove(&key[..]),
             }
         }
-        let mut sum = self.gate.write();
+        let mut sum = self.lock.write();
         for key in changes.keys() {
             delta ^= checksum::of_row(key, self.tree.get(key)?.as_deref());
         }
         batch.insert(checksum::KEY, &(*sum ^ delta).to_be_bytes());
-        self.keep_former(changes)?;
+        self.save_old_values(changes)?;
         self.tree.apply_batch(batch)?;
         *sum ^= delta;
         Ok(())
     }
 
-    /// Saves what `changes` will overwrite for every held view that lacks it. Under the gate.
-    fn keep_former(&self, changes: &LastChanges) -> ::sled::Result<()> {
+    /// Saves the values that `changes` will overwrite for every open view that lacks them. Requires the write lock.
+    fn save_old_values(&self, changes: &LastChanges) -> ::sled::Result<()> {
         let mut held = Vec::new();
         self.views.lock().retain(|view| match view.upgrade() {
             Some(view) => {
@@ -167,7 +163,7 @@ impl Shared {
         for view in held {
             for (key, _) in changes.range::<Bytes, _>(view.range().clone()) {
                 if view.lacks(key)? {
-                    view.keep(key, self.value_of(key)?)?;
+                    view.save(key, self.value_of(key)?)?;
                 }
             }
         }
@@ -186,7 +182,7 @@ impl Shared {
         Ok(rows)
     }
 
-    /// Deletes of the first keys of `range`.
+    /// Builds deletes for the first `limit` keys of `range`.
     fn deletes(&self, range: Range<Bytes>, limit: usize) -> ::sled::Result<LastChanges> {
         let mut deletes = LastChanges::new();
         for key in self.tree.range(range).keys().take(limit) {
@@ -198,17 +194,17 @@ impl Shared {
 
 /// The part of `range` below the checksum row.
 fn visible(range: Range<Bytes>) -> Range<Bytes> {
-    cut(range, &(Bytes::new()..Bytes::from_static(checksum::KEY)))
+    intersect(range, &(Bytes::new()..Bytes::from_static(checksum::KEY)))
 }
 
-/// sled's rows hold on to whole pages; ours must not.
+/// Copies a row, because sled's rows pin whole pages.
 fn owned((key, value): (IVec, IVec)) -> Row {
     (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))
 }
 
 impl fmt::Debug for SledEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // sled's own prints every row.
+        // sled's own `Debug` prints every row.
         f.debug_struct("SledEngine").field("dir", &self.shared.dir).finish_non_exhaustive()
     }
 }
@@ -220,7 +216,7 @@ impl Engine for SledEngine {
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let _moment = self.shared.gate.read();
+        let _guard = self.shared.lock.read();
         keys.iter()
             .map(|key| self.shared.value_of(key))
             .collect::<::sled::Result<Vec<_>>>()
@@ -231,16 +227,16 @@ impl Engine for SledEngine {
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let _moment = self.shared.gate.read();
-        read_within(always, keys, bytes_most, |key| {
+        let _guard = self.shared.lock.read();
+        read_within(always, keys, max_bytes, |key| {
             self.shared.value_of(key).map_err(|error| EngineError::failed(READ, error))
         })
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        let _moment = self.shared.gate.read();
+        let _guard = self.shared.lock.read();
         self.shared.page(visible(range), limit).map_err(|error| EngineError::failed(READ, error))
     }
 
@@ -248,22 +244,23 @@ impl Engine for SledEngine {
         let shared = Arc::clone(&self.shared);
         let number = shared.next_view.fetch_add(1, Ordering::Relaxed);
         let overflow = shared.overflow.clone();
-        let former = Former::new(number, visible(range), Arc::clone(&shared.view_memory), overflow);
-        let former = Arc::new(former);
+        let undo_log =
+            UndoLog::new(number, visible(range), Arc::clone(&shared.view_memory), overflow);
+        let undo_log = Arc::new(undo_log);
         {
-            // No batch runs now, and the next one finds the view in the list.
-            let _moment = shared.gate.read();
+            // The lock excludes batches, so the next batch sees the view in the list.
+            let _guard = shared.lock.read();
             let mut views = shared.views.lock();
             views.retain(|view| view.strong_count() > 0);
-            views.push(Arc::downgrade(&former));
+            views.push(Arc::downgrade(&undo_log));
         }
-        Ok(Arc::new(SledView { former, shared }))
+        Ok(Arc::new(SledView { undo_log, shared }))
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
         let range = visible(range);
         loop {
-            // Batches, not single removes: a view may be held on the range.
+            // Delete through batches, because an open view may cover the range.
             let deletes = self
                 .shared
                 .deletes(range.clone(), DELETE_KEYS)
@@ -276,10 +273,10 @@ impl Engine for SledEngine {
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        const ACTION: &str = "make its file durable";
+        const ACTION: &str = "sync its file";
         let shared = &self.shared;
         shared.database.flush().map_err(|error| EngineError::failed(ACTION, error))?;
-        // sled writes its files itself, so they lie on the real disk whatever the node's disk is.
+        // sled does its own I/O, so its files are on the real disk even if the node's disk is simulated.
         RealDisk
             .open(&shared.dir.join("db"), Open::Read)
             .and_then(|file| file.sync_data())
@@ -288,27 +285,27 @@ impl Engine for SledEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        // A folder that cannot be listed is reported by the next batch.
+        // If the directory cannot be listed, the next batch reports the error.
         EngineStats { bytes: self.shared.database.size_on_disk().unwrap_or(0) }
     }
 }
 
-/// The former values go first, while the database that they may lie in is still open.
+/// `undo_log` is dropped first, while the database that it may have spilled to is still open.
 struct SledView {
-    former: Arc<Former>,
+    undo_log: Arc<UndoLog>,
     shared: Arc<Shared>,
 }
 
 impl fmt::Debug for SledView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SledView").field("range", self.former.range()).finish_non_exhaustive()
+        f.debug_struct("SledView").field("range", self.undo_log.range()).finish_non_exhaustive()
     }
 }
 
 impl SledView {
     fn read(&self, key: &[u8]) -> ::sled::Result<Option<Bytes>> {
-        let _moment = self.shared.gate.read();
-        match self.former.get(key)? {
+        let _guard = self.shared.lock.read();
+        match self.undo_log.get(key)? {
             Some(value) => Ok(value),
             None => self.shared.value_of(key),
         }
@@ -321,9 +318,9 @@ impl View for SledView {
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        let range = cut(range, self.former.range());
-        let _moment = self.shared.gate.read();
-        self.former
+        let range = intersect(range, self.undo_log.range());
+        let _guard = self.shared.lock.read();
+        self.undo_log
             .page(&self.shared.tree, range, limit)
             .map_err(|error| EngineError::failed(READ, error))
     }
@@ -331,20 +328,20 @@ impl View for SledView {
 
 fn open_database(dir: &Path, cache_bytes: u64) -> ::sled::Result<Db> {
     let config =
-        Config::new().path(dir).cache_capacity(cache_bytes).flush_every_ms(Some(FLUSH_EVERY_MS));
+        Config::new().path(dir).cache_capacity(cache_bytes).flush_every_ms(Some(FLUSH_INTERVAL_MS));
     let mut tries = 1;
     loop {
         match config.open() {
-            Err(error) if is_locked(&error) && tries < LOCK_TRIES => {
+            Err(error) if is_locked(&error) && tries < MAX_LOCK_ATTEMPTS => {
                 tries += 1;
-                std::thread::sleep(LOCK_PAUSE);
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             outcome => return outcome,
         }
     }
 }
 
-/// sled has no error of its own for this; the text is that of 0.34.7, its last release.
+/// sled has no error variant for a held lock. The text is that of 0.34.7, its last release.
 fn is_locked(error: &::sled::Error) -> bool {
     let ::sled::Error::Io(io) = error else { return false };
     io.to_string().starts_with("could not acquire lock")
@@ -352,8 +349,8 @@ fn is_locked(error: &::sled::Error) -> bool {
 
 fn open_error(dir: &Path, error: &::sled::Error) -> EngineError {
     match error {
-        _ if is_locked(error) => EngineError::failed(OPEN, "it is in use"),
-        ::sled::Error::Io(io) if is_environment(io) => EngineError::failed(OPEN, io),
+        _ if is_locked(error) => EngineError::failed(OPEN, "the directory is already in use"),
+        ::sled::Error::Io(io) if is_environment_error(io) => EngineError::failed(OPEN, io),
         _ => EngineError::does_not_open(dir, error),
     }
 }

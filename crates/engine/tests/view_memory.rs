@@ -10,11 +10,11 @@ use bytes::Bytes;
 fn resident_mib() -> u64 {
     let ps = Command::new("ps").args(["-o", "rss=", "-p", &process::id().to_string()]).output();
     let kib = String::from_utf8(ps.expect("ps runs").stdout).expect("text");
-    kib.trim().parse::<u64>().expect("a number") / 1024
+    kib.trim().parse::<u64>().expect("parse number") / 1024
 }
 
 #[test]
-fn an_open_view_adds_less_than_128_mib() {
+fn open_view_adds_less_than_128_mib() {
     let written_mib =
         std::env::var("ANNULUS_TEST_VIEW_MIB").map_or(256, |mib| mib.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();

@@ -1,91 +1,87 @@
-//! The on-disk format, as pure functions over bytes: segment headers and sector tags here, batches
-//! in [`batch`], records in [`record`]. The crate's root text describes every field. [`outline`] is a cache of them.
+//! The on-disk format, as pure functions over bytes. This module covers segment headers and sector tags; see also
+//! [`batch`], [`record`] and [`segment_index`]. The crate documentation describes every field.
 //!
-//! Nothing here touches a disk or decides what a failed check means; that is `recovery`'s job.
+//! This module does no I/O, and leaves the interpretation of a failed check to `recovery`.
 //!
 //! Invariants:
-//! - L2: nothing decodes under another segment's number or salt;
-//! - L3: no tag of a salt is zero, and the tags of a segment's two lives differ in every sector;
-//! - decoding answers `None` for any input that encoding did not make, and never panics.
+//! - L2: nothing decodes under another segment's number or salt.
+//! - L3: no tag is zero, and the tags of two consecutive uses of a file differ in every sector.
+//! - Decoding rejects any input that encoding did not produce, and never panics.
 
 pub(crate) mod batch;
-pub(crate) mod outline;
 pub(crate) mod record;
+pub(crate) mod segment_index;
 
 use crc32fast::Hasher;
 
-/// The version byte of the segments that a log begins with, and the oldest that is read. Raised by any change
-/// of the format.
+/// The version of a new log, and the oldest supported one. Any format change requires a new version.
 pub(crate) const OLDEST_VERSION: u8 = 1;
-/// The newest that is read and written: version 1 under another number, see [`crate::GroupLog::raise_version`].
+/// The newest supported version. Its layout equals version 1; see [`crate::GroupLog::raise_version`].
 pub(crate) const NEWEST_VERSION: u8 = 2;
 
-/// What a disk writes whole or not at all, bytes.
+/// The disk's atomic write unit, in bytes.
 pub(crate) const SECTOR: u64 = 512;
-/// The tag at the end of every sector of a batch, bytes.
+/// Size of the tag at the end of every sector of a batch.
 pub(crate) const TAG: u64 = 4;
-/// What is left of a sector for content, bytes.
-pub(crate) const ROOM: u64 = SECTOR - TAG;
-/// Batches begin and end at multiples of this, bytes.
+pub(crate) const SECTOR_CONTENT: u64 = SECTOR - TAG;
+/// Batches are aligned to this many bytes.
 pub(crate) const BLOCK: u64 = 4096;
-/// Content bytes of a block.
-pub(crate) const BLOCK_ROOM: u64 = BLOCK / SECTOR * ROOM;
-/// The two copies of a segment's header, one block each, bytes.
+pub(crate) const BLOCK_CONTENT: u64 = BLOCK / SECTOR * SECTOR_CONTENT;
+/// Size of the two copies of a segment's header, one block each.
 pub(crate) const HEADER_BYTES: u64 = 2 * BLOCK;
 
 const MAGIC: [u8; 8] = *b"ANNULWAL";
-/// Bytes of a header that its checksum covers.
-const HEADER_CHECKED: usize = 33;
+const HEADER_CRC_BYTES: usize = 33;
 
-// Offsets are u64 on the disk and usize in memory; casts between them lose nothing.
+// Offsets are u64 on disk and usize in memory. This makes the casts lossless.
 const _: () = assert!(usize::BITS == 64);
 
-/// A point in the log. Everything before it is meant, in this segment and in all older ones. Points
-/// of all lives of a folder have one order.
+/// A position in the log. Positions are totally ordered across segments and across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The segment's number; 0 is before the first.
+    /// The segment number; 0 sorts before the first segment.
     pub segment: u64,
-    /// Bytes from the start of the file.
+    /// Byte offset in the file.
     pub offset: u64,
 }
 
-/// Where a record lies.
+/// The location of a record on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) segment: u64,
-    /// Content bytes before it, counted from the start of the file as if all sectors had tags.
+    /// Content offset: bytes from the start of the file, excluding a tag in every sector.
     pub(crate) at: u64,
-    /// Content bytes of the whole record.
+    /// Length of the whole record, excluding tags.
     pub(crate) len: u32,
 }
 
-/// A segment's random number: it tells the lives of a recycled file apart.
+/// A segment's random number, which distinguishes the uses of a recycled file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Salt(u64);
 
 impl Salt {
-    /// A salt from random bits, never zero, whose tags all differ from those of `former`.
-    pub(crate) fn draw(random: u64, former: Option<Self>) -> Self {
+    /// Derives a non-zero salt from random bits. All its tags differ from those of `previous_salt`.
+    pub(crate) fn from_random(random: u64, previous_salt: Option<Self>) -> Self {
         let salt = Self(random | 1);
-        match former {
-            Some(former) if former.tag_key() == salt.tag_key() => Self(salt.0 ^ (1 << 32)),
+        match previous_salt {
+            Some(previous_salt) if previous_salt.tag_key() == salt.tag_key() => {
+                Self(salt.0 ^ (1 << 32))
+            }
             _ => salt,
         }
     }
 
-    /// The top bit is always set, so that no tag is zero; two keys that differ give tags that
-    /// differ in every sector.
+    /// The top bit is always set, so no tag is zero. Different keys give different tags in every sector.
     fn tag_key(self) -> u32 {
         (self.0 >> 32) as u32 | (1 << 31)
     }
 
-    /// The tag of the sector that begins at `offset`. A segment has fewer than 2^31 sectors.
+    /// The tag of the sector at `offset`. A segment has fewer than 2^31 sectors.
     fn tag(self, offset: u64) -> [u8; TAG as usize] {
         (self.tag_key() ^ (offset / SECTOR) as u32).to_le_bytes()
     }
 
-    /// A checksum that starts from the salt, so that no bytes of a user can forge it.
+    /// A checksum seeded with the salt, so that user data cannot forge it.
     pub(crate) fn crc(self, bytes: &[u8]) -> u32 {
         let mut hasher = Hasher::new();
         hasher.update(&self.0.to_le_bytes());
@@ -94,32 +90,31 @@ impl Salt {
     }
 }
 
-/// The identity of one life of a segment file.
+/// A segment header, which identifies one use of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Of the format, from [`OLDEST_VERSION`] to [`NEWEST_VERSION`].
+    /// The format version, from [`OLDEST_VERSION`] to [`NEWEST_VERSION`].
     pub(crate) version: u8,
     pub(crate) number: u64,
     pub(crate) salt: Salt,
-    /// The salt of the file's life before this one.
-    pub(crate) former: Option<Salt>,
+    /// The salt of the file's previous use, if it was recycled.
+    pub(crate) previous_salt: Option<Salt>,
 }
 
-/// Why a block is not a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BadHeader {
     Unreadable,
-    /// A sound header of a format that this program does not know.
+    /// A valid header with an unsupported format version.
     Version(u8),
 }
 
 impl Header {
-    /// One block.
+    /// Encodes the header as one block.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut block = Vec::with_capacity(BLOCK as usize);
         block.extend_from_slice(&MAGIC);
         block.push(self.version);
-        for field in [self.number, self.salt.0, self.former.map_or(0, |salt| salt.0)] {
+        for field in [self.number, self.salt.0, self.previous_salt.map_or(0, |salt| salt.0)] {
             block.extend_from_slice(&field.to_le_bytes());
         }
         let crc = crc32fast::hash(&block);
@@ -133,19 +128,19 @@ impl Header {
         let (Some(magic), Some(version)) = (cursor.array::<8>(), cursor.u8()) else {
             return Err(BadHeader::Unreadable);
         };
-        let (Some(number), Some(salt), Some(former), Some(crc)) =
+        let (Some(number), Some(salt), Some(previous_salt), Some(crc)) =
             (cursor.u64(), cursor.u64(), cursor.u64(), cursor.u32())
         else {
             return Err(BadHeader::Unreadable);
         };
-        if magic != MAGIC || crc != crc32fast::hash(&block[..HEADER_CHECKED]) {
+        if magic != MAGIC || crc != crc32fast::hash(&block[..HEADER_CRC_BYTES]) {
             return Err(BadHeader::Unreadable);
         }
         if !(OLDEST_VERSION..=NEWEST_VERSION).contains(&version) {
             return Err(BadHeader::Version(version));
         }
-        let former = (former != 0).then_some(Salt(former));
-        let header = Self { version, number, salt: Salt(salt), former };
+        let previous_salt = (previous_salt != 0).then_some(Salt(previous_salt));
+        let header = Self { version, number, salt: Salt(salt), previous_salt };
         if salt == 0 || header.encode() != block {
             return Err(BadHeader::Unreadable);
         }
@@ -153,31 +148,30 @@ impl Header {
     }
 }
 
-/// The name of a segment's file.
 pub(crate) fn file_name(number: u64) -> String {
     format!("{number:020}.wal")
 }
 
-/// The number in a segment's file name; `None` for files of others.
+/// Parses the number from a segment's file name. Returns `None` for other files.
 pub(crate) fn parse_file_name(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".wal")?.parse().ok()?;
     (file_name(number) == name).then_some(number)
 }
 
-/// The content position of a sector boundary of the file.
+/// Converts a sector-aligned file offset to a content offset.
 pub(crate) fn content_at(offset: u64) -> u64 {
-    offset / SECTOR * ROOM
+    offset / SECTOR * SECTOR_CONTENT
 }
 
-/// The sectors, as bytes of the file, that hold `len` bytes of content from `at` on.
+/// The byte range of the sectors that hold `len` content bytes from content offset `at`.
 pub(crate) fn sectors_of(at: u64, len: u64) -> std::ops::Range<u64> {
-    at / ROOM * SECTOR..(at + len).div_ceil(ROOM) * SECTOR
+    at / SECTOR_CONTENT * SECTOR..(at + len).div_ceil(SECTOR_CONTENT) * SECTOR
 }
 
-/// Cuts content into tagged sectors that begin at `offset` of the file. The content fills them.
+/// Splits content into tagged sectors for file offset `offset`. The content must fill whole sectors.
 fn tag_sectors(content: &[u8], offset: u64, salt: Salt) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(content.len() / ROOM as usize * SECTOR as usize);
-    for sector in content.chunks(ROOM as usize) {
+    let mut bytes = Vec::with_capacity(content.len() / SECTOR_CONTENT as usize * SECTOR as usize);
+    for sector in content.chunks(SECTOR_CONTENT as usize) {
         let tag = salt.tag(offset + bytes.len() as u64);
         bytes.extend_from_slice(sector);
         bytes.extend_from_slice(&tag);
@@ -185,11 +179,11 @@ fn tag_sectors(content: &[u8], offset: u64, salt: Salt) -> Vec<u8> {
     bytes
 }
 
-/// The content of whole sectors read from `offset` of the file, if every tag is right.
+/// Strips the tags from whole sectors read at file offset `offset`. Returns `None` if any tag is wrong.
 fn untag_sectors(bytes: &[u8], offset: u64, salt: Salt) -> Option<Vec<u8>> {
-    let mut content = Vec::with_capacity(bytes.len() / SECTOR as usize * ROOM as usize);
+    let mut content = Vec::with_capacity(bytes.len() / SECTOR as usize * SECTOR_CONTENT as usize);
     for (nth, sector) in bytes.chunks(SECTOR as usize).enumerate() {
-        let (room, tag) = sector.split_at_checked(ROOM as usize)?;
+        let (room, tag) = sector.split_at_checked(SECTOR_CONTENT as usize)?;
         if tag != salt.tag(offset + nth as u64 * SECTOR) {
             return None;
         }
@@ -198,9 +192,9 @@ fn untag_sectors(bytes: &[u8], offset: u64, salt: Salt) -> Option<Vec<u8>> {
     Some(content)
 }
 
-/// The `len` bytes of content from `at` on, out of `sectors`, which are those of [`sectors_of`].
+/// Extracts `len` content bytes at content offset `at`. `sectors` must be the range given by [`sectors_of`].
 pub(crate) fn content(sectors: &[u8], at: u64, len: u64, salt: Salt) -> Option<Vec<u8>> {
-    let start = (at % ROOM) as usize;
+    let start = (at % SECTOR_CONTENT) as usize;
     let mut content = untag_sectors(sectors, sectors_of(at, len).start, salt)?;
     if content.len() < start + len as usize {
         return None;
@@ -210,18 +204,17 @@ pub(crate) fn content(sectors: &[u8], at: u64, len: u64, salt: Salt) -> Option<V
     Some(content)
 }
 
-/// Whether this life never wrote the sector at `offset` (L3).
-pub(crate) fn is_unwritten(sector: &[u8], offset: u64, former: Option<Salt>) -> bool {
+/// Whether the sector at `offset` was never written in the file's current use (L3).
+pub(crate) fn is_unwritten(sector: &[u8], offset: u64, previous_salt: Option<Salt>) -> bool {
     sector.iter().all(|byte| *byte == 0)
-        || former.is_some_and(|salt| sector.ends_with(&salt.tag(offset)))
+        || previous_salt.is_some_and(|salt| sector.ends_with(&salt.tag(offset)))
 }
 
-/// `len` bytes of a file that is wholly in memory.
 pub(crate) fn slice(data: &[u8], offset: u64, len: u64) -> Option<&[u8]> {
     data.get(offset as usize..)?.get(..len as usize)
 }
 
-/// Reads numbers from the front of a slice; `None` at its end.
+/// Reads values from the front of a slice. Each method returns `None` at the end of the input.
 struct Cursor<'a>(&'a [u8]);
 
 impl Cursor<'_> {
@@ -256,7 +249,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// Text after its length.
+    /// A length-prefixed UTF-8 string.
     fn text(&mut self) -> Option<String> {
         let len = usize::from(self.u16()?);
         let (text, rest) = self.0.split_at_checked(len)?;

@@ -1,71 +1,68 @@
-//! Where every live entry is: in memory, on the disk, or both. Answers for what has been *queued*,
-//! durable or not.
+//! The in-memory index: tracks whether each live entry is in memory, on disk or both. It reflects all *queued*
+//! operations, durable or not.
 //!
-//! The same fold serves the callers' operations and recovery; a change that contradicts the log so
-//! far is refused, and recovery takes the refusal as damage.
+//! Live operations and recovery apply changes through the same code. A change that contradicts the log so far is
+//! rejected, and recovery treats a rejection as corruption.
 //!
 //! Invariants:
-//! - the entries of a log are consecutive, and each names the one before it (L1);
-//! - an entry that is not yet durable is in memory;
-//! - the membership entry that the hard state names (L6) is the newest in `Entries::memberships`;
-//! - a segment that holds a live entry, or one that a reset dropped and no purge confirmed (L7), is
-//!   never below [`Index::oldest_needed`].
+//! - The entries of a log are consecutive, and each refers to its predecessor (L1).
+//! - An entry that is not yet durable is in memory.
+//! - The hard state's membership entry (L6) is the last one in `Entries::memberships`.
+//! - [`Index::oldest_needed`] never passes a segment with a live entry, or with an entry dropped by a reset that no
+//!   purge has confirmed (L7).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::format::Place;
+use crate::format::Location;
 use crate::format::record::Change;
 use crate::ledger::{Ledger, index_of};
 use crate::slots::Slots;
 use crate::{EntryId, StreamId};
 
-/// Where the payload of an entry can be had.
 #[derive(Debug)]
 pub(crate) enum Source {
     Memory(Bytes),
-    Disk(Place),
+    Disk(Location),
 }
 
-/// An entry without its payload.
 #[derive(Debug)]
-pub(crate) struct Picked {
+pub(crate) struct SelectedEntry {
     pub(crate) id: EntryId,
     pub(crate) membership: bool,
     pub(crate) source: Source,
 }
 
-/// The entries of one log.
 #[derive(Debug, Default)]
 struct Entries {
-    /// The entry before the first one held, or the last of the log when none is held.
+    /// The id preceding the first stored entry, or the log's last id if no entries are stored.
     before: Option<EntryId>,
     slots: Slots,
-    /// Entries that change who is a member, oldest first: those held, and the newest at or below
-    /// `before`. A truncation falls back to them.
+    /// Membership entries, oldest first: the latest one at or below `before`, then all stored ones. A truncation falls
+    /// back to these.
     memberships: VecDeque<EntryId>,
     /// The oldest segment with entries that a reset dropped (L7).
     kept_from: Option<u64>,
 }
 
 impl Entries {
-    /// The number of an entry that is held.
+    /// The slot number of a stored entry.
     fn find(&self, id: EntryId) -> Option<usize> {
         self.slots.find(id.index).filter(|nth| self.slots.id(*nth) == id)
     }
 
-    /// What an entry takes: with its record where that is known.
+    /// The size of an entry: its record length once it is durable, otherwise its payload length.
     fn bytes(&self, nth: usize) -> u64 {
-        let record = self.slots.place(nth).map(|place| u64::from(place.len));
+        let record = self.slots.location(nth).map(|location| u64::from(location.len));
         record.or_else(|| Some(self.slots.payload(nth)?.len() as u64)).unwrap_or(0)
     }
 
     fn oldest_segment(&self) -> Option<u64> {
-        // Entries become durable in order, so that the first one lies in the oldest segment.
-        let first = self.slots.first().and_then(|_| self.slots.place(0));
-        let first = first.map(|place| place.segment);
+        // Entries become durable in order, so the first one is in the oldest segment.
+        let first = self.slots.first().and_then(|_| self.slots.location(0));
+        let first = first.map(|location| location.segment);
         first.into_iter().chain(self.kept_from).min()
     }
 
@@ -73,15 +70,15 @@ impl Entries {
         self.memberships.binary_search_by_key(&index, |id| id.index).is_ok()
     }
 
-    /// The newest membership entry at or below an index, which is not below `before`.
+    /// The latest membership entry at or below `index`, which must not be below `before`.
     fn membership_up_to(&self, index: Option<u64>) -> Option<EntryId> {
         self.memberships.iter().rev().find(|id| Some(id.index) <= index).copied()
     }
 
-    /// Takes over which membership entry is the newest, after `before` was moved.
-    fn name_membership(&mut self, newest: Option<EntryId>) {
+    /// Sets the latest membership entry and prunes the list. Call this after updating `before`.
+    fn set_membership(&mut self, newest: Option<EntryId>) {
         self.memberships.retain(|id| Some(id.index) < index_of(newest));
-        // Not in the list so far if it lay in a segment that is gone.
+        // The entry is missing from the list if its segment has been deleted.
         self.memberships.extend(newest);
         let before = index_of(self.before);
         while self.memberships.get(1).is_some_and(|id| Some(id.index) <= before) {
@@ -90,17 +87,17 @@ impl Entries {
     }
 }
 
-/// Payloads in memory, the oldest durable ones dropped first.
+/// Accounting for payloads in memory. The oldest durable payloads are evicted first.
 #[derive(Debug)]
-struct Tail {
+struct PayloadCache {
     limit: usize,
     bytes: usize,
     payloads: usize,
-    /// Durable entries in the order in which they became so; some may be gone since.
+    /// The eviction queue: entries in the order they became durable. Some may since have been dropped.
     order: VecDeque<(StreamId, EntryId)>,
 }
 
-impl Tail {
+impl PayloadCache {
     fn hold(&mut self, payload: &Bytes) {
         self.bytes += payload.len();
         self.payloads += 1;
@@ -118,25 +115,26 @@ impl Tail {
 pub(crate) struct Index {
     pub(crate) ledger: Ledger,
     logs: BTreeMap<StreamId, Entries>,
-    tail: Tail,
+    tail: PayloadCache,
 }
 
 impl Index {
     pub(crate) fn new(tail_bytes: usize) -> Self {
-        let tail = Tail { limit: tail_bytes, bytes: 0, payloads: 0, order: VecDeque::new() };
+        let tail =
+            PayloadCache { limit: tail_bytes, bytes: 0, payloads: 0, order: VecDeque::new() };
         Self { ledger: Ledger::default(), logs: BTreeMap::new(), tail }
     }
 
-    /// Takes over a change; an entry comes with its payload (queued) or its place (recovered).
+    /// Applies a change. A queued entry comes with its payload, and a recovered entry with its location.
     ///
     /// # Errors
-    /// Why it contradicts the log so far; nothing has changed then.
+    /// Describes how the change contradicts the log so far. The index is then unchanged.
     pub(crate) fn apply(
         &mut self,
         stream: StreamId,
         change: &Change,
         payload: Option<Bytes>,
-        place: Option<Place>,
+        location: Option<Location>,
     ) -> Result<(), String> {
         if self.ledger.tombstones.contains(&stream) {
             return Ok(());
@@ -149,7 +147,7 @@ impl Index {
             return Err("a record of a replica whose birth is not in the log".to_owned());
         }
         if !self.ledger.damage.contains_key(&stream) {
-            self.apply_to_entries(stream, change, payload, place)?;
+            self.apply_to_entries(stream, change, payload, location)?;
         }
         self.ledger.apply(stream, change);
         Ok(())
@@ -160,7 +158,7 @@ impl Index {
         stream: StreamId,
         change: &Change,
         payload: Option<Bytes>,
-        place: Option<Place>,
+        location: Option<Location>,
     ) -> Result<(), String> {
         let last = self.ledger.last(stream);
         match change {
@@ -180,14 +178,14 @@ impl Index {
                     self.tail.hold(payload);
                 }
                 let entries = self.logs.entry(stream).or_default();
-                entries.slots.push(*id, place, payload);
+                entries.slots.push(*id, location, payload);
                 if *membership {
                     entries.memberships.push_back(*id);
                 }
             }
             Change::Truncate { after, membership } => {
                 self.truncate(stream, *after);
-                self.logs.entry(stream).or_default().name_membership(*membership);
+                self.logs.entry(stream).or_default().set_membership(*membership);
             }
             Change::Purge { upto, membership } => {
                 self.purge(stream, *upto);
@@ -195,30 +193,30 @@ impl Index {
                 if Some(upto.index) >= index_of(entries.before) {
                     entries.kept_from = None;
                 }
-                entries.name_membership(*membership);
+                entries.set_membership(*membership);
             }
             Change::Reset { after, membership } => {
                 let entries = self.logs.entry(stream).or_default();
                 entries.kept_from = entries.oldest_segment();
                 entries.before = Some(*after);
-                entries.name_membership(*membership);
+                entries.set_membership(*membership);
                 self.tail.release(entries.slots.clear());
             }
             Change::State(state) if !self.ledger.streams.contains_key(&stream) => {
-                // The segments before this one are gone: nothing older was needed.
+                // All earlier segments were deleted, so none of their entries were needed.
                 let memberships = state.membership.into_iter().collect();
                 let entries = Entries { before: state.last, memberships, ..Entries::default() };
                 self.logs.insert(stream, entries);
             }
             Change::State(state) => {
                 if last != state.last {
-                    let (read, told) = (show(last), show(state.last));
-                    return Err(format!("the log ends at {read}, a later segment says {told}"));
+                    let (read, reported) = (show(last), show(state.last));
+                    return Err(format!("the log ends at {read}, a later segment says {reported}"));
                 }
                 if let Some(upto) = state.purged {
                     self.purge(stream, upto);
                 }
-                self.logs.entry(stream).or_default().name_membership(state.membership);
+                self.logs.entry(stream).or_default().set_membership(state.membership);
             }
         }
         Ok(())
@@ -230,8 +228,7 @@ impl Index {
             self.tail.release(entries.slots.pop_back());
         }
         if index_of(after) < index_of(entries.before) {
-            // Recovery only: entries were dropped that lay in segments since reclaimed, or entries
-            // below the purge point were named.
+            // Only during recovery: the truncation point is in a deleted segment or below the purge point.
             let purged = self.ledger.streams.get(&stream).and_then(|state| state.purged);
             let below = index_of(after) < index_of(purged);
             entries.before = if below { purged } else { after };
@@ -248,7 +245,7 @@ impl Index {
         }
     }
 
-    /// The newest membership entry that is left when the entries after `after` are dropped.
+    /// The latest membership entry that remains after truncating the entries after `after`.
     pub(crate) fn membership_after_truncate(
         &self,
         stream: StreamId,
@@ -258,7 +255,7 @@ impl Index {
         entries.membership_up_to(index_of(after).max(index_of(entries.before)))
     }
 
-    /// The newest membership entry that is left when the entries up to `upto` are dropped.
+    /// The latest membership entry that remains after purging up to `upto`.
     pub(crate) fn membership_after_purge(
         &self,
         stream: StreamId,
@@ -266,16 +263,16 @@ impl Index {
     ) -> Option<EntryId> {
         let state = self.ledger.streams.get(&stream)?;
         if Some(upto.index) <= index_of(state.last) {
-            // It is an entry of this log, and so all before it led there.
+            // `upto` is in this log, so all earlier entries are part of its history.
             state.membership
         } else {
             self.membership_after_reset(stream, upto)
         }
     }
 
-    /// The newest membership entry that is left when all entries are given up for `after`, which
-    /// the log does not hold. Entries above the commit hint may be those of a leader that was
-    /// overruled: no checkpoint at `after` would know them, and so they are not named any more.
+    /// The latest membership entry that remains after discarding the log and continuing after `after`, which the log
+    /// does not hold. Entries above the commit hint are excluded: they may come from a deposed leader, and a checkpoint
+    /// at `after` would then not contain them.
     pub(crate) fn membership_after_reset(
         &self,
         stream: StreamId,
@@ -287,35 +284,34 @@ impl Index {
         entries.membership_up_to(sure.min(Some(after.index)))
     }
 
-    /// The membership entries that are held, oldest first.
+    /// The stored membership entries, oldest first.
     pub(crate) fn memberships(&self, stream: StreamId) -> Vec<EntryId> {
         let Some(entries) = self.logs.get(&stream) else { return Vec::new() };
         let before = index_of(entries.before);
         entries.memberships.iter().filter(|id| Some(id.index) > before).copied().collect()
     }
 
-    /// Takes note that an entry is durable.
-    pub(crate) fn settle(&mut self, stream: StreamId, id: EntryId, place: Place) {
+    pub(crate) fn mark_durable(&mut self, stream: StreamId, id: EntryId, location: Location) {
         let Some(entries) = self.logs.get_mut(&stream) else { return };
         let Some(nth) = entries.find(id) else { return };
-        entries.slots.settle(nth, place);
+        entries.slots.mark_durable(nth, location);
         if entries.slots.payload(nth).is_some() {
             self.tail.order.push_back((stream, id));
         }
     }
 
-    /// Drops the oldest durable payloads until the tail is within its limit.
-    pub(crate) fn shrink(&mut self) {
+    /// Evicts the oldest durable payloads until the cache is within its limit.
+    pub(crate) fn evict(&mut self) {
         while self.tail.bytes > self.tail.limit {
             let Some((stream, id)) = self.tail.order.pop_front() else { break };
             let Some(entries) = self.logs.get_mut(&stream) else { continue };
-            // One that was truncated and came again may not be durable yet.
-            let durable = entries.find(id).filter(|nth| entries.slots.place(*nth).is_some());
+            // An entry that was truncated and appended again may not be durable yet.
+            let durable = entries.find(id).filter(|nth| entries.slots.location(*nth).is_some());
             if let Some(nth) = durable {
                 self.tail.release(entries.slots.drop_payload(nth));
             }
         }
-        // Entries that were purged or truncated leave their names behind.
+        // Purged and truncated entries leave stale ids in the eviction queue.
         if self.tail.order.len() > 2 * self.tail.payloads + 1024 {
             let logs = &self.logs;
             self.tail.order.retain(|(stream, id)| {
@@ -325,7 +321,7 @@ impl Index {
         }
     }
 
-    /// The lowest segment that must stay; `u64::MAX` when no entry needs any. Damage keeps all.
+    /// The oldest segment that must be kept, or `u64::MAX` if none is needed. A corrupt replica keeps all segments.
     pub(crate) fn oldest_needed(&self) -> u64 {
         if self.ledger.damage.keys().any(|stream| *stream != StreamId::NODE) {
             return 0;
@@ -333,7 +329,7 @@ impl Index {
         self.logs.values().filter_map(Entries::oldest_segment).min().unwrap_or(u64::MAX)
     }
 
-    /// Logs whose first entries are missing, with what is missing.
+    /// Finds logs that lack entries directly after their purge point, and describes each gap.
     pub(crate) fn gaps(&self) -> Vec<(StreamId, String)> {
         let gap = |(stream, entries): (&StreamId, &Entries)| {
             let purged = self.ledger.streams.get(stream)?.purged;
@@ -352,18 +348,15 @@ impl Index {
         }
     }
 
-    /// Whether segments stay for entries that a reset has dropped.
     pub(crate) fn keeps_dropped(&self, stream: StreamId) -> bool {
         self.logs.get(&stream).is_some_and(|entries| entries.kept_from.is_some())
     }
 
-    /// The index of the last entry of a log that lies in a segment below this one, if any does.
     pub(crate) fn last_below(&self, stream: StreamId, segment: u64) -> Option<u64> {
         self.logs.get(&stream)?.slots.last_below(segment).map(|id| id.index)
     }
 
-    /// Whether the entries that are held take more than so many bytes. Looks at no more of them than it
-    /// must.
+    /// Whether the stored entries total more than `bytes`. Stops as soon as the limit is exceeded.
     pub(crate) fn is_larger_than(&self, stream: StreamId, bytes: u64) -> bool {
         let Some(entries) = self.logs.get(&stream) else { return false };
         let mut sum = 0_u64;
@@ -373,44 +366,48 @@ impl Index {
         })
     }
 
-    /// Whether this entry is still held, and at this place.
-    pub(crate) fn is_at(&self, stream: StreamId, id: EntryId, place: Place) -> bool {
-        let held = self.logs.get(&stream).and_then(|it| it.slots.place(it.find(id)?));
-        held == Some(place)
+    /// Whether the entry is still stored at this location.
+    pub(crate) fn is_at(&self, stream: StreamId, id: EntryId, location: Location) -> bool {
+        let held = self.logs.get(&stream).and_then(|it| it.slots.location(it.find(id)?));
+        held == Some(location)
     }
 
-    /// Consecutive entries from `range.start`, at most `max_bytes` of them but at least one.
-    pub(crate) fn pick(
+    /// Selects consecutive entries from `range.start`, up to `max_bytes` but at least one.
+    pub(crate) fn select(
         &self,
         stream: StreamId,
         range: Range<u64>,
         max_bytes: usize,
-    ) -> Vec<Picked> {
+    ) -> Vec<SelectedEntry> {
         let Some(entries) = self.logs.get(&stream) else { return Vec::new() };
         let slots = &entries.slots;
         let Some(first) = slots.find(range.start) else { return Vec::new() };
-        let mut picked = Vec::new();
+        let mut selected = Vec::new();
         let mut bytes = 0_usize;
         for nth in first..slots.len() {
             let id = slots.id(nth);
             if id.index >= range.end {
                 break;
             }
-            let (len, source) = match (slots.payload(nth), slots.place(nth)) {
+            let (len, source) = match (slots.payload(nth), slots.location(nth)) {
                 (Some(payload), _) => (payload.len(), Source::Memory(payload.clone())),
-                (None, Some(place)) => (place.len as usize, Source::Disk(place)),
+                (None, Some(location)) => (location.len as usize, Source::Disk(location)),
                 (None, None) => break,
             };
             bytes = bytes.saturating_add(len);
-            if bytes > max_bytes && !picked.is_empty() {
+            if bytes > max_bytes && !selected.is_empty() {
                 break;
             }
-            picked.push(Picked { id, membership: entries.is_membership(id.index), source });
+            selected.push(SelectedEntry {
+                id,
+                membership: entries.is_membership(id.index),
+                source,
+            });
         }
-        picked
+        selected
     }
 
-    /// Payloads in memory, their bytes, and names remembered for dropping them.
+    /// The number and total size of the payloads in memory, and the length of the eviction queue.
     #[cfg(test)]
     pub(crate) fn tail(&self) -> (usize, usize, usize) {
         (self.tail.payloads, self.tail.bytes, self.tail.order.len())

@@ -1,11 +1,11 @@
-//! The hard state of all replicas of the node, as a fold over changes.
+//! The hard state of all replicas on the node, computed by folding changes.
 //!
-//! Two of them exist: the index holds what has been queued, the writer what has been written. The
-//! writer's is what a new segment starts with (L6).
+//! There are two instances: the index's reflects queued changes, and the writer's reflects written ones. A new segment
+//! starts with the writer's (L6).
 //!
 //! Invariants:
-//! - a destroyed replica stays destroyed, whatever comes later;
-//! - a damaged log stays as it is, but for its vote, which only ever follows newer records (L4).
+//! - A destroyed replica stays destroyed.
+//! - The state of a corrupt log is frozen, except that newer records still update its vote (L4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use crate::{Damage, EntryId, LogState, StreamId};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
-    /// All replicas that were born and not destroyed, damaged ones too.
+    /// All replicas that were created and not destroyed, including corrupt ones.
     pub(crate) streams: BTreeMap<StreamId, LogState>,
     pub(crate) tombstones: BTreeSet<StreamId>,
-    /// Under [`StreamId::NODE`]: what may have swallowed replicas unknown to us.
+    /// The entry for [`StreamId::NODE`] is corruption that may have hidden unknown replicas.
     pub(crate) damage: BTreeMap<StreamId, Damage>,
 }
 
@@ -53,12 +53,11 @@ impl Ledger {
         }
     }
 
-    /// Where a replica's log ends.
     pub(crate) fn last(&self, stream: StreamId) -> Option<EntryId> {
         self.streams.get(&stream)?.last
     }
 
-    /// The records that make an empty ledger equal to this one.
+    /// The records that rebuild this ledger from an empty one.
     pub(crate) fn records(&self) -> Vec<Record> {
         let tombstones = self.tombstones.iter().map(|stream| (*stream, Change::Destroy));
         let states =
@@ -103,7 +102,7 @@ impl LogState {
                 self.purged = Some(*after);
                 self.last = Some(*after);
                 self.membership = *membership;
-                // What was known as committed beyond it is no longer held.
+                // Entries beyond `after` are gone, so clamp the commit hint.
                 if index_of(self.committed) > Some(after.index) {
                     self.committed = Some(*after);
                 }
@@ -113,7 +112,7 @@ impl LogState {
     }
 }
 
-/// For comparisons: no entry is before the first.
+/// The index for comparisons, where `None` sorts before the first entry.
 pub(crate) fn index_of(id: Option<EntryId>) -> Option<u64> {
     id.map(|id| id.index)
 }

@@ -1,10 +1,9 @@
-//! The handles: [`Wal`] for the node, [`GroupLog`] for one replica.
+//! The public handles: [`Wal`] for the node and [`GroupLog`] for one replica.
 //!
-//! They translate calls into changes of the shared state; the only thing that they do on the disk
-//! is to read old entries.
+//! They turn calls into changes to the shared state. Once the log is open, their only I/O is reading old entries.
 //!
-//! On failure of the writer every operation completes with the writer's error. An entry that fails
-//! its check when it is read back damages its replica, on record.
+//! After the writer fails, every operation completes with its error. If an entry fails verification when it is read
+//! back, its replica is marked corrupt and the mark is written to the log.
 
 mod scrub;
 
@@ -17,9 +16,9 @@ use annulus_runtime::Disk;
 use bytes::Bytes;
 
 use crate::format::record::{Change, Record};
-use crate::format::{BLOCK, NEWEST_VERSION, Place, Position, file_name, sectors_of};
-use crate::index::{Index, Picked, Source};
-use crate::recovery::{Files as _, Survey};
+use crate::format::{BLOCK, Location, NEWEST_VERSION, Position, file_name, sectors_of};
+use crate::index::{Index, SelectedEntry, Source};
+use crate::recovery::{Files as _, Scanner};
 use crate::segment::{ReadError, Segment, Store};
 use crate::shared::{Hook, Request, Shared, State};
 use crate::weaken::Weakened;
@@ -28,10 +27,10 @@ use crate::{
     Completion, Damage, Entry, EntryId, LogState, Options, StreamId, Vote, WalError, WalStats,
 };
 
-/// The longest payload of an entry, bytes: lengths on the disk have 32 bits.
-const PAYLOAD_BYTES: usize = 1 << 30;
+/// Maximum size of an entry's payload. On-disk lengths are 32 bits.
+const MAX_PAYLOAD_BYTES: usize = 1 << 30;
 
-/// The write-ahead log of a node. A cheap handle; clones are the same log.
+/// The write-ahead log of a node. Clones are cheap and share the same log.
 #[derive(Clone)]
 pub struct Wal {
     shared: Arc<Shared>,
@@ -45,13 +44,13 @@ impl std::fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Recovers what is on disk in `dir` (created when missing) and begins a new segment. On return
-    /// everything recovered is durable. `salt` gives 64 random bits for each new segment. Blocks.
+    /// Recovers the log in `dir`, creating the directory if needed, and starts a new segment. Blocks until everything
+    /// recovered is durable. `salt` must return 64 random bits for each new segment.
     ///
-    /// Damage is no error: see [`Wal::damage`].
+    /// Corruption is not an error; see [`Wal::damage`].
     ///
     /// # Errors
-    /// When the disk fails, or holds segments of a later program.
+    /// On an I/O error, or if a segment has the format of a newer release.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -69,13 +68,13 @@ impl Wal {
         weakened: Weakened,
     ) -> Result<(Self, Writer), WalError> {
         let store = Store::open(disk, dir, Box::new(salt), weakened)?;
-        store.prepare_outlines()?;
-        let mut survey = Survey::new(weakened);
+        store.prefetch_indexes()?;
+        let mut scanner = Scanner::new(weakened);
         let mut found = BTreeMap::new();
         let mut read_bytes = 0;
         for number in store.numbers()? {
             if read_bytes >= options.checked_bytes
-                && let Some((header, len)) = survey.add_outlined(number, &store)
+                && let Some((header, len)) = scanner.add_from_index(number, &store)
             {
                 found.insert(number, Arc::new(store.found(header, len)));
                 continue;
@@ -83,7 +82,7 @@ impl Wal {
             let data = store.segment(number)?;
             let len = data.len() as u64;
             read_bytes += len;
-            let header = survey.add(number, data).map_err(|error| WalError::Failed {
+            let header = scanner.add(number, data).map_err(|error| WalError::Failed {
                 action: "read a segment",
                 reason: error.to_string(),
             })?;
@@ -92,7 +91,7 @@ impl Wal {
             }
         }
         let index = Index::new(options.tail_bytes);
-        let (index, resume) = survey.finish(index, &store)?;
+        let (index, resume) = scanner.finish(index, &store)?;
         let recovered_end = resume.end;
         let shared = Arc::new(Shared::new(index, &found));
         let segment_bytes = options.segment_bytes.next_multiple_of(BLOCK);
@@ -101,20 +100,19 @@ impl Wal {
         Ok((Self { shared, recovered_end }, writer))
     }
 
-    /// All replicas that were recovered or created and not destroyed, damaged ones too.
+    /// All existing replicas, including corrupt ones.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamId> {
         self.shared.state.lock().index.ledger.streams.keys().copied().collect()
     }
 
-    /// All replicas that were destroyed.
     #[must_use]
     pub fn tombstones(&self) -> Vec<StreamId> {
         self.shared.state.lock().index.ledger.tombstones.iter().copied().collect()
     }
 
-    /// What makes this log unusable: the replica must stop, loudly, and be replaced (L5). Also
-    /// answers for a replica that the log does not know, when damage may have swallowed its birth.
+    /// The corruption that makes this replica's log unusable, if any. The replica must then stop with an error and be
+    /// replaced (L5). Also returns corruption for an unknown replica whose create record may have been lost.
     #[must_use]
     pub fn damage(&self, stream: StreamId) -> Option<Damage> {
         let state = self.shared.state.lock();
@@ -124,80 +122,75 @@ impl Wal {
         ledger.damage.get(&concerns).cloned()
     }
 
-    /// Gives birth to a replica with an empty log. [`Wal::log`] works at once; `done` is called
-    /// when the birth is durable. A replica that exists stays as it is.
+    /// Creates a replica with an empty log, unless it already exists. [`Wal::log`] works immediately, and `done` is
+    /// called when the creation is durable.
     pub fn create(&self, stream: StreamId, done: Completion) {
         self.shared.submit(false, Some(done), |state| match state.check(stream) {
-            Err(WalError::Unknown) => state.take_over(stream, [(Change::Create, Bytes::new())]),
+            Err(WalError::Unknown) => state.apply_changes(stream, [(Change::Create, Bytes::new())]),
             other => other.map(|()| Vec::new()),
         });
     }
 
-    /// Ends a replica for good, known or not: a tombstone stays (H4).
+    /// Permanently destroys a replica and leaves a tombstone, even if the replica is unknown (H4).
     pub fn destroy(&self, stream: StreamId, done: Completion) {
         self.shared.submit(false, Some(done), |state| match state.check(stream) {
             Err(WalError::Destroyed) => Ok(Vec::new()),
-            _ => state.take_over(stream, [(Change::Destroy, Bytes::new())]),
+            _ => state.apply_changes(stream, [(Change::Destroy, Bytes::new())]),
         });
     }
 
-    /// The log of a replica.
+    /// Returns the handle to a replica's log.
     ///
     /// # Errors
-    /// When the replica was never created, was destroyed, or is damaged.
+    /// If the replica was never created, was destroyed, or is corrupt.
     pub fn log(&self, stream: StreamId) -> Result<GroupLog, WalError> {
         self.shared.state.lock().check(stream)?;
         Ok(GroupLog { shared: Arc::clone(&self.shared), stream })
     }
 
-    /// The batch that [`Writer::run`](crate::Writer::run) is at, by a number that means nothing else; `None` while it
-    /// waits for work. The same one for long: the disk hangs.
+    /// An opaque number for the batch that [`Writer::run`](crate::Writer::run) is writing, or `None` while it is idle.
+    /// A value that stays the same for long indicates a hung disk.
     #[must_use]
     pub fn busy_with(&self) -> Option<u64> {
         self.shared.busy_with()
     }
 
-    /// The number of the segment that is written. Numbers only grow, over all lives of the folder,
-    /// and this one is durable.
+    /// The number of the active segment, whose creation is durable. It only increases, even across restarts.
     #[must_use]
     pub fn newest_segment(&self) -> u64 {
         self.shared.state.lock().newest_segment
     }
 
-    /// Up to here the log is durable: the end of the last batch whose sync has returned. Only grows,
-    /// over all lives of the folder. When a completion runs, its batch lies before this.
+    /// The end of the last synced batch. It only increases, even across restarts, and already includes a batch when
+    /// that batch's completions run.
     #[must_use]
     pub fn durable_position(&self) -> Position {
         self.shared.state.lock().durable
     }
 
-    /// Where the log ended when [`Wal::open`] read it, before a segment was begun; the least position
-    /// when there was none.
+    /// The end of the log as [`Wal::open`] found it, before it started a new segment. For a new log this is the minimum
+    /// position.
     ///
-    /// A sound log never ends below a position that [`Wal::durable_position`] returned in any of its
-    /// lives. Let that be the end of a batch B in segment S:
+    /// Unless the log was rolled back, this is never below a position that [`Wal::durable_position`] returned in any
+    /// earlier run. Let such a position be the end of batch B in segment S:
     ///
-    /// - B's sync had returned, so that S has its header and B and all before it in S are on the disk,
-    ///   whatever a kill or a power cut takes away later. Nothing of that is ever overwritten, nor cut
-    ///   off as torn: what is torn was never synced, and lies behind B (L3).
-    /// - If no newer segment counts, S is read up to its last whole or damaged batch. A damaged one
-    ///   counts to its end; where that is unreadable, to the next batch or to the end of the file. Both
-    ///   reach as far as B. A segment without a readable header counts to the end of its file.
-    /// - Else the newest segment that counts is newer than S. It counts from its header on, if nothing
-    ///   in it is whole: that is beyond any position in S. So it does not matter what a seal cuts off S
-    ///   because it is written again.
-    /// - A segment is removed, recycled or set aside only when a batch in a newer one is durable, and the
-    ///   newest segment with a durable batch never is: then the second case holds. A half-made file that
-    ///   is ignored as unborn had no batch yet.
+    /// - B was synced, so S's header and all of S up to B survive any kill or power loss. That data is never
+    ///   overwritten or discarded as torn, because a torn batch was never synced and so comes after B (L3).
+    /// - If S is the newest valid segment, it is read up to its last intact or corrupt batch. A corrupt batch extends
+    ///   to its recorded end or, if that is unreadable, to the next batch or the end of the file. Both cover B. A
+    ///   segment without a readable header extends to the end of its file.
+    /// - Otherwise a newer segment is valid. Even without an intact batch it extends to the end of its header, which is
+    ///   beyond any position in S. A seal that shortens S because its tail was rewritten is therefore harmless.
+    /// - A segment is removed, recycled or quarantined only after a batch in a newer segment is durable, so the
+    ///   previous case then applies. An uninitialised file that recovery ignores never held a batch.
     ///
-    /// A log that was set back to an earlier state ends where it ended then, unless it was opened since:
-    /// every opening begins a segment.
+    /// A log that was rolled back to an earlier state ends where it ended then, unless it has been opened since,
+    /// because every open starts a new segment.
     #[must_use]
     pub fn recovered_end(&self) -> Position {
         self.recovered_end
     }
 
-    /// Counts since the log was opened, and its size.
     #[must_use]
     pub fn stats(&self) -> WalStats {
         let state = self.shared.state.lock();
@@ -207,7 +200,7 @@ impl Wal {
         stats
     }
 
-    /// The oldest segment that may stay if the log shall have `bytes` bytes at most; `None` while it has no more.
+    /// The oldest segment that can be kept if the log must fit in `bytes`, or `None` if it already fits.
     #[must_use]
     pub fn cut_at(&self, bytes: u64) -> Option<u64> {
         let state = self.shared.state.lock();
@@ -217,19 +210,19 @@ impl Wal {
             sum += segment.len;
             sum > bytes
         });
-        // The newest one always stays.
+        // The active segment is always kept.
         too_much.map(|(number, _)| (number + 1).min(state.newest_segment))
     }
 
-    /// Refuses new work from now on; the writer ends when it has written what is queued.
+    /// Rejects new operations. The writer exits after writing the queue.
     pub fn close(&self) {
         let mut state = self.shared.state.lock();
         state.closed = true;
         self.shared.wake(state.hook.clone(), state);
     }
 
-    /// Calls `hook` whenever [`Writer::step`] has something to do after it had nothing, and when
-    /// the log is closed. For whoever drives the writer without [`Writer::run`].
+    /// Calls `hook` whenever work arrives for an idle writer, and when the log is closed. This is for callers that
+    /// drive the writer with [`Writer::step`] instead of [`Writer::run`].
     pub fn on_work(&self, hook: Box<dyn Fn() + Send + Sync>) {
         let hook: Hook = Arc::from(hook);
         let mut state = self.shared.state.lock();
@@ -241,7 +234,7 @@ impl Wal {
     }
 }
 
-/// The log of one replica. A cheap handle; clones are the same log.
+/// The log of one replica. Clones are cheap and share the same log.
 #[derive(Clone)]
 pub struct GroupLog {
     shared: Arc<Shared>,
@@ -255,40 +248,39 @@ impl std::fmt::Debug for GroupLog {
 }
 
 impl GroupLog {
-    /// Appends entries with consecutive indexes. They are readable on return; `done` is called when
-    /// they are durable.
+    /// Appends entries with consecutive indexes. They are readable on return, and `done` is called when they are
+    /// durable.
     pub fn append(&self, entries: Vec<Entry>, done: Completion) {
         self.submit(false, Some(done), |state| {
             let mut prev = state.index.ledger.last(self.stream);
             let mut changes = Vec::with_capacity(entries.len());
             for Entry { id, membership, payload } in entries {
                 let next = prev.is_none_or(|prev| prev.index.checked_add(1) == Some(id.index));
-                if !next || payload.len() > PAYLOAD_BYTES {
+                if !next || payload.len() > MAX_PAYLOAD_BYTES {
                     let held = prev.map_or_else(|| "nothing".to_owned(), |prev| prev.to_string());
                     let bytes = payload.len();
                     let reason = format!("entry {id} of {bytes} bytes cannot follow {held}");
-                    return Err(WalError::Refused { reason });
+                    return Err(WalError::Rejected { reason });
                 }
                 changes.push((Change::Entry { id, prev, membership }, payload));
                 prev = Some(id);
             }
-            state.take_over(self.stream, changes)
+            state.apply_changes(self.stream, changes)
         });
     }
 
-    /// Saves a vote; it may be told to others only after `done`.
+    /// Saves a vote. The vote must not be sent to other nodes until `done` is called.
     pub fn save_vote(&self, vote: Vote, done: Completion) {
         self.change(false, Some(done), |_| Change::Vote(vote));
     }
 
-    /// Saves how far the log is known to be committed: a hint. It rides with the next batch and
-    /// causes none.
+    /// Saves a hint of the commit index. It is written with the next batch and does not trigger one.
     pub fn save_committed(&self, committed: EntryId) {
         self.change(true, None, |_| Change::Committed(committed));
     }
 
-    /// Drops all entries after this one; all that are not purged when `None`. Takes effect at once;
-    /// rides with the next batch, and so is durable no later than what is appended next.
+    /// Drops all entries after `after`, or all unpurged entries for `None`. Takes effect immediately and is written
+    /// with the next batch, so it is durable no later than the next append.
     pub fn truncate_after(&self, after: Option<EntryId>) {
         self.change(true, None, |index| {
             let membership = index.membership_after_truncate(self.stream, after);
@@ -296,8 +288,8 @@ impl GroupLog {
         });
     }
 
-    /// Drops all entries up to this one, also when the log ends before it; the log then goes on
-    /// after it. Takes effect at once. The caller keeps E1.
+    /// Drops all entries up to and including `upto`, effective immediately. If the log ends earlier, it continues after
+    /// `upto`. The caller is responsible for E1.
     pub fn purge(&self, upto: EntryId) {
         self.change(false, None, |index| {
             let membership = index.membership_after_purge(self.stream, upto);
@@ -305,8 +297,8 @@ impl GroupLog {
         });
     }
 
-    /// Drops all entries; the log goes on after this one, which it does not hold (L7). What is
-    /// dropped stays on the disk until a purge at or above it.
+    /// Drops all entries and continues the log after `after`, which it does not hold (L7). The dropped entries stay on
+    /// disk until a purge at or above `after`.
     pub fn reset(&self, after: EntryId, done: Completion) {
         self.change(false, Some(done), |index| {
             let membership = index.membership_after_reset(self.stream, after);
@@ -314,10 +306,9 @@ impl GroupLog {
         });
     }
 
-    /// The node's log, which this one is a part of, begins a segment of the newest version of the format, unless
-    /// it has one; later segments have it, too. From then on a program that knows only the version before
-    /// refuses the folder, and says why. This is for what such a program would misunderstand, though it could
-    /// read it. `done` is called when that is durable.
+    /// Upgrades the node's whole log to the newest format version, starting a new segment if necessary. Older releases
+    /// then refuse to open the directory and report why. Call this before writing data that they could read but would
+    /// misinterpret. `done` is called when the upgrade is durable.
     pub fn raise_version(&self, done: Completion) {
         self.submit(false, Some(done), |state| {
             state.version = NEWEST_VERSION;
@@ -325,32 +316,34 @@ impl GroupLog {
         });
     }
 
-    /// Consecutive entries from `range.start`, as many as are held and no more than about
-    /// `max_bytes`, but at least one if the first is held. May block on the disk.
+    /// Reads consecutive entries from `range.start`, up to about `max_bytes`, but at least one if the first is stored.
+    /// May block on disk I/O.
     ///
     /// # Errors
-    /// When the log cannot be used, the disk fails, or an entry on it fails its check; the replica
-    /// is then damaged.
+    /// If the log is unusable, on an I/O error, or if an entry fails verification. The last case marks the replica
+    /// corrupt.
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, WalError> {
-        let (picked, segments) = {
+        let (selected, segments) = {
             let state = self.shared.state.lock();
             state.check(self.stream)?;
-            let picked = state.index.pick(self.stream, range, max_bytes);
+            let selected = state.index.select(self.stream, range, max_bytes);
             let mut segments = BTreeMap::new();
-            for Picked { source, .. } in &picked {
-                if let Source::Disk(place) = source
-                    && let Some(segment) = state.segments.get(&place.segment)
+            for SelectedEntry { source, .. } in &selected {
+                if let Source::Disk(location) = source
+                    && let Some(segment) = state.segments.get(&location.segment)
                 {
-                    segments.insert(place.segment, Arc::clone(segment));
+                    segments.insert(location.segment, Arc::clone(segment));
                 }
             }
-            (picked, segments)
+            (selected, segments)
         };
-        let mut entries = Vec::with_capacity(picked.len());
-        for Picked { id, membership, source } in picked {
+        let mut entries = Vec::with_capacity(selected.len());
+        for SelectedEntry { id, membership, source } in selected {
             let payload = match source {
                 Source::Memory(payload) => Some(payload),
-                Source::Disk(place) => self.read(segments.get(&place.segment), id, place)?,
+                Source::Disk(location) => {
+                    self.read(segments.get(&location.segment), id, location)?
+                }
             };
             let Some(payload) = payload else { break };
             entries.push(Entry { id, membership, payload });
@@ -358,14 +351,14 @@ impl GroupLog {
         Ok(entries)
     }
 
-    /// The payload of an entry on the disk; `None` when the entry is held no more.
+    /// Reads an entry's payload from disk. Returns `None` if the entry has since been dropped.
     fn read(
         &self,
         segment: Option<&Arc<Segment>>,
         id: EntryId,
-        place: Place,
+        location: Location,
     ) -> Result<Option<Bytes>, WalError> {
-        let read = segment.map(|segment| segment.read(self.stream, id, place));
+        let read = segment.map(|segment| segment.read(self.stream, id, location));
         match read.unwrap_or(Err(ReadError::Wrong)) {
             Ok(payload) => Ok(Some(payload)),
             Err(ReadError::Disk(error)) => {
@@ -373,55 +366,55 @@ impl GroupLog {
             }
             Err(ReadError::Wrong) => {
                 let mut state = self.shared.state.lock();
-                if state.index.is_at(self.stream, id, place) {
-                    return Err(self.damaged(&mut state, id, place));
+                if state.index.is_at(self.stream, id, location) {
+                    return Err(self.damaged(&mut state, id, location));
                 }
-                // Purged or truncated meanwhile, and its segment recycled.
+                // The entry was purged or truncated concurrently, and its segment was recycled.
                 Ok(None)
             }
         }
     }
 
-    /// The identity of the entry at `index`, if it is held or the last one purged.
+    /// The id of the entry at `index`, if it is stored or is the last purged entry.
     #[must_use]
     pub fn id_at(&self, index: u64) -> Option<EntryId> {
         self.shared.state.lock().index.id_at(self.stream, index)
     }
 
-    /// What has been queued, durable or not.
+    /// The hard state, including changes that are queued but not yet durable.
     #[must_use]
     pub fn state(&self) -> LogState {
         let state = self.shared.state.lock();
         state.index.ledger.streams.get(&self.stream).cloned().unwrap_or_default()
     }
 
-    /// Whether the entries that are held take more than `bytes` bytes, with their records where these
-    /// are written. Looks at no more entries than it must, under the lock of the log.
+    /// Whether the stored entries total more than `bytes`, including record overhead for written entries. Holds the
+    /// log's lock, but stops as soon as the limit is exceeded.
     #[must_use]
     pub fn is_larger_than(&self, bytes: u64) -> bool {
         self.shared.state.lock().index.is_larger_than(self.stream, bytes)
     }
 
-    /// Whether entries that a reset has dropped are kept until a purge confirms it (L7).
+    /// Whether entries dropped by a reset are still retained, waiting for a purge to confirm the reset (L7).
     #[must_use]
     pub fn keeps_dropped(&self) -> bool {
         self.shared.state.lock().index.keeps_dropped(self.stream)
     }
 
-    /// The index of the last entry that lies in a segment below this one, if any does.
+    /// The index of the last entry in a segment older than `segment`.
     #[must_use]
     pub fn last_below(&self, segment: u64) -> Option<u64> {
         self.shared.state.lock().index.last_below(self.stream, segment)
     }
 
-    /// The membership entries that are held, oldest first. [`LogState::membership`] is the last of
-    /// them; when there are none, it names one that is held no more.
+    /// The stored membership entries, oldest first. [`LogState::membership`] is the last of them or, if there are none,
+    /// an entry that has been dropped.
     #[must_use]
     pub fn memberships(&self) -> Vec<EntryId> {
         self.shared.state.lock().index.memberships(self.stream)
     }
 
-    /// What [`LogState::membership`] would be without the entries that are held.
+    /// The value that [`LogState::membership`] would have without the stored entries.
     #[cfg(test)]
     pub(crate) fn membership_below(&self) -> Option<EntryId> {
         self.shared.state.lock().index.membership_after_truncate(self.stream, None)
@@ -440,7 +433,7 @@ impl GroupLog {
     ) {
         self.submit(can_wait, done, |state| {
             let change = change(&state.index);
-            state.take_over(self.stream, [(change, Bytes::new())])
+            state.apply_changes(self.stream, [(change, Bytes::new())])
         });
     }
 
@@ -456,17 +449,17 @@ impl GroupLog {
         });
     }
 
-    /// An acknowledged entry is unreadable: the replica is damaged from now on, and on record.
-    fn damaged(&self, state: &mut State, id: EntryId, place: Place) -> WalError {
+    /// Marks the replica corrupt because an acknowledged entry is unreadable, and queues a record of that.
+    fn damaged(&self, state: &mut State, id: EntryId, location: Location) -> WalError {
         let damage = Damage {
-            file: file_name(place.segment),
-            offset: sectors_of(place.at, 1).start,
+            file: file_name(location.segment),
+            offset: sectors_of(location.at, 1).start,
             reason: format!("entry {id} fails its check"),
         };
         let Damage { file, offset, reason } = &damage;
-        tracing::error!(stream = %self.stream, %file, offset, %reason, "the log is damaged");
+        tracing::error!(stream = %self.stream, %file, offset, %reason, "the log is corrupt");
         let change = Change::Damaged(damage.clone());
-        if let Ok(records) = state.take_over(self.stream, [(change, Bytes::new())]) {
+        if let Ok(records) = state.apply_changes(self.stream, [(change, Bytes::new())]) {
             state.queue.push(Request { records, done: None });
         }
         WalError::damaged(damage)

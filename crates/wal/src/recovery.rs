@@ -1,23 +1,22 @@
-//! The meaning of the bytes on the disk: which batches count, which are torn, which are damaged, and
-//! what the log holds therefore. Pure: bytes in, an index and a [`Resume`] out.
+//! Recovery: classifies batches as valid, torn or corrupt, and rebuilds the log's state. It takes file contents,
+//! returns an index and a [`Resume`], and writes nothing.
 //!
-//! Segments are looked at from the newest to the oldest ([`Survey::add`]), because a batch is
-//! judged by what later ones say about it: their durable marks (L3) and their seals (L2). Then all
-//! that counts is replayed, from the oldest to the newest ([`Survey::finish`]). Records of the first look are kept as
-//! long as they are few; segments with more are read once more, one at a time. An outline may stand for a segment
-//! about which nothing is left to judge ([`Survey::add_outlined`]).
+//! The first pass scans segments newest first ([`Scanner::add`]), because the durable marks (L3) and seals (L2) of
+//! later batches determine how earlier ones are classified. The second pass replays everything valid, oldest first
+//! ([`Scanner::finish`]). Records from the first pass are cached up to a limit; the remaining segments are reread one
+//! at a time. A segment that is sealed and known to be durable may be read from its index instead
+//! ([`Scanner::add_from_index`]).
 //!
 //! Invariants:
-//! - L2: nothing at or behind a seal counts; a file without a header is ignored only when nothing
-//!   says that it held something and it provably never had a header; what lies above the highest
-//!   durable mark is handed out to be written again;
-//! - L3: a batch is cut off only when no durable mark covers it and a sector proves that it was
-//!   never written whole; with it goes all that follows in its segment;
-//! - L4: everything else that fails a check is damage, of the replicas that a readable manifest
-//!   names, else of all; the hard state in a readable manifest, votes above all, is adopted.
+//! - L2: bytes at or after a seal are ignored. A file without a header is ignored only if no mark or seal refers to it
+//!   and it provably never had a header. Records above the highest durable mark are returned for rewriting.
+//! - L3: a batch is discarded as torn only if no durable mark covers it and one of its sectors was provably never
+//!   written. The rest of its segment is discarded with it.
+//! - L4: any other failed check is corruption. It affects the replicas listed in a readable manifest, or otherwise all
+//!   replicas. The hard state in a readable manifest, especially the votes, is still applied.
 //!
-//! On failure: damage is a result, not an error; it stops the replicas that it concerns. Only a
-//! header of an unknown version stops the node.
+//! Corruption is reported as a result, not as an error, and stops only the affected replicas. A header with an unknown
+//! version stops the node.
 
 mod parts;
 
@@ -27,55 +26,55 @@ use self::parts::{Bad, Part, examine, scan};
 use crate::format::batch::{Batch, Manifest, Seal};
 use crate::format::record::Change;
 use crate::format::{
-    BLOCK, BadHeader, HEADER_BYTES, Header, NEWEST_VERSION, Place, Position, file_name, outline,
+    BLOCK, BadHeader, HEADER_BYTES, Header, Location, NEWEST_VERSION, Position, file_name,
+    segment_index,
 };
 use crate::index::Index;
 use crate::ledger::Ledger;
 use crate::weaken::{Weaken, Weakened};
 use crate::{Damage, StreamId, WalError};
 
-/// Bytes of batches in a last segment that are written again, though they are known to be durable.
-const TAKEN_UP_MOST: u64 = 1 << 20;
+/// A last segment with at most this many bytes of batches is rewritten entirely, even if they are known to be durable.
+const MAX_REWRITE_BYTES: u64 = 1 << 20;
 
-/// Records that are kept from the first look at the segments: some 20 MB. Few in tests, so that they take both ways.
-const RECORDS_KEPT: usize = if cfg!(test) { 12 } else { 100_000 };
+/// Maximum number of records cached from the first pass, about 20 MB. Small in tests, to exercise both paths.
+const MAX_CACHED_RECORDS: usize = if cfg!(test) { 12 } else { 100_000 };
 
-/// The files of a log.
+/// Read access to the log's files.
 pub(crate) trait Files {
-    /// All bytes of a segment.
     fn segment(&self, number: u64) -> Result<Vec<u8>, WalError>;
-    /// The blocks of a segment's header and the length of its file, if they can be read.
+    /// Reads a segment's header blocks and file length, or returns `None` on any error.
     fn header(&self, number: u64) -> Option<(Vec<u8>, u64)>;
-    /// All bytes of a segment's outline, if they can be read.
-    fn outline(&self, number: u64) -> Option<Vec<u8>>;
+    /// Reads a segment's index, or returns `None` on any error.
+    fn segment_index(&self, number: u64) -> Option<Vec<u8>>;
 }
 
-/// The parts of a sealed segment as its outline tells them, if that is sound.
-fn outlined(files: &impl Files, header: &Header, seal: &Seal) -> Option<Vec<Part>> {
-    let batches = outline::decode(header, seal, &files.outline(header.number)?)?;
-    Some(batches.into_iter().map(Part::Whole).collect())
+/// Loads the parts of a sealed segment from its index, if the index is valid.
+fn indexed(files: &impl Files, header: &Header, seal: &Seal) -> Option<Vec<Part>> {
+    let batches = segment_index::decode(header, seal, &files.segment_index(header.number)?)?;
+    Some(batches.into_iter().map(Part::Intact).collect())
 }
 
-/// A segment that counts.
+/// A segment that is part of the recovered log.
 #[derive(Debug)]
 struct Recovered {
     header: Header,
     parts: Vec<Part>,
-    /// The parts that are whole have lost their records.
-    is_emptied: bool,
-    /// Its seal, if the parts are those of its outline.
-    outlined_by: Option<Seal>,
-    /// Bytes of the file that were looked at; those that it lacks were taken for zeros.
+    /// The records of the intact parts were dropped to save memory and must be reread.
+    records_dropped: bool,
+    /// The segment's seal, if the parts came from its index.
+    index_seal: Option<Seal>,
+    /// The number of bytes scanned. Bytes missing from the file were treated as zeros.
     until: u64,
 }
 
 impl Recovered {
-    /// Visits the parts with their records. A batch that does not read any more is damaged.
+    /// Visits each part with its records. A batch that fails on rereading is treated as corrupt.
     fn visit(&self, files: &impl Files, mut visit: impl FnMut(&Part)) -> Result<(), WalError> {
-        if !self.is_emptied {
+        if !self.records_dropped {
             self.parts.iter().for_each(visit);
         } else if let Some(parts) =
-            self.outlined_by.and_then(|seal| outlined(files, &self.header, &seal))
+            self.index_seal.and_then(|seal| indexed(files, &self.header, &seal))
         {
             parts.iter().for_each(visit);
         } else {
@@ -89,123 +88,120 @@ impl Recovered {
     }
 
     fn read(&self, data: &[u8], part: &Part) -> Option<Part> {
-        let Part::Whole(batch) = part else { return None };
+        let Part::Intact(batch) = part else { return None };
         let offset = batch.head.offset;
         Some(match Batch::read(&self.header, data, offset) {
-            Some(batch) => Part::Whole(batch),
+            Some(batch) => Part::Intact(batch),
             None => Part::Bad(examine(&self.header, data, offset, self.until)),
         })
     }
 }
 
-/// What the names and headers of segment files say.
-enum Birth {
-    Born(Header),
-    Unborn,
+/// The state of a segment file's header.
+enum HeaderState {
+    Valid(Header),
+    Uninitialised,
     Unreadable,
 }
 
-fn birth(number: u64, data: &[u8]) -> Result<Birth, UnknownVersion> {
-    let mut unborn = true;
+fn read_header(number: u64, data: &[u8]) -> Result<HeaderState, UnknownVersion> {
+    let mut uninitialised = true;
     for copy in 0..HEADER_BYTES / BLOCK {
         let start = (copy * BLOCK) as usize;
         let mut block: Vec<u8> = data.iter().skip(start).take(BLOCK as usize).copied().collect();
-        // A file may be shorter when the power went while it was made.
+        // The file may be short if power was lost during its creation.
         block.resize(BLOCK as usize, 0);
         match Header::decode(&block) {
-            Ok(header) if header.number == number => return Ok(Birth::Born(header)),
+            Ok(header) if header.number == number => return Ok(HeaderState::Valid(header)),
             Ok(header) if header.number < number => {}
             Err(BadHeader::Version(version)) => {
                 return Err(UnknownVersion { file: file_name(number), version });
             }
             Ok(_) | Err(BadHeader::Unreadable) => {
-                unborn &= block.iter().all(|byte| *byte == 0);
+                uninitialised &= block.iter().all(|byte| *byte == 0);
             }
         }
     }
-    Ok(if unborn { Birth::Unborn } else { Birth::Unreadable })
+    Ok(if uninitialised { HeaderState::Uninitialised } else { HeaderState::Unreadable })
 }
 
-/// Whether the bytes of a sealed segment have a header, and only whole batches up to `end`.
-pub(crate) fn is_sound(header: &Header, data: &[u8], end: u64) -> bool {
+/// Whether a sealed segment has a valid header and only intact batches up to `end`.
+pub(crate) fn is_intact(header: &Header, data: &[u8], end: u64) -> bool {
     data.len() as u64 >= end
-        && matches!(birth(header.number, data), Ok(Birth::Born(_)))
-        && scan(header, data, end).iter().all(|part| matches!(part, Part::Whole(_)))
+        && matches!(read_header(header.number, data), Ok(HeaderState::Valid(_)))
+        && scan(header, data, end).iter().all(|part| matches!(part, Part::Intact(_)))
 }
 
-/// A segment of a later program.
+/// A segment written by a newer release.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{file} has format version {version}, and this program knows none above {NEWEST_VERSION}: the folder was used \
-     by a newer program, which alone can open it"
+    "{file} has format version {version}, but this release supports at most version {NEWEST_VERSION}: open the \
+        directory with the newer release that wrote it"
 )]
 pub(crate) struct UnknownVersion {
     file: String,
     version: u8,
 }
 
-/// A record that is to be written again, and where its payload is, if it has one.
+/// A record to rewrite, and the location of its payload if it has one.
 #[derive(Debug)]
-pub(crate) struct Again {
+pub(crate) struct Rewrite {
     pub(crate) stream: StreamId,
     pub(crate) change: Change,
-    pub(crate) payload: Option<Place>,
+    pub(crate) payload: Option<Location>,
 }
 
-/// A segment that counts for nothing once the next one is durable. It must then go before any newer
-/// one does: what says that it counts for nothing lies there.
+/// A segment that becomes obsolete once the next one is durable. It must be removed before any newer segment, because
+/// the seal that voids it is stored in a newer one.
 #[derive(Debug)]
 pub(crate) struct Void {
     pub(crate) number: u64,
     pub(crate) has_damage: bool,
 }
 
-/// How the writer goes on.
+/// The state from which the writer resumes.
 #[derive(Debug)]
 pub(crate) struct Resume {
-    /// The hard state at the durable mark; `again` leads from there to what the index holds.
+    /// The hard state at the durable mark. Applying `rewrites` to it gives the index's state.
     pub(crate) ledger: Ledger,
-    pub(crate) again: Vec<Again>,
-    /// Up to here the log is known to be durable.
+    pub(crate) rewrites: Vec<Rewrite>,
     pub(crate) mark: Position,
-    /// What the next segment must seal.
     pub(crate) seals: Vec<Seal>,
-    /// Where the content of each segment that counts ends.
+    /// The end offset of each recovered segment's content.
     pub(crate) ends: BTreeMap<u64, u64>,
     pub(crate) void: Vec<Void>,
-    /// The highest number ever used.
+    /// The highest segment number ever used.
     pub(crate) newest: u64,
-    /// Where the log ends (see [`crate::Wal::recovered_end`]).
+    /// The end of the log (see [`crate::Wal::recovered_end`]).
     pub(crate) end: Position,
 }
 
-/// Gathers what the segments say, newest first.
+/// The first pass of recovery, which scans segments newest first.
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct Scanner {
     weakened: Weakened,
     segments: Vec<Recovered>,
-    /// In `segments`.
-    records_kept: usize,
+    /// Number of records cached in `segments`.
+    cached_records: usize,
     seals: BTreeMap<u64, Seal>,
-    /// Segments that hold something, as a durable mark or a seal says.
+    /// Segments that a durable mark or a seal refers to, and that must therefore have content.
     named: BTreeSet<u64>,
-    /// The highest durable mark so far.
     mark: Position,
-    /// Files that were never segments, and segments that count for nothing as a seal says.
+    /// Uninitialised files, and segments voided by a seal.
     void: Vec<u64>,
     newest: u64,
-    /// Where the newest segment ends that counts or has lost its header.
+    /// The end of the newest segment that is valid or has lost its header.
     end: Position,
-    /// Damage that may concern any replica born up to the segment with this number.
+    /// Corruption that may affect any replica created up to the given segment.
     lost: Vec<(u64, Damage)>,
 }
 
-impl Survey {
+impl Scanner {
     pub(crate) fn new(weakened: Weakened) -> Self {
         Self {
             weakened,
             segments: Vec::new(),
-            records_kept: 0,
+            cached_records: 0,
             seals: BTreeMap::new(),
             named: BTreeSet::new(),
             mark: Position::default(),
@@ -216,10 +212,10 @@ impl Survey {
         }
     }
 
-    /// Looks at one file; its header if it is a segment that counts. Numbers descend.
+    /// Scans one file, and returns its header if it is a valid segment. Call this in descending order of number.
     ///
     /// # Errors
-    /// When the file was written by a later program.
+    /// If the file was written by a newer release.
     pub(crate) fn add(
         &mut self,
         number: u64,
@@ -231,36 +227,37 @@ impl Survey {
             self.void.push(number);
             return Ok(None);
         }
-        let header = match birth(number, &data)? {
-            Birth::Born(header) => header,
-            Birth::Unborn if !self.named.contains(&number) => {
+        let header = match read_header(number, &data)? {
+            HeaderState::Valid(header) => header,
+            HeaderState::Uninitialised if !self.named.contains(&number) => {
                 self.void.push(number);
                 return Ok(None);
             }
-            Birth::Unborn | Birth::Unreadable => {
-                self.lose(number, 0, "both copies of the segment's header are unreadable");
-                self.reach(number, data.len() as u64);
+            HeaderState::Uninitialised | HeaderState::Unreadable => {
+                self.record_loss(number, 0, "both copies of the segment's header are unreadable");
+                self.extend_end(number, data.len() as u64);
                 return Ok(None);
             }
         };
 
         let until = seal.map_or(data.len() as u64 / BLOCK * BLOCK, |seal| seal.end);
         if data.len() < until as usize {
-            // The missing bytes fail every check, and the seal covers them.
+            // The missing bytes fail every check and are below the seal, so they count as corruption.
             data.resize(until as usize, 0);
         }
         let mut parts = scan(&header, &data, until);
         if let Some(seal) = seal {
-            self.compare(&seal, &parts);
+            self.verify_seal(&seal, &parts);
         }
-        self.cut_torn(number, seal, &mut parts);
+        self.discard_torn(number, seal, &mut parts);
         self.keep(header, parts, until, None);
         Ok(Some(header))
     }
 
-    /// As [`Survey::add`], without reading the batches; also returns the length of the file. `None`, and nothing has
-    /// changed, unless the segment is sealed, lies wholly below the durable mark, and has a sound header and outline.
-    pub(crate) fn add_outlined(
+    /// Like [`Scanner::add`], but reads the segment's index instead of its batches, and also returns the file length.
+    /// Returns `None` without changing anything unless the segment is sealed, is entirely below the durable mark, and
+    /// has a valid header and index.
+    pub(crate) fn add_from_index(
         &mut self,
         number: u64,
         files: &impl Files,
@@ -268,20 +265,14 @@ impl Survey {
         let is_durable = |seal: &Seal| self.mark >= Position { segment: number, offset: seal.end };
         let seal = self.seals.get(&number).copied().filter(is_durable)?;
         let (blocks, len) = files.header(number).filter(|(_, len)| *len >= seal.end)?;
-        let Ok(Birth::Born(header)) = birth(number, &blocks) else { return None };
-        self.keep(header, outlined(files, &header, &seal)?, seal.end, Some(seal));
+        let Ok(HeaderState::Valid(header)) = read_header(number, &blocks) else { return None };
+        self.keep(header, indexed(files, &header, &seal)?, seal.end, Some(seal));
         Some((header, len))
     }
 
-    /// Takes note of a segment that counts, and of what it says about older ones.
-    fn keep(
-        &mut self,
-        header: Header,
-        mut parts: Vec<Part>,
-        until: u64,
-        outlined_by: Option<Seal>,
-    ) {
-        self.reach(header.number, parts.last().map_or(HEADER_BYTES, Part::end));
+    /// Adds a valid segment and collects its marks and seals for older segments.
+    fn keep(&mut self, header: Header, mut parts: Vec<Part>, until: u64, index_seal: Option<Seal>) {
+        self.extend_end(header.number, parts.last().map_or(HEADER_BYTES, Part::end));
         for part in &parts {
             self.named.extend(part.mark().map(|mark| mark.segment));
             for seal in part.manifest().into_iter().flat_map(|manifest| &manifest.seals) {
@@ -292,27 +283,27 @@ impl Survey {
             }
         }
         let records = |part: &Part| match part {
-            Part::Whole(batch) => batch.records.len(),
+            Part::Intact(batch) => batch.records.len(),
             Part::Bad(_) => 0,
         };
         let records = parts.iter().map(records).sum::<usize>();
-        let is_emptied = self.records_kept + records > RECORDS_KEPT;
-        if is_emptied {
-            let emptied = |part| match part {
-                Part::Whole(batch) => Part::Whole(batch.emptied()),
+        let records_dropped = self.cached_records + records > MAX_CACHED_RECORDS;
+        if records_dropped {
+            let without_records = |part| match part {
+                Part::Intact(batch) => Part::Intact(batch.without_records()),
                 bad @ Part::Bad(_) => bad,
             };
-            parts = parts.into_iter().map(emptied).collect();
+            parts = parts.into_iter().map(without_records).collect();
         } else {
-            self.records_kept += records;
+            self.cached_records += records;
         }
-        self.segments.push(Recovered { header, parts, is_emptied, outlined_by, until });
+        self.segments.push(Recovered { header, parts, records_dropped, index_seal, until });
     }
 
-    /// Drops the first torn part and all that follows it (L3).
-    fn cut_torn(&mut self, number: u64, seal: Option<Seal>, parts: &mut Vec<Part>) {
-        // What is sealed was durable before the seal was written. That is no mark of the log: the
-        // batch with the seal may itself lie above the highest one.
+    /// Discards the first torn part and everything after it (L3).
+    fn discard_torn(&mut self, number: u64, seal: Option<Seal>, parts: &mut Vec<Part>) {
+        // Sealed data was durable before the seal was written. The seal still does not advance the durable mark,
+        // because the batch that contains it may itself be above the highest mark.
         let sealed = seal.map_or(0, |seal| seal.end);
         let mut keep = parts.len();
         for (nth, part) in parts.iter().enumerate().rev() {
@@ -320,9 +311,9 @@ impl Survey {
                 let position = Position { segment: number, offset: bad.offset };
                 let covered = (self.mark > position || sealed > bad.offset)
                     && !self.weakened.is(Weaken::IgnoreMarks);
-                let proved = bad.has_unwritten || self.weakened.is(Weaken::CutWithoutProof);
+                let proved = bad.has_unwritten || self.weakened.is(Weaken::DiscardWithoutProof);
                 let torn = !covered && proved;
-                if torn || self.weakened.is(Weaken::CutAnyBadBatch) {
+                if torn || self.weakened.is(Weaken::DiscardAnyBadBatch) {
                     keep = nth;
                 }
             }
@@ -331,29 +322,33 @@ impl Survey {
         parts.truncate(keep);
     }
 
-    /// Checks a seal against what it seals.
-    fn compare(&mut self, seal: &Seal, parts: &[Part]) {
-        if let Some(Part::Whole(batch)) = parts.last()
+    /// Verifies that a segment ends with the batch that its seal identifies.
+    fn verify_seal(&mut self, seal: &Seal, parts: &[Part]) {
+        if let Some(Part::Intact(batch)) = parts.last()
             && batch.checksum != seal.checksum
         {
-            self.lose(seal.segment, batch.head.offset, "the last batch is not the sealed one");
+            self.record_loss(
+                seal.segment,
+                batch.head.offset,
+                "the last batch is not the sealed one",
+            );
         }
     }
 
-    /// The log goes at least to here.
-    fn reach(&mut self, segment: u64, offset: u64) {
+    /// Advances the end of the log to at least this position.
+    fn extend_end(&mut self, segment: u64, offset: u64) {
         self.end = self.end.max(Position { segment, offset });
     }
 
-    fn lose(&mut self, number: u64, offset: u64, reason: &str) {
+    fn record_loss(&mut self, number: u64, offset: u64, reason: &str) {
         let damage = Damage { file: file_name(number), offset, reason: reason.to_owned() };
         self.lost.push((number, damage));
     }
 
-    /// Replays all that counts into `index`, which is empty.
+    /// Replays all recovered segments into `index`, which must be empty.
     ///
     /// # Errors
-    /// When a file does not open any more.
+    /// If a segment cannot be reread.
     pub(crate) fn finish(
         mut self,
         index: Index,
@@ -361,27 +356,27 @@ impl Survey {
     ) -> Result<(Index, Resume), WalError> {
         self.segments.reverse();
         if let Some(oldest) = self.segments.first().map(|segment| segment.header.number) {
-            // Segments are reclaimed oldest first: none may be missing in between.
-            let born: BTreeSet<u64> = self.segments.iter().map(|s| s.header.number).collect();
+            // Segments are reclaimed oldest first, so a gap means that one was lost.
+            let present: BTreeSet<u64> = self.segments.iter().map(|s| s.header.number).collect();
             let missing: Vec<u64> = self.named.range(oldest..).copied().collect();
-            for number in missing.into_iter().filter(|number| !born.contains(number)) {
-                self.lose(number, 0, "the segment is missing");
+            for number in missing.into_iter().filter(|number| !present.contains(number)) {
+                self.record_loss(number, 0, "the segment is missing");
             }
         }
 
-        if self.weakened.is(Weaken::BelievePageCache)
+        if self.weakened.is(Weaken::TrustPageCache)
             && let Some(Recovered { header, parts, .. }) = self.segments.last()
         {
             let end = parts.last().map_or(HEADER_BYTES, Part::end);
             self.mark = Position { segment: header.number, offset: end };
         }
 
-        if !self.weakened.is(Weaken::BelievePageCache) {
-            self.take_up_last();
+        if !self.weakened.is(Weaken::TrustPageCache) {
+            self.rewrite_small_last_segment();
         }
 
         let mut replay =
-            Replay { index, at_mark: None, again: Vec::new(), weakened: self.weakened };
+            Replay { index, at_mark: None, rewrites: Vec::new(), weakened: self.weakened };
         let mut ends = BTreeMap::new();
         self.lost.sort_by_key(|(number, _)| *number);
         let mut lost = self.lost.iter().peekable();
@@ -415,7 +410,7 @@ impl Survey {
             void.map(|number| Void { number, has_damage: self.has_damage(number) }).collect();
         let resume = Resume {
             ledger: replay.at_mark.unwrap_or_default(),
-            again: replay.again,
+            rewrites: replay.rewrites,
             mark: self.mark,
             seals,
             ends,
@@ -426,13 +421,13 @@ impl Survey {
         Ok((replay.index, resume))
     }
 
-    /// A last segment with little in it is written again as a whole, as if no mark covered it, and goes: otherwise
-    /// each start would leave one.
-    fn take_up_last(&mut self) {
+    /// Lowers the durable mark so that a small last segment is rewritten entirely and then removed. Otherwise every
+    /// restart would leave one more segment behind.
+    fn rewrite_small_last_segment(&mut self) {
         let Some((last, before)) = self.segments.split_last() else { return };
         let end = |segment: &Recovered| segment.parts.last().map_or(HEADER_BYTES, Part::end);
-        let is_whole = last.parts.iter().all(|part| matches!(part, Part::Whole(_)));
-        if is_whole && self.lost.is_empty() && end(last) - HEADER_BYTES <= TAKEN_UP_MOST {
+        let is_whole = last.parts.iter().all(|part| matches!(part, Part::Intact(_)));
+        if is_whole && self.lost.is_empty() && end(last) - HEADER_BYTES <= MAX_REWRITE_BYTES {
             let before = before.last().map_or(Position::default(), |segment| Position {
                 segment: segment.header.number,
                 offset: end(segment),
@@ -446,19 +441,19 @@ impl Survey {
         segments.any(|s| s.parts.iter().any(|part| matches!(part, Part::Bad(_))))
     }
 
-    /// The segment of the mark ends there; what newer ones hold is written again. Seals in batches
-    /// above the mark are thereby repeated: those batches sealed what is at or above their own
-    /// marks, and none of these is higher.
+    /// Seals the mark's segment at the mark and voids all newer segments, whose contents are rewritten. This also
+    /// covers the seals in batches above the mark: those batches sealed only data at or above their own marks, and none
+    /// of those marks is higher.
     fn seals_from_mark(&self) -> Vec<Seal> {
         let newer = self.segments.iter().filter(|s| s.header.number >= self.mark.segment);
         let seal = |segment: &Recovered| {
             let number = segment.header.number;
             let end = if number == self.mark.segment { self.mark.offset } else { HEADER_BYTES };
             let last = segment.parts.iter().find_map(|part| match part {
-                Part::Whole(batch) if batch.head.end() == end => Some(batch.checksum),
+                Part::Intact(batch) if batch.head.end() == end => Some(batch.checksum),
                 _ => None,
             });
-            // A last batch that does not read now may read the next time: it has a seal that knows it.
+            // If the last batch is unreadable now, it may be readable next time, so keep the existing seal's checksum.
             let known = self.seals.get(&number).filter(|seal| seal.end == end);
             let checksum = last.or(known.map(|seal| seal.checksum)).unwrap_or(0);
             Seal { segment: number, end, checksum }
@@ -468,12 +463,12 @@ impl Survey {
     }
 }
 
-/// Folds parts into the index, oldest first.
+/// The second pass of recovery, which applies parts to the index oldest first.
 struct Replay {
     index: Index,
-    /// The hard state where the durable mark was passed.
+    /// The hard state at the durable mark, once replay has reached it.
     at_mark: Option<Ledger>,
-    again: Vec<Again>,
+    rewrites: Vec<Rewrite>,
     weakened: Weakened,
 }
 
@@ -488,16 +483,16 @@ impl Replay {
         let spot =
             |reason: String| Damage { file: file_name(number), offset: part.offset(), reason };
         match part {
-            Part::Whole(batch) => {
+            Part::Intact(batch) => {
                 for record in &batch.records {
-                    let applied = self.apply(record.stream, &record.change, Some(record.place));
+                    let applied = self.apply(record.stream, &record.change, Some(record.location));
                     if let Err(reason) = applied {
                         self.damage(record.stream, spot(reason));
                     }
                 }
             }
             Part::Bad(Bad { manifest: Some(manifest), .. }) => {
-                self.named(manifest, &spot("a batch fails its check".to_owned()));
+                self.damage_listed(manifest, &spot("a batch fails its check".to_owned()));
             }
             Part::Bad(_) => {
                 self.damage_all(&spot("a batch and its manifests are unreadable".to_owned()));
@@ -505,8 +500,8 @@ impl Replay {
         }
     }
 
-    /// A damaged batch that still tells whom it concerns (L4).
-    fn named(&mut self, manifest: &Manifest, damage: &Damage) {
+    /// Handles a corrupt batch whose manifest is readable (L4).
+    fn damage_listed(&mut self, manifest: &Manifest, damage: &Damage) {
         for item in &manifest.items {
             if self.index.ledger.tombstones.contains(&item.stream) {
                 continue;
@@ -517,17 +512,17 @@ impl Replay {
             if item.stream == StreamId::NODE || self.weakened.is(Weaken::IgnoreManifests) {
                 continue;
             }
-            // Of a damaged log, only the vote is taken over.
+            // For a corrupt log, only the vote is applied.
             let state = Change::State(item.state.clone());
             if let Err(reason) = self.apply(item.stream, &state, None) {
                 self.damage(item.stream, Damage { reason, ..damage.clone() });
-                // Cannot fail: the log is damaged now.
+                // Cannot fail, because the log is now marked corrupt.
                 let _ = self.apply(item.stream, &state, None);
             }
         }
     }
 
-    /// Damage that may concern any replica that was born so far, also ones that nobody knows.
+    /// Marks every replica created so far as corrupt, including unknown ones.
     fn damage_all(&mut self, damage: &Damage) {
         let known: Vec<StreamId> = self.index.ledger.streams.keys().copied().collect();
         for stream in known.into_iter().chain([StreamId::NODE]) {
@@ -538,9 +533,9 @@ impl Replay {
     fn damage(&mut self, stream: StreamId, damage: Damage) {
         if !self.index.ledger.damage.contains_key(&stream) {
             let Damage { file, offset, reason } = &damage;
-            tracing::error!(%stream, %file, offset, %reason, "the log is damaged");
+            tracing::error!(%stream, %file, offset, %reason, "the log is corrupt");
         }
-        // Cannot fail: damage fits any state.
+        // Cannot fail, because a corruption mark is valid in any state.
         let _ = self.apply(stream, &Change::Damaged(damage), None);
     }
 
@@ -548,19 +543,19 @@ impl Replay {
         &mut self,
         stream: StreamId,
         change: &Change,
-        place: Option<Place>,
+        location: Option<Location>,
     ) -> Result<(), String> {
-        self.index.apply(stream, change, None, place)?;
+        self.index.apply(stream, change, None, location)?;
         let ignored = self.index.ledger.damage.contains_key(&stream)
             && matches!(change, Change::Entry { .. });
         if self.at_mark.is_some() && !ignored {
-            let payload = place.filter(|_| matches!(change, Change::Entry { .. }));
-            self.again.push(Again { stream, change: change.clone(), payload });
+            let payload = location.filter(|_| matches!(change, Change::Entry { .. }));
+            self.rewrites.push(Rewrite { stream, change: change.clone(), payload });
         }
         Ok(())
     }
 
-    /// Entries that are missing at the front can be told only when all purges have been seen.
+    /// Detects entries missing at the start of a log, which is possible only after all purges have been replayed.
     fn find_gaps(&mut self, oldest: &str) {
         for (stream, reason) in self.index.gaps() {
             self.damage(stream, Damage { file: oldest.to_owned(), offset: 0, reason });

@@ -1,12 +1,12 @@
-//! Segment files: made, recycled, read and removed here; what is in them is `format`'s business.
+//! Creates, recycles, reads and removes segment files. Their contents are defined in `format`.
 //!
 //! Invariants (L2):
-//! - a segment's header is durable, in both copies, before its first batch is written;
-//! - whatever a header does not vouch for holds zeros, or the tags of the one life before: the rest
-//!   of a recycled file that this life did not write is zeroed, durably, before its name changes;
-//! - the name changes, durably, before the header does.
+//! - Both copies of a segment's header are durable before its first batch is written.
+//! - Unwritten sectors hold zeros or the tags of the file's previous use. Before a file is renamed for recycling, the
+//!   part that its last use did not write is durably zeroed.
+//! - The rename is durable before the header changes.
 //!
-//! On failure the caller stops for good; a half-made file is unborn for the next recovery.
+//! After a failure the caller stops permanently. The next recovery treats a half-created file as uninitialised.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -17,10 +17,10 @@ use annulus_runtime::{Disk, DiskFile, Open};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::format::outline::{self, Outline};
 use crate::format::record::{Change, Decoded};
+use crate::format::segment_index::{self, SegmentIndex};
 use crate::format::{
-    BLOCK, HEADER_BYTES, Header, Place, Salt, content, file_name, parse_file_name, record,
+    BLOCK, HEADER_BYTES, Header, Location, Salt, content, file_name, parse_file_name, record,
     sectors_of,
 };
 use crate::recovery::Files;
@@ -28,18 +28,17 @@ use crate::spare::{self, Spare};
 use crate::weaken::{Weaken, Weakened};
 use crate::{EntryId, StreamId, WalError};
 
-/// Zeros are written in pieces of this many bytes.
 const ZEROS: usize = 1 << 20;
-/// An outline is shorter than its segment. A longer one than this is not read.
-const OUTLINE_BYTES_MOST: u64 = 128 << 20;
+/// A larger segment index is ignored. An index is always smaller than its segment.
+const MAX_INDEX_BYTES: u64 = 128 << 20;
 
-/// Says what could not be done, as an error.
+/// Returns a function that wraps an I/O error with the action that failed.
 pub(crate) fn failed(action: &'static str) -> impl Fn(io::Error) -> WalError {
     move |error| WalError::Failed { action, reason: error.to_string() }
 }
 
-/// Whether a failed read may tell of the stored bytes: all do that name no other cause.
-fn is_of_medium(error: &io::Error) -> bool {
+/// Whether a read error may indicate bad media. That is assumed unless the error kind names another cause.
+fn is_media_error(error: &io::Error) -> bool {
     !matches!(
         error.kind(),
         ErrorKind::OutOfMemory
@@ -56,45 +55,42 @@ fn is_of_medium(error: &io::Error) -> bool {
     )
 }
 
-/// A segment. Its file is held open only while it is written: a log has many.
+/// A segment file. It is kept open only while it is active, because a log has many segments.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) header: Header,
-    /// The length of the file, bytes.
     pub(crate) len: u64,
-    folder: Arc<Folder>,
+    directory: Arc<Directory>,
     written: Mutex<Option<Arc<dyn DiskFile>>>,
-    /// The end of its content, once it is written no more.
+    /// The end offset of the content, set when the segment is closed.
     end: OnceLock<u64>,
 }
 
-/// Where segments lie.
 #[derive(Debug)]
-struct Folder {
+struct Directory {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
 }
 
-/// Why an entry could not be read back.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     #[error("{0}")]
     Disk(io::Error),
-    #[error("what lies there is not this entry")]
+    #[error("the stored record does not match the expected entry")]
     Wrong,
 }
 
-impl Folder {
+impl Directory {
     fn load(&self, number: u64) -> Result<Vec<u8>, WalError> {
         let path = self.dir.join(file_name(number));
         let file = self.disk.open(&path, Open::Read).map_err(failed("open a segment"))?;
-        let len = file.len().map_err(failed("measure a segment"))?;
+        let len = file.len().map_err(failed("get a segment's length"))?;
         let mut data = vec![0; len as usize];
         if file.read_exact_at(&mut data, 0).is_err() {
-            // A block that the device refuses to read fails every check and proves nothing.
+            // Fill unreadable blocks with 0xff, which fails every check and does not look unwritten.
             for (nth, block) in data.chunks_mut(BLOCK as usize).enumerate() {
                 match file.read_exact_at(block, nth as u64 * BLOCK) {
-                    Err(error) if is_of_medium(&error) => block.fill(0xff),
+                    Err(error) if is_media_error(&error) => block.fill(0xff),
                     read => read.map_err(failed("read a segment"))?,
                 }
             }
@@ -108,63 +104,63 @@ impl Segment {
         file_name(self.header.number)
     }
 
-    /// Its file, opened for this if it is not written.
+    /// Returns the active segment's open file, or opens a closed segment for reading.
     pub(crate) fn file(&self) -> io::Result<Arc<dyn DiskFile>> {
         match &*self.written.lock() {
             Some(file) => Ok(Arc::clone(file)),
-            None => self.folder.disk.open(&self.folder.dir.join(self.name()), Open::Read),
+            None => self.directory.disk.open(&self.directory.dir.join(self.name()), Open::Read),
         }
     }
 
-    /// It is written no more, and its content ends at `end`.
+    /// Closes the segment for writing, with its content ending at `end`.
     pub(crate) fn close(&self, end: u64) {
         *self.written.lock() = None;
         self.end.get_or_init(|| end);
     }
 
-    /// The end of its content; that of its header until it is closed.
+    /// The end offset of the content, or of the header while the segment is active.
     pub(crate) fn end(&self) -> u64 {
         self.end.get().copied().unwrap_or(HEADER_BYTES)
     }
 
-    /// The payload of an entry.
+    /// Reads and verifies an entry's payload.
     pub(crate) fn read(
         &self,
         stream: StreamId,
         id: EntryId,
-        place: Place,
+        location: Location,
     ) -> Result<Bytes, ReadError> {
-        let sectors = sectors_of(place.at, u64::from(place.len));
+        let sectors = sectors_of(location.at, u64::from(location.len));
         let mut bytes = vec![0; (sectors.end - sectors.start) as usize];
         let file = self.file().map_err(|error| match error.kind() {
-            // Removed or recycled meanwhile, or it was taken away.
+            // The segment was removed or recycled concurrently, or deleted externally.
             ErrorKind::NotFound => ReadError::Wrong,
             _ => ReadError::Disk(error),
         })?;
-        // Sectors that the device refuses twice fail their check, as in `Folder::load`.
+        // Retry once. Sectors that are still unreadable count as corrupt, as in `Directory::load`.
         let mut read = || file.read_exact_at(&mut bytes, sectors.start);
         read().or_else(|_| read()).map_err(|error| {
-            if is_of_medium(&error) { ReadError::Wrong } else { ReadError::Disk(error) }
+            if is_media_error(&error) { ReadError::Wrong } else { ReadError::Disk(error) }
         })?;
-        self.payload(&bytes, stream, id, place)
+        self.payload(&bytes, stream, id, location)
     }
 
-    /// All bytes of its file, from the device.
+    /// Reads the whole file from the device, bypassing the page cache.
     pub(crate) fn load(&self) -> Result<Vec<u8>, WalError> {
-        self.folder.disk.drop_cached(&self.folder.dir.join(self.name()));
-        self.folder.load(self.header.number)
+        self.directory.disk.drop_cached(&self.directory.dir.join(self.name()));
+        self.directory.load(self.header.number)
     }
 
-    /// The payload of an entry, out of the sectors that it lies in.
+    /// Extracts and verifies an entry's payload from the sectors that contain it.
     fn payload(
         &self,
         sectors: &[u8],
         stream: StreamId,
         id: EntryId,
-        place: Place,
+        location: Location,
     ) -> Result<Bytes, ReadError> {
         let Header { number, salt, .. } = self.header;
-        let content = content(sectors, place.at, u64::from(place.len), salt);
+        let content = content(sectors, location.at, u64::from(location.len), salt);
         let content = content.ok_or(ReadError::Wrong)?;
         match record::decode(&content, number, salt) {
             Some(Decoded {
@@ -180,131 +176,133 @@ impl Segment {
     }
 }
 
-/// The folder of the segments.
+/// Manages the files in the log directory.
 pub(crate) struct Store {
-    folder: Arc<Folder>,
+    directory: Arc<Directory>,
     salt: Box<dyn FnMut() -> u64 + Send>,
     weakened: Weakened,
-    /// Made ahead of time, where a thread can do that.
+    /// Preallocates the next file when the writer runs on its own thread.
     spare: Option<Spare>,
-    /// Syncs of files so far.
     pub(crate) syncs: u64,
 }
 
 impl Store {
-    /// Opens the folder, made when missing.
+    /// Opens the directory, creating it if needed.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         salt: Box<dyn FnMut() -> u64 + Send>,
         weakened: Weakened,
     ) -> Result<Self, WalError> {
-        if !disk.exists(dir).map_err(failed("look for the folder"))? {
-            disk.create_dir_all(dir).map_err(failed("make the folder"))?;
+        if !disk.exists(dir).map_err(failed("check for its directory"))? {
+            disk.create_dir_all(dir).map_err(failed("create its directory"))?;
             if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-                disk.sync_dir(parent).map_err(failed("sync the folder"))?;
+                disk.sync_dir(parent).map_err(failed("sync its directory"))?;
             }
         }
         spare::remove(disk.as_ref(), dir).map_err(failed("remove an unused file"))?;
-        let folder = Arc::new(Folder { disk, dir: dir.to_owned() });
-        Ok(Self { folder, salt, weakened, spare: None, syncs: 0 })
+        let directory = Arc::new(Directory { disk, dir: dir.to_owned() });
+        Ok(Self { directory, salt, weakened, spare: None, syncs: 0 })
     }
 
-    /// From now on the file of the next segment is made ahead of time.
-    pub(crate) fn prepare_ahead(&mut self) {
-        match Spare::start(Arc::clone(&self.folder.disk), &self.folder.dir) {
+    pub(crate) fn start_preallocating(&mut self) {
+        match Spare::start(Arc::clone(&self.directory.disk), &self.directory.dir) {
             Ok(spare) => self.spare = Some(spare),
-            Err(error) => tracing::warn!(%error, "files of the log are made when they are needed"),
+            Err(error) => {
+                tracing::warn!(%error, "could not start preallocating log segments; creating them on demand")
+            }
         }
     }
 
-    /// A segment of this length will be created next.
-    pub(crate) fn expect(&mut self, len: u64) {
+    pub(crate) fn preallocate(&mut self, len: u64) {
         if let Some(spare) = &mut self.spare {
-            spare.ask_for(len);
+            spare.request(len);
         }
     }
 
     /// The numbers of all segment files, newest first.
     pub(crate) fn numbers(&self) -> Result<Vec<u64>, WalError> {
-        let names = self.folder.disk.list(&self.folder.dir).map_err(failed("list the folder"))?;
+        let names =
+            self.directory.disk.list(&self.directory.dir).map_err(failed("list its directory"))?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_file_name(name)).collect();
         numbers.sort_unstable();
         numbers.reverse();
         Ok(numbers)
     }
 
-    /// A segment that is there and written no more.
+    /// Returns a handle for an existing, inactive segment.
     pub(crate) fn found(&self, header: Header, len: u64) -> Segment {
         Segment {
             header,
             len,
-            folder: Arc::clone(&self.folder),
+            directory: Arc::clone(&self.directory),
             written: Mutex::default(),
             end: OnceLock::new(),
         }
     }
 
-    /// Removes outlines whose segments are gone, and has the disk fetch the others with their segments' headers. One
-    /// after another, these small reads would take seconds on a busy disk.
-    pub(crate) fn prepare_outlines(&self) -> Result<(), WalError> {
-        let Folder { disk, dir } = &*self.folder;
-        let names = disk.list(dir).map_err(failed("list the folder"))?;
-        for number in names.iter().rev().filter_map(|name| outline::parse_file_name(name)) {
+    /// Removes orphaned segment indexes, and prefetches the others along with their segments' headers. Done
+    /// sequentially, these small reads would take seconds on a busy disk.
+    pub(crate) fn prefetch_indexes(&self) -> Result<(), WalError> {
+        let Directory { disk, dir } = &*self.directory;
+        let names = disk.list(dir).map_err(failed("list its directory"))?;
+        for number in names.iter().rev().filter_map(|name| segment_index::parse_file_name(name)) {
             if names.binary_search(&file_name(number)).is_ok() {
                 disk.read_ahead(&dir.join(file_name(number)), HEADER_BYTES);
-                disk.read_ahead(&self.outline_path(number), OUTLINE_BYTES_MOST);
+                disk.read_ahead(&self.index_path(number), MAX_INDEX_BYTES);
             } else {
-                self.remove_outline(number);
+                self.remove_index(number);
             }
         }
         Ok(())
     }
 
-    /// Stores the outline of a full segment. A failure only makes starts slower.
-    pub(crate) fn write_outline(&self, header: &Header, outline: Outline) {
-        let path = self.outline_path(header.number);
-        let file = self.folder.disk.open(&path, Open::CreateNew);
-        if let Err(error) = file.and_then(|file| file.write_all_at(&outline.finish(header), 0)) {
-            tracing::warn!(file = %path.display(), %error, "the outline of a log file is not written");
+    /// Writes the index of a full segment. A failure only makes the next start slower.
+    pub(crate) fn write_index(&self, header: &Header, segment_index: SegmentIndex) {
+        let path = self.index_path(header.number);
+        let file = self.directory.disk.open(&path, Open::CreateNew);
+        if let Err(error) =
+            file.and_then(|file| file.write_all_at(&segment_index.finish(header), 0))
+        {
+            tracing::warn!(file = %path.display(), %error, "could not write a segment index");
         }
     }
 
-    fn remove_outline(&self, number: u64) {
-        // Not every segment has one, and the next start removes one that stays.
-        let _ = self.folder.disk.remove_file(&self.outline_path(number));
+    fn remove_index(&self, number: u64) {
+        // Not every segment has an index, and the next start removes any orphan.
+        let _ = self.directory.disk.remove_file(&self.index_path(number));
     }
 
-    fn outline_path(&self, number: u64) -> PathBuf {
-        self.folder.dir.join(outline::file_name(number))
+    fn index_path(&self, number: u64) -> PathBuf {
+        self.directory.dir.join(segment_index::file_name(number))
     }
 
-    /// A segment of zeros under a new number, of this version of the format.
+    /// Creates a zero-filled segment with the given format version and number.
     pub(crate) fn create(
         &mut self,
         version: u8,
         number: u64,
         len: u64,
     ) -> Result<Segment, WalError> {
-        let path = self.folder.dir.join(file_name(number));
-        let disk = &self.folder.disk;
+        let path = self.directory.dir.join(file_name(number));
+        let disk = &self.directory.disk;
         let file = match self.spare.as_mut().and_then(|spare| spare.take(len)) {
             Some(spare) => {
                 disk.rename(spare, &path).map_err(failed("rename a segment"))?;
                 disk.open(&path, Open::Write).map_err(failed("open a segment"))?
             }
             None => {
-                let file = disk.open(&path, Open::CreateNew).map_err(failed("make a segment"))?;
+                let file = disk.open(&path, Open::CreateNew).map_err(failed("create a segment"))?;
                 self.zero(&*file, 0, len)?;
                 file
             }
         };
-        self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))?;
-        let salt = self.draw_salt(None);
-        self.begin(Header { version, number, salt, former: None }, file, len)
+        self.directory.disk.sync_dir(&self.directory.dir).map_err(failed("sync its directory"))?;
+        let salt = self.new_salt(None);
+        self.begin(Header { version, number, salt, previous_salt: None }, file, len)
     }
 
-    /// A new life for the file of a segment that nothing needs.
+    /// Reuses the file of an obsolete segment for a new segment.
     pub(crate) fn recycle(
         &mut self,
         old: &Segment,
@@ -312,35 +310,35 @@ impl Store {
         number: u64,
     ) -> Result<Segment, WalError> {
         let (from, to) =
-            (self.folder.dir.join(old.name()), self.folder.dir.join(file_name(number)));
+            (self.directory.dir.join(old.name()), self.directory.dir.join(file_name(number)));
         if old.end() < old.len {
             let file =
-                self.folder.disk.open(&from, Open::Write).map_err(failed("open a segment"))?;
+                self.directory.disk.open(&from, Open::Write).map_err(failed("open a segment"))?;
             self.zero(&*file, old.end(), old.len)?;
         }
-        self.remove_outline(old.header.number);
-        self.folder.disk.rename(&from, &to).map_err(failed("rename a segment"))?;
-        self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))?;
-        let file = self.folder.disk.open(&to, Open::Write).map_err(failed("open a segment"))?;
-        let former = Some(old.header.salt);
-        let salt = self.draw_salt(former);
-        self.begin(Header { version, number, salt, former }, file, old.len)
+        self.remove_index(old.header.number);
+        self.directory.disk.rename(&from, &to).map_err(failed("rename a segment"))?;
+        self.directory.disk.sync_dir(&self.directory.dir).map_err(failed("sync its directory"))?;
+        let file = self.directory.disk.open(&to, Open::Write).map_err(failed("open a segment"))?;
+        let previous_salt = Some(old.header.salt);
+        let salt = self.new_salt(previous_salt);
+        self.begin(Header { version, number, salt, previous_salt }, file, old.len)
     }
 
-    /// Removes a segment, durably, so that segments vanish in the order of their removal.
+    /// Removes a segment and syncs the directory, so that removals become durable in order.
     pub(crate) fn remove(&self, number: u64) -> Result<(), WalError> {
-        let path = self.folder.dir.join(file_name(number));
-        self.remove_outline(number);
-        self.folder.disk.remove_file(&path).map_err(failed("remove a segment"))?;
-        self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))
+        let path = self.directory.dir.join(file_name(number));
+        self.remove_index(number);
+        self.directory.disk.remove_file(&path).map_err(failed("remove a segment"))?;
+        self.directory.disk.sync_dir(&self.directory.dir).map_err(failed("sync its directory"))
     }
 
-    /// Takes a segment out of the log but keeps it, for whoever looks into the damage in it.
-    pub(crate) fn set_aside(&self, number: u64) -> Result<(), WalError> {
-        let path = self.folder.dir.join(file_name(number));
-        let aside = self.folder.dir.join(format!("{}.damaged", file_name(number)));
-        self.folder.disk.rename(&path, &aside).map_err(failed("set a segment aside"))?;
-        self.folder.disk.sync_dir(&self.folder.dir).map_err(failed("sync the folder"))
+    /// Takes a corrupt segment out of the log, but keeps the file for inspection.
+    pub(crate) fn quarantine(&self, number: u64) -> Result<(), WalError> {
+        let path = self.directory.dir.join(file_name(number));
+        let target = self.directory.dir.join(format!("{}.damaged", file_name(number)));
+        self.directory.disk.rename(&path, &target).map_err(failed("quarantine a segment"))?;
+        self.directory.disk.sync_dir(&self.directory.dir).map_err(failed("sync its directory"))
     }
 
     pub(crate) fn sync(&mut self, file: &dyn DiskFile) -> Result<(), WalError> {
@@ -360,7 +358,13 @@ impl Store {
         }
         self.sync(&*file)?;
         let written = Mutex::new(Some(file));
-        Ok(Segment { header, len, folder: Arc::clone(&self.folder), written, end: OnceLock::new() })
+        Ok(Segment {
+            header,
+            len,
+            directory: Arc::clone(&self.directory),
+            written,
+            end: OnceLock::new(),
+        })
     }
 
     fn zero(&mut self, file: &dyn DiskFile, from: u64, to: u64) -> Result<(), WalError> {
@@ -368,33 +372,32 @@ impl Store {
         self.sync(file)
     }
 
-    fn draw_salt(&mut self, former: Option<Salt>) -> Salt {
+    fn new_salt(&mut self, previous_salt: Option<Salt>) -> Salt {
         if self.weakened.is(Weaken::OneSalt) {
-            return Salt::draw(0, None);
+            return Salt::from_random(0, None);
         }
-        Salt::draw((self.salt)(), former)
+        Salt::from_random((self.salt)(), previous_salt)
     }
 }
 
 impl Files for Store {
     fn segment(&self, number: u64) -> Result<Vec<u8>, WalError> {
-        self.folder.load(number)
+        self.directory.load(number)
     }
 
     fn header(&self, number: u64) -> Option<(Vec<u8>, u64)> {
-        let path = self.folder.dir.join(file_name(number));
-        let file = self.folder.disk.open(&path, Open::Read).ok()?;
+        let path = self.directory.dir.join(file_name(number));
+        let file = self.directory.disk.open(&path, Open::Read).ok()?;
         let mut blocks = vec![0; HEADER_BYTES as usize];
         file.read_exact_at(&mut blocks, 0).ok()?;
         Some((blocks, file.len().ok()?))
     }
 
-    fn outline(&self, number: u64) -> Option<Vec<u8>> {
-        read_file(&*self.folder.disk, &self.outline_path(number), OUTLINE_BYTES_MOST).ok()
+    fn segment_index(&self, number: u64) -> Option<Vec<u8>> {
+        read_file(&*self.directory.disk, &self.index_path(number), MAX_INDEX_BYTES).ok()
     }
 }
 
-/// Fills a part of a file with zeros.
 pub(crate) fn zero(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     let zeros = vec![0; ZEROS.min((to - from) as usize)];
     for at in (from..to).step_by(ZEROS) {

@@ -1,12 +1,11 @@
-//! The state that handles and writer share: the queue and the index, under one lock, so that what is visible
-//! and what is queued are the same sequence. That is all there is to L8.
+//! State shared by the handles and the writer. The queue and the index are under one lock, so operations become visible
+//! in the order in which they are queued (L8).
 //!
-//! The queue has no limit of its own: what waits in it was admitted by its group, whose queues are
-//! bounded in bytes.
+//! The queue has no limit of its own, because each group's queues are already bounded in bytes.
 //!
-//! Invariant: no completion and no hook runs under the lock.
+//! Invariant: completions and hooks never run under the lock.
 //!
-//! On failure of the writer every operation completes with the writer's error.
+//! After the writer fails, every operation completes with its error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,45 +20,44 @@ use crate::index::Index;
 use crate::segment::Segment;
 use crate::{Completion, StreamId, WalError, WalStats};
 
-/// What one call asks of the writer.
+/// The records and the completion of one operation.
 pub(crate) struct Request {
     pub(crate) records: Vec<Record>,
     pub(crate) done: Option<Completion>,
 }
 
-/// The lock, and what wakes the writer's thread.
+/// The locked state and the condition variable that wakes the writer thread.
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     work: Condvar,
-    /// The number of the batch that the writer's thread is at; 0 while it waits for work.
+    /// The number of the batch that the writer thread is writing, or 0 while it is idle.
     busy_with: AtomicU64,
 }
 
 pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 pub(crate) struct State {
-    /// What has been queued.
+    /// Reflects all queued operations.
     pub(crate) index: Index,
     pub(crate) queue: Vec<Request>,
-    /// The least version of the format that the segment must have to which the queue is written.
+    /// The minimum format version of the segment that the queue is written to.
     pub(crate) version: u8,
-    /// Whether something in the queue is worth a batch.
+    /// Whether the queue holds an operation that triggers a batch.
     pub(crate) urgent: bool,
     pub(crate) closed: bool,
     failed: Option<WalError>,
     pub(crate) hook: Option<Hook>,
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     pub(crate) newest_segment: u64,
-    /// The newest segment in which a scrub has found rot.
-    pub(crate) rotten: Option<u64>,
-    /// Everything before this is durable.
+    pub(crate) corrupt_segment: Option<u64>,
+    /// Everything before this position is durable.
     pub(crate) durable: Position,
     pub(crate) stats: WalStats,
 }
 
 impl State {
-    /// Why nothing more is taken, if so.
-    fn refuses(&self) -> Result<(), WalError> {
+    /// Returns an error if the log has failed or is closed.
+    fn check_open(&self) -> Result<(), WalError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
             None if self.closed => Err(WalError::Closed),
@@ -67,7 +65,7 @@ impl State {
         }
     }
 
-    /// Why this log cannot be used, if so.
+    /// Returns an error if the replica is destroyed, corrupt or unknown.
     pub(crate) fn check(&self, stream: StreamId) -> Result<(), WalError> {
         let ledger = &self.index.ledger;
         if ledger.tombstones.contains(&stream) {
@@ -79,8 +77,8 @@ impl State {
         if ledger.streams.contains_key(&stream) { Ok(()) } else { Err(WalError::Unknown) }
     }
 
-    /// Applies changes to the index and makes records of them.
-    pub(crate) fn take_over(
+    /// Applies changes to the index and returns the records to queue.
+    pub(crate) fn apply_changes(
         &mut self,
         stream: StreamId,
         changes: impl IntoIterator<Item = (Change, Bytes)>,
@@ -90,7 +88,7 @@ impl State {
             let held = matches!(change, Change::Entry { .. }).then(|| payload.clone());
             self.index
                 .apply(stream, &change, held, None)
-                .map_err(|reason| WalError::Refused { reason })?;
+                .map_err(|reason| WalError::Rejected { reason })?;
             records.push(Record { stream, change, payload });
         }
         Ok(records)
@@ -109,14 +107,15 @@ impl Shared {
             hook: None,
             segments: found.clone(),
             newest_segment: 0,
-            rotten: None,
+            corrupt_segment: None,
             durable: Position::default(),
             stats: WalStats::default(),
         };
         Self { state: Mutex::new(state), work: Condvar::new(), busy_with: AtomicU64::new(0) }
     }
 
-    /// Queues what `prepare` makes, unless it refuses, and wakes the writer unless that can wait.
+    /// Queues the records that `prepare` returns, and wakes the writer unless `can_wait` is set. On an error, `done` is
+    /// called immediately.
     pub(crate) fn submit(
         &self,
         can_wait: bool,
@@ -124,7 +123,7 @@ impl Shared {
         prepare: impl FnOnce(&mut State) -> Result<Vec<Record>, WalError>,
     ) {
         let mut state = self.state.lock();
-        let prepared = state.refuses().and_then(|()| prepare(&mut state));
+        let prepared = state.check_open().and_then(|()| prepare(&mut state));
         let records = match prepared {
             Ok(records) => records,
             Err(error) => {
@@ -142,7 +141,7 @@ impl Shared {
         }
     }
 
-    /// Wakes whoever runs the writer, after letting go of the lock.
+    /// Releases the lock, then wakes the writer thread and calls the hook.
     pub(crate) fn wake(&self, hook: Option<Hook>, lock: MutexGuard<'_, State>) {
         drop(lock);
         self.work.notify_one();
@@ -151,7 +150,7 @@ impl Shared {
         }
     }
 
-    /// The writer's thread begins a batch, or ends it with `None`.
+    /// Records the batch being written, or `None` when it is finished.
     pub(crate) fn set_busy(&self, batch: Option<u64>) {
         self.busy_with.store(batch.unwrap_or(0), Ordering::Relaxed);
     }
@@ -160,7 +159,7 @@ impl Shared {
         Some(self.busy_with.load(Ordering::Relaxed)).filter(|batch| *batch != 0)
     }
 
-    /// Blocks until there is something to write; `false` when there will never be.
+    /// Blocks until there is something to write. Returns false if the log has failed, or is closed and drained.
     pub(crate) fn wait_for_work(&self) -> bool {
         let mut state = self.state.lock();
         loop {
@@ -177,8 +176,8 @@ impl Shared {
         }
     }
 
-    /// The queue, or nothing while nothing in it is worth a batch; and the least version of the segment that it
-    /// is written to.
+    /// Takes the queued requests and the minimum format version for them. Returns no requests while none of them
+    /// triggers a batch.
     pub(crate) fn take(&self) -> Result<(Vec<Request>, u8), WalError> {
         let mut state = self.state.lock();
         if let Some(error) = &state.failed {
@@ -191,8 +190,8 @@ impl Shared {
         Ok((std::mem::take(&mut state.queue), state.version))
     }
 
-    /// Refuses everything from now on; the first reason stays. Returns what the caller has to
-    /// complete with the error.
+    /// Fails the log permanently, keeping the first error. Returns the pending completions, which the caller must call
+    /// with the error.
     pub(crate) fn fail(&self, error: &WalError) -> Vec<Completion> {
         let mut state = self.state.lock();
         state.failed.get_or_insert_with(|| error.clone());
@@ -213,7 +212,7 @@ impl Shared {
     pub(crate) fn forget_segment(&self, number: u64) {
         let mut state = self.state.lock();
         state.segments.remove(&number);
-        state.rotten.take_if(|rotten| *rotten == number);
+        state.corrupt_segment.take_if(|corrupt| *corrupt == number);
     }
 
     pub(crate) fn count(&self, update: impl FnOnce(&mut WalStats)) {

@@ -1,7 +1,7 @@
-//! Files for segments to come. To fill one with zeros and sync it takes longer than many batches together, so a thread of
-//! its own does that ahead of time.
+//! Preallocates the next segment file on a background thread, because zeroing and syncing a file takes longer than many
+//! batches.
 //!
-//! A file that is not ready when it is needed, or could not be made, is missed by nobody: the writer makes one itself.
+//! This is best effort. If the file is not ready in time or could not be created, the writer creates one itself.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,68 +13,75 @@ use annulus_runtime::{Disk, Open};
 
 use crate::segment::zero;
 
-/// Not the name of a segment: an opening of the log only removes it.
+/// Not a valid segment name. Opening the log removes a leftover file.
 const NAME: &str = "next";
-/// None is made ahead of time on a disk that has room for fewer than so many.
-const ROOM: u64 = 8;
+/// Preallocation is skipped if the disk has room for fewer than this many segments.
+const MIN_FREE_SEGMENTS: u64 = 8;
 
-/// The writer's end.
+/// The writer's handle to the preallocation thread.
 pub(crate) struct Spare {
     path: PathBuf,
-    /// Closed when this ends.
-    ask: Option<SyncSender<u64>>,
+    /// Closed on drop, which stops the thread.
+    requests: Option<SyncSender<u64>>,
     ready: Receiver<u64>,
-    is_asked: bool,
+    is_requested: bool,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Spare {
-    /// Starts the thread, which ends with this value.
+    /// Spawns the thread, which exits when the handle is dropped.
     pub(crate) fn start(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let path = dir.join(NAME);
-        let ((ask, asked), (made, ready)) = (sync_channel::<u64>(1), sync_channel(1));
+        let ((requests, lengths), (made, ready)) = (sync_channel::<u64>(1), sync_channel(1));
         let target = path.clone();
         let thread = thread::Builder::new().name("wal spare".to_owned()).spawn(move || {
-            for len in asked {
+            for len in lengths {
                 let outcome = make(disk.as_ref(), &target, len);
                 if let Err(error) = &outcome {
-                    tracing::debug!(%error, "no file is ready for the log");
+                    tracing::debug!(%error, "could not preallocate a log segment");
                 }
-                // 0 is the length of none.
+                // A length of 0 signals failure.
                 if made.send(outcome.map_or(0, |()| len)).is_err() {
                     return;
                 }
             }
         })?;
-        Ok(Self { path, ask: Some(ask), ready, is_asked: false, thread: Some(thread) })
+        Ok(Self {
+            path,
+            requests: Some(requests),
+            ready,
+            is_requested: false,
+            thread: Some(thread),
+        })
     }
 
-    /// Has a file of this length made, unless there is one, or one is on its way.
-    pub(crate) fn ask_for(&mut self, len: u64) {
-        let ask = || self.ask.as_ref().is_some_and(|ask| ask.try_send(len).is_ok());
-        self.is_asked = self.is_asked || ask();
+    /// Requests a file of `len` bytes, unless one is ready or in progress.
+    pub(crate) fn request(&mut self, len: u64) {
+        let requests =
+            || self.requests.as_ref().is_some_and(|requests| requests.try_send(len).is_ok());
+        self.is_requested = self.is_requested || requests();
     }
 
-    /// The file, if it is ready and has this length.
+    /// Returns the file's path, if it is ready and has this length.
     pub(crate) fn take(&mut self, len: u64) -> Option<&Path> {
         let made = self.ready.try_recv().ok()?;
-        self.is_asked = false;
+        self.is_requested = false;
         (made == len).then_some(&self.path)
     }
 }
 
 impl Drop for Spare {
-    /// Whoever opens the log next finds nobody at work in its folder.
+    /// Joins the thread, so that it cannot touch the directory after the log is reopened.
     fn drop(&mut self) {
-        self.ask = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
-            // One that panicked has told so.
+            // A thread that panicked has already reported its panic.
             let _ = thread.join();
         }
     }
 }
 
-/// Removes what an earlier process has left.
+/// Removes a leftover preallocated file.
 pub(crate) fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join(NAME);
     if disk.exists(&path)? { disk.remove_file(&path) } else { Ok(()) }
@@ -83,7 +90,7 @@ pub(crate) fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 pub(crate) fn make(disk: &dyn Disk, path: &Path, len: u64) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     remove(disk, dir)?;
-    if disk.space(dir)?.free / ROOM < len {
+    if disk.space(dir)?.free / MIN_FREE_SEGMENTS < len {
         return Err(io::ErrorKind::StorageFull.into());
     }
     let file = disk.open(path, Open::CreateNew)?;

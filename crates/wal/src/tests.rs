@@ -1,17 +1,17 @@
-//! Tests of the log as a whole, on a disk that can lose and spoil what it was given.
+//! Tests of the whole log on a disk that can lose and corrupt data.
 //!
-//! A rule is tested by a function that takes the rule to turn off: it must find nothing with all
-//! rules on, and something with that one rule off.
+//! Each safety rule is tested by a function that takes the rule to disable. The function must pass with all rules
+//! enabled and fail with that rule disabled.
 
+mod corruption;
 mod crash;
-mod damage;
 mod disk;
 mod format;
 mod handles;
 mod memberships;
 mod model;
-mod outlines;
 mod positions;
 mod recycle;
+mod segment_indexes;
 mod spare;
 mod versions;

@@ -1,28 +1,28 @@
-//! The safety rules that tests of this crate can turn off: see [`annulus_runtime::weakened`].
+//! The safety rules that this crate's tests can disable; see [`annulus_runtime::weakened`].
 
-/// A rule that a test can turn off.
+/// A way to break one safety rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weaken {
-    /// L2: batches above the durable mark are believed as read, not written again.
-    BelievePageCache,
+    /// L2: batches above the durable mark are trusted instead of rewritten.
+    TrustPageCache,
     /// L2: all segments have the same salt.
     OneSalt,
-    /// L3: whatever fails its check is cut off as torn.
-    CutAnyBadBatch,
-    /// L3: a bad batch above the durable mark is torn, without proof by sector tags.
-    CutWithoutProof,
-    /// L3: a batch with an unwritten sector is torn, also below the durable mark.
+    /// L3: every bad batch is discarded as torn.
+    DiscardAnyBadBatch,
+    /// L3: a bad batch above the durable mark counts as torn without checking its sector tags.
+    DiscardWithoutProof,
+    /// L3: a batch with an unwritten sector counts as torn even below the durable mark.
     IgnoreMarks,
-    /// L4: what the manifest of a damaged batch says is not adopted.
+    /// L4: the hard state in a corrupt batch's manifest is ignored.
     IgnoreManifests,
     /// L6: new segments start without hard state.
     OmitHardState,
-    /// A recovery begins with the first version of the format, whatever it has read.
+    /// Recovery resumes with the oldest format version, regardless of the versions it found.
     ForgetVersion,
     /// L9: completions run before the sync.
     CompleteBeforeSync,
-    /// N1: the end of a batch is told before its sync.
-    TellBeforeSync,
+    /// N1: the durable position advances before the sync.
+    PublishBeforeSync,
 }
 
 annulus_runtime::weakened!();

@@ -1,61 +1,59 @@
-//! The one writer of the node: takes what is queued, lays it out as one batch, writes it, syncs it,
-//! and completes it, in this order and with nothing in between.
+//! The node's single log writer. It takes the queue, encodes it as one batch, writes it, syncs it and runs the
+//! completions, strictly in that order.
 //!
-//! Owns the segments and the hard state *as written*. Does not own the queue or the index, which
-//! callers share (`shared`), and starts no thread: [`Writer::run`] is for a thread of the node,
-//! [`Writer::step`] for whoever drives it otherwise.
+//! The writer owns the segments and the hard state *as written*. The queue and the index are shared with the handles
+//! (`shared`). The caller provides the thread for [`Writer::run`], or drives the writer with [`Writer::step`].
 //!
 //! Invariants:
-//! - L2: one batch at a time is under way, so that everything before it is durable; a new segment's
-//!   first batch seals the older ones;
-//! - a segment's version of the format is never below that of an older one;
-//! - L6: a new segment starts with the hard state of all replicas as of its beginning;
-//! - L8, L9: completions run in the order of the queue, after the sync of the batch;
-//! - N1: up to where the log is durable is told to others after that sync, and before the completions;
-//! - a segment goes, oldest first, only when what is *durable* says that nothing needs it.
+//! - L2: only one batch is in flight, so everything before it is durable. A new segment's first batch seals the older
+//!   segments.
+//! - A segment's format version is never lower than that of an older segment.
+//! - L6: a new segment starts with the current hard state of all replicas.
+//! - L8, L9: completions run in queue order, after the batch is synced.
+//! - N1: the durable position is published after the sync and before the completions.
+//! - Segments are removed oldest first, and only when the *durable* state no longer needs them.
 //!
-//! On failure of any write, sync or other file operation nothing is ever acknowledged again: the
-//! failed batch and all that waits or comes later completes with the error, and the writer ends.
+//! After any failed file operation, nothing is acknowledged again. The failed batch and all pending and later
+//! operations complete with the error, and the writer exits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::format::batch::{self, Manifest, Seal};
-use crate::format::outline::Outline;
 use crate::format::record::{Change, Frames, Record};
-use crate::format::{HEADER_BYTES, OLDEST_VERSION, Place, Position};
+use crate::format::segment_index::SegmentIndex;
+use crate::format::{HEADER_BYTES, Location, OLDEST_VERSION, Position};
 use crate::ledger::Ledger;
-use crate::recovery::{Again, Resume, Void};
+use crate::recovery::{Resume, Rewrite, Void};
 use crate::segment::{ReadError, Segment, Store, failed};
 use crate::shared::{Request, Shared};
 use crate::weaken::{Weaken, Weakened};
 use crate::{Completion, WalError};
 
-/// Reclaimed segments that wait to be recycled; more are removed.
-const SPARES: usize = 1;
+/// Number of obsolete segments kept for recycling. Any others are removed.
+const MAX_RECYCLABLE: usize = 1;
 
-/// Writes the log. There is one for each [`crate::Wal`].
+/// Writes the log. Each [`crate::Wal`] has exactly one writer.
 pub struct Writer {
     shared: Arc<Shared>,
     store: Store,
-    /// Length of a segment that no batch needs longer.
+    /// The size of a segment, unless a batch needs a larger one.
     segment_bytes: u64,
     /// The hard state as written.
     ledger: Ledger,
-    /// Segments that are written no more.
+    /// All segments except the active one.
     sealed: BTreeMap<u64, Arc<Segment>>,
-    /// The segment that is written; none before the first batch of this run.
+    /// The active segment; `None` before the first batch after opening.
     current: Option<Arc<Segment>>,
-    /// Of the current segment.
-    outline: Outline,
-    /// Up to here the log is durable. In the current segment, the next batch goes here.
+    segment_index: SegmentIndex,
+    /// The durable end of the log. If it is in the active segment, the next batch is written here.
     durable: Position,
-    /// What the next segment's first batch must seal.
+    /// The seals for the next segment's first batch.
     seals: Vec<Seal>,
     next_number: u64,
-    /// Of the format, for the segments that are begun. Never goes back.
+    /// The format version for new segments. Never decreases.
     version: u8,
-    /// Segments below this number are needed by nothing durable.
+    /// The durable state needs no segment below this number.
     needed_from: u64,
     weakened: Weakened,
 }
@@ -67,8 +65,8 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    /// Goes on after a recovery, and makes durable what was read but is not known to be (L2). The
-    /// segments that were read are `found`.
+    /// Resumes after recovery, and rewrites the records that are not known to be durable (L2). `found` holds the
+    /// recovered segments.
     pub(crate) fn begin(
         shared: Arc<Shared>,
         store: Store,
@@ -78,12 +76,12 @@ impl Writer {
         weakened: Weakened,
     ) -> Result<Self, WalError> {
         let Some(next_number) = resume.newest.checked_add(1) else {
-            let reason = "the segment numbers are used up".to_owned();
-            return Err(WalError::Failed { action: "begin a segment", reason });
+            let reason = "segment numbers are exhausted".to_owned();
+            return Err(WalError::Failed { action: "start a segment", reason });
         };
         let known = found.values().map(|segment| segment.header.version).max();
         let version = known.filter(|_| !weakened.is(Weaken::ForgetVersion));
-        let again = load(&resume.again, &found)?;
+        let rewrites = load(&resume.rewrites, &found)?;
         for (number, segment) in &found {
             segment.close(resume.ends.get(number).copied().unwrap_or(HEADER_BYTES));
         }
@@ -94,7 +92,7 @@ impl Writer {
             ledger: resume.ledger,
             sealed: found,
             current: None,
-            outline: Outline::default(),
+            segment_index: SegmentIndex::default(),
             durable: resume.mark,
             seals: resume.seals,
             next_number,
@@ -102,13 +100,13 @@ impl Writer {
             needed_from: 0,
             weakened,
         };
-        let places = writer.commit(&again)?;
-        writer.settle(&again, &places);
+        let locations = writer.commit(&rewrites)?;
+        writer.mark_durable(&rewrites, &locations);
         for Void { number, has_damage } in resume.void {
             writer.sealed.remove(&number);
             if has_damage {
                 writer.shared.forget_segment(number);
-                writer.store.set_aside(number)?;
+                writer.store.quarantine(number)?;
             } else {
                 writer.remove(number)?;
             }
@@ -116,27 +114,26 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Writes until the log is closed and nothing is queued, or until something fails. Blocks.
+    /// Blocks and writes batches until the log is closed and drained, or until an error occurs.
     pub fn run(mut self) {
-        self.store.prepare_ahead();
-        self.expect_next();
+        self.store.start_preallocating();
+        self.preallocate_next();
         let mut batch = 0;
         while self.shared.wait_for_work() {
             batch += 1;
             self.shared.set_busy(Some(batch));
             if let Err(error) = self.step() {
-                tracing::error!(%error, "the log has stopped");
+                tracing::error!(%error, "the log writer stopped after an error");
                 return;
             }
             self.shared.set_busy(None);
         }
     }
 
-    /// Writes everything queued as one batch and returns the number of records; 0 when nothing is
-    /// worth a batch.
+    /// Writes the queue as one batch and returns the number of records, or 0 if no queued operation triggers a batch.
     ///
     /// # Errors
-    /// The first failure, now and at every later call.
+    /// The first failure is returned by this call and by every later one.
     pub fn step(&mut self) -> Result<usize, WalError> {
         let mut records = Vec::new();
         let mut completions = Vec::new();
@@ -150,7 +147,7 @@ impl Writer {
         }
         let mut outcome = self.write(&records, version);
         if let Err(error) = &outcome {
-            // Those that wait come after those under way.
+            // Queued operations complete after those in the failed batch.
             completions.extend(self.shared.fail(error));
         }
         complete(completions.into_iter(), &outcome);
@@ -163,20 +160,20 @@ impl Writer {
         outcome.map(|()| records.len())
     }
 
-    /// `version`: the least that the segment may have.
+    /// Writes the records to a segment with at least format version `version`.
     fn write(&mut self, records: &[Record], version: u8) -> Result<(), WalError> {
         if records.is_empty() && version <= self.version {
-            // Requests without records wait for those before them, which are durable.
+            // A request without records only waits for earlier requests, which are already durable.
             return Ok(());
         }
         self.version = self.version.max(version);
-        let places = self.commit(records)?;
-        self.settle(records, &places);
+        let locations = self.commit(records)?;
+        self.mark_durable(records, &locations);
         Ok(())
     }
 
-    /// Makes records durable, as one batch, and says where each one lies.
-    fn commit(&mut self, records: &[Record]) -> Result<Vec<Place>, WalError> {
+    /// Writes and syncs the records as one batch, and returns their locations.
+    fn commit(&mut self, records: &[Record]) -> Result<Vec<Location>, WalError> {
         let mut manifest = Manifest::describe(records);
         let mut frames = Frames::of(records);
         let mut hard_state = Vec::new();
@@ -211,14 +208,14 @@ impl Writer {
         let mut written = batch::encode(header, offset, self.durable, &manifest, &frames);
         let end = offset + written.bytes.len() as u64;
         let position = Position { segment: header.number, offset: end };
-        if self.weakened.is(Weaken::TellBeforeSync) {
+        if self.weakened.is(Weaken::PublishBeforeSync) {
             self.shared.set_durable(position);
         }
         let file = segment.file().map_err(failed("open a segment"))?;
         file.write_all_at(&written.bytes, offset).map_err(failed("write a batch"))?;
         self.store.sync(&*file)?;
 
-        self.outline.push(&written, &manifest.seals, hard_state.iter().chain(records));
+        self.segment_index.push(&written, &manifest.seals, hard_state.iter().chain(records));
         self.durable = position;
         self.shared.set_durable(position);
         self.seals = vec![Seal { segment: header.number, end, checksum: written.checksum }];
@@ -228,17 +225,16 @@ impl Writer {
             stats.bytes_written += written.bytes.len() as u64;
             stats.syncs = self.store.syncs;
         });
-        Ok(written.places.split_off(hard_state.len()))
+        Ok(written.locations.split_off(hard_state.len()))
     }
 
-    /// Has the next segment's file made, unless an old one can be used again.
-    fn expect_next(&mut self) {
+    /// Requests preallocation of the next segment, unless an old one can be recycled.
+    fn preallocate_next(&mut self) {
         if self.sealed.range(..self.needed_from).next().is_none() {
-            self.store.expect(self.segment_bytes);
+            self.store.preallocate(self.segment_bytes);
         }
     }
 
-    /// Begins a segment of at least `len` bytes.
     fn roll(&mut self, len: u64) -> Result<Arc<Segment>, WalError> {
         let number = self.next_number;
         let len = len.max(self.segment_bytes);
@@ -251,39 +247,40 @@ impl Writer {
             }
             _ => self.store.create(self.version, number, len)?,
         };
-        self.expect_next();
+        self.preallocate_next();
         let segment = Arc::new(segment);
         self.next_number = number.saturating_add(1);
         if let Some(full) = self.current.replace(Arc::clone(&segment)) {
             full.close(self.durable.offset);
-            self.store.write_outline(&full.header, std::mem::take(&mut self.outline));
+            self.store.write_index(&full.header, std::mem::take(&mut self.segment_index));
             self.sealed.insert(self.durable.segment, full);
         }
         self.shared.add_segment(&segment);
         Ok(segment)
     }
 
-    /// Tells the index what is durable, and learns what is needed no more.
-    fn settle(&mut self, records: &[Record], places: &[Place]) {
+    /// Records the entries' locations in the index, and updates which segments are still needed.
+    fn mark_durable(&mut self, records: &[Record], locations: &[Location]) {
         let mut state = self.shared.state.lock();
-        for (record, place) in records.iter().zip(places) {
+        for (record, location) in records.iter().zip(locations) {
             if let Change::Entry { id, .. } = record.change {
-                state.index.settle(record.stream, id, *place);
+                state.index.mark_durable(record.stream, id, *location);
             }
         }
-        state.index.shrink();
-        // The index is ahead of the disk: what a queued change releases is needed until that change
-        // is durable. What is not needed once never is again.
+        state.index.evict();
+        // The index is ahead of the disk, so segments released by a queued change are needed until that change is
+        // durable. An obsolete segment never becomes needed again.
         let mut pending = state.queue.iter().flat_map(|request| &request.records);
         if !pending.any(|record| record.change.releases()) {
             self.needed_from = state.index.oldest_needed();
         }
     }
 
-    /// Removes old segments that nothing needs, except those that will be recycled.
+    /// Removes obsolete segments, except those kept for recycling.
     fn reclaim(&mut self) -> Result<(), WalError> {
-        // A rotten one must not wait there for the next start.
-        let spares = if self.shared.state.lock().rotten.is_some() { 0 } else { SPARES };
+        // Keep no spare while a segment is corrupt, or the next recovery could read it.
+        let spares =
+            if self.shared.state.lock().corrupt_segment.is_some() { 0 } else { MAX_RECYCLABLE };
         while self.sealed.range(..self.needed_from).count() > spares {
             let Some((number, _)) = self.sealed.pop_first() else { break };
             self.remove(number)?;
@@ -298,7 +295,7 @@ impl Writer {
 }
 
 impl Drop for Writer {
-    /// Without a writer nothing waits for ever.
+    /// Fails all pending operations, so that none waits forever.
     fn drop(&mut self) {
         let error = WalError::Closed;
         complete(self.shared.fail(&error).into_iter(), &Err(error));
@@ -311,18 +308,21 @@ fn complete(completions: impl Iterator<Item = Completion>, outcome: &Result<(), 
     }
 }
 
-/// Reads the payloads of what is to be written again.
-fn load(again: &[Again], found: &BTreeMap<u64, Arc<Segment>>) -> Result<Vec<Record>, WalError> {
+/// Loads the payloads of the records to rewrite.
+fn load(
+    rewrites: &[Rewrite],
+    found: &BTreeMap<u64, Arc<Segment>>,
+) -> Result<Vec<Record>, WalError> {
     let mut records = Vec::new();
-    for Again { stream, change, payload } in again {
+    for Rewrite { stream, change, payload } in rewrites {
         let mut record = Record::new(*stream, change.clone());
-        if let (Change::Entry { id, .. }, Some(place)) = (change, payload) {
-            let read = match found.get(&place.segment) {
-                Some(segment) => segment.read(*stream, *id, *place),
+        if let (Change::Entry { id, .. }, Some(location)) = (change, payload) {
+            let read = match found.get(&location.segment) {
+                Some(segment) => segment.read(*stream, *id, *location),
                 None => Err(ReadError::Wrong),
             };
             record.payload = read.map_err(|error| WalError::Failed {
-                action: "read an entry again",
+                action: "read an entry to rewrite it",
                 reason: error.to_string(),
             })?;
         }

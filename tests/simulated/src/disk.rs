@@ -1,22 +1,21 @@
-//! The simulated disk: files in memory that lose at a power cut what a real disk may lose.
+//! A simulated in-memory disk that loses the same data on power loss as a real disk may.
 //!
-//! Owns the fault model of the log's rules L2 and L3:
-//! - a *sector* of 512 bytes is on the medium whole or not at all. Of a file's unsynced sectors any
-//!   subset survives a crash, each in the last version or in an earlier one; of its unsynced growth
-//!   all, nothing, or a part that ends with a sector (what did not arrive there reads as zeros);
-//! - names that no sync of their folder covered survive or not, each for itself, renames whole;
-//! - a failed sync leaves nothing known: what it should have covered is still read, later syncs
-//!   succeed and do not cover it either, and the next crash decides about it. Rewritten data is
-//!   covered again;
-//! - a failed write leaves a part of its data that ends with a sector (systems copy into their caches
-//!   by pages, and look between two whether to go on).
+//! This is the fault model behind the log's rules L2 and L3:
+//! - A 512-byte *sector* is written atomically. Any subset of a file's unsynced sectors survives a crash, each in its
+//!   latest or an earlier version. Unsynced growth of a file survives entirely, not at all, or up to a sector boundary;
+//!   lost sectors within it read as zeros.
+//! - Unsynced directory changes survive independently of each other. Renames are atomic.
+//! - After a failed sync, the affected data stays readable, but later syncs succeed without persisting it, and the next
+//!   crash decides whether it survives. Data that is rewritten can be synced again.
+//! - A failed write applies a prefix of its data that ends at a sector boundary, because kernels copy page by page and
+//!   can stop between pages.
 //!
-//! Every choice is drawn from the seed, in the order of the calls: equal seeds and calls leave
-//! equal disks. Not simulated: a disk that loses a flush which it reported (outside the model, L3),
-//! and the time that a disk takes (a simulation decides when it calls).
+//! All choices are drawn from the seed in call order, so the same seed and calls give the same disk. Not simulated: a
+//! disk that loses an acknowledged flush (outside the model, L3), and disk latency (the simulation decides when to make
+//! each call).
 //!
-//! A *process* is what lives from one [`SimDisk::crash`] or [`SimDisk::kill`] to the next. Its open
-//! files and locks end with it: every later call on them is an error that changes nothing.
+//! A *process* lasts from one [`SimDisk::crash`] or [`SimDisk::kill`] to the next. Its open files and locks then become
+//! invalid, and every call on them fails without effect.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,41 +27,39 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use self::content::{Content, SECTOR};
-use self::names::{Change, Folder, Node, Tree};
+use self::tree::{Change, Dir, Node, Tree};
 use annulus_runtime::disk::{Disk, DiskFile, DiskLock, Open, Space};
 use annulus_runtime::random::Random;
 
 mod content;
-mod names;
 #[cfg(test)]
 mod tests;
+mod tree;
 
-/// The size of a disk until [`SimDisk::set_space`] says otherwise.
+/// The capacity of a disk, unless [`SimDisk::set_space`] overrides it.
 const DEFAULT_BYTES: u64 = 1 << 40;
 
-/// A disk in memory. Cheap to clone; clones are the same disk.
+/// An in-memory disk. Clones are cheap and share the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
-    /// The process that the handle belongs to; without one it outlives every process.
+    /// The process that owns this handle. With `None`, the handle outlives every process.
     process: Option<u64>,
 }
 
-/// What a disk has done since it was made. Failed calls do not count.
+/// Counts of successful operations since the disk was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounters {
-    /// Calls that wrote.
     pub writes: u64,
-    /// Bytes that they wrote.
     pub bytes: u64,
-    /// Syncs of files and folders.
+    /// File and directory syncs.
     pub syncs: u64,
-    /// Names created, renamed or removed.
+    /// Directory entries created, renamed or removed.
     pub names: u64,
 }
 
 impl DiskCounters {
-    /// Everything that a crash test wants to stop at.
+    /// The total number of mutating operations, each of which is a possible crash point.
     #[must_use]
     pub fn changes(self) -> u64 {
         self.writes + self.syncs + self.names
@@ -71,20 +68,20 @@ impl DiskCounters {
 
 struct State {
     random: Random,
-    /// Counts crashes and kills.
+    /// The current process number, incremented by each crash or kill.
     process: u64,
     tree: Tree,
-    locks: BTreeSet<Folder>,
+    locks: BTreeSet<Dir>,
     faults: Faults,
     counters: DiskCounters,
-    /// Bytes of the visible files, as far as known without adding them up.
+    /// Total size of the visible files, updated incrementally on writes.
     used: u64,
-    /// What `used` may grow to.
+    /// The limit for `used`.
     capacity: u64,
     total: u64,
 }
 
-/// What will go wrong until the process ends.
+/// Injected faults, cleared when the process ends.
 #[derive(Default)]
 struct Faults {
     failing_syncs: u64,
@@ -100,7 +97,7 @@ enum Step {
 }
 
 impl State {
-    /// Whether the planned faults let a step pass; counts it if so.
+    /// Returns whether the step succeeds under the injected faults, and counts it if so.
     fn passes(&mut self, step: Step) -> bool {
         let mut passes = take(&mut self.faults.changes_left);
         match step {
@@ -144,7 +141,7 @@ impl State {
     }
 }
 
-/// Takes one of a limited number; without a limit there is always one.
+/// Decrements a budget and returns false if it is exhausted. `None` is unlimited.
 fn take(left: &mut Option<u64>) -> bool {
     match left {
         None => true,
@@ -157,8 +154,7 @@ fn take(left: &mut Option<u64>) -> bool {
 }
 
 impl SimDisk {
-    /// An empty disk: a root folder and nothing in it. Draws from a sequence of its own, which
-    /// `random` seeds.
+    /// Creates a disk with an empty root directory. The disk has its own generator, seeded from `random`.
     #[must_use]
     pub fn new(random: Random) -> Self {
         let state = State {
@@ -175,17 +171,16 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)), process: None }
     }
 
-    /// A handle of the process that runs now: dead after the next [`Self::crash`] or
-    /// [`Self::kill`]. For the parts of a node, which may run on for a while after their node was
-    /// killed and must not touch what the next process does.
+    /// Returns a handle bound to the current process, which becomes invalid at the next [`Self::crash`] or
+    /// [`Self::kill`]. Give it to a node's tasks, which may keep running briefly after a kill and must not interfere
+    /// with the next process.
     #[must_use]
     pub fn process(&self) -> Self {
         let process = self.state.lock().process;
         self.of_process(process)
     }
 
-    /// Cuts the power: ends the process, loses what is not durable, as the seed decides. Planned
-    /// faults end too.
+    /// Simulates a power loss: ends the process, clears injected faults, and loses a random part of the unsynced data.
     pub fn crash(&self) {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -197,43 +192,41 @@ impl SimDisk {
         state.count_used();
     }
 
-    /// Ends the process as `kill -9` does: the machine goes on, so nothing is lost, and nothing
-    /// more becomes durable. Planned faults end too.
+    /// Simulates `kill -9`: ends the process and clears injected faults. No data is lost, and none becomes durable.
     pub fn kill(&self) {
         let mut state = self.state.lock();
         state.end_process();
         state.count_used();
     }
 
-    /// The next `count` syncs of files or folders fail.
+    /// Makes the next `count` file or directory syncs fail.
     pub fn fail_next_syncs(&self, count: u64) {
         self.state.lock().faults.failing_syncs = count;
     }
 
-    /// `count` more writes succeed, later ones fail until the process ends.
+    /// Lets `count` more writes succeed, then fails all writes until the process ends.
     pub fn fail_after_writes(&self, count: u64) {
         self.state.lock().faults.writes_left = Some(count);
     }
 
-    /// `count` more changes (writes, syncs, names) succeed, later ones fail until the process ends.
-    /// With a crash afterwards: a power cut at that point.
+    /// Lets `count` more mutating operations succeed, then fails all of them until the process ends. Followed by
+    /// [`Self::crash`], this simulates a power loss at that point.
     pub fn fail_after_changes(&self, count: u64) {
         self.state.lock().faults.changes_left = Some(count);
     }
 
-    /// Rot: inverts the bits of one byte on the medium. A sector that is not yet durable hides it.
+    /// Corrupts one durable byte by inverting its bits. An unsynced version of the sector masks the corruption.
     ///
     /// # Errors
-    /// When there is no such file, or no such byte on the medium.
+    /// If the file does not exist or `offset` is beyond its durable length.
     pub fn flip_byte(&self, path: &Path, offset: u64) -> io::Result<()> {
         match self.state.lock().tree.find(path)? {
             Node::File(content) => content.lock().flip(offset),
-            Node::Folder(_) => Err(io::ErrorKind::IsADirectory.into()),
+            Node::Dir(_) => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
 
-    /// From now on `free` of `total` bytes are free; files that grow take of them, removed ones
-    /// give back.
+    /// Sets the free and total space in bytes. Growing files consume free space, and removed files return it.
     pub fn set_space(&self, free: u64, total: u64) {
         let mut state = self.state.lock();
         state.count_used();
@@ -241,7 +234,6 @@ impl SimDisk {
         state.total = total;
     }
 
-    /// What the disk has done so far.
     #[must_use]
     pub fn counters(&self) -> DiskCounters {
         self.state.lock().counters
@@ -255,7 +247,7 @@ impl SimDisk {
         let state = self.state.lock();
         match self.process {
             Some(process) if process != state.process => {
-                Err(io::Error::other("the process that held this has ended"))
+                Err(io::Error::other("the process that owned this handle has exited"))
             }
             _ => Ok(state),
         }
@@ -280,7 +272,7 @@ impl Disk for SimDisk {
                 content
             }
             (_, Ok(Node::File(content))) => content,
-            (_, Ok(Node::Folder(_))) => return Err(io::ErrorKind::IsADirectory.into()),
+            (_, Ok(Node::Dir(_))) => return Err(io::ErrorKind::IsADirectory.into()),
             (_, Err(error)) => return Err(error),
         };
         let disk = self.of_process(state.process);
@@ -289,7 +281,7 @@ impl Disk for SimDisk {
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         let mut state = self.enter()?;
-        for change in state.tree.missing_folders(path)? {
+        for change in state.tree.missing_dirs(path)? {
             state.change(change)?;
         }
         Ok(())
@@ -297,8 +289,8 @@ impl Disk for SimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let state = self.enter()?;
-        let folder = state.tree.find_folder(dir)?;
-        Ok(state.tree.list(folder))
+        let dir_id = state.tree.find_dir(dir)?;
+        Ok(state.tree.list(dir_id))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -320,7 +312,7 @@ impl Disk for SimDisk {
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.enter()?;
-        if let Node::Folder(_) = state.tree.find(path)? {
+        if let Node::Dir(_) = state.tree.find(path)? {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         let slot = state.tree.slot(path)?;
@@ -340,32 +332,32 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.enter()?;
-        let folder = state.tree.find_folder(dir)?;
+        let dir_id = state.tree.find_dir(dir)?;
         if !state.passes(Step::Sync) {
-            state.tree.fail_sync(folder);
+            state.tree.fail_sync(dir_id);
             return Err(Errno::IO.into());
         }
-        state.tree.sync(folder);
+        state.tree.sync(dir_id);
         Ok(())
     }
 
     fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DiskLock>> {
         let mut state = self.enter()?;
-        let folder = state.tree.find_folder(dir)?;
-        // A lock of the operating system is one on a file, which stays behind.
+        let dir_id = state.tree.find_dir(dir)?;
+        // Like the real lock, this creates a lock file that is never removed.
         let path = dir.join("LOCK");
         match state.tree.find(&path) {
             Ok(Node::File(_)) => {}
-            Ok(Node::Folder(_)) => return Err(io::ErrorKind::IsADirectory.into()),
+            Ok(Node::Dir(_)) => return Err(io::ErrorKind::IsADirectory.into()),
             Err(_) => {
                 let slot = state.tree.slot(&path)?;
                 state.change(Change::link(slot, Node::File(Arc::default())))?;
             }
         }
-        if !state.locks.insert(folder) {
+        if !state.locks.insert(dir_id) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(SimLock { disk: self.of_process(state.process), folder }))
+        Ok(Box::new(SimLock { disk: self.of_process(state.process), dir_id }))
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
@@ -377,7 +369,7 @@ impl Disk for SimDisk {
 
 struct SimFile {
     disk: SimDisk,
-    /// Locked only by holders of the disk's own lock.
+    /// Locked only while the disk's own lock is held.
     content: Arc<Mutex<Content>>,
     writable: bool,
 }
@@ -447,16 +439,16 @@ impl DiskFile for SimFile {
 #[derive(Debug)]
 struct SimLock {
     disk: SimDisk,
-    folder: Folder,
+    dir_id: Dir,
 }
 
 impl DiskLock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        // When the process has ended, the lock may be another's by now.
+        // If the process has ended, another process may hold the lock by now.
         if let Ok(mut state) = self.disk.enter() {
-            state.locks.remove(&self.folder);
+            state.locks.remove(&self.dir_id);
         }
     }
 }

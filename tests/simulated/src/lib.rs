@@ -1,4 +1,4 @@
-//! Disks and networks that a seed decides, behind the seams of `annulus-runtime`: for tests and the simulation.
+//! Deterministic, seeded implementations of the disk and network traits of `annulus-runtime`, for tests and simulation.
 
 mod disk;
 mod network;

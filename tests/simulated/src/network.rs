@@ -1,21 +1,21 @@
-//! The simulated network: byte streams in memory between the hosts of a [`SimWorld`].
+//! A simulated network: in-memory byte streams between the hosts of a [`SimWorld`].
 //!
-//! Each write call sends one message, which travels for a time drawn from the seed and arrives in
-//! order. Time is tokio's, so that a paused clock moves from arrival to arrival; tokio's timers
-//! make every arrival visible at a whole millisecond. Equal seeds and calls give equal deliveries.
+//! Each write sends one message, which arrives in order after a latency drawn from the seed. Time is tokio's, so a
+//! paused clock jumps from arrival to arrival, and its timers round arrivals to whole milliseconds. The same seed and
+//! calls give the same deliveries.
 //!
-//! Faults, as TCP shows them:
-//! - a *cut* path delivers nothing: bytes, ends and resets wait until it is healed, a writer stops
-//!   when the window (256 KiB) is full, a caller waits; [`Cut::Reset`] also breaks the streams;
-//! - the streams and listeners of a *killed* process are dead at once; the peers hear of it by a
-//!   reset, when the path lets it through;
-//! - a caller is refused when nobody listens;
-//! - a stream that is dropped with unread bytes resets the other end.
+//! Faults appear as they do with TCP:
+//! - A *cut* (partitioned) path delivers nothing. Data, EOFs and resets are delayed until it heals, writers block once
+//!   the 256 KiB window is full, and connection attempts wait. [`Cut::Reset`] also breaks existing streams.
+//! - The streams and listeners of a *killed* process fail immediately. Its peers receive a reset once the path allows
+//!   it.
+//! - A connection is refused if nothing listens on the address.
+//! - Dropping a stream with unread bytes resets the other end.
 //!
-//! Not simulated: loss and reordering (TCP hides them), bandwidth, acknowledgements (a cut of one
-//! direction leaves the other one at full window), names (addresses are numbers).
+//! Not simulated: packet loss and reordering (TCP hides them), bandwidth, ACKs (a one-way partition does not affect the
+//! other direction's window), and DNS.
 //!
-//! Nothing is spawned here, and no waker is woken under the lock.
+//! This module spawns no tasks, and never wakes a waker while holding the lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -31,7 +31,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::link::{Link, Side, Way};
+use self::link::{Link, PathState, Side};
 use self::stream::SimStream;
 use annulus_runtime::network::{Listener, Network, Stream};
 use annulus_runtime::random::Random;
@@ -41,69 +41,67 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-/// Calls that wait to be accepted, per listener; further ones are refused.
+/// Maximum number of connections waiting to be accepted per listener. Further ones are refused.
 const BACKLOG: usize = 128;
 
-/// Where the ports begin that are given to callers, and to listeners that ask for port 0.
+/// The first ephemeral port, used for outgoing connections and for listeners on port 0.
 const FIRST_FREE_PORT: u16 = 49_152;
 
-/// What happens to the streams across a cut.
+/// The effect of a partition on the streams that cross it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// They wait: what is on its way is held back until the cut is healed.
+    /// Data in flight is delayed until the partition heals.
     Hold,
-    /// They break: both ends get `ConnectionReset` at once.
+    /// Both ends get `ConnectionReset` immediately.
     Reset,
 }
 
-/// All hosts and what connects them. Cheap to clone; clones are the same world.
+/// All hosts and the paths between them. Clones are cheap and share the same world.
 #[derive(Clone)]
 pub struct SimWorld(Arc<Mutex<World>>);
 
-/// The network as the process sees it that runs on one host now. Dead after
-/// [`SimWorld::reset_host`]: the next process of the host needs another one.
+/// The network handle of one process on one host. [`SimWorld::reset_host`] invalidates it, so the host's next process
+/// needs a new one.
 #[derive(Clone, Debug)]
 pub struct SimNetwork {
     world: SimWorld,
     host: IpAddr,
-    /// The kills that the host had seen when the process began.
+    /// The host's kill count when the process started.
     kills: u64,
 }
 
 struct World {
-    flights: Flights,
+    latency: Latency,
     kills: BTreeMap<IpAddr, u64>,
     next_ports: BTreeMap<IpAddr, u16>,
-    /// Paths, from and to, that deliver nothing since that moment.
+    /// Partitioned `(from, to)` paths, and when each partition started.
     cuts: BTreeMap<(IpAddr, IpAddr), Instant>,
     listeners: BTreeMap<SocketAddr, Backlog>,
     links: BTreeMap<u64, Link>,
-    /// Callers that wait for a path.
+    /// Connection attempts that wait for a partition to heal.
     waiting: BTreeMap<u64, Waker>,
-    /// For listeners, links and waiting callers. Never used again.
+    /// Unique ids for listeners, links and connection attempts.
     next_id: u64,
 }
 
 struct Backlog {
     id: u64,
-    calls: VecDeque<Call>,
+    calls: VecDeque<PendingConnection>,
     acceptors: Vec<Waker>,
 }
 
-/// A connection that was not yet accepted.
-struct Call {
+struct PendingConnection {
     link: u64,
     caller: SocketAddr,
 }
 
-/// How long messages take.
-struct Flights {
+struct Latency {
     random: Random,
     shortest_us: u64,
     spread_us: u64,
 }
 
-impl Flights {
+impl Latency {
     fn set(&mut self, latency: &RangeInclusive<Duration>) {
         let micros = |span: &Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         self.shortest_us = micros(latency.start());
@@ -117,15 +115,14 @@ impl Flights {
 }
 
 impl SimWorld {
-    /// A world without hosts, whose messages take 1 to 3 ms. Draws from a sequence of its own,
-    /// which `random` seeds.
+    /// Creates an empty world with a latency of 1 to 3 ms. It has its own generator, seeded from `random`.
     #[must_use]
     pub fn new(random: Random) -> Self {
-        let mut flights =
-            Flights { random: Random::seeded(random.u64()), shortest_us: 0, spread_us: 0 };
-        flights.set(&(Duration::from_millis(1)..=Duration::from_millis(3)));
+        let mut latency =
+            Latency { random: Random::seeded(random.u64()), shortest_us: 0, spread_us: 0 };
+        latency.set(&(Duration::from_millis(1)..=Duration::from_millis(3)));
         Self(Arc::new(Mutex::new(World {
-            flights,
+            latency,
             kills: BTreeMap::new(),
             next_ports: BTreeMap::new(),
             cuts: BTreeMap::new(),
@@ -136,19 +133,19 @@ impl SimWorld {
         })))
     }
 
-    /// The network of a process that begins now on `host`.
+    /// Returns the network handle for a new process on `host`.
     #[must_use]
     pub fn network(&self, host: IpAddr) -> SimNetwork {
         let kills = self.with(|world, _| world.kills_of(host));
         SimNetwork { world: self.clone(), host, kills }
     }
 
-    /// How long messages take that are sent from now on.
+    /// Sets the latency of messages sent from now on.
     pub fn set_latency(&self, latency: RangeInclusive<Duration>) {
-        self.with(|world, _| world.flights.set(&latency));
+        self.with(|world, _| world.latency.set(&latency));
     }
 
-    /// Cuts both directions between two hosts. A host always reaches itself.
+    /// Partitions two hosts in both directions. A host can always reach itself.
     pub fn cut(&self, a: IpAddr, b: IpAddr, how: Cut) {
         self.with(|world, wakers| {
             world.cut(a, b, how, wakers);
@@ -156,12 +153,11 @@ impl SimWorld {
         });
     }
 
-    /// Cuts one direction.
     pub fn cut_one_way(&self, from: IpAddr, to: IpAddr, how: Cut) {
         self.with(|world, wakers| world.cut(from, to, how, wakers));
     }
 
-    /// Heals both directions between two hosts: what was held back is on its way again.
+    /// Heals both directions between two hosts, and resumes delivery of delayed data.
     pub fn heal(&self, a: IpAddr, b: IpAddr) {
         self.with(|world, wakers| {
             world.heal(a, b, wakers);
@@ -169,7 +165,6 @@ impl SimWorld {
         });
     }
 
-    /// Heals every cut.
     pub fn heal_all(&self) {
         self.with(|world, wakers| {
             let cuts: Vec<_> = world.cuts.keys().copied().collect();
@@ -179,12 +174,12 @@ impl SimWorld {
         });
     }
 
-    /// Ends the process on `host`: its streams, listeners and calls die with it.
+    /// Kills the process on `host`, along with its streams, listeners and connection attempts.
     pub fn reset_host(&self, host: IpAddr) {
         self.with(|world, wakers| world.reset_host(host, wakers));
     }
 
-    /// Wakers are woken after the lock is let go: a woken task may come right back.
+    /// Runs `act` under the lock. Wakers are woken after unlocking, because a woken task may re-enter immediately.
     fn with<T>(&self, act: impl FnOnce(&mut World, &mut Vec<Waker>) -> T) -> T {
         let mut wakers = Vec::new();
         let result = act(&mut self.0.lock(), &mut wakers);
@@ -209,7 +204,7 @@ impl World {
         self.kills.get(&host).copied().unwrap_or(0)
     }
 
-    /// Whether the process that holds the network still runs.
+    /// Returns an error if the process that owns `network` has been killed.
     fn check(&self, network: &SimNetwork) -> io::Result<()> {
         if self.kills_of(network.host) == network.kills { Ok(()) } else { Err(ended()) }
     }
@@ -219,28 +214,32 @@ impl World {
         loop {
             let port = *next;
             *next = port.checked_add(1).unwrap_or(FIRST_FREE_PORT);
-            // Some port is free: a simulation has fewer listeners than a host has ports.
+            // The loop terminates, because a simulation has fewer listeners than a host has ports.
             if !self.listeners.contains_key(&SocketAddr::new(host, port)) {
                 return port;
             }
         }
     }
 
-    fn way(&self, from: IpAddr, to: IpAddr) -> Way {
+    fn path(&self, from: IpAddr, to: IpAddr) -> PathState {
         let now = Instant::now();
         match self.cuts.get(&(from, to)) {
-            Some(since) => Way { now, horizon: now.min(*since), is_open: false },
-            None => Way { now, horizon: now, is_open: true },
+            Some(since) => PathState { now, horizon: now.min(*since), is_open: false },
+            None => PathState { now, horizon: now, is_open: true },
         }
     }
 
-    fn listen(&mut self, network: &SimNetwork, asked: SocketAddr) -> io::Result<(SocketAddr, u64)> {
+    fn listen(
+        &mut self,
+        network: &SimNetwork,
+        requested: SocketAddr,
+    ) -> io::Result<(SocketAddr, u64)> {
         self.check(network)?;
         let host = network.host;
-        if asked.ip() != host && !asked.ip().is_unspecified() {
+        if requested.ip() != host && !requested.ip().is_unspecified() {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        let port = if asked.port() == 0 { self.free_port(host) } else { asked.port() };
+        let port = if requested.port() == 0 { self.free_port(host) } else { requested.port() };
         let addr = SocketAddr::new(host, port);
         if self.listeners.contains_key(&addr) {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -251,7 +250,7 @@ impl World {
         Ok((addr, id))
     }
 
-    /// The call of `network` has reached `target`. Returns the link.
+    /// Handles a connection request that has reached `target`, and returns the new link's id.
     fn call(
         &mut self,
         network: &SimNetwork,
@@ -263,7 +262,7 @@ impl World {
         let link = self.next_id();
         match self.listeners.get_mut(&target) {
             Some(backlog) if backlog.calls.len() < BACKLOG => {
-                backlog.calls.push_back(Call { link, caller });
+                backlog.calls.push_back(PendingConnection { link, caller });
                 wakers.append(&mut backlog.acceptors);
             }
             _ => return Err(io::ErrorKind::ConnectionRefused.into()),
@@ -273,17 +272,17 @@ impl World {
     }
 
     fn close(&mut self, link: u64, side: Side, wakers: &mut Vec<Waker>) {
-        let due = Instant::now() + self.flights.draw();
+        let due = Instant::now() + self.latency.draw();
         if self.links.get_mut(&link).is_some_and(|ends| ends.close(side, due, wakers)) {
             self.links.remove(&link);
         }
     }
 
-    /// A listener is gone: so are those that it did not accept.
+    /// Resets the unaccepted connections of a closed listener.
     fn discard(&mut self, backlog: Backlog, host: IpAddr, wakers: &mut Vec<Waker>) {
         wakers.extend(backlog.acceptors);
         for call in backlog.calls {
-            let due = Instant::now() + self.flights.draw();
+            let due = Instant::now() + self.latency.draw();
             if let Some(link) = self.links.get_mut(&call.link) {
                 link.kill(host, due, wakers);
             }
@@ -298,7 +297,7 @@ impl World {
         self.cuts.entry((from, to)).or_insert_with(Instant::now);
         if how == Cut::Reset {
             for link in self.links.values_mut() {
-                if link.hearing(from, to).is_some() {
+                if link.receiver(from, to).is_some() {
                     link.sever(wakers);
                 }
             }
@@ -311,8 +310,8 @@ impl World {
         };
         let now = Instant::now();
         for link in self.links.values_mut() {
-            if let Some(end) = link.hearing(from, to) {
-                end.release(since, now + self.flights.draw(), wakers);
+            if let Some(end) = link.receiver(from, to) {
+                end.release(since, now + self.latency.draw(), wakers);
             }
         }
         wakers.extend(std::mem::take(&mut self.waiting).into_values());
@@ -323,7 +322,7 @@ impl World {
         let now = Instant::now();
         for link in self.links.values_mut() {
             if link.touches(host) {
-                link.kill(host, now + self.flights.draw(), wakers);
+                link.kill(host, now + self.latency.draw(), wakers);
             }
         }
         let addrs: Vec<_> =
@@ -338,7 +337,10 @@ impl World {
 }
 
 fn ended() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the process that held this has ended")
+    io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "the process that owned this handle has exited",
+    )
 }
 
 impl SimNetwork {
@@ -349,15 +351,15 @@ impl SimNetwork {
         };
         self.travel(self.host, target.ip()).await?;
         let link = self.world.with(|world, wakers| world.call(self, target, wakers));
-        // A stream from here on: giving up closes it.
+        // Wrap the link in a stream now, so that cancelling the connect closes it.
         let stream = link.map(|link| SimStream::new(self, link, Side::Caller, target.ip()));
         self.travel(target.ip(), self.host).await?;
         Ok(Box::new(stream?))
     }
 
-    /// Waits as long as a message takes from one host to the other.
+    /// Waits for one message latency, and then until the path is not partitioned.
     async fn travel(&self, from: IpAddr, to: IpAddr) -> io::Result<()> {
-        let (flight, id) = self.world.with(|world, _| (world.flights.draw(), world.next_id()));
+        let (flight, id) = self.world.with(|world, _| (world.latency.draw(), world.next_id()));
         tokio::time::sleep(flight).await;
         let wait = Wait { world: &self.world, id };
         poll_fn(|cx| {
@@ -365,7 +367,7 @@ impl SimNetwork {
                 if let Err(error) = world.check(self) {
                     return Poll::Ready(Err(error));
                 }
-                if world.way(from, to).is_open {
+                if world.path(from, to).is_open {
                     return Poll::Ready(Ok(()));
                 }
                 world.waiting.insert(wait.id, cx.waker().clone());
@@ -376,7 +378,7 @@ impl SimNetwork {
     }
 }
 
-/// A caller that may wait for a path; forgotten when it gives up.
+/// Unregisters a waiting connection attempt on drop.
 struct Wait<'a> {
     world: &'a SimWorld,
     id: u64,
@@ -409,7 +411,7 @@ struct SimListener {
 }
 
 impl SimListener {
-    fn poll_call(&self, cx: &Context<'_>) -> Poll<io::Result<Call>> {
+    fn poll_call(&self, cx: &Context<'_>) -> Poll<io::Result<PendingConnection>> {
         self.network.world.with(|world, _| {
             let Some(backlog) = world.listeners.get_mut(&self.addr).filter(|at| at.id == self.id)
             else {
@@ -418,7 +420,7 @@ impl SimListener {
             if let Some(call) = backlog.calls.pop_front() {
                 return Poll::Ready(Ok(call));
             }
-            // A task that polls again and again, as a select loop does, is noted once.
+            // Register a task only once, even if it polls repeatedly as a select loop does.
             if !backlog.acceptors.iter().any(|waker| waker.will_wake(cx.waker())) {
                 backlog.acceptors.push(cx.waker().clone());
             }
@@ -444,7 +446,7 @@ impl Listener for SimListener {
 impl Drop for SimListener {
     fn drop(&mut self) {
         self.network.world.with(|world, wakers| {
-            // After a kill another process may listen here.
+            // After a kill, another process may be listening on this address.
             if world.listeners.get(&self.addr).is_some_and(|backlog| backlog.id == self.id)
                 && let Some(backlog) = world.listeners.remove(&self.addr)
             {

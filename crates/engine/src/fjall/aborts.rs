@@ -1,12 +1,12 @@
-//! Openings that ended the whole process.
+//! Detects a directory that aborts the process whenever it is opened.
 //!
-//! fjall panics a second time while it unwinds from some damage, and that aborts. Nobody can catch it, and the next
-//! start would end in the same way, for ever. So each abort while a folder is opened adds a byte to a file in it, from
-//! within the signal's handler, and after two of them the folder counts as damaged.
+//! On some kinds of corruption fjall panics again during unwinding, which aborts. An abort cannot be caught, so the
+//! node would crash-loop forever. While a directory is being opened, a SIGABRT handler therefore appends one byte to a
+//! counter file in it. After two aborts the directory is treated as corrupt.
 //!
-//! An opening that was killed, by a person or by a system without memory, or that lost power, leaves no byte: it proves
-//! nothing. Another thread that aborts meanwhile, or memory that a limit of the process refuses, is counted all the same:
-//! the file may be removed then.
+//! A kill (by an operator or the OOM killer) or a power loss is not counted, because it says nothing about the data. An
+//! abort in another thread, or an allocation failure under a process limit, is a false positive; the operator may then
+//! delete the counter file.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -21,44 +21,46 @@ use signal_hook::flag::register_conditional_default;
 use signal_hook::low_level::{pipe, unregister};
 
 const FILE: &str = "aborts";
-/// One may have had another reason.
-const ABORTS_MOST: u64 = 2;
+/// A single abort may have had an unrelated cause.
+const MAX_ABORTS: u64 = 2;
 
-/// Counts aborts until it is dropped.
-pub(super) struct Watch {
+/// Counts aborts until dropped.
+pub(super) struct AbortCounter {
     path: PathBuf,
     id: SigId,
 }
 
-/// Begins to watch the opening of a folder, if it is there. The inner error says that it has ended too many processes.
-pub(super) fn watch(dir: &Path) -> io::Result<Result<Option<Watch>, String>> {
+/// Starts counting aborts, if the directory exists. The inner error means that the abort limit has been reached.
+pub(super) fn watch(dir: &Path) -> io::Result<Result<Option<AbortCounter>, String>> {
     if !RealDisk.exists(dir)? {
         return Ok(Ok(None));
     }
     let path = dir.join(FILE);
     let file = OpenOptions::new().create(true).append(true).open(&path)?;
     let aborts = file.metadata()?.len();
-    if aborts >= ABORTS_MOST {
+    if aborts >= MAX_ABORTS {
         let file = path.display();
-        return Ok(Err(format!("opening it has aborted {aborts} processes; {file} counts them")));
+        return Ok(Err(format!(
+            "opening it has aborted {aborts} processes; the count is stored in {file}"
+        )));
     }
-    Ok(Ok(Some(Watch { path, id: pipe::register(SIGABRT, file)? })))
+    Ok(Ok(Some(AbortCounter { path, id: pipe::register(SIGABRT, file)? })))
 }
 
-impl Watch {
-    /// The folder was opened.
+impl AbortCounter {
+    /// Resets the count after a successful open.
     pub(super) fn passed(&self) -> io::Result<()> {
         RealDisk.remove_file(&self.path)
     }
 }
 
-impl Drop for Watch {
+impl Drop for AbortCounter {
     fn drop(&mut self) {
         unregister(self.id);
-        // The library goes on to catch the signal. Without this a process that is told to abort would not.
+        // signal-hook leaves its handler installed. Restore the default action, or the process would ignore SIGABRT.
         let always = Arc::new(AtomicBool::new(true));
         if let Err(error) = register_conditional_default(SIGABRT, always) {
-            tracing::warn!(%error, "SIGABRT from outside does not end this process any more");
+            tracing::warn!(%error, "an external SIGABRT will no longer terminate this process");
         }
     }
 }
@@ -69,18 +71,18 @@ mod tests {
 
     use super::*;
 
-    const FOLDER: &str = "ANNULUS_TEST_ABORT_IN";
+    const DIR_VAR: &str = "ANNULUS_TEST_ABORT_IN";
 
-    /// The part of the next test that dies.
+    /// The child process of the next test.
     #[test]
     fn child_that_aborts() {
-        let Some(dir) = std::env::var_os(FOLDER) else { return };
+        let Some(dir) = std::env::var_os(DIR_VAR) else { return };
         let _watch = watch(Path::new(&dir)).unwrap().unwrap();
         std::process::abort();
     }
 
     #[test]
-    fn two_aborts_condemn_a_folder_and_an_opening_clears_it() {
+    fn two_aborts_mark_directory_corrupt_and_successful_open_resets_count() {
         let dir = tempfile::tempdir().unwrap();
         let passed = watch(dir.path()).unwrap().unwrap().unwrap();
         passed.passed().unwrap();
@@ -89,7 +91,7 @@ mod tests {
             assert!(watch(dir.path()).unwrap().is_ok());
             let child = Command::new(std::env::current_exe().unwrap())
                 .args(["--exact", "fjall::aborts::tests::child_that_aborts"])
-                .env(FOLDER, dir.path())
+                .env(DIR_VAR, dir.path())
                 .output()
                 .unwrap();
             assert!(!child.status.success());

@@ -1,7 +1,7 @@
-//! The write buffer: changes that were applied and are not in the tree yet, merged by key.
+//! The write buffer: applied changes that are not yet in the tree, merged by key.
 //!
-//! The *open* generation takes changes; the *closing* one is on its way into the tree and never changes. A key is
-//! looked for in the open one, then in the closing one, then in the tree.
+//! The *open* generation accepts changes. The *closing* generation is immutable and is being written to the tree. A
+//! lookup checks the open generation, then the closing one, then the tree.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 use crate::Row;
 use crate::common::LastChanges;
 
-/// Memory of a change besides its bytes: handles, its place in the map, the allocator's share.
-const CHANGE_REST_BYTES: usize = 150;
+/// Memory overhead per change: `Bytes` handles, the map entry and allocator overhead.
+const CHANGE_OVERHEAD_BYTES: usize = 150;
 
-/// Changes that become one batch of the tree.
+/// Changes that are written to the tree as one batch.
 #[derive(Debug, Default)]
 pub(super) struct Generation {
     changes: LastChanges,
@@ -30,44 +30,42 @@ impl Generation {
     fn merge(&mut self, changes: LastChanges) {
         let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         for (key, value) in changes {
-            let key_bytes = key.len() + CHANGE_REST_BYTES;
+            let key_bytes = key.len() + CHANGE_OVERHEAD_BYTES;
             self.bytes += key_bytes + len(&value);
-            if let Some(former) = self.changes.insert(key, value) {
-                self.bytes -= key_bytes + len(&former);
+            if let Some(previous) = self.changes.insert(key, value) {
+                self.bytes -= key_bytes + len(&previous);
             }
         }
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     open: Generation,
     closing: Option<Arc<Generation>>,
-    /// How many generations were closed.
+    /// Number of generations closed so far.
     closed: u64,
 }
 
-/// The changes of a part of the keys.
+/// The buffered changes within a key range.
 #[derive(Debug)]
 pub(super) struct Overlay {
     pub(super) changes: LastChanges,
-    /// They are complete for keys below this one.
+    /// `changes` is complete for keys below this one.
     pub(super) until: Bytes,
 }
 
 impl Buffer {
-    /// Bytes of memory, about.
+    /// Approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.open.bytes + self.closing.as_ref().map_or(0, |closing| closing.bytes)
     }
 
-    /// Bytes of what becomes the next batch.
     pub(super) fn open_bytes(&self) -> usize {
         self.open.bytes
     }
 
-    /// The number of the last generation that holds anything. They are counted from 1.
+    /// The number of the newest non-empty generation, counted from 1.
     pub(super) fn newest(&self) -> u64 {
         self.closed + u64::from(!self.open.changes.is_empty())
     }
@@ -81,12 +79,12 @@ impl Buffer {
         self.open.changes.get(key).or_else(|| self.closing.as_ref()?.changes.get(key))
     }
 
-    /// Whether the tree is about to get another row for this key.
+    /// Whether the closing generation is about to change this key in the tree.
     pub(super) fn is_closing(&self, key: &[u8]) -> bool {
         self.closing.as_ref().is_some_and(|closing| closing.changes.contains_key(key))
     }
 
-    /// Closes the open generation; `None` if it is empty. The former one is in the tree.
+    /// Closes the open generation, or returns `None` if it is empty. The previous one must already be in the tree.
     pub(super) fn close(&mut self) -> Option<Arc<Generation>> {
         if self.open.changes.is_empty() {
             return None;
@@ -96,18 +94,18 @@ impl Buffer {
         self.closing.clone()
     }
 
-    /// The closing generation is in the tree.
-    pub(super) fn is_written(&mut self) {
+    /// Drops the closing generation once it is in the tree.
+    pub(super) fn mark_written(&mut self) {
         self.closing = None;
     }
 
-    /// The changes of `range`, which must be ordered, from its start on: about `most`, or all.
-    pub(super) fn overlay(&self, range: &Range<Bytes>, most: usize) -> Overlay {
+    /// Returns the first changes in `range`, at most `max_changes` per generation. `range` must not be inverted.
+    pub(super) fn overlay(&self, range: &Range<Bytes>, max_changes: usize) -> Overlay {
         let closing = self.closing.as_ref().map(|closing| &closing.changes);
         let layers = || closing.into_iter().chain([&self.open.changes]);
         let mut until = range.end.clone();
         for changes in layers() {
-            let beyond = changes.range(range.start.clone()..until.clone()).nth(most);
+            let beyond = changes.range(range.start.clone()..until.clone()).nth(max_changes);
             if let Some((key, _)) = beyond {
                 until = key.clone();
             }
@@ -121,7 +119,7 @@ impl Buffer {
     }
 }
 
-/// Up to `limit` rows: those of the tree under the changes that hide them, both in key order.
+/// Merges tree rows with the buffered changes that override them, up to `limit` rows. Both inputs are in key order.
 pub(super) fn merged<E>(
     tree: impl Iterator<Item = Result<Row, E>>,
     changes: impl Iterator<Item = (Bytes, Option<Bytes>)>,
@@ -161,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_change_of_a_key_counts() {
+    fn newest_change_per_key_wins() {
         let mut buffer = Buffer::default();
         assert!(buffer.close().is_none());
         buffer.merge(changes(&[("a", Some("1")), ("b", Some("1"))]));
@@ -173,25 +171,25 @@ mod tests {
         assert_eq!(buffer.get(b"a"), Some(&Some(Bytes::from_static(b"1"))));
         assert_eq!((buffer.get(b"b"), buffer.get(b"d")), (Some(&None), None));
         assert!(buffer.is_closing(b"b") && !buffer.is_closing(b"c"));
-        buffer.is_written();
+        buffer.mark_written();
         assert_eq!((buffer.get(b"a"), buffer.get(b"b")), (None, Some(&None)));
     }
 
     #[test]
-    fn bytes_follow_what_is_held() {
+    fn byte_count_tracks_contents() {
         let mut buffer = Buffer::default();
         for value in ["1", "a longer one", "2"] {
             buffer.merge(changes(&[("key", Some(value))]));
-            assert_eq!(buffer.bytes(), CHANGE_REST_BYTES + 3 + value.len());
+            assert_eq!(buffer.bytes(), CHANGE_OVERHEAD_BYTES + 3 + value.len());
         }
         buffer.close();
-        assert_eq!((buffer.bytes(), buffer.open_bytes()), (CHANGE_REST_BYTES + 4, 0));
-        buffer.is_written();
+        assert_eq!((buffer.bytes(), buffer.open_bytes()), (CHANGE_OVERHEAD_BYTES + 4, 0));
+        buffer.mark_written();
         assert_eq!(buffer.bytes(), 0);
     }
 
     #[test]
-    fn an_overlay_is_complete_up_to_where_it_says() {
+    fn overlay_is_complete_below_its_bound() {
         let mut buffer = Buffer::default();
         buffer.merge(changes(&[("a", None), ("c", None), ("e", None), ("g", None)]));
         buffer.close();
@@ -205,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_rows_do_not_count_towards_a_page() {
+    fn deleted_rows_do_not_count_towards_limit() {
         let row = |key: &'static str| {
             Ok::<Row, Infallible>((Bytes::from_static(key.as_bytes()), Bytes::from_static(b"1")))
         };

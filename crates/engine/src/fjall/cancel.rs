@@ -1,7 +1,7 @@
 //! Cancellation of a full compaction, which blocks all other compactions while it runs.
 //!
 //! lsm-tree abandons a compaction whose filter returns an error, but leaves its output on disk until the next start.
-//! The filter (`trickle`) therefore calls [`Cancel::check`], which removes the output first.
+//! The filter (`throttle`) therefore calls [`Cancel::check`], which removes the output first.
 //!
 //! Invariant: only the output is removed. No other compaction runs meanwhile, so a table created since the start is
 //! either output or the result of a flush, and a completed flush is part of the current version.

@@ -1,11 +1,11 @@
-//! Checks of a folder that fjall leaves out when it opens it.
+//! Integrity checks that fjall omits when it opens a directory.
 //!
-//! Each of its trees has a file `current`, which names the file with the list of the tree's tables and holds that
-//! file's checksum. fjall does not compare it: a flipped bit there makes tables vanish. And where `current` or the
-//! database's own marker is missing it begins anew, and the next opening deletes the tables. Without journals it counts
-//! from zero, and does not see the tables.
+//! Each tree has a `current` file with the name and checksum of its manifest (the list of tables). fjall does not
+//! verify the checksum, so a flipped bit can make tables disappear. If `current` or the database's version marker is
+//! missing, fjall starts an empty database and the next open deletes the tables. If all journals are missing, sequence
+//! numbers restart at zero and the rows in the tables become invisible.
 //!
-//! Here are also the notes that an engine is in doubt, or damaged.
+//! This module also manages the marker files that flag an engine as suspect or corrupt.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,21 +19,20 @@ const TABLES: &str = "tables";
 const CURRENT: &str = "current";
 const MARKER: &str = "version";
 const JOURNAL: &str = ".jnl";
-/// These two are ours: fjall looks at journals only.
-const DOUBT: &str = "doubted";
+/// Our own marker files. fjall ignores everything here except journals.
+const SUSPECT: &str = "doubted";
 const DAMAGED: &str = "damaged";
-/// More than the list of a million tables.
-const LIST_BYTES_MOST: u64 = 64 << 20;
+/// Larger than the manifest of a million tables.
+const MAX_MANIFEST_BYTES: u64 = 64 << 20;
 
-/// Compares the folder of a database, if there is one, with what it says about itself. The inner error names what is
-/// damaged.
+/// Verifies the database directory, if it exists, against its own metadata. The inner error describes the corruption.
 pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
     let trees = dir.join(TREES);
     if !RealDisk.exists(&trees)? {
         return Ok(Ok(()));
     }
     if RealDisk.exists(&dir.join(DAMAGED))? {
-        return Ok(Err("something in it did not match its checksum".to_owned()));
+        return Ok(Err("an earlier read found corrupt data".to_owned()));
     }
     let names = RealDisk.list(&trees)?.into_iter().filter(|name| name.parse::<u64>().is_ok());
     let trees: Vec<PathBuf> = names.map(|name| trees.join(name)).collect();
@@ -42,21 +41,23 @@ pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
         let tables = tree.join(TABLES);
         has_tables |= RealDisk.exists(&tables)? && !RealDisk.list(&tables)?.is_empty();
     }
-    // A creation that was cut short has no tables yet.
+    // An interrupted creation has no tables yet.
     let missing = if has_tables { missing(dir, &trees)? } else { None };
     if let Some(missing) = missing {
-        return Ok(Err(format!("there are tables, and {} is missing", missing.display())));
+        return Ok(Err(format!("tables exist, but {} is missing", missing.display())));
     }
     for tree in &trees {
-        if RealDisk.exists(&tree.join(CURRENT))? && !is_listed(tree)? {
+        if RealDisk.exists(&tree.join(CURRENT))? && !manifest_matches(tree)? {
             let tree = tree.display();
-            return Ok(Err(format!("{CURRENT} in {tree} does not match the list that it names")));
+            return Ok(Err(format!(
+                "{CURRENT} in {tree} does not match the manifest that it names"
+            )));
         }
     }
     Ok(Ok(()))
 }
 
-/// A file that a database with tables has, and this one has not.
+/// Returns a missing file that a database with tables must have.
 fn missing(dir: &Path, trees: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     if !RealDisk.list(dir)?.iter().any(|name| name.ends_with(JOURNAL)) {
         return Ok(Some(dir.join(format!("*{JOURNAL}"))));
@@ -69,45 +70,45 @@ fn missing(dir: &Path, trees: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Something in the engine is damaged: the next start sets it aside.
-pub(super) fn condemn(dir: &Path) {
-    note(dir, DAMAGED);
+/// Marks the engine as corrupt, so that the next start quarantines it.
+pub(super) fn mark_corrupt(dir: &Path) {
+    write_marker(dir, DAMAGED);
 }
 
-/// Has the next start look through the whole engine: something in it did not read, or nobody knows why it failed.
-pub(super) fn doubt(dir: &Path) {
-    note(dir, DOUBT);
+/// Marks the engine as suspect after a read error or an unexplained failure, so that the next start scans every row.
+pub(super) fn mark_suspect(dir: &Path) {
+    write_marker(dir, SUSPECT);
 }
 
-fn note(dir: &Path, what: &str) {
-    let noted = match RealDisk.open(&dir.join(what), Open::CreateNew) {
+fn write_marker(dir: &Path, what: &str) {
+    let written = match RealDisk.open(&dir.join(what), Open::CreateNew) {
         Ok(_) => RealDisk.sync_dir(dir),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     };
-    if let Err(error) = noted {
-        tracing::warn!(folder = %dir.display(), what, %error, "the state of the engine is not noted");
+    if let Err(error) = written {
+        tracing::warn!(folder = %dir.display(), what, %error, "could not write the engine's marker file");
     }
 }
 
-pub(super) fn is_doubted(dir: &Path) -> io::Result<bool> {
-    RealDisk.exists(&dir.join(DOUBT))
+pub(super) fn is_suspect(dir: &Path) -> io::Result<bool> {
+    RealDisk.exists(&dir.join(SUSPECT))
 }
 
-/// Everything in the engine reads.
-pub(super) fn trust(dir: &Path) -> io::Result<()> {
-    RealDisk.remove_file(&dir.join(DOUBT))
+/// Removes the suspect marker after a successful full scan.
+pub(super) fn clear_suspect(dir: &Path) -> io::Result<()> {
+    RealDisk.remove_file(&dir.join(SUSPECT))
 }
 
-/// Whether the list of a tree's tables is the one that `current` was written for: its number u64, its xxh3 u128 and
-/// the kind of checksum u8, little-endian.
-fn is_listed(tree: &Path) -> io::Result<bool> {
-    let current = read_file(&RealDisk, &tree.join(CURRENT), LIST_BYTES_MOST)?;
-    let Some((number, told)) = current.split_first_chunk() else { return Ok(false) };
+/// Whether the tree's manifest matches `current`, which holds the manifest number (u64), its xxh3 (u128) and the
+/// checksum type (u8), little-endian.
+fn manifest_matches(tree: &Path) -> io::Result<bool> {
+    let current = read_file(&RealDisk, &tree.join(CURRENT), MAX_MANIFEST_BYTES)?;
+    let Some((number, checksum)) = current.split_first_chunk() else { return Ok(false) };
     let list = tree.join(format!("v{}", u64::from_le_bytes(*number)));
     if !RealDisk.exists(&list)? {
         return Ok(false);
     }
-    let sum = xxh3_128(&read_file(&RealDisk, &list, LIST_BYTES_MOST)?);
-    Ok(told == [&sum.to_le_bytes()[..], &[0]].concat())
+    let sum = xxh3_128(&read_file(&RealDisk, &list, MAX_MANIFEST_BYTES)?);
+    Ok(checksum == [&sum.to_le_bytes()[..], &[0]].concat())
 }

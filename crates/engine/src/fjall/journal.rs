@@ -1,20 +1,20 @@
-//! Prepares the newest journal for recovery after a power cut or a failed sync.
+//! Prepares the newest journal for recovery after a power loss or a failed sync.
 //!
-//! Unsynced writes may have reached the disk in any order. fjall drops a batch that ends early, and refuses to open
-//! when one seems whole and its checksum differs: its last page is there, and one before it is not. Nothing behind the
-//! first bad batch was ever durable, so that the journal is cut there before fjall sees it.
+//! Unsynced writes may reach the disk in any order. fjall drops a truncated batch, but refuses to open if a batch looks
+//! complete and has a bad checksum, which happens when its last page was written and an earlier one was not. Nothing
+//! after the first bad batch was ever durable, so the journal is truncated there before fjall sees it.
 //!
-//! If that batch *was* durable and has rotted, what followed it is lost here as well. The state is then one of the
-//! past, and whoever cut his log on its word finds out (E1).
+//! If the bad batch *was* durable and was corrupted later, the batches after it are lost too. The engine then holds an
+//! older state, which a replica that has already purged its log detects (E1).
 //!
 //! After a failed sync the page cache may hold batches that the disk lacks, and later syncs succeed without writing
-//! them. Anything appended behind such a hole would be lost with it. A recovered journal is therefore never reused: it
+//! them. Anything appended after such a hole would be lost with it. A recovered journal is therefore never reused: it
 //! gets an empty successor, which makes fjall flush its batches to a table and delete it. The engine neither writes nor
 //! reports anything as durable before that flush.
 //!
 //! ```text
 //! batch  01 items u32, number u64 | items | 03 xxh3 of the items u64, "FJL" 03
-//! item   02 kind u8, packed u8, tree u64, key bytes u16, value bytes u32, bytes here u32 | key | value
+//! item   02 kind u8, compression u8, tree u64, key bytes u16, value bytes u32, stored bytes u32 | key | value
 //!        04 tree u64
 //! ```
 
@@ -30,12 +30,12 @@ const SUFFIX: &str = ".jnl";
 /// Locked while the database is open.
 const LOCK: &str = "lock";
 const END: &[u8; 4] = b"FJL\x03";
-/// Of an item, after its first byte and before its key.
+/// Bytes between an item's type byte and its key.
 const ITEM_HEADER: usize = 20;
 
-/// Cuts the torn tail off the last journal in use in `dir`, and makes sure that an empty journal follows it.
+/// Truncates the torn tail of the last used journal in `dir`, and ensures that an empty journal follows it.
 pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
-    // Let go on return, for fjall to take.
+    // The lock is released on return, so that fjall can take it.
     let lock = OpenOptions::new().write(true).open(dir.join(LOCK));
     if lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
         return Err(::fjall::Error::Locked);
@@ -45,19 +45,19 @@ pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
     let numbers: BTreeSet<u64> = numbers.collect();
     let Some(&newest) = numbers.last() else { return Ok(()) };
     let path = |number: u64| dir.join(format!("{number}{SUFFIX}"));
-    if cut_torn(&path(newest))? > 0 {
+    if truncate_torn(&path(newest))? > 0 {
         RealDisk.open(&path(newest + 1), Open::CreateNew)?;
     } else if let Some(&sealed) = numbers.range(..newest).next_back() {
-        // The last start may have ended before its flush.
-        cut_torn(&path(sealed))?;
+        // The previous run may have exited before its flush.
+        truncate_torn(&path(sealed))?;
     }
     Ok(RealDisk.sync_dir(dir)?)
 }
 
 /// Truncates a journal at its first bad batch, and returns the remaining length.
-fn cut_torn(path: &Path) -> io::Result<u64> {
+fn truncate_torn(path: &Path) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let whole = whole_bytes(&mut BufReader::new(&file))?;
+    let whole = intact_bytes(&mut BufReader::new(&file))?;
     if whole < file.metadata()?.len() {
         file.set_len(whole)?;
         file.sync_all()?;
@@ -65,8 +65,8 @@ fn cut_torn(path: &Path) -> io::Result<u64> {
     Ok(whole)
 }
 
-/// How far the batches are whole.
-fn whole_bytes(journal: &mut impl Read) -> io::Result<u64> {
+/// The length of the journal's prefix of intact batches.
+fn intact_bytes(journal: &mut impl Read) -> io::Result<u64> {
     let mut whole = 0;
     loop {
         match batch_bytes(journal) {
@@ -78,7 +78,7 @@ fn whole_bytes(journal: &mut impl Read) -> io::Result<u64> {
     }
 }
 
-/// The length of the next batch; `None` if it is none.
+/// The length of the next batch, or `None` if it is invalid.
 fn batch_bytes(journal: &mut impl Read) -> io::Result<Option<u64>> {
     let [1, items @ .., _, _, _, _, _, _, _, _] = read::<13>(journal)? else { return Ok(None) };
     let mut bytes = 13;

@@ -1,9 +1,9 @@
-//! Batches are numbered, so that a hole between them is found.
+//! Numbers the batches so that a gap in the journals is detected.
 //!
-//! fjall reads a journal up to the first byte that does not make sense and goes on with the next one: one rotten
-//! byte takes batches out of the middle. So each batch adds a row with its number. The rows of batches whose changes
-//! have reached tables are deleted by later ones. A row tells which is the oldest one that is there with it: of a sound
-//! engine the rows begin there, and none is missing up to the newest.
+//! fjall reads a journal up to the first invalid byte and continues with the next journal, so one corrupt byte can drop
+//! batches from the middle. Each batch therefore adds a row with its number, and later batches delete the rows of
+//! batches that have been flushed to tables. Each row's value is the oldest number that still had a row. In an intact
+//! engine the rows are contiguous from the number stored in the newest row.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,17 +11,17 @@ use std::ops::Range;
 use ::fjall::{AbstractTree, Keyspace, OwnedWriteBatch, Readable, Snapshot};
 use bytes::Bytes;
 
-/// No key of a caller begins so (see [`crate::key`]).
+/// No caller's key has this prefix (see [`crate::key`]).
 const FAMILY: [u8; 8] = [u8::MAX; 8];
-/// Between two looks at what has reached tables.
-const LOOK_EVERY: u64 = 256;
-/// Rows that one batch deletes: more than are added between two looks.
-const DELETES: usize = 1_024;
+/// Batches between two prunings of the number rows.
+const PRUNE_INTERVAL: u64 = 256;
+/// Rows deleted per pruning. Must exceed the number of rows added between two prunings.
+const MAX_DELETES: usize = 1_024;
 
-/// The rows of the batches that are in a journal only, and some older ones.
-pub(super) struct Numbers {
+/// Tracks the number rows of all unflushed batches and of some older ones.
+pub(super) struct BatchNumbers {
     next: u64,
-    /// Each with fjall's number of the state that holds it, the oldest first.
+    /// Batch numbers, oldest first, each with the fjall sequence number of a snapshot that contains the batch.
     kept: VecDeque<(u64, u64)>,
 }
 
@@ -31,8 +31,8 @@ fn key_of(number: u64) -> [u8; 16] {
     key
 }
 
-/// A key that no row ever has.
-pub(super) fn never_there() -> Bytes {
+/// A key that is never stored.
+pub(super) fn unused_key() -> Bytes {
     Bytes::copy_from_slice(&FAMILY)
 }
 
@@ -40,8 +40,8 @@ fn number_of(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
 
-impl Numbers {
-    /// Reads the rows. The inner error says what is missing.
+impl BatchNumbers {
+    /// Loads and validates the number rows. The inner error names the missing batches.
     pub(super) fn read(
         keyspace: &Keyspace,
         snapshot: &Snapshot,
@@ -53,7 +53,7 @@ impl Numbers {
             let (key, value) = row.into_inner()?;
             let number = key.get(FAMILY.len()..).and_then(number_of);
             let (Some(number), Some(begins)) = (number, number_of(&value)) else {
-                return Ok(Err("the number of a batch does not read".to_owned()));
+                return Ok(Err("a batch number row is malformed".to_owned()));
             };
             if let Some((last, _)) = kept.back()
                 && number != last + 1
@@ -71,12 +71,12 @@ impl Numbers {
         Ok(Ok(Self { next, kept }))
     }
 
-    /// Adds the number of a batch to it.
+    /// Adds the next number row to `batch`, and periodically prunes old rows.
     pub(super) fn stamp(&mut self, batch: &mut OwnedWriteBatch, keyspace: &Keyspace) {
-        if self.next.is_multiple_of(LOOK_EVERY) {
+        if self.next.is_multiple_of(PRUNE_INTERVAL) {
             let in_tables = keyspace.tree.get_highest_persisted_seqno();
             let mut deletes = 0;
-            while deletes < DELETES
+            while deletes < MAX_DELETES
                 && let Some((number, seqno)) = self.kept.front()
                 && Some(*seqno) <= in_tables
             {
@@ -89,7 +89,7 @@ impl Numbers {
         batch.insert(keyspace, &key_of(self.next)[..], &oldest.to_be_bytes()[..]);
     }
 
-    /// The batch that was stamped is in the tree; `snapshot` is the first that holds it.
+    /// Records that the stamped batch is in the tree. `snapshot` is the first snapshot that contains it.
     pub(super) fn written(&mut self, snapshot: &Snapshot) {
         self.kept.push_back((self.next, snapshot.seqno()));
         self.next += 1;
@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads rows of batches, each with the oldest that it knows.
+    /// Stores `(number, oldest)` rows, validates them, and returns the next batch number.
     fn read(rows: &[(u64, u64)]) -> Result<u64, String> {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::builder(dir.path()).open().unwrap();
@@ -110,11 +110,11 @@ mod tests {
         for (number, oldest) in rows {
             keyspace.insert(&key_of(*number)[..], &oldest.to_be_bytes()[..]).unwrap();
         }
-        Numbers::read(&keyspace, &database.snapshot()).unwrap().map(|numbers| numbers.next)
+        BatchNumbers::read(&keyspace, &database.snapshot()).unwrap().map(|numbers| numbers.next)
     }
 
     #[test]
-    fn a_hole_is_found_wherever_it_is() {
+    fn gaps_are_detected_at_any_position() {
         assert_eq!(read(&[]), Ok(1));
         assert_eq!(read(&[(7, 6), (8, 7), (9, 7)]), Ok(10));
         assert_eq!(read(&[(7, 7), (9, 7)]), Err("batches 8 to 8 are missing".to_owned()));

@@ -1,7 +1,7 @@
-//! Returns the space of deleted keys when there are too few writes to drive compaction.
+//! Reclaims the space of deleted keys when there are too few writes to drive compaction.
 //!
 //! fjall compacts, and removes the files of replaced tables, only after a flush. This thread does both for a quiet
-//! engine. lsm-tree cannot compact a key range, so it rewrites all tables once enough of them is garbage.
+//! engine. lsm-tree cannot compact a key range, so the thread rewrites all tables once they contain enough garbage.
 //!
 //! A full compaction blocks the others and needs room for a copy of the live data. It starts only if the disk has that
 //! room and the engine has been quiet for about as long as the work will take. It is cancelled, and retried later, if
@@ -16,7 +16,7 @@ use ::fjall::AbstractTree as _;
 use annulus_runtime::{Disk as _, RealDisk};
 
 use super::writer::Shared;
-use super::{FjallOptions, cancel, garbage, unreadable};
+use super::{FjallOptions, cancel, garbage, read_failed};
 use crate::EngineError;
 use crate::common::LastChanges;
 
@@ -24,13 +24,11 @@ use crate::common::LastChanges;
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// The assumed speed of a compaction; the interval grows by the time that a full one takes.
 const COMPACTED_BYTES_PER_SECOND: u64 = 64 << 20;
-/// Less garbage is not worth any work.
 const MIN_GARBAGE_BYTES: u64 = 4 << 20;
 /// Tables are rewritten when they are at most this many times as large as their garbage.
 const MAX_REWRITE_FACTOR: u64 = 8;
 /// A rewrite leaves this much free space plus the engine's memory, which covers the node's reserve.
 const RESERVED_BYTES: u64 = 1 << 30;
-/// The approximate memtable overhead of a row.
 const ROW_OVERHEAD_BYTES: usize = 64;
 /// The interval doubles after each cancelled rewrite, up to this factor.
 const MAX_BACKOFF: u32 = 64;
@@ -56,10 +54,9 @@ impl Activity {
     }
 }
 
-/// The state of the reclaiming thread.
 pub(super) struct Reclaimer {
     shared: Arc<Shared>,
-    /// The engine is quiet if it takes no more writes than this in an interval.
+    /// The engine counts as quiet if at most this many bytes are written in an interval.
     quiet_bytes: u64,
     reserved_bytes: u64,
     backoff: u32,
@@ -73,7 +70,7 @@ impl Reclaimer {
         Self {
             shared: Arc::clone(shared),
             quiet_bytes: options.memtable_bytes,
-            // The caches are half of the memory.
+            // The caches take half of the memory budget.
             reserved_bytes: RESERVED_BYTES + 2 * (options.cache_bytes + options.row_cache_bytes),
             backoff: 1,
             may_have_garbage: true,
@@ -83,9 +80,9 @@ impl Reclaimer {
 
     /// Runs until the engine closes or fails.
     pub(super) fn run(mut self) {
-        while self.shared.pace.sleep(self.interval()) {
+        while self.shared.control.sleep(self.interval()) {
             if let Err(error) = self.round()
-                && !self.shared.pace.is_over()
+                && !self.shared.control.is_stopped()
             {
                 tracing::warn!(%error, "could not reclaim the space of deleted keys");
             }
@@ -124,7 +121,7 @@ impl Reclaimer {
         let (shared, tree) = (&self.shared, &self.shared.keyspace.tree);
         let table_bytes = tree.disk_space();
         let garbage_bytes =
-            garbage::deleted_bytes(tree).map_err(|error| unreadable(shared, error.into()))?;
+            garbage::deleted_bytes(tree).map_err(|error| read_failed(shared, error.into()))?;
         if garbage_bytes < MIN_GARBAGE_BYTES.max(table_bytes / MAX_REWRITE_FACTOR) {
             return Ok(true);
         }
@@ -135,11 +132,11 @@ impl Reclaimer {
         }
         shared.flush()?;
         // The flush has queued compactions, and a fjall worker would spin while they wait for ours.
-        while shared.pace.sleep(POLL) && shared.database.active_compactions() > 0 {}
+        while shared.control.sleep(POLL) && shared.database.active_compactions() > 0 {}
         let watched = Arc::clone(shared);
         let should_cancel = move || {
-            watched.pace.is_over()
-                || watched.trickle.is_behind()
+            watched.control.is_stopped()
+                || watched.throttle.is_behind()
                 || !has_room(&watched, 0, reserved_bytes)
         };
         // Dropped last, so that the files are unlinked here and not under the lock that readers take.
@@ -148,7 +145,7 @@ impl Reclaimer {
             && cancel::compact_unless(
                 tree,
                 shared.table_bytes,
-                shared.unseen_below(),
+                shared.gc_watermark(),
                 should_cancel,
             )
             .map_err(|error| shared.reclaim_failed(&error.into()))?;

@@ -1,8 +1,8 @@
-//! Long-lived views that pin only the memtables and tables of their moment.
+//! Long-lived views that pin only the memtables and tables that existed when they were taken.
 //!
-//! A fjall snapshot stops the garbage collection of all later versions of the tree, and with them of every memtable
-//! written since. A view therefore holds the one lsm-tree version that its snapshot reads, and no snapshot. The version
-//! owns its tables: a compaction may replace them, but their files remain until the view is dropped.
+//! A fjall snapshot blocks garbage collection of all later versions of the tree, and therefore of every memtable
+//! written since. A view instead holds only the lsm-tree version that its snapshot reads. The version owns its tables:
+//! a compaction may replace them, but their files remain until the view is dropped.
 
 use std::fmt;
 use std::ops::Bound::{self, Excluded, Included};
@@ -14,15 +14,15 @@ use bytes::Bytes;
 use lsm_tree::{AbstractTree as _, InternalValue, Slice, Tree};
 
 use super::buffer::merged;
-use super::unreadable;
+use super::read_failed;
 use super::writer::Shared;
-use crate::common::{LastChanges, cut};
+use crate::common::{LastChanges, intersect};
 use crate::{EngineError, Row, View};
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 type Items = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 
-/// A range of the engine at one moment.
+/// A point-in-time view of a key range.
 pub(super) struct FjallView {
     /// Buffered changes, which are newer than the rows of the tree.
     changes: LastChanges,
@@ -33,11 +33,11 @@ pub(super) struct FjallView {
 }
 
 impl FjallView {
-    /// Pins the current state of an ordered range.
+    /// Pins the current state of `range`, which must not be inverted.
     pub(super) fn new(shared: &Arc<Shared>, range: Range<Bytes>) -> Self {
         let (changes, snapshot) = {
-            let newest = shared.newest.read();
-            (newest.buffer.overlay(&range, usize::MAX).changes, Arc::clone(&newest.tree))
+            let latest = shared.latest.read();
+            (latest.buffer.overlay(&range, usize::MAX).changes, Arc::clone(&latest.tree))
         };
         let (tree, seqno) = (&shared.keyspace.tree, snapshot.seqno());
         // Flushes and compactions hold this lock while they sync the manifest.
@@ -51,7 +51,7 @@ impl FjallView {
 
     fn stored(&self, bounds: Bounds<'_>) -> impl Iterator<Item = Result<Row, EngineError>> {
         (self.scan)(bounds).map(|item| {
-            let item = item.map_err(|error| unreadable(&self.shared, error.into()))?;
+            let item = item.map_err(|error| read_failed(&self.shared, error.into()))?;
             Ok((Bytes::copy_from_slice(&item.key.user_key), Bytes::copy_from_slice(&item.value)))
         })
     }
@@ -73,7 +73,7 @@ impl View for FjallView {
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        let range = cut(range, &self.range);
+        let range = intersect(range, &self.range);
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -89,7 +89,7 @@ mod tests {
     use crate::{Batch, Engine as _, FjallEngine, FjallOptions};
 
     #[test]
-    fn a_view_pins_no_later_memtable_and_outlives_compactions() {
+    fn view_survives_compactions_and_pins_no_later_memtable() {
         let dir = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
         let put = |keys: &[&'static str], value: &'static str| {

@@ -1,14 +1,13 @@
-//! The thread that brings the buffer into the tree, and the one that watches it.
+//! The thread that writes the buffer to the tree, and its watchdog thread.
 //!
 //! Invariants:
-//! - one batch at a time, in the order of the generations: a crash leaves a prefix of them;
-//! - readers get the next state of the tree after a batch and before the next one. fjall's snapshot of any other
-//!   moment may hold half a batch: a flush or compaction takes a sequence number like a batch does and publishes it
-//!   when it ends;
-//! - nothing waits for the disk under the lock of the newest state.
+//! - Generations are written one at a time and in order, so a crash leaves a prefix of them.
+//! - The snapshot for readers is taken between two batches. A fjall snapshot taken at any other time may contain half a
+//!   batch, because a flush or compaction also takes a sequence number and publishes it when it finishes.
+//! - No disk I/O happens under the lock on [`Latest`].
 //!
-//! On failure of a batch, or when one takes longer than [`PATIENCE`], the engine has failed for good. Waiting for
-//! compactions does not count as long as they keep rows, or may still be dropping deleted ones.
+//! The engine fails permanently if a batch fails or takes longer than [`STALL_TIMEOUT_S`]. Time spent waiting for
+//! compactions does not count while they are keeping rows or may still be dropping deleted ones.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,41 +20,39 @@ use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
 use parking_lot::RwLock;
 
 use super::buffer::{Buffer, Generation};
-use super::numbers::{self, Numbers};
-use super::pace::Pace;
+use super::control::WriterControl;
+use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
-use super::trickle::Trickle;
-use super::{check, is_of_machine};
+use super::throttle::Throttle;
+use super::{check, is_environmental};
 use crate::EngineError;
 use crate::common::LastChanges;
 use crate::row_cache::RowCache;
 
-/// The buffer becomes a batch before its time when it holds so much.
+/// The open generation is written without the batching delay once it reaches this size.
 const GENERATION_BYTES: usize = 4 * 1024 * 1024;
-/// Between two looks at a flush or compaction that somebody waits for.
-const WORK_LOOK: Duration = Duration::from_millis(10);
-/// Between two looks at a writer that makes no progress.
-const LOOK: Duration = Duration::from_secs(1);
-/// So many looks may find the writer at the same batch.
-const PATIENCE: u64 = 30;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Seconds that the writer may spend on one batch without progress.
+const STALL_TIMEOUT_S: u64 = 30;
 
-/// What readers see.
-pub(super) struct Newest {
+/// The state that readers see.
+pub(super) struct Latest {
     pub(super) buffer: Buffer,
-    /// The tree without the buffer.
+    /// A snapshot of the tree, which excludes the buffered changes.
     pub(super) tree: Arc<Snapshot>,
 }
 
-/// What the threads and the engine's callers share.
+/// State shared by the background threads and the engine's callers.
 pub(super) struct Shared {
-    pub(super) newest: RwLock<Newest>,
-    /// Rows of `newest.tree`, but for those that the closing generation is about to replace.
+    pub(super) latest: RwLock<Latest>,
+    /// Caches rows of `latest.tree`, except for keys that the closing generation is about to replace.
     pub(super) rows: RowCache,
-    pub(super) pace: Pace,
+    pub(super) control: WriterControl,
     pub(super) activity: Activity,
-    /// Bytes of tables and memtables, as the writer saw them last.
+    /// Size of the tables and memtables, as last sampled by the writer.
     pub(super) disk_bytes: AtomicU64,
-    pub(super) trickle: Trickle,
+    pub(super) throttle: Throttle,
     pub(super) table_bytes: u64,
     pub(super) dir: PathBuf,
     pub(super) keyspace: Keyspace,
@@ -64,24 +61,24 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn merge(&self, changes: LastChanges) -> Result<(), EngineError> {
-        self.pace.check()?;
+        self.control.check()?;
         let (before, after) = {
-            let buffer = &mut self.newest.write().buffer;
+            let buffer = &mut self.latest.write().buffer;
             let before = buffer.open_bytes();
             buffer.merge(changes);
             (before, buffer.open_bytes())
         };
         let is_full = before < GENERATION_BYTES && after >= GENERATION_BYTES;
         if before == 0 || is_full {
-            self.pace.wake(is_full);
+            self.control.wake(is_full);
         }
         Ok(())
     }
 
-    /// Brings everything applied so far into tables.
+    /// Flushes everything applied so far to tables.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
-        // fjall keeps what the newest snapshot sees, and that of the last batch only ends with another one.
-        self.merge(LastChanges::from([(numbers::never_there(), None)]))?;
+        // fjall retains everything that the latest snapshot sees. Write a no-op batch to advance that snapshot.
+        self.merge(LastChanges::from([(numbers::unused_key(), None)]))?;
         self.drain()?;
         let rotated = self.keyspace.rotate_memtable();
         rotated.and_then(|_| self.wait_for_flush()).map_err(|error| self.reclaim_failed(&error))
@@ -89,25 +86,25 @@ impl Shared {
 
     pub(super) fn reclaim_failed(&self, error: &::fjall::Error) -> EngineError {
         self.fail(error);
-        EngineError::failed("give back space", error)
+        EngineError::failed("reclaim space", error)
     }
 
     /// Waits until everything applied so far is in the tree.
     pub(super) fn drain(&self) -> Result<(), EngineError> {
-        let newest = self.newest.read().buffer.newest();
-        self.pace.wait_written(newest)
+        let latest = self.latest.read().buffer.newest();
+        self.control.wait_written(latest)
     }
 
-    /// The engine has failed for good. Unless the machine is to blame, the next start looks through all of it:
-    /// otherwise it might fail in the same way for ever.
+    /// Fails the engine permanently. Unless the error comes from the environment, the next start scans every row;
+    /// otherwise the engine might fail in the same way on every run.
     pub(super) fn fail(&self, error: &::fjall::Error) {
-        if !is_of_machine(error) {
-            check::doubt(&self.dir);
+        if !is_environmental(error) {
+            check::mark_suspect(&self.dir);
         }
-        self.pace.fail(&error.to_string());
+        self.control.fail(&error.to_string());
     }
 
-    /// Waits while a memtable is flushed.
+    /// Waits until all sealed memtables are flushed.
     pub(super) fn wait_for_flush(&self) -> ::fjall::Result<()> {
         while self.keyspace.sealed_memtable_count() > 0 {
             self.pause()?;
@@ -115,44 +112,47 @@ impl Shared {
         Ok(())
     }
 
-    /// Lets changes wait in the buffer, which is bounded, until the tree can take a batch.
+    /// Waits until the tree can accept a batch. Changes meanwhile stay in the write buffer, which is bounded.
     ///
-    /// fjall would let four memtables queue up, which every compaction that begins then keeps in memory. And it starts
-    /// compactions only after a flush: a writer that it halts for a crowded level 0 might wait for ever.
+    /// fjall would queue up to four memtables, and every compaction that starts then pins them in memory. It also
+    /// starts compactions only after a flush, so a writer that it halts for a full level 0 could wait forever.
     fn make_room(&self) -> ::fjall::Result<()> {
         self.wait_for_flush()?;
         loop {
-            self.trickle.watch(&self.keyspace);
-            if !self.trickle.is_crowded() {
+            self.throttle.sample(&self.keyspace);
+            if !self.throttle.is_stalling() {
                 return Ok(());
             }
             let strategy = Arc::clone(&self.keyspace.config.compaction_strategy);
-            self.keyspace.tree.compact(strategy, self.unseen_below())?;
+            self.keyspace.tree.compact(strategy, self.gc_watermark())?;
             self.pause()?;
         }
     }
 
-    /// Rewrites all tables. fjall's own call would make tables of 64 MB, whatever the memory.
+    /// Rewrites all tables. fjall's own method would create 64 MB tables regardless of the memory budget.
     pub(super) fn compact_all(&self) -> ::fjall::Result<()> {
-        let compact = || self.keyspace.tree.major_compact(self.table_bytes, self.unseen_below());
-        Ok(self.trickle.hurried(compact)?)
+        let compact = || self.keyspace.tree.major_compact(self.table_bytes, self.gc_watermark());
+        Ok(self.throttle.unthrottled(compact)?)
     }
 
-    /// No snapshot sees rows that were replaced below this sequence number.
-    pub(super) fn unseen_below(&self) -> u64 {
+    /// The sequence number below which overwritten rows are invisible to all snapshots.
+    pub(super) fn gc_watermark(&self) -> u64 {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
     /// Sleeps briefly, then checks for failure: fjall reports a failed flush or compaction only to the next write.
     fn pause(&self) -> ::fjall::Result<()> {
-        thread::sleep(WORK_LOOK);
-        self.pace.check().map_err(|_| ::fjall::Error::Poisoned)?;
+        thread::sleep(POLL_INTERVAL);
+        self.control.check().map_err(|_| ::fjall::Error::Poisoned)?;
         self.database.persist(PersistMode::Buffer)
     }
 }
 
-/// Starts both threads. They end when the engine is closed or has failed.
-pub(super) fn start(shared: &Arc<Shared>, numbers: Numbers) -> io::Result<[JoinHandle<()>; 2]> {
+/// Spawns the writer and watchdog threads. They exit when the engine closes or fails.
+pub(super) fn start(
+    shared: &Arc<Shared>,
+    numbers: BatchNumbers,
+) -> io::Result<[JoinHandle<()>; 2]> {
     let writer = Writer { shared: Arc::clone(shared), numbers };
     let writing = thread::Builder::new().name("engine writer".to_owned()).spawn(|| writer.run())?;
     let watched = Arc::clone(shared);
@@ -163,16 +163,16 @@ pub(super) fn start(shared: &Arc<Shared>, numbers: Numbers) -> io::Result<[JoinH
 
 struct Writer {
     shared: Arc<Shared>,
-    numbers: Numbers,
+    numbers: BatchNumbers,
 }
 
-/// The writer's end is noticed, however it comes.
-struct Ending<'a>(&'a Pace);
+/// Reports the writer's exit, including on panic.
+struct ExitGuard<'a>(&'a WriterControl);
 
-impl Drop for Ending<'_> {
+impl Drop for ExitGuard<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.0.fail("its writer panicked");
+            self.0.fail("the writer thread panicked");
         }
         self.0.end();
     }
@@ -181,26 +181,26 @@ impl Drop for Ending<'_> {
 impl Writer {
     fn run(mut self) {
         let shared = Arc::clone(&self.shared);
-        let _ending = Ending(&shared.pace);
-        while shared.pace.wait_for_work() {
+        let _exit_guard = ExitGuard(&shared.control);
+        while shared.control.wait_for_work() {
             match shared.make_room() {
                 Ok(()) => {}
-                // The first failure has said who is to blame.
-                Err(_) if shared.pace.check().is_err() => return,
+                // The first failure has already recorded the cause.
+                Err(_) if shared.control.check().is_err() => return,
                 Err(error) => return shared.fail(&error),
             }
             let (closing, number) = {
-                let mut newest = shared.newest.write();
-                (newest.buffer.close(), newest.buffer.newest())
+                let mut latest = shared.latest.write();
+                (latest.buffer.close(), latest.buffer.newest())
             };
             if let Some(Err(error)) = closing.as_ref().map(|closing| self.write(closing)) {
                 return shared.fail(&error);
             }
-            // First, so that a caller who waits for the batch finds it counted.
+            // Update the size first, so that a caller waiting for this batch sees it counted.
             let bytes = bytes_held(&shared.database, &shared.keyspace);
             shared.disk_bytes.store(bytes, Ordering::Relaxed);
             if closing.is_some() {
-                shared.pace.written(number);
+                shared.control.written(number);
             }
         }
     }
@@ -219,21 +219,20 @@ impl Writer {
         shared.activity.record(closing.changes());
         let next = Arc::new(shared.database.snapshot());
         self.numbers.written(&next);
-        // The closing generation still hides these rows.
-        shared.rows.changed(closing.changes());
-        let former = {
-            let mut newest = shared.newest.write();
-            newest.buffer.is_written();
-            mem::replace(&mut newest.tree, next)
+        // Safe before the swap, because the closing generation still shadows these rows.
+        shared.rows.update(closing.changes());
+        let previous = {
+            let mut latest = shared.latest.write();
+            latest.buffer.mark_written();
+            mem::replace(&mut latest.tree, next)
         };
-        // Closing a snapshot may run fjall's bookkeeping: not under the lock that readers take.
-        drop(former);
+        // Dropping a snapshot may run fjall's bookkeeping, so do it outside the lock that readers take.
+        drop(previous);
         Ok(())
     }
 }
 
-/// Bytes of the tables, and of what has not reached them yet. fjall's own count has the whole length of a journal that
-/// is nearly empty.
+/// The size of the tables and memtables. fjall's own figure includes the full length of a nearly empty journal.
 pub(super) fn bytes_held(database: &Database, keyspace: &Keyspace) -> u64 {
     keyspace.disk_space() + database.write_buffer_size()
 }
@@ -246,11 +245,11 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    /// Called once a second with the writer's current turn. Returns whether the writer is stuck.
-    fn tick(&mut self, turn: Option<u64>, trickle: &Trickle) -> bool {
+    /// Called once a second with the writer's current iteration. Returns whether the writer is stuck.
+    fn tick(&mut self, iteration: Option<u64>, throttle: &Throttle) -> bool {
         // Read first: the grace period ends together with a change in progress.
-        let limit_s = PATIENCE + trickle.grace_s();
-        let progress = turn.map(|turn| (turn, trickle.awaited_rows()));
+        let limit_s = STALL_TIMEOUT_S + throttle.grace_s();
+        let progress = iteration.map(|iteration| (iteration, throttle.stall_progress()));
         let is_stalled = progress.is_some() && progress == self.progress;
         self.stalled_s = if is_stalled { self.stalled_s + 1 } else { 0 };
         self.progress = progress;
@@ -258,14 +257,16 @@ impl Watchdog {
     }
 }
 
-/// Notices a writer that is stuck.
+/// Fails the engine if the writer is stuck.
 fn watch(shared: &Arc<Shared>) {
     let mut watchdog = Watchdog::default();
-    while let Some(turn) = shared.pace.look(LOOK) {
-        if watchdog.tick(turn, &shared.trickle) {
-            shared.pace.fail(&format!("a batch takes longer than {} s", watchdog.stalled_s));
-        } else if watchdog.stalled_s == PATIENCE {
-            let grace_s = shared.trickle.grace_s();
+    while let Some(iteration) = shared.control.poll_iteration(WATCHDOG_INTERVAL) {
+        if watchdog.tick(iteration, &shared.throttle) {
+            shared
+                .control
+                .fail(&format!("writing a batch made no progress for {} s", watchdog.stalled_s));
+        } else if watchdog.stalled_s == STALL_TIMEOUT_S {
+            let grace_s = shared.throttle.grace_s();
             tracing::warn!(grace_s, "writes are waiting for a compaction of deleted keys");
         } else if watchdog.stalled_s == 1 {
             probe(shared);
@@ -273,7 +274,8 @@ fn watch(shared: &Arc<Shared>) {
     }
 }
 
-/// A batch that waits for a flush does not notice that the flush has failed; another call does. It may hang, too.
+/// Checks for a failed flush, which a batch waiting for that flush does not notice. The check runs on its own thread
+/// because it may hang too.
 fn probe(shared: &Arc<Shared>) {
     let probed = Arc::clone(shared);
     let probing = thread::Builder::new().name("engine probe".to_owned()).spawn(move || {
@@ -282,7 +284,7 @@ fn probe(shared: &Arc<Shared>) {
         }
     });
     if let Err(error) = probing {
-        tracing::warn!(%error, "the engine is slow, and there is no thread to ask it why");
+        tracing::warn!(%error, "the engine is stalled; could not spawn a thread to check its flushes");
     }
 }
 

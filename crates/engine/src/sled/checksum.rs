@@ -1,15 +1,15 @@
 //! A checksum of all rows, which detects a database that opens without an error but has lost some writes.
 //!
-//! Checkpoint files are exported from the engine, so undetected damage would replace the last good copy (E1). Every
+//! Checkpoint files are exported from the engine, so undetected corruption would replace the last good copy (E1). Every
 //! batch therefore updates one more row:
 //!
 //! ```text
 //! eight times 0xff | "checksum" | version u8 = 1      XOR of the hashes of all other rows, u64 big-endian
 //! ```
 //!
-//! A database that matches it is the result of a prefix of the batches, and the log supplies the rest. A database
-//! without the row is new or from an earlier release, and gets it when it is opened. Writes by such a release after a
-//! downgrade look like damage, so the next upgrade rebuilds the engine.
+//! A database that matches the checksum holds a prefix of the batches, and the log supplies the rest. A database
+//! without the row is new or from an earlier release, and gets the row when it is opened. Writes by such a release
+//! after a downgrade look like corruption, so the next upgrade rebuilds the engine.
 
 use std::io;
 
@@ -70,9 +70,13 @@ mod tests {
     }
 
     #[test]
-    fn a_database_of_an_earlier_release_gets_its_checksum() {
+    fn database_from_earlier_release_gets_checksum() {
         let migrated = reopen_after(|tree| drop(tree.remove(KEY).unwrap())).unwrap();
         assert_eq!(migrated, reopen_after(|_| {}).unwrap());
-        assert_eq!(migrated, [87, 6, 229, 213, 106, 46, 80, 195], "the stored format");
+        assert_eq!(
+            migrated,
+            [87, 6, 229, 213, 106, 46, 80, 195],
+            "the stored format must not change"
+        );
     }
 }

@@ -1,21 +1,20 @@
-//! One suite for every engine: what `annulus_engine::Engine` promises, asked of each in its default
-//! shape and in shapes that make its rare paths common (memtables that are flushed all the time,
-//! views that outgrow memory).
+//! The conformance suite for the `annulus_engine::Engine` contract. It runs on each engine with default options and
+//! with options that exercise rare paths (constant memtable flushes, views that spill to disk).
 //!
-//! Power cuts are not simulated here; a clean close is.
+//! It covers clean restarts, but not power loss.
 
-mod aside;
-mod bench;
-mod damage;
+mod corruption;
+mod fixture;
+mod isolation;
 mod model;
-mod moments;
+mod quarantine;
 mod suite;
 
 /// Runs each test on each variant.
 macro_rules! on {
     ($($module:ident $variant:ident: $($suite:ident::$test:ident)*;)*) => {
         $(mod $module {
-            use crate::bench::Variant;
+            use crate::fixture::Variant;
             $(#[test]
             fn $test() {
                 crate::$suite::$test(Variant::$variant);
@@ -28,25 +27,25 @@ macro_rules! on {
 macro_rules! conformance {
     ($($module:ident $variant:ident)*; $($disk_module:ident $disk_variant:ident)*) => {
         $(on! { $module $variant:
-            suite::a_batch_is_applied_whole_and_its_last_change_wins
-            suite::wrong_lengths_change_nothing
-            suite::an_empty_value_is_not_an_absent_one
-            suite::a_read_ends_where_it_has_enough
-            suite::what_is_at_hand_is_what_a_read_finds
-            suite::the_longest_keys_and_values_come_back
-            suite::rows_come_in_order_and_in_pages
-            suite::a_view_does_not_change
-            suite::views_are_cut_to_their_range
-            suite::a_range_is_deleted_and_its_neighbours_stay
+            suite::batch_is_fully_applied_and_last_change_wins
+            suite::invalid_key_length_rejects_whole_batch
+            suite::empty_value_differs_from_absent_key
+            suite::read_stops_at_byte_limit
+            suite::cached_read_matches_full_read
+            suite::largest_keys_and_values_round_trip
+            suite::range_reads_are_ordered_and_paged
+            suite::view_is_unaffected_by_later_writes
+            suite::view_reads_are_clamped_to_view_range
+            suite::range_delete_keeps_neighbouring_keys
             suite::stats_count_bytes
-            moments::answers_are_of_one_moment
-            model::any_sequence_matches_the_model;
+            isolation::reads_never_mix_batches
+            model::random_operations_match_model;
         })*
         $(on! { $disk_module $disk_variant:
-            suite::what_a_reopened_engine_holds_is_a_prefix
-            suite::an_ended_view_leaves_nothing_behind
-            aside::a_damaged_folder_is_moved_aside
-            aside::a_folder_in_use_is_not_moved;
+            suite::reopened_engine_holds_prefix_of_batches
+            suite::dropped_view_leaves_no_state_behind
+            quarantine::corrupt_directory_is_quarantined
+            quarantine::locked_directory_is_not_quarantined;
         })*
     };
 }

@@ -1,4 +1,4 @@
-//! Random sequences of calls, compared with a sorted map.
+//! Compares random call sequences with a sorted map as the model.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,12 +10,12 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::bench::{Bench, Variant, all, everything, paged};
+use crate::fixture::{Fixture, Variant, all, everything, paged};
 
-/// Few, because each opens an engine; each has dozens of calls.
+/// Kept low because each case opens an engine and makes dozens of calls.
 const CASES: u32 = 16;
 /// E2: at most two views are held.
-const VIEWS_MOST: usize = 2;
+const MAX_VIEWS: usize = 2;
 
 type Model = BTreeMap<Bytes, Bytes>;
 
@@ -31,7 +31,7 @@ enum Step {
     Reopen,
 }
 
-/// A small space, so that keys meet.
+/// A small key space, so that keys collide.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     vec(0..3_u8, 1..4)
 }
@@ -40,7 +40,7 @@ fn bound() -> impl Strategy<Value = Vec<u8>> {
     vec(0..4_u8, 0..3)
 }
 
-/// Some long ones, so that a tiny memtable is flushed.
+/// Includes long values, so that a tiny memtable is flushed.
 fn value() -> impl Strategy<Value = Vec<u8>> {
     let len = prop_oneof![1 => Just(0_usize), 6 => 1..40_usize, 2 => 3_000..4_000_usize];
     (any::<u8>(), len).prop_map(|(byte, len)| vec![byte; len])
@@ -76,7 +76,7 @@ struct Held {
 }
 
 struct Run {
-    bench: Bench,
+    fixture: Fixture,
     model: Model,
     views: Vec<Held>,
 }
@@ -98,12 +98,12 @@ impl Run {
                 }
             }
         }
-        self.bench.engine.apply(batch).expect("apply");
+        self.fixture.engine.apply(batch).expect("apply");
     }
 
     fn get(&self, keys: &[Vec<u8>]) {
-        let asked: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-        let values = self.bench.engine.get(&asked).expect("get");
+        let requested: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        let values = self.fixture.engine.get(&requested).expect("get");
         let wanted: Vec<_> = keys.iter().map(|key| self.model.get(&key[..]).cloned()).collect();
         assert_eq!(values, wanted);
     }
@@ -114,12 +114,12 @@ impl Run {
             Step::Get(keys) => self.get(keys),
             Step::Rows(start, end, limit) => {
                 let range = range(start, end);
-                let rows = self.bench.engine.rows(range.clone(), *limit).expect("rows");
+                let rows = self.fixture.engine.rows(range.clone(), *limit).expect("rows");
                 assert_eq!(rows, expected(&self.model, &range, *limit));
             }
-            Step::TakeView(start, end) if self.views.len() < VIEWS_MOST => {
+            Step::TakeView(start, end) if self.views.len() < MAX_VIEWS => {
                 let range = range(start, end);
-                let view = self.bench.engine.view(range.clone()).expect("view");
+                let view = self.fixture.engine.view(range.clone()).expect("view");
                 self.views.push(Held { view, range, model: self.model.clone() });
             }
             Step::TakeView(..) | Step::DropView => {
@@ -127,22 +127,22 @@ impl Run {
             }
             Step::DeleteRange(start, end) => {
                 let range = range(start, end);
-                self.bench.engine.delete_range(range.clone()).expect("delete");
+                self.fixture.engine.delete_range(range.clone()).expect("delete");
                 self.model.retain(|key, _| !range.contains(key));
             }
-            Step::MakeDurable => self.bench.engine.make_durable().expect("make durable"),
-            // The memory engine forgets, as it says.
-            Step::Reopen if self.bench.variant == Variant::Memory => {}
+            Step::MakeDurable => self.fixture.engine.make_durable().expect("make durable"),
+            // The memory engine loses its data on reopen by design.
+            Step::Reopen if self.fixture.variant == Variant::Memory => {}
             Step::Reopen => {
                 self.views.clear();
-                self.bench = self.bench.reopened();
+                self.fixture = self.fixture.reopened();
             }
         }
         self
     }
 
     fn check(&self) {
-        assert_eq!(all(&*self.bench.engine), expected(&self.model, &everything(), usize::MAX));
+        assert_eq!(all(&*self.fixture.engine), expected(&self.model, &everything(), usize::MAX));
         for held in &self.views {
             let read = |range, limit| held.view.rows(range, limit).expect("rows");
             let wanted = expected(&held.model, &held.range, usize::MAX);
@@ -154,11 +154,11 @@ impl Run {
     }
 }
 
-pub fn any_sequence_matches_the_model(variant: Variant) {
+pub fn random_operations_match_model(variant: Variant) {
     let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&vec(step(), 1..40), |steps| {
-        let bench = Bench::new(variant);
-        let mut run = Run { bench, model: Model::new(), views: Vec::new() };
+        let fixture = Fixture::new(variant);
+        let mut run = Run { fixture, model: Model::new(), views: Vec::new() };
         for step in &steps {
             run = run.step(step);
             run.check();

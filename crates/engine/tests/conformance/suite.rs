@@ -1,13 +1,13 @@
-//! The promises of the trait, one by one.
+//! One test per guarantee of the `Engine` trait.
 
 use annulus_engine::{Batch, Engine, EngineError, Row, View};
 use bytes::Bytes;
 
-use crate::bench::{Bench, Variant, all, bytes, everything, get, numbered, paged, put};
+use crate::fixture::{Fixture, Variant, all, bytes, everything, get, numbered, paged, put};
 
-pub fn a_batch_is_applied_whole_and_its_last_change_wins(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn batch_is_fully_applied_and_last_change_wins(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     put(engine, &[(bytes("gone"), bytes("1")), (bytes("kept"), bytes("1"))]);
 
     let mut batch = Batch::default();
@@ -20,7 +20,7 @@ pub fn a_batch_is_applied_whole_and_its_last_change_wins(variant: Variant) {
     batch.put("deleted then put", "1");
     batch.delete("never there");
     engine.apply(batch).expect("apply");
-    engine.apply(Batch::default()).expect("an empty batch");
+    engine.apply(Batch::default()).expect("apply empty batch");
 
     let expected = [("changed", "2"), ("deleted then put", "1"), ("kept", "1")];
     let expected: Vec<Row> =
@@ -30,12 +30,12 @@ pub fn a_batch_is_applied_whole_and_its_last_change_wins(variant: Variant) {
     let values = engine.get(&[b"kept", b"gone", b"changed", b"kept"]).expect("get");
     let one = Some(bytes("1"));
     assert_eq!(values, [one.clone(), None, Some(bytes("2")), one]);
-    assert!(engine.get(&[]).expect("get of nothing").is_empty());
+    assert!(engine.get(&[]).expect("get without keys").is_empty());
 }
 
-pub fn wrong_lengths_change_nothing(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn invalid_key_length_rejects_whole_batch(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     for wrong in [Bytes::new(), Bytes::from(vec![b'k'; 65_536])] {
         let mut batch = Batch::default();
         batch.put("innocent", "1");
@@ -48,9 +48,9 @@ pub fn wrong_lengths_change_nothing(variant: Variant) {
     assert_eq!(get(engine, "right"), Some(bytes("1")));
 }
 
-pub fn an_empty_value_is_not_an_absent_one(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn empty_value_differs_from_absent_key(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     put(engine, &[(bytes("empty"), Bytes::new())]);
     assert_eq!(get(engine, "empty"), Some(Bytes::new()));
     assert_eq!(get(engine, "absent"), None);
@@ -63,19 +63,19 @@ pub fn an_empty_value_is_not_an_absent_one(variant: Variant) {
     assert_eq!(view_rows(&*view), [(bytes("empty"), Bytes::new())]);
 }
 
-pub fn a_read_ends_where_it_has_enough(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn read_stops_at_byte_limit(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     let rows = [("a", "1234"), ("b", "1234"), ("c", "1234"), ("first", "123456789")];
     put(engine, &rows.map(|(key, value)| (bytes(key), bytes(value))));
-    let read = |bytes_most| {
+    let read = |max_bytes| {
         let values =
-            engine.get_within(&[b"first", b"gone"], &[b"a", b"gone", b"b", b"c"], bytes_most);
+            engine.get_within(&[b"first", b"gone"], &[b"a", b"gone", b"b", b"c"], max_bytes);
         values.expect("get")
     };
     let four = Some(bytes("1234"));
     let mut expected = vec![Some(bytes("123456789")), None, four.clone()];
-    assert_eq!(read(0), expected, "at least one, whatever comes before it");
+    assert_eq!(read(0), expected, "the first key is read regardless of the limit");
     assert_eq!(read(4), expected);
     expected.extend([None, four.clone()]);
     assert_eq!(read(5), expected);
@@ -87,24 +87,28 @@ pub fn a_read_ends_where_it_has_enough(variant: Variant) {
     assert!(engine.get_within(&[], &[], 9).expect("get").is_empty());
 }
 
-pub fn what_is_at_hand_is_what_a_read_finds(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
-    let at_hand =
-        || engine.get_at_hand(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("from memory");
+pub fn cached_read_matches_full_read(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
+    let cached =
+        || engine.get_at_hand(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("cached read");
     let read = || engine.get_within(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("get");
     let can_tell = !matches!(variant, Variant::Sled | Variant::SledSpilling);
     put(engine, &[(bytes("first"), bytes("1")), (bytes("a"), bytes("1234"))]);
-    // Nothing is on its way to the disk then, where it would be at hand.
+    // Drains the write buffer, whose rows would count as cached.
     let settle = || engine.make_durable().expect("make durable");
     settle();
-    assert_eq!(at_hand().is_some(), variant == Variant::Memory, "nobody has asked for them");
+    assert_eq!(
+        cached().is_some(),
+        variant == Variant::Memory,
+        "rows are not cached before they are read"
+    );
     assert_eq!(engine.get(&[b"new"]).expect("get"), [None]);
-    let kept = engine.get_at_hand(&[], &[b"new"], 1).expect("from memory");
-    assert_eq!(kept.is_some(), variant == Variant::Memory, "only a writer has looked for it");
+    let kept = engine.get_at_hand(&[], &[b"new"], 1).expect("cached read");
+    assert_eq!(kept.is_some(), variant == Variant::Memory, "`get` does not cache absent keys");
     for round in 0..3_u32 {
         let found = read();
-        assert_eq!(at_hand(), can_tell.then_some(found));
+        assert_eq!(cached(), can_tell.then_some(found));
         let mut batch = Batch::default();
         batch.put("a", format!("round {round}"));
         batch.delete("first");
@@ -112,20 +116,20 @@ pub fn what_is_at_hand_is_what_a_read_finds(variant: Variant) {
         for _ in 0..2 {
             let found = read();
             assert_eq!(found[1], Some(bytes(&format!("round {round}"))));
-            assert_eq!(at_hand(), can_tell.then_some(found));
+            assert_eq!(cached(), can_tell.then_some(found));
             settle();
         }
     }
     engine.delete_range(everything()).expect("delete");
     settle();
     assert_eq!(read(), vec![None; 4]);
-    assert_eq!(at_hand(), can_tell.then_some(vec![None; 4]));
+    assert_eq!(cached(), can_tell.then_some(vec![None; 4]));
 }
 
-pub fn the_longest_keys_and_values_come_back(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
-    // A key of 4 KiB behind the header of data keys, a value of 1 MiB.
+pub fn largest_keys_and_values_round_trip(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
+    // A 4 KiB key plus the data key header, and a 1 MiB value.
     let rows: Vec<Row> = (1..=3_u8)
         .map(|n| (Bytes::from(vec![n; 4096 + 15]), Bytes::from(vec![n ^ 0x55; 1024 * 1024])))
         .collect();
@@ -140,11 +144,11 @@ pub fn the_longest_keys_and_values_come_back(variant: Variant) {
     assert!(view_rows(&*view) == rows, "the view differs");
 }
 
-pub fn rows_come_in_order_and_in_pages(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn range_reads_are_ordered_and_paged(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     let rows = numbered("row/", 97);
-    // Written in an order that is not theirs.
+    // Insert the rows out of order.
     for n in 0..rows.len() {
         put(engine, &rows[n * 31 % rows.len()..][..1]);
     }
@@ -152,7 +156,7 @@ pub fn rows_come_in_order_and_in_pages(variant: Variant) {
     for limit in [1, 2, 10, 96, 97, 98, usize::MAX] {
         assert_eq!(paged(everything(), limit, read), rows, "limit {limit}");
     }
-    // The start is part of a range, the end is not.
+    // The start is inclusive and the end is exclusive.
     let part = rows[3].0.clone()..rows[8].0.clone();
     assert_eq!(read(part.clone(), 100), rows[3..8]);
     assert_eq!(read(part.clone(), 2), rows[3..5]);
@@ -162,7 +166,7 @@ pub fn rows_come_in_order_and_in_pages(variant: Variant) {
     assert!(read(bytes("z")..bytes("zz"), 100).is_empty());
 }
 
-/// Reads a view in pages, and each row of it alone.
+/// Reads a view in pages, and checks each row with a point read.
 fn view_rows(view: &dyn View) -> Vec<Row> {
     let rows = paged(everything(), 7, |range, limit| view.rows(range, limit).expect("rows"));
     for (key, value) in &rows {
@@ -171,9 +175,9 @@ fn view_rows(view: &dyn View) -> Vec<Row> {
     rows
 }
 
-pub fn a_view_does_not_change(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn view_is_unaffected_by_later_writes(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     let before = numbered("row/", 50);
     put(engine, &before);
     let first = engine.view(everything()).expect("view");
@@ -188,7 +192,7 @@ pub fn a_view_does_not_change(variant: Variant) {
     let between = all(engine);
     let second = engine.view(everything()).expect("view");
 
-    // Changed twice: the first former value is the one that counts.
+    // After a second change, the first view must still return the original value.
     put(engine, &[(before[0].0.clone(), bytes("changed again")), (bytes("added"), bytes("2"))]);
     engine.delete_range(before[10].0.clone()..before[40].0.clone()).expect("delete");
     put(engine, &before[20..21]);
@@ -198,7 +202,7 @@ pub fn a_view_does_not_change(variant: Variant) {
     assert_eq!(second.get(b"added").expect("get"), Some(bytes("1")));
     assert_eq!(second.get(&before[1].0).expect("get"), None);
 
-    // One ends, the other stays.
+    // Dropping one view must not affect the other.
     drop(first);
     put(engine, &[(before[45].0.clone(), bytes("late"))]);
     assert_eq!(view_rows(&*second), between);
@@ -206,9 +210,9 @@ pub fn a_view_does_not_change(variant: Variant) {
     assert_eq!(all(engine).len(), before.len() - 29);
 }
 
-pub fn views_are_cut_to_their_range(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn view_reads_are_clamped_to_view_range(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     let rows = numbered("row/", 20);
     put(engine, &rows);
     let view = engine.view(rows[5].0.clone()..rows[15].0.clone()).expect("view");
@@ -224,10 +228,10 @@ pub fn views_are_cut_to_their_range(variant: Variant) {
     assert!(view_rows(&*inverted).is_empty());
 }
 
-pub fn a_range_is_deleted_and_its_neighbours_stay(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
-    // More than one batch of deletes of any engine.
+pub fn range_delete_keeps_neighbouring_keys(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
+    // More keys than any engine deletes in one batch.
     let doomed = numbered("b/", 2_500);
     put(engine, &doomed);
     let (before, after) = (numbered("a/", 3), numbered("c/", 3));
@@ -245,15 +249,15 @@ pub fn a_range_is_deleted_and_its_neighbours_stay(variant: Variant) {
 }
 
 pub fn stats_count_bytes(variant: Variant) {
-    let bench = Bench::new(variant);
+    let fixture = Fixture::new(variant);
     let value = Bytes::from(vec![7_u8; 100 * 1024]);
-    put(&*bench.engine, &[(bytes("key"), value.clone())]);
-    bench.engine.make_durable().expect("make durable");
-    let stats = bench.engine.stats();
+    put(&*fixture.engine, &[(bytes("key"), value.clone())]);
+    fixture.engine.make_durable().expect("make durable");
+    let stats = fixture.engine.stats();
     assert!(stats.bytes >= value.len() as u64, "{stats:?}");
 }
 
-/// Batch `n` sets `last` to `n`, adds one row of its own and removes an earlier one.
+/// Batch `n` sets `last` to `n`, adds row `n` and removes row `n - 10`.
 fn apply_numbered(engine: &dyn Engine, n: u32) {
     let mut batch = Batch::default();
     batch.put("last", n.to_string());
@@ -264,53 +268,53 @@ fn apply_numbered(engine: &dyn Engine, n: u32) {
     engine.apply(batch).expect("apply");
 }
 
-pub fn what_a_reopened_engine_holds_is_a_prefix(variant: Variant) {
-    let mut bench = Bench::new(variant);
+pub fn reopened_engine_holds_prefix_of_batches(variant: Variant) {
+    let mut fixture = Fixture::new(variant);
     for round in 0..3_u32 {
         for n in round * 40..round * 40 + 20 {
-            apply_numbered(&*bench.engine, n);
+            apply_numbered(&*fixture.engine, n);
         }
-        bench.engine.make_durable().expect("make durable");
+        fixture.engine.make_durable().expect("make durable");
         let durable = round * 40 + 19;
         for n in round * 40 + 20..round * 40 + 40 {
-            apply_numbered(&*bench.engine, n);
+            apply_numbered(&*fixture.engine, n);
         }
-        bench = bench.reopened();
-        let last = get(&*bench.engine, "last").expect("a last batch");
-        let last: u32 = std::str::from_utf8(&last).expect("text").parse().expect("a number");
-        assert!(last >= durable, "{last} is below the durable {durable}");
+        fixture = fixture.reopened();
+        let last = get(&*fixture.engine, "last").expect("key `last` exists");
+        let last: u32 = std::str::from_utf8(&last).expect("text").parse().expect("parse number");
+        assert!(last >= durable, "recovered batch {last} is older than durable batch {durable}");
 
         let mut expected = vec![(bytes("last"), bytes(&last.to_string()))];
         expected.extend(
             (last - 9..=last).map(|n| (bytes(&format!("row/{n:05}")), bytes(&n.to_string()))),
         );
-        assert_eq!(all(&*bench.engine), expected);
-        // The next round continues after the batches that are there.
+        assert_eq!(all(&*fixture.engine), expected);
+        // Reapply any lost batches before the next round.
         for n in last + 1..round * 40 + 40 {
-            apply_numbered(&*bench.engine, n);
+            apply_numbered(&*fixture.engine, n);
         }
     }
 }
 
-pub fn an_ended_view_leaves_nothing_behind(variant: Variant) {
-    let mut bench = Bench::new(variant);
+pub fn dropped_view_leaves_no_state_behind(variant: Variant) {
+    let mut fixture = Fixture::new(variant);
     let rows = numbered("row/", 30);
-    put(&*bench.engine, &rows);
+    put(&*fixture.engine, &rows);
     for _ in 0..2 {
-        let view = bench.engine.view(everything()).expect("view");
-        bench.engine.delete_range(everything()).expect("delete");
-        put(&*bench.engine, &[(bytes("other"), bytes("1"))]);
+        let view = fixture.engine.view(everything()).expect("view");
+        fixture.engine.delete_range(everything()).expect("delete");
+        put(&*fixture.engine, &[(bytes("other"), bytes("1"))]);
         assert_eq!(view_rows(&*view), rows);
         drop(view);
-        assert_eq!(all(&*bench.engine), [(bytes("other"), bytes("1"))]);
+        assert_eq!(all(&*fixture.engine), [(bytes("other"), bytes("1"))]);
 
-        // A view of the next run has the same number as one of this run.
-        bench = bench.reopened();
-        let view = bench.engine.view(everything()).expect("view");
+        // View numbers are reused after a reopen.
+        fixture = fixture.reopened();
+        let view = fixture.engine.view(everything()).expect("view");
         assert_eq!(view_rows(&*view), [(bytes("other"), bytes("1"))]);
-        put(&*bench.engine, &rows);
-        bench.engine.delete_range(bytes("other")..bytes("p")).expect("delete");
+        put(&*fixture.engine, &rows);
+        fixture.engine.delete_range(bytes("other")..bytes("p")).expect("delete");
         assert_eq!(view_rows(&*view), [(bytes("other"), bytes("1"))]);
-        assert_eq!(all(&*bench.engine), rows);
+        assert_eq!(all(&*fixture.engine), rows);
     }
 }

@@ -1,12 +1,12 @@
-//! Batches: what one write and one sync make durable together.
+//! Batches: the unit that one write and one sync make durable.
 //!
-//! A batch begins and ends with its manifest and its head, so that either end tells its extent and
-//! whom it concerns when the other is unreadable.
+//! The head and the manifest are stored at both ends of a batch, so either end gives the batch's extent and replicas if
+//! the other is unreadable.
 //!
 //! Invariants:
-//! - L2: a batch fills whole blocks and is valid only whole: every byte of it, padding included, is
-//!   covered by a tag and by a checksum;
-//! - L4: a manifest is readable by itself, whatever happened to the records.
+//! - L2: a batch fills whole blocks and is valid only as a whole. Tags and checksums cover every byte, including the
+//!   padding.
+//! - L4: a manifest can be read even if the records are corrupt.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +16,16 @@ use super::record::{
     Change, Frames, Record, put_id, put_state, put_stream, take_id, take_state, take_stream,
 };
 use super::{
-    BLOCK, BLOCK_ROOM, Cursor, HEADER_BYTES, Header, Place, Position, ROOM, content, content_at,
-    record, sectors_of, slice, tag_sectors,
+    BLOCK, BLOCK_CONTENT, Cursor, HEADER_BYTES, Header, Location, Position, SECTOR_CONTENT,
+    content, content_at, record, sectors_of, slice, tag_sectors,
 };
 use crate::{EntryId, LogState, StreamId};
 
-/// Bytes of a head.
 pub(super) const HEAD_BYTES: u64 = 64;
-/// Bytes of one seal in a manifest.
 const SEAL_BYTES: u64 = 20;
-/// Bytes of one replica in a manifest.
 const ITEM_BYTES: u64 = 160;
-/// Bytes of the two counts of a manifest.
 const COUNTS_BYTES: u64 = 8;
 
-/// Which end of a batch a head stands at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     First,
@@ -46,39 +41,39 @@ impl End {
     }
 }
 
-/// What either end of a batch tells about it.
+/// The fixed-size batch header, stored at both ends of the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// Where the batch begins, bytes from the start of the file.
+    /// File offset of the start of the batch.
     pub(crate) offset: u64,
     blocks: u32,
-    /// Up to here the log was durable when the batch was written.
+    /// The position up to which the log was durable when the batch was written.
     pub(crate) mark: Position,
     manifest_bytes: u32,
     manifest_crc: u32,
     records_bytes: u64,
-    /// Over records and padding.
+    /// Covers the records and the padding.
     body_crc: u32,
 }
 
 impl Head {
-    /// Where the batch ends, bytes from the start of the file.
+    /// File offset of the end of the batch.
     pub(crate) fn end(&self) -> u64 {
         self.offset + u64::from(self.blocks) * BLOCK
     }
 
-    /// The content position of its first record.
+    /// Content offset of the first record.
     pub(super) fn records_at(&self) -> u64 {
         content_at(self.offset) + HEAD_BYTES + u64::from(self.manifest_bytes)
     }
 
-    /// The head at `offset`, where a batch may begin.
+    /// Reads the leading head of a batch that starts at `offset`.
     pub(crate) fn first(header: &Header, data: &[u8], offset: u64) -> Option<Self> {
         let bytes = read(header, data, content_at(offset), HEAD_BYTES)?;
         Self::decode(header, &bytes, End::First).filter(|head| head.offset == offset)
     }
 
-    /// The head at the end of the block at `block`, where a batch may end.
+    /// Reads the trailing head of a batch whose last block starts at `block`.
     pub(crate) fn last(header: &Header, data: &[u8], block: u64) -> Option<Self> {
         let end = block + BLOCK;
         let bytes = read(header, data, content_at(end) - HEAD_BYTES, HEAD_BYTES)?;
@@ -86,20 +81,19 @@ impl Head {
             .filter(|head| head.offset >= HEADER_BYTES && head.end() == end)
     }
 
-    /// The manifest at either end, if one of them is whole.
+    /// Reads the first intact copy of the manifest.
     pub(crate) fn manifest(&self, header: &Header, data: &[u8]) -> Option<Manifest> {
         let len = u64::from(self.manifest_bytes);
         let first = content_at(self.offset) + HEAD_BYTES;
         let last = content_at(self.end()) - HEAD_BYTES - len;
         [first, last].into_iter().find_map(|at| {
             let bytes = read(header, data, at, len)?;
-            let sound = header.salt.crc(&bytes) == self.manifest_crc;
-            if sound { Manifest::decode(&bytes) } else { None }
+            let intact = header.salt.crc(&bytes) == self.manifest_crc;
+            if intact { Manifest::decode(&bytes) } else { None }
         })
     }
 
-    /// The last four bytes are the checksum of the others; at the first end it stands for the whole
-    /// batch in a [`Seal`].
+    /// The last four bytes are a checksum of the rest. The leading head's checksum identifies the batch in a [`Seal`].
     fn encode(&self, header: &Header, end: End) -> Vec<u8> {
         let mut out: Vec<u8> = Vec::with_capacity(HEAD_BYTES as usize);
         out.extend_from_slice(&end.magic());
@@ -140,18 +134,18 @@ impl Head {
     }
 }
 
-/// Says where an older segment ends, for ever (L2).
+/// Permanently fixes the end of an older segment (L2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) segment: u64,
-    /// What lies at or behind this offset does not count.
+    /// Bytes at or after this offset are ignored.
     pub(crate) end: u64,
-    /// The checksum of the batch that ends there; 0 when the segment counts for nothing.
+    /// The checksum of the batch that ends at `end`, or 0 for a void segment.
     pub(crate) checksum: u32,
 }
 
 impl Seal {
-    /// Says that a segment counts for nothing: what it held is written again behind the seal.
+    /// A seal that voids a whole segment. Its contents are rewritten after the seal.
     pub(crate) fn void(segment: u64) -> Self {
         Self { segment, end: HEADER_BYTES, checksum: 0 }
     }
@@ -160,7 +154,6 @@ impl Seal {
         self.end <= HEADER_BYTES
     }
 
-    /// Their count, then each.
     pub(super) fn put_all(out: &mut Vec<u8>, seals: &[Self]) {
         out.put_u32_le(seals.len() as u32);
         for seal in seals {
@@ -178,19 +171,19 @@ impl Seal {
     }
 }
 
-/// What a batch says about one replica, in a few bytes.
+/// A summary of one replica's records in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(crate) stream: StreamId,
-    /// Whether it holds something that the replica cannot do without (see [`Change::is_vital`]).
+    /// Whether the batch has a record that the replica cannot lose (see [`Change::is_vital`]).
     pub(crate) vital: bool,
-    /// The first entry in the batch.
+    /// The replica's first entry in the batch.
     pub(crate) first: Option<EntryId>,
-    /// The hard state after the batch: the vote and the last entry among others.
+    /// The replica's hard state after the batch.
     pub(crate) state: LogState,
 }
 
-/// Whom a batch concerns (L4), and which segments it seals (L2).
+/// The replicas that a batch affects (L4) and the segments that it seals (L2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) seals: Vec<Seal>,
@@ -198,7 +191,7 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// All but the seals and each replica's state, which the caller adds.
+    /// Builds the manifest for `records`. The caller fills in the seals and each replica's hard state.
     pub(crate) fn describe(records: &[Record]) -> Self {
         let mut items = BTreeMap::new();
         for Record { stream, change, .. } in records {
@@ -248,22 +241,20 @@ impl Manifest {
     }
 }
 
-/// Bytes of the file that a batch fills.
+/// The on-disk size of a batch, including tags and padding.
 pub(crate) fn len(manifest: &Manifest, frames: &Frames) -> u64 {
     let content = 2 * HEAD_BYTES + 2 * manifest.encoded_len() + frames.bytes.len() as u64;
-    content.div_ceil(BLOCK_ROOM) * BLOCK
+    content.div_ceil(BLOCK_CONTENT) * BLOCK
 }
 
-/// A batch ready to be written.
 #[derive(Debug)]
 pub(crate) struct Encoded {
     pub(crate) bytes: Vec<u8>,
     pub(crate) checksum: u32,
-    /// One for each record.
-    pub(crate) places: Vec<Place>,
+    pub(crate) locations: Vec<Location>,
 }
 
-/// Lays out a batch that begins at `offset`. The frames are stamped for the same header.
+/// Encodes a batch for file offset `offset`. The frames must be stamped for the same segment.
 pub(crate) fn encode(
     header: &Header,
     offset: u64,
@@ -272,30 +263,30 @@ pub(crate) fn encode(
     frames: &Frames,
 ) -> Encoded {
     let blocks = len(manifest, frames) / BLOCK;
-    let described = manifest.encode();
-    let ends = HEAD_BYTES as usize + described.len();
+    let manifest_bytes = manifest.encode();
+    let ends = HEAD_BYTES as usize + manifest_bytes.len();
 
-    let mut stream: Vec<u8> = Vec::with_capacity((blocks * BLOCK_ROOM) as usize);
-    // Room for the head, which needs the checksum of what follows.
+    let mut stream: Vec<u8> = Vec::with_capacity((blocks * BLOCK_CONTENT) as usize);
+    // Reserve space for the head, which needs the checksum of the body.
     stream.put_bytes(0, HEAD_BYTES as usize);
-    stream.extend_from_slice(&described);
+    stream.extend_from_slice(&manifest_bytes);
     stream.extend_from_slice(&frames.bytes);
-    stream.resize((blocks * BLOCK_ROOM) as usize - ends, 0);
+    stream.resize((blocks * BLOCK_CONTENT) as usize - ends, 0);
     let head = Head {
         offset,
         blocks: blocks as u32,
         mark,
-        manifest_bytes: described.len() as u32,
-        manifest_crc: header.salt.crc(&described),
+        manifest_bytes: manifest_bytes.len() as u32,
+        manifest_crc: header.salt.crc(&manifest_bytes),
         records_bytes: frames.bytes.len() as u64,
         body_crc: header.salt.crc(&stream[ends..]),
     };
     stream[..HEAD_BYTES as usize].copy_from_slice(&head.encode(header, End::First));
-    stream.extend_from_slice(&described);
+    stream.extend_from_slice(&manifest_bytes);
     stream.extend_from_slice(&head.encode(header, End::Last));
 
     let records_at = head.records_at();
-    let place = |range: std::ops::Range<usize>| Place {
+    let location = |range: std::ops::Range<usize>| Location {
         segment: header.number,
         at: records_at + range.start as u64,
         len: range.len() as u32,
@@ -303,61 +294,60 @@ pub(crate) fn encode(
     Encoded {
         bytes: tag_sectors(&stream, offset, header.salt),
         checksum: head.checksum(header),
-        places: frames.ranges().map(place).collect(),
+        locations: frames.ranges().map(location).collect(),
     }
 }
 
-/// A record found by [`Batch::read`].
 #[derive(Debug)]
-pub(crate) struct Placed {
+pub(crate) struct LocatedRecord {
     pub(crate) stream: StreamId,
     pub(crate) change: Change,
-    pub(crate) place: Place,
+    pub(crate) location: Location,
 }
 
-/// A whole batch as read. Payloads stay where they are.
+/// An intact, decoded batch. Payloads are not loaded.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) head: Head,
     pub(crate) checksum: u32,
     pub(crate) manifest: Manifest,
-    pub(crate) records: Vec<Placed>,
+    pub(crate) records: Vec<LocatedRecord>,
 }
 
 impl Batch {
-    /// What is left of it when only its place and its checksum are needed.
-    pub(crate) fn emptied(self) -> Self {
+    /// Drops the manifest and the records, keeping only the head and the checksum.
+    pub(crate) fn without_records(self) -> Self {
         Self { manifest: Manifest::default(), records: Vec::new(), ..self }
     }
 
-    /// The batch at `offset`, if every byte of it is as it was written.
+    /// Decodes the batch at `offset`, if every byte of it is intact.
     pub(crate) fn read(header: &Header, data: &[u8], offset: u64) -> Option<Self> {
         let head = Head::first(header, data, offset)?;
-        let room = u64::from(head.blocks) * BLOCK_ROOM;
+        let room = u64::from(head.blocks) * BLOCK_CONTENT;
         let stream = read(header, data, content_at(offset), room)?;
 
         let (first, rest) = stream.split_at_checked(HEAD_BYTES as usize)?;
         let (rest, last) = rest.split_last_chunk::<{ HEAD_BYTES as usize }>()?;
-        let (described, rest) = rest.split_at_checked(head.manifest_bytes as usize)?;
-        let body_len = rest.len().checked_sub(described.len())?;
+        let (manifest_bytes, rest) = rest.split_at_checked(head.manifest_bytes as usize)?;
+        let body_len = rest.len().checked_sub(manifest_bytes.len())?;
         let (body, again) = rest.split_at_checked(body_len)?;
-        let sound = described == again
-            && header.salt.crc(described) == head.manifest_crc
+        let intact = manifest_bytes == again
+            && header.salt.crc(manifest_bytes) == head.manifest_crc
             && header.salt.crc(body) == head.body_crc
             && Head::decode(header, last, End::Last)? == head;
-        if !sound {
+        if !intact {
             return None;
         }
 
         let checksum = first.last_chunk::<4>().map(|crc| u32::from_le_bytes(*crc))?;
-        let manifest = Manifest::decode(described)?;
+        let manifest = Manifest::decode(manifest_bytes)?;
         let mut frames = body.get(..head.records_bytes as usize)?;
         let mut at = head.records_at();
         let mut records = Vec::new();
         while !frames.is_empty() {
             let found = record::decode(frames, header.number, header.salt)?;
-            let place = Place { segment: header.number, at, len: found.len as u32 };
-            records.push(Placed { stream: found.stream, change: found.change, place });
+            let location = Location { segment: header.number, at, len: found.len as u32 };
+            records.push(LocatedRecord { stream: found.stream, change: found.change, location });
             frames = frames.get(found.len..)?;
             at += found.len as u64;
         }
@@ -365,11 +355,11 @@ impl Batch {
     }
 }
 
-/// Content of a segment that is wholly in memory, if the tags of its sectors are right.
+/// Extracts content from a segment's bytes. Returns `None` if a sector tag is wrong.
 fn read(header: &Header, data: &[u8], at: u64, len: u64) -> Option<Vec<u8>> {
     let sectors = sectors_of(at, len);
     content(slice(data, sectors.start, sectors.end - sectors.start)?, at, len, header.salt)
 }
 
-// A head lies in one sector at either end of a batch, so that it is written whole or not at all.
-const _: () = assert!(HEAD_BYTES <= ROOM);
+// Each head fits in one sector, so it is written atomically.
+const _: () = assert!(HEAD_BYTES <= SECTOR_CONTENT);

@@ -1,9 +1,9 @@
-//! Records: one change of one replica's log each, framed with its own checksum, so that an entry
-//! can be read back alone.
+//! Records. Each holds one change to one replica's log and has its own checksum, so that a single entry can be read
+//! back without its batch.
 //!
 //! Invariants:
-//! - L1: an entry's record carries its whole identity and that of the entry before it;
-//! - L2: every record carries its segment's number and a checksum that starts from the salt.
+//! - L1: an entry's record carries its full id and the id of the previous entry.
+//! - L2: every record carries its segment's number and a checksum seeded with the salt.
 
 use std::ops::Range;
 
@@ -13,53 +13,51 @@ use bytes::{BufMut, Bytes};
 use super::{Cursor, Salt};
 use crate::{Damage, EntryId, LogState, StreamId, Vote};
 
-/// Bytes before a record's body: checksum, length, segment number, owner, kind.
+/// Size of a record's header: checksum, length, segment number, stream id and kind.
 const FRAME_BYTES: usize = 33;
-/// The longest text in a record, bytes.
-const TEXT_BYTES: usize = 1024;
+const MAX_TEXT_BYTES: usize = 1024;
 
-/// What a record says about one replica's log.
+/// A change to one replica's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// The replica is born, with an empty log.
+    /// Creates the replica with an empty log.
     Create,
-    /// The replica is gone for good: a tombstone.
+    /// Permanently removes the replica and leaves a tombstone.
     Destroy,
     Vote(Vote),
     Committed(EntryId),
-    /// An entry; its payload travels beside the change.
+    /// Appends an entry. The payload is stored separately, in [`Record`].
     Entry {
         id: EntryId,
         prev: Option<EntryId>,
-        /// Whether it changes who is a member.
         membership: bool,
     },
-    /// Entries after `after` are dropped. Here as in the next two, `membership` is that of the hard
-    /// state from then on: the entry that it names may lie in a segment that is gone.
+    /// Drops the entries after `after`. Here and in `Purge` and `Reset`, `membership` is the latest membership entry
+    /// after the change. It is stored because that entry's segment may have been deleted.
     Truncate {
         after: Option<EntryId>,
         membership: Option<EntryId>,
     },
-    /// Entries up to `upto` are dropped.
+    /// Drops the entries up to and including `upto`.
     Purge {
         upto: EntryId,
         membership: Option<EntryId>,
     },
-    /// All entries are dropped; the log goes on after `after` (L7).
+    /// Drops all entries. The log continues after `after` (L7).
     Reset {
         after: EntryId,
         membership: Option<EntryId>,
     },
-    /// The hard state at the start of a segment (L6): a copy of what earlier records made.
+    /// A copy of the hard state, written at the start of each segment (L6).
     State(LogState),
-    /// The log is damaged and must not be used (L5). Of [`StreamId::NODE`]: replicas may have been
-    /// lost whose very birth is unreadable.
+    /// Marks the log as corrupt and unusable (L5). For [`StreamId::NODE`], it means that unknown replicas may have been
+    /// lost because their create records are unreadable.
     Damaged(Damage),
 }
 
 impl Change {
-    /// Whether a replica that misses this record holds a wrong log, or does not know its fate. What
-    /// the others say is hard state, and repeated in the manifest.
+    /// Whether losing this record would leave the replica with a wrong log or lifecycle state. The other records only
+    /// change hard state, which the manifest repeats.
     pub(crate) fn is_vital(&self) -> bool {
         match self {
             Self::Create
@@ -72,7 +70,7 @@ impl Change {
         }
     }
 
-    /// Whether entries that lie in older segments may be needed no more because of it.
+    /// Whether this change may make entries in older segments obsolete.
     pub(crate) fn releases(&self) -> bool {
         matches!(
             self,
@@ -80,7 +78,6 @@ impl Change {
         )
     }
 
-    /// The kind, then the body.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Create => out.put_u8(1),
@@ -150,12 +147,12 @@ impl Change {
     }
 }
 
-/// A change on its way to the disk.
+/// A change and its payload, queued for writing.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) stream: StreamId,
     pub(crate) change: Change,
-    /// Empty for all but entries.
+    /// Empty unless the change is an entry.
     pub(crate) payload: Bytes,
 }
 
@@ -165,7 +162,7 @@ impl Record {
     }
 }
 
-/// The records of a batch, laid out before it is known which segment they go to.
+/// The records of a batch, encoded before their segment is known.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
     pub(crate) bytes: Vec<u8>,
@@ -184,7 +181,7 @@ impl Frames {
     fn push(&mut self, record: &Record) {
         let start = self.bytes.len();
         self.starts.push(start);
-        // Checksum, length and segment number: filled in below and by `stamp`.
+        // Placeholders for the checksum, length and segment number, filled in below and by `stamp`.
         self.bytes.put_bytes(0, 16);
         put_stream(&mut self.bytes, record.stream);
         record.change.encode(&mut self.bytes);
@@ -193,13 +190,13 @@ impl Frames {
         self.bytes[start + 4..start + 8].copy_from_slice(&len.to_le_bytes());
     }
 
-    /// Where each record lies in `bytes`.
+    /// The range of each record in `bytes`.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<usize>> + '_ {
         let ends = self.starts.iter().skip(1).copied().chain([self.bytes.len()]);
         self.starts.iter().copied().zip(ends).map(|(start, end)| start..end)
     }
 
-    /// Binds all records to the segment that they are written to.
+    /// Writes the segment number and the salted checksum into every record.
     pub(crate) fn stamp(&mut self, number: u64, salt: Salt) {
         let ranges: Vec<_> = self.ranges().collect();
         for range in ranges {
@@ -211,18 +208,15 @@ impl Frames {
     }
 }
 
-/// A record as read.
 #[derive(Debug)]
 pub(crate) struct Decoded {
     pub(crate) stream: StreamId,
     pub(crate) change: Change,
-    /// Where the payload begins in the record.
     pub(crate) payload_at: usize,
-    /// Bytes of the whole record.
     pub(crate) len: usize,
 }
 
-/// The record at the front of `bytes`.
+/// Decodes the record at the start of `bytes`.
 pub(crate) fn decode(bytes: &[u8], number: u64, salt: Salt) -> Option<Decoded> {
     let mut cursor = Cursor(bytes);
     let crc = cursor.u32()?;
@@ -249,7 +243,7 @@ pub(super) fn take_stream(cursor: &mut Cursor<'_>) -> Option<StreamId> {
     Some(StreamId { group: GroupId(cursor.u64()?), replica: ReplicaId(cursor.u64()?) })
 }
 
-/// Always 25 bytes: a flag, then an identity, zeros when there is none.
+/// Always writes 25 bytes: a flag and the id, or zeros for `None`.
 pub(super) fn put_id(out: &mut Vec<u8>, id: Option<EntryId>) {
     out.put_u8(u8::from(id.is_some()));
     let id = id.unwrap_or_default();
@@ -258,14 +252,14 @@ pub(super) fn put_id(out: &mut Vec<u8>, id: Option<EntryId>) {
     out.put_u64_le(id.index);
 }
 
-/// The outer `None` means that the bytes are not an identity.
+/// The outer `None` means that the bytes are malformed.
 pub(super) fn take_id(cursor: &mut Cursor<'_>) -> Option<Option<EntryId>> {
     let present = cursor.flag()?;
     let (term, leader, index) = (cursor.u64()?, ReplicaId(cursor.u64()?), cursor.u64()?);
     Some(present.then_some(EntryId { term, leader, index }))
 }
 
-/// Always 18 bytes: a flag, then a vote, zeros when there is none.
+/// Always writes 18 bytes: a flag and the vote, or zeros for `None`.
 fn put_vote(out: &mut Vec<u8>, vote: Option<Vote>) {
     out.put_u8(u8::from(vote.is_some()));
     let vote = vote.unwrap_or_default();
@@ -274,14 +268,14 @@ fn put_vote(out: &mut Vec<u8>, vote: Option<Vote>) {
     out.put_u8(u8::from(vote.committed));
 }
 
-/// The outer `None` means that the bytes are not a vote.
+/// The outer `None` means that the bytes are malformed.
 fn take_vote(cursor: &mut Cursor<'_>) -> Option<Option<Vote>> {
     let present = cursor.flag()?;
     let (term, leader, committed) = (cursor.u64()?, ReplicaId(cursor.u64()?), cursor.flag()?);
     Some(present.then_some(Vote { term, leader, committed }))
 }
 
-/// Always 118 bytes.
+/// Always writes 118 bytes.
 pub(super) fn put_state(out: &mut Vec<u8>, state: &LogState) {
     put_vote(out, state.vote);
     put_id(out, state.committed);
@@ -300,9 +294,9 @@ pub(super) fn take_state(cursor: &mut Cursor<'_>) -> Option<LogState> {
     })
 }
 
-/// Texts are for people: a long one is cut.
+/// Strings are only diagnostic, so a long one is truncated.
 fn put_text(out: &mut Vec<u8>, text: &str) {
-    let mut end = text.len().min(TEXT_BYTES);
+    let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
     }

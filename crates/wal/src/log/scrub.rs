@@ -1,43 +1,47 @@
-//! The search for rot in full segments, before somebody needs their entries.
+//! Scrubbing: finds corruption in full segments before their entries are needed.
 //!
-//! Rot that is found here damages no replica. Engines usually hold such old entries already, so the node cuts the log
-//! behind the segment ([`Wal::rotten`]). Only an entry that is asked for before that damages its replica.
+//! Corruption found here does not mark any replica corrupt. The engine has usually applied such old entries already, so
+//! the node purges the log past the segment ([`Wal::rotten`]). A replica is affected only if it reads a corrupt entry
+//! before that.
 
 use super::Wal;
-use crate::recovery::is_sound;
+use crate::recovery::is_intact;
 
 impl Wal {
-    /// The numbers of the segments that are written no more, oldest first.
+    /// The numbers of all segments except the active one, oldest first.
     #[must_use]
     pub fn full_segments(&self) -> Vec<u64> {
         let state = self.shared.state.lock();
         state.segments.range(..state.newest_segment).map(|(number, _)| *number).collect()
     }
 
-    /// Checks all batches of a full segment: to a start, rot in a purged entry spoils its whole batch. Blocks.
+    /// Verifies every batch of a full segment. Purged entries are included, because recovery rejects a whole batch if
+    /// any part of it is corrupt. Blocks on disk I/O.
     pub fn scrub(&self, number: u64) {
         let Some(segment) = self.shared.state.lock().segments.get(&number).cloned() else { return };
         let end = segment.end();
-        let checked = segment.load().map(|data| is_sound(&segment.header, &data, end));
+        let checked = segment.load().map(|data| is_intact(&segment.header, &data, end));
         let mut state = self.shared.state.lock();
         // The file may have been recycled meanwhile.
         if !state.segments.contains_key(&number) {
             return;
         }
         if checked == Ok(false) {
-            state.rotten = state.rotten.max(Some(number));
+            state.corrupt_segment = state.corrupt_segment.max(Some(number));
         }
         drop(state);
         match checked {
             Ok(true) => {}
-            Ok(false) => tracing::warn!(file = segment.name(), "a file of the log has rotted"),
-            Err(error) => tracing::warn!(file = segment.name(), %error, "a file is not checked"),
+            Ok(false) => tracing::warn!(file = segment.name(), "found corruption in a log segment"),
+            Err(error) => {
+                tracing::warn!(file = segment.name(), %error, "could not scrub a log segment")
+            }
         }
     }
 
-    /// The newest segment in which [`Wal::scrub`] has found rot, until it is removed.
+    /// The newest segment in which [`Wal::scrub`] found corruption, until that segment is removed.
     #[must_use]
     pub fn rotten(&self) -> Option<u64> {
-        self.shared.state.lock().rotten
+        self.shared.state.lock().corrupt_segment
     }
 }

@@ -1,29 +1,33 @@
-//! Power cuts and kills at every operation of a script, with every kind of remainder.
+//! Power losses and kills at every disk operation of a script, with varying amounts of unsynced data surviving.
 
 use annulus_runtime::Random;
 
 use super::disk::TestDisk;
-use super::model::{Model, Op, Run, dice, observe, open_with, options, outlining, play, story};
+use super::model::{
+    Model, Op, Run, indexed_options, observe, open_with, options, play, random_script, scenario,
+};
 use crate::weaken::{Weaken, Weakened};
 
-/// Opens what a crash left, and checks that it is a state between what was acknowledged and what
-/// was asked for, and that it stays when the power goes right after.
+/// Recovers a crashed disk. The state must lie between the last acknowledged and the last submitted operation, and must
+/// survive an immediate power loss.
 fn check(left: &TestDisk, run: &Run, weakened: Weakened) -> Result<(), String> {
-    let outlined = open_with(&left.after_kill(), &outlining(), weakened);
-    let outlined = observe(&outlined.map_err(|error| error.to_string())?.0)?;
+    let indexed = open_with(&left.after_kill(), &indexed_options(), weakened);
+    let indexed = observe(&indexed.map_err(|error| error.to_string())?.0)?;
     let opened = recover(left, weakened)?;
-    if outlined != opened {
-        return Err(format!("found {opened:#?}\nbut by outlines {outlined:#?}"));
+    if indexed != opened {
+        return Err(format!(
+            "full recovery found {opened:#?}\nbut segment indexes gave {indexed:#?}"
+        ));
     }
     if !run.allows(&opened) {
         let (acknowledged, last) = (&run.models[run.acknowledged], run.last());
         return Err(format!(
-            "found {opened:#?}\nacknowledged {acknowledged:#?}\nasked for {last:#?}"
+            "found {opened:#?}\nacknowledged {acknowledged:#?}\nsubmitted {last:#?}"
         ));
     }
     let again = recover(&left.after_power_cut(|| false), weakened)?;
     if again != opened {
-        return Err(format!("told {opened:#?}\nbut after a power cut it was {again:#?}"));
+        return Err(format!("recovered {opened:#?}\nbut after a power loss found {again:#?}"));
     }
     Ok(())
 }
@@ -42,63 +46,63 @@ fn survives_crashes(script: &[Op], weakened: Weakened) -> Result<(), String> {
     let random = Random::seeded(5);
     for cut in 0..whole.operations() {
         let disk = TestDisk::default();
-        disk.cut_at(cut);
+        disk.fail_from(cut);
         let run = play(&disk, script, weakened);
         let remainders = [
-            ("nothing unsynced", disk.after_power_cut(|| false)),
-            ("some of it", disk.after_power_cut(|| random.below(2) == 0)),
-            ("most of it", disk.after_power_cut(|| random.below(8) != 0)),
-            ("all, by a kill", disk.after_kill()),
+            ("no unsynced data", disk.after_power_cut(|| false)),
+            ("some unsynced data", disk.after_power_cut(|| random.below(2) == 0)),
+            ("most unsynced data", disk.after_power_cut(|| random.below(8) != 0)),
+            ("all data (kill)", disk.after_kill()),
         ];
         for (remainder, left) in remainders {
             check(&left, &run, weakened)
-                .map_err(|error| format!("cut at {cut}, left {remainder}: {error}"))?;
+                .map_err(|error| format!("crash at operation {cut}, kept {remainder}: {error}"))?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn every_crash_leaves_what_was_acknowledged_and_nothing_else() {
-    assert_eq!(survives_crashes(&story(), Weakened::default()), Ok(()));
+fn every_crash_recovers_a_prefix_with_all_acknowledged_writes() {
+    assert_eq!(survives_crashes(&scenario(), Weakened::default()), Ok(()));
     for seed in 0..4 {
-        let outcome = survives_crashes(&dice(seed, 45), Weakened::default());
+        let outcome = survives_crashes(&random_script(seed, 45), Weakened::default());
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
-fn the_story_recycles_a_segment() {
-    let run = play(&TestDisk::default(), &story(), Weakened::default());
-    assert_eq!((run.recycled, run.acknowledged), (1, story().len() - 1));
+fn scenario_recycles_a_segment() {
+    let run = play(&TestDisk::default(), &scenario(), Weakened::default());
+    assert_eq!((run.recycled, run.acknowledged), (1, scenario().len() - 1));
 }
 
 #[test]
-fn acknowledging_before_the_sync_is_caught() {
+fn acknowledging_before_sync_is_caught() {
     let weakened = Weakened::by(Weaken::CompleteBeforeSync);
-    assert!(survives_crashes(&story(), weakened).is_err());
+    assert!(survives_crashes(&scenario(), weakened).is_err());
 }
 
 #[test]
-fn believing_the_page_cache_is_caught() {
-    let weakened = Weakened::by(Weaken::BelievePageCache);
-    assert!(survives_crashes(&story(), weakened).is_err());
+fn trusting_page_cache_is_caught() {
+    let weakened = Weakened::by(Weaken::TrustPageCache);
+    assert!(survives_crashes(&scenario(), weakened).is_err());
 }
 
 #[test]
 fn segments_without_hard_state_are_caught() {
     let weakened = Weakened::by(Weaken::OmitHardState);
-    assert!(survives_crashes(&story(), weakened).is_err());
+    assert!(survives_crashes(&scenario(), weakened).is_err());
 }
 
 #[test]
-fn a_crash_during_recovery_loses_nothing() {
-    let script = story();
+fn crash_during_recovery_loses_nothing() {
+    let script = scenario();
     let whole = TestDisk::default();
     play(&whole, &script, Weakened::default());
-    // Killed while the last batch was under way: it is in the page cache only.
+    // Kill the process before the last sync, so that the last batch is only in the page cache.
     let killed = TestDisk::default();
-    killed.cut_at(whole.operations() - 1);
+    killed.fail_from(whole.operations() - 1);
     let run = play(&killed, &script, Weakened::default());
     assert!(run.acknowledged < script.len() - 1);
 
@@ -106,22 +110,29 @@ fn a_crash_during_recovery_loses_nothing() {
     recover(&first, Weakened::default()).unwrap();
     for cut in 0..first.operations() {
         let disk = killed.after_kill();
-        disk.cut_at(cut);
-        assert!(open_with(&disk, &options(), Weakened::default()).is_err(), "cut at {cut}");
+        disk.fail_from(cut);
+        assert!(
+            open_with(&disk, &options(), Weakened::default()).is_err(),
+            "crash at operation {cut}"
+        );
         for left in [disk.after_kill(), disk.after_power_cut(|| false)] {
-            assert_eq!(check(&left, &run, Weakened::default()), Ok(()), "cut at {cut}");
-            // And once more, after a recovery that was believed by others.
-            let told = recover(&left, Weakened::default());
+            assert_eq!(check(&left, &run, Weakened::default()), Ok(()), "crash at operation {cut}");
+            // A second recovery must agree with the first, whose state peers may have seen.
+            let reported = recover(&left, Weakened::default());
             let killed_again = left.after_kill();
-            assert_eq!(recover(&killed_again, Weakened::default()), told, "cut at {cut}");
+            assert_eq!(
+                recover(&killed_again, Weakened::default()),
+                reported,
+                "crash at operation {cut}"
+            );
         }
     }
 }
 
 #[test]
-fn restarts_without_work_do_not_grow_the_log() {
+fn idle_restarts_do_not_grow_the_log() {
     let mut disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files().len();
     for restart in 0..6 {
         disk = disk.after_kill();

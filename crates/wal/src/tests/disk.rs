@@ -1,4 +1,4 @@
-//! A disk in memory that knows, sector by sector, what was synced.
+//! An in-memory disk that tracks which sectors have been synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,32 +12,30 @@ pub(super) const SECTOR: usize = 512;
 
 type Names = BTreeMap<PathBuf, u64>;
 
-/// Clones are the same disk.
+/// Clones share the same disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TestDisk(Arc<Mutex<Inner>>);
 
 #[derive(Clone, Debug, Default)]
 struct Inner {
     names: Names,
-    /// What a power cut may leave of the names: the synced ones, then those after each change.
+    /// The directory states that a power loss may leave: the synced state, then the state after each later change.
     kept_names: Vec<Names>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
     files: BTreeMap<u64, Content>,
     next_file: u64,
-    /// Calls so far that change something.
+    /// Number of mutating calls so far.
     operations: usize,
-    /// The first operation that fails, with all later ones.
-    cut_at: Option<usize>,
-    /// The next sync fails, and never happens; the disk goes on as if nothing were dirty.
+    fail_from: Option<usize>,
+    /// The next sync fails and marks the dirty sectors clean without writing them.
     fail_sync: bool,
-    /// Sectors that cannot be read.
     broken: BTreeSet<(u64, usize)>,
-    refusal: Option<io::ErrorKind>,
+    read_error: Option<io::ErrorKind>,
     during_sync: DuringSync,
     seeds: u64,
 }
 
-/// What happens elsewhere while the next sync is under way.
+/// A callback that simulates concurrent activity during the next sync.
 #[derive(Clone, Default)]
 struct DuringSync(Option<Arc<dyn Fn() + Send + Sync>>);
 
@@ -55,12 +53,13 @@ struct Content {
 }
 
 impl Inner {
-    /// Counts an operation. The first one that fails may still have had an effect.
+    /// Counts an operation, and returns whether it takes effect and its result. The first failing one still takes
+    /// effect.
     fn operate(&mut self) -> (bool, io::Result<()>) {
         let nth = self.operations;
         self.operations += 1;
-        match self.cut_at {
-            Some(cut) if nth >= cut => (nth == cut, Err(io::Error::other("the power is gone"))),
+        match self.fail_from {
+            Some(cut) if nth >= cut => (nth == cut, Err(io::Error::other("simulated power loss"))),
             _ => (true, Ok(())),
         }
     }
@@ -88,9 +87,9 @@ impl Inner {
 }
 
 impl TestDisk {
-    /// Lets the operation `nth` and all later ones fail.
-    pub(super) fn cut_at(&self, nth: usize) {
-        self.0.lock().cut_at = Some(nth);
+    /// Makes operation `nth` and all later ones fail.
+    pub(super) fn fail_from(&self, nth: usize) {
+        self.0.lock().fail_from = Some(nth);
     }
 
     pub(super) fn fail_next_sync(&self) {
@@ -105,23 +104,23 @@ impl TestDisk {
         self.0.lock().operations
     }
 
-    /// A seed that no earlier life of the disk has seen.
+    /// A seed that has not been used with this disk before.
     pub(super) fn next_seed(&self) -> u64 {
         let mut inner = self.0.lock();
         inner.seeds += 1;
         inner.seeds
     }
 
-    /// What another process finds when this one was killed: also what was never synced.
+    /// The disk as the next process sees it after a kill, including unsynced data.
     pub(super) fn after_kill(&self) -> Self {
         let mut inner = self.0.lock().clone();
         inner.operations = 0;
-        inner.cut_at = None;
+        inner.fail_from = None;
         inner.fail_sync = false;
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// What is left after a power cut: `keep` decides about each sector and name not yet synced.
+    /// The disk after a power loss. `keep` decides whether each unsynced sector and directory change survives.
     pub(super) fn after_power_cut(&self, mut keep: impl FnMut() -> bool) -> Self {
         let mut inner = self.after_kill().0.lock().clone();
         let mut kept = 0;
@@ -146,7 +145,7 @@ impl TestDisk {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Names of the files but for outlines, sorted.
+    /// The sorted file names, excluding segment indexes.
     pub(super) fn files(&self) -> Vec<String> {
         self.all_files().into_iter().filter(|name| !name.ends_with(".outline")).collect()
     }
@@ -161,11 +160,11 @@ impl TestDisk {
         self.0.lock().content(name).1.now.clone()
     }
 
-    /// Changes bytes at rest.
-    pub(super) fn spoil(&self, name: &str, spoil: impl FnOnce(&mut [u8])) {
+    /// Modifies a file's stored bytes.
+    pub(super) fn corrupt(&self, name: &str, corrupt: impl FnOnce(&mut [u8])) {
         let mut inner = self.0.lock();
         let (_, content) = inner.content(name);
-        spoil(&mut content.now);
+        corrupt(&mut content.now);
         content.durable.clone_from(&content.now);
         content.dirty.clear();
     }
@@ -177,16 +176,15 @@ impl TestDisk {
         self.sync_dir(path.parent().unwrap()).unwrap();
     }
 
-    /// Makes a sector unreadable for the device.
     pub(super) fn break_sector(&self, name: &str, sector: usize) {
         let mut inner = self.0.lock();
         let (file, _) = inner.content(name);
         inner.broken.insert((file, sector));
     }
 
-    /// All reads fail in this way from now on; `None` ends that.
-    pub(super) fn refuse_reads(&self, kind: Option<io::ErrorKind>) {
-        self.0.lock().refusal = kind;
+    /// Makes all reads fail with `kind`, or succeed again for `None`.
+    pub(super) fn fail_reads(&self, kind: Option<io::ErrorKind>) {
+        self.0.lock().read_error = kind;
     }
 }
 
@@ -204,11 +202,11 @@ fn sectors(offset: u64, len: usize) -> std::ops::Range<usize> {
 impl DiskFile for TestFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         let inner = self.disk.0.lock();
-        if let Some(kind) = inner.refusal {
+        if let Some(kind) = inner.read_error {
             return Err(kind.into());
         }
         if sectors(offset, buf.len()).any(|sector| inner.broken.contains(&(self.file, sector))) {
-            return Err(io::Error::other("the medium is broken"));
+            return Err(io::Error::other("simulated bad sector"));
         }
         let now = &inner.files[&self.file].now;
         let end = offset as usize + buf.len();
@@ -246,9 +244,9 @@ impl DiskFile for TestFile {
         let failed = std::mem::take(&mut inner.fail_sync);
         let content = inner.files.get_mut(&self.file).unwrap();
         if failed {
-            // As kernels do: the pages are clean now, and what they held is not on the medium.
+            // Like a real kernel, mark the pages clean although they never reached the disk.
             content.dirty.clear();
-            return Err(io::Error::other("the sync failed"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         content.durable.clone_from(&content.now);
         content.dirty.clear();
@@ -284,7 +282,7 @@ impl Disk for TestDisk {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.0.lock().folders.insert(path.to_owned());
+        self.0.lock().dirs.insert(path.to_owned());
         Ok(())
     }
 
@@ -297,7 +295,7 @@ impl Disk for TestDisk {
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         let inner = self.0.lock();
-        Ok(inner.names.contains_key(path) || inner.folders.contains(path))
+        Ok(inner.names.contains_key(path) || inner.dirs.contains(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

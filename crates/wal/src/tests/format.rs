@@ -1,5 +1,5 @@
-//! The format, pinned: these bytes come from an independent implementation of the crate's root
-//! text. They change only with the version byte.
+//! Golden bytes of the format, produced by an independent implementation of the crate documentation. They may change
+//! only together with the version byte.
 
 use annulus_runtime::Random;
 use annulus_types::{GroupId, ReplicaId};
@@ -9,13 +9,12 @@ use super::model::{id, stream, vote};
 use crate::format::batch::{self, Batch, Head, Manifest, Seal};
 use crate::format::record::{self, Change, Frames, Record};
 use crate::format::{
-    BLOCK, BadHeader, HEADER_BYTES, Header, Position, ROOM, SECTOR, Salt, file_name, is_unwritten,
-    parse_file_name,
+    BLOCK, BadHeader, HEADER_BYTES, Header, Position, SECTOR, SECTOR_CONTENT, Salt, file_name,
+    is_unwritten, parse_file_name,
 };
 use crate::{Damage, LogState, StreamId, Vote};
 
 const HEADER: &str = "414e4e554c57414c010700000000000000efcdab8967452301232222221111111128209048";
-/// The same segment in version 2.
 const HEADER_2: &str = "414e4e554c57414c020700000000000000efcdab896745230123222222111111117b967d7d";
 const FRONT: &str = concat!(
     "4157423c070000000000000000200000000000000100000006000000000000000050000000000000bc00",
@@ -49,8 +48,8 @@ fn header() -> Header {
     Header {
         version: 1,
         number: 7,
-        salt: Salt::draw(0x0123_4567_89ab_cdef, None),
-        former: Some(Salt::draw(0x1111_1111_2222_2222, None)),
+        salt: Salt::from_random(0x0123_4567_89ab_cdef, None),
+        previous_salt: Some(Salt::from_random(0x1111_1111_2222_2222, None)),
     }
 }
 
@@ -76,7 +75,7 @@ fn encode(records: &[Record], header: &Header, offset: u64) -> (Manifest, batch:
     (manifest, encoded)
 }
 
-/// A segment with this batch in it.
+/// Builds a segment that contains the batch at `offset`.
 fn segment(encoded: &batch::Encoded, offset: u64) -> Vec<u8> {
     let mut data = vec![0; offset as usize];
     data.extend_from_slice(&encoded.bytes);
@@ -84,40 +83,37 @@ fn segment(encoded: &batch::Encoded, offset: u64) -> Vec<u8> {
 }
 
 #[test]
-fn the_bytes_of_a_header_are_pinned() {
+fn header_bytes_are_pinned() {
     let block = header().encode();
     assert_eq!(block.len() as u64, BLOCK);
     assert_eq!(hex(&block[..37]), HEADER);
     assert!(block[37..].iter().all(|byte| *byte == 0));
     assert_eq!(Header::decode(&block), Ok(header()));
 
-    let raised = Header { version: 2, ..header() };
-    let block = raised.encode();
-    assert_eq!(
-        hex(&block[..37]),
-        HEADER_2,
-        "the 37 bytes by which an older program tells the version"
-    );
+    let upgraded = Header { version: 2, ..header() };
+    let block = upgraded.encode();
+    assert_eq!(hex(&block[..37]), HEADER_2, "older releases read the version from these 37 bytes");
     assert!(block[37..].iter().all(|byte| *byte == 0));
-    assert_eq!(Header::decode(&block), Ok(raised));
+    assert_eq!(Header::decode(&block), Ok(upgraded));
 }
 
 #[test]
-fn the_bytes_of_a_batch_are_pinned() {
+fn batch_bytes_are_pinned() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     assert_eq!((encoded.bytes.len() as u64, encoded.checksum), (BLOCK, 0x9337_1e91));
     let sectors: Vec<&[u8]> = encoded.bytes.chunks(SECTOR as usize).collect();
-    let tags: Vec<String> = sectors.iter().map(|sector| hex(&sector[ROOM as usize..])).collect();
+    let tags: Vec<String> =
+        sectors.iter().map(|sector| hex(&sector[SECTOR_CONTENT as usize..])).collect();
     assert_eq!(tags, TAGS);
     let content: Vec<u8> =
-        sectors.iter().flat_map(|sector| &sector[..ROOM as usize]).copied().collect();
+        sectors.iter().flat_map(|sector| &sector[..SECTOR_CONTENT as usize]).copied().collect();
     assert_eq!(hex(&content[..FRONT.len() / 2]), FRONT);
     assert_eq!(hex(&content[content.len() - BACK.len() / 2..]), BACK);
     assert_eq!(crc32fast::hash(&encoded.bytes), 0x3449_7d4b);
 }
 
 #[test]
-fn another_version_is_told_from_rot() {
+fn unknown_version_is_distinguished_from_corruption() {
     let mut block = header().encode();
     block[8] = 3;
     assert_eq!(Header::decode(&block), Err(BadHeader::Unreadable));
@@ -127,7 +123,7 @@ fn another_version_is_told_from_rot() {
 }
 
 #[test]
-fn every_kind_of_record_is_read_back() {
+fn every_record_kind_round_trips() {
     let some = Some(id(3, 4, 5));
     let damage = Damage { file: file_name(9), offset: 4096, reason: "röt".to_owned() };
     let other = Some(id(2, 4, 4));
@@ -160,12 +156,12 @@ fn every_kind_of_record_is_read_back() {
     assert_eq!((found.manifest, found.checksum), (manifest, encoded.checksum));
     let read: Vec<Change> = found.records.iter().map(|placed| placed.change.clone()).collect();
     assert_eq!(read, changes);
-    let places: Vec<_> = found.records.iter().map(|placed| placed.place).collect();
-    assert_eq!(places, encoded.places);
+    let locations: Vec<_> = found.records.iter().map(|placed| placed.location).collect();
+    assert_eq!(locations, encoded.locations);
 }
 
 #[test]
-fn a_long_text_is_cut_between_characters() {
+fn long_string_is_truncated_at_char_boundary() {
     let damage = Damage { file: "é".repeat(1000), offset: 0, reason: String::new() };
     let mut frames = Frames::of(&[Record::new(stream(1), Change::Damaged(damage))]);
     frames.stamp(7, header().salt);
@@ -175,7 +171,7 @@ fn a_long_text_is_cut_between_characters() {
 }
 
 #[test]
-fn any_change_of_any_byte_makes_a_batch_bad() {
+fn changing_any_byte_invalidates_batch() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     let mut data = segment(&encoded, HEADER_BYTES);
     assert!(Batch::read(&header(), &data, HEADER_BYTES).is_some());
@@ -187,11 +183,11 @@ fn any_change_of_any_byte_makes_a_batch_bad() {
 }
 
 #[test]
-fn a_batch_is_nothing_under_another_number_salt_or_offset() {
+fn batch_is_invalid_under_other_number_salt_or_offset() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     let data = segment(&encoded, HEADER_BYTES);
     let other_number = Header { number: 8, ..header() };
-    let other_salt = Header { salt: Salt::draw(1 << 40, None), ..header() };
+    let other_salt = Header { salt: Salt::from_random(1 << 40, None), ..header() };
     for wrong in [other_number, other_salt] {
         assert!(Batch::read(&wrong, &data, HEADER_BYTES).is_none());
         assert!(Head::last(&wrong, &data, HEADER_BYTES).is_none());
@@ -202,7 +198,7 @@ fn a_batch_is_nothing_under_another_number_salt_or_offset() {
 }
 
 #[test]
-fn either_end_names_whom_it_concerns() {
+fn manifest_is_readable_from_either_end() {
     let payload = Bytes::from(vec![9; 20_000]);
     let change = Change::Entry { id: id(9, 4, 12), prev: None, membership: true };
     let (manifest, encoded) =
@@ -224,21 +220,21 @@ fn either_end_names_whom_it_concerns() {
 }
 
 #[test]
-fn tags_tell_lives_apart_in_every_sector() {
+fn recycled_file_has_different_tags_in_every_sector() {
     let random = Random::seeded(3);
     for _ in 0..50 {
-        let dice = random.u64();
-        let former = Salt::draw(dice, None);
-        // Also when the dice fall the same way twice.
-        for dice in [random.u64(), dice] {
-            let salt = Salt::draw(dice, Some(former));
-            let header = Header { version: 1, number: 7, salt, former: Some(former) };
+        let bits = random.u64();
+        let previous_salt = Salt::from_random(bits, None);
+        // This must hold even if the same random number is drawn twice.
+        for bits in [random.u64(), bits] {
+            let salt = Salt::from_random(bits, Some(previous_salt));
+            let header = Header { version: 1, number: 7, salt, previous_salt: Some(previous_salt) };
             let (_, written) = encode(&golden_records(), &header, HEADER_BYTES);
             for (nth, sector) in written.bytes.chunks(SECTOR as usize).enumerate() {
                 let offset = HEADER_BYTES + nth as u64 * SECTOR;
-                assert!(!is_unwritten(sector, offset, Some(former)));
+                assert!(!is_unwritten(sector, offset, Some(previous_salt)));
                 assert!(is_unwritten(sector, offset, Some(salt)));
-                assert!(is_unwritten(&[0; 512], offset, Some(former)));
+                assert!(is_unwritten(&[0; 512], offset, Some(previous_salt)));
             }
         }
     }
@@ -255,7 +251,7 @@ fn file_names_sort_as_numbers() {
 }
 
 #[test]
-fn noise_is_nothing() {
+fn random_bytes_do_not_decode() {
     let random = Random::seeded(9);
     for _ in 0..50 {
         let noise: Vec<u8> = (0..4 * BLOCK).map(|_| random.u64() as u8).collect();

@@ -1,4 +1,4 @@
-//! The handles, one behaviour each.
+//! Tests of the `Wal` and `GroupLog` API, one behaviour each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +27,8 @@ fn entries(term: u64, leader: u64, indexes: std::ops::Range<u64>, len: usize) ->
 type Outcome = Result<(), WalError>;
 type Outcomes = Arc<Mutex<Vec<(&'static str, Outcome)>>>;
 
-/// A completion that writes down its name and its outcome.
-fn told(outcomes: &Outcomes, name: &'static str) -> Completion {
+/// A completion that records its name and outcome.
+fn recording(outcomes: &Outcomes, name: &'static str) -> Completion {
     let outcomes = Arc::clone(outcomes);
     Box::new(move |outcome| outcomes.lock().push((name, outcome)))
 }
@@ -38,7 +38,7 @@ fn all(names: &[&'static str], outcome: &Outcome) -> Vec<(&'static str, Outcome)
 }
 
 #[test]
-fn handles_and_writer_go_to_other_threads() {
+fn handles_and_writer_are_send() {
     fn check<T: Send>() {}
     check::<Wal>();
     check::<GroupLog>();
@@ -46,7 +46,7 @@ fn handles_and_writer_go_to_other_threads() {
 }
 
 #[test]
-fn entries_are_readable_at_once_and_acknowledged_when_durable() {
+fn entries_are_readable_immediately_and_acknowledged_when_durable() {
     let (disk, _wal, mut writer, log) = begin();
     let done = Arc::new(AtomicUsize::new(0));
     log.append(entries(1, 7, 0..3, 10), counted(&done));
@@ -62,29 +62,29 @@ fn entries_are_readable_at_once_and_acknowledged_when_durable() {
 }
 
 #[test]
-fn the_size_of_a_log_is_that_of_the_entries_held() {
+fn log_size_counts_only_stored_entries() {
     let (_disk, _wal, mut writer, log) = begin();
     assert!(!log.is_larger_than(0));
     log.append(entries(1, 7, 0..4, 1000), ignored());
     assert!(log.is_larger_than(3999) && !log.is_larger_than(4000));
     writer.step().unwrap();
-    assert!(log.is_larger_than(4000) && !log.is_larger_than(5000), "records take a little more");
+    assert!(log.is_larger_than(4000) && !log.is_larger_than(5000), "records add some overhead");
     log.purge(id(1, 7, 1));
     log.truncate_after(Some(id(1, 7, 2)));
     assert!(log.is_larger_than(1000) && !log.is_larger_than(1500));
 }
 
 #[test]
-fn one_write_and_one_sync_serve_everybody_in_order() {
+fn queued_operations_share_one_sync_and_complete_in_order() {
     let (_disk, wal, mut writer, log) = begin();
     wal.create(stream(2), ignored());
     let other = wal.log(stream(2)).unwrap();
     let before = wal.stats();
     let outcomes = Outcomes::default();
-    log.append(entries(1, 7, 0..2, 10), told(&outcomes, "append"));
-    other.save_vote(vote(3), told(&outcomes, "vote"));
-    log.append(Vec::new(), told(&outcomes, "nothing"));
-    log.append(entries(2, 7, 2..3, 10), told(&outcomes, "later term"));
+    log.append(entries(1, 7, 0..2, 10), recording(&outcomes, "append"));
+    other.save_vote(vote(3), recording(&outcomes, "vote"));
+    log.append(Vec::new(), recording(&outcomes, "nothing"));
+    log.append(entries(2, 7, 2..3, 10), recording(&outcomes, "later term"));
     assert_eq!(writer.step(), Ok(5));
     let names = ["append", "vote", "nothing", "later term"];
     assert_eq!(*outcomes.lock(), all(&names, &Ok(())));
@@ -96,12 +96,12 @@ fn one_write_and_one_sync_serve_everybody_in_order() {
 }
 
 #[test]
-fn a_failed_sync_is_the_end() {
+fn failed_sync_fails_log_permanently() {
     let (disk, wal, mut writer, log) = begin();
     let outcomes = Outcomes::default();
-    log.append(entries(1, 7, 0..1, 10), told(&outcomes, "first"));
+    log.append(entries(1, 7, 0..1, 10), recording(&outcomes, "first"));
     let late = log.clone();
-    let in_completion = told(&outcomes, "from a completion");
+    let in_completion = recording(&outcomes, "from a completion");
     log.append(
         entries(1, 7, 1..2, 10),
         Box::new(move |_| late.append(entries(1, 7, 2..3, 10), in_completion)),
@@ -109,14 +109,14 @@ fn a_failed_sync_is_the_end() {
     disk.fail_next_sync();
     let error = writer.step().unwrap_err();
     assert!(matches!(error, WalError::Failed { action: "sync a segment", .. }), "{error:?}");
-    // The disk would work again; the log does not.
-    log.save_vote(vote(1), told(&outcomes, "later"));
-    wal.create(stream(2), told(&outcomes, "birth"));
+    // The disk works again, but the log stays failed.
+    log.save_vote(vote(1), recording(&outcomes, "later"));
+    wal.create(stream(2), recording(&outcomes, "create"));
     assert_eq!(writer.step(), Err(error.clone()));
-    let names = ["first", "from a completion", "later", "birth"];
+    let names = ["first", "from a completion", "later", "create"];
     assert_eq!(*outcomes.lock(), all(&names, &Err(error)));
 
-    // What is read from the page cache by the next process is written again before it counts.
+    // The next process rewrites the batch that it finds in the page cache, so that it survives a power loss.
     let killed = disk.after_kill();
     let (found, _writer) = open(&killed);
     assert_eq!(found.log(stream(1)).unwrap().state().last, Some(id(1, 7, 1)));
@@ -125,7 +125,7 @@ fn a_failed_sync_is_the_end() {
 }
 
 #[test]
-fn commit_hints_and_truncations_ride_along() {
+fn commit_hints_and_truncations_wait_for_next_batch() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..3, 10), ignored());
     writer.step().unwrap();
@@ -146,7 +146,7 @@ fn commit_hints_and_truncations_ride_along() {
 }
 
 #[test]
-fn another_leader_of_the_same_term_replaces_entries() {
+fn another_leader_in_same_term_replaces_entries() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(7, 11, 0..5, 600), ignored());
     writer.step().unwrap();
@@ -166,7 +166,7 @@ fn another_leader_of_the_same_term_replaces_entries() {
 }
 
 #[test]
-fn a_purge_may_go_beyond_the_end_and_a_reset_begins_anew() {
+fn log_continues_after_purge_beyond_end_and_after_reset() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..5, 10), ignored());
     log.purge(id(1, 7, 2));
@@ -197,37 +197,37 @@ fn a_purge_may_go_beyond_the_end_and_a_reset_begins_anew() {
 }
 
 #[test]
-fn what_does_not_follow_is_refused() {
+fn non_consecutive_append_is_rejected() {
     let (_disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..2, 10), ignored());
     let outcomes = Outcomes::default();
     let mut holed = entries(1, 7, 2..3, 10);
     holed.extend(entries(1, 7, 4..5, 10));
-    log.append(holed, told(&outcomes, "holed"));
-    log.append(entries(1, 7, 1..2, 10), told(&outcomes, "again"));
+    log.append(holed, recording(&outcomes, "holed"));
+    log.append(entries(1, 7, 1..2, 10), recording(&outcomes, "again"));
     let outcomes = std::mem::take(&mut *outcomes.lock());
     assert_eq!(outcomes.len(), 2);
     for (name, outcome) in outcomes {
-        assert!(matches!(outcome, Err(WalError::Refused { .. })), "{name}: {outcome:?}");
+        assert!(matches!(outcome, Err(WalError::Rejected { .. })), "{name}: {outcome:?}");
     }
     assert_eq!(log.state().last, Some(id(1, 7, 1)));
     assert_eq!(writer.step(), Ok(2));
 }
 
 #[test]
-fn births_and_deaths() {
+fn create_and_destroy_are_idempotent_and_destroy_is_final() {
     let (disk, wal, mut writer, log) = begin();
     assert!(matches!(wal.log(stream(2)), Err(WalError::Unknown)));
     let outcomes = Outcomes::default();
     log.append(entries(1, 7, 0..1, 10), ignored());
-    wal.create(stream(1), told(&outcomes, "again"));
-    wal.destroy(stream(3), told(&outcomes, "never born"));
+    wal.create(stream(1), recording(&outcomes, "again"));
+    wal.destroy(stream(3), recording(&outcomes, "never created"));
     assert_eq!(writer.step(), Ok(2));
     assert_eq!(log.state().last, Some(id(1, 7, 0)));
-    wal.destroy(stream(1), told(&outcomes, "death"));
-    wal.destroy(stream(1), told(&outcomes, "death again"));
+    wal.destroy(stream(1), recording(&outcomes, "destroy"));
+    wal.destroy(stream(1), recording(&outcomes, "destroy again"));
     assert_eq!(writer.step(), Ok(1));
-    let names = ["again", "never born", "death", "death again"];
+    let names = ["again", "never created", "destroy", "destroy again"];
     assert_eq!(*outcomes.lock(), all(&names, &Ok(())));
 
     let (found, _writer) = open(&disk.after_power_cut(|| false));
@@ -235,17 +235,17 @@ fn births_and_deaths() {
         assert_eq!((wal.streams(), wal.tombstones()), (vec![], vec![stream(1), stream(3)]));
         assert!(matches!(wal.log(stream(1)), Err(WalError::Destroyed)));
         let outcomes = Outcomes::default();
-        wal.create(stream(3), told(&outcomes, "reborn"));
-        assert_eq!(*outcomes.lock(), all(&["reborn"], &Err(WalError::Destroyed)));
+        wal.create(stream(3), recording(&outcomes, "recreate"));
+        assert_eq!(*outcomes.lock(), all(&["recreate"], &Err(WalError::Destroyed)));
     }
     assert_eq!(log.entries(0..1, 1), Err(WalError::Destroyed));
     let outcomes = Outcomes::default();
-    log.save_vote(vote(1), told(&outcomes, "vote"));
+    log.save_vote(vote(1), recording(&outcomes, "vote"));
     assert_eq!(*outcomes.lock(), all(&["vote"], &Err(WalError::Destroyed)));
 }
 
 #[test]
-fn reads_end_at_their_limits_from_memory_and_from_disk() {
+fn reads_respect_limits_from_memory_and_disk() {
     let disk = TestDisk::default();
     let small = Options { tail_bytes: 2500, ..options() };
     let (wal, mut writer) = open_with(&disk, &small, Weakened::default()).unwrap();
@@ -254,7 +254,7 @@ fn reads_end_at_their_limits_from_memory_and_from_disk() {
     log.append(entries(1, 7, 0..20, 1000), ignored());
     assert_eq!(log.tail(), (20, 20_000, 0));
     writer.step().unwrap();
-    // Durable ones are dropped, the oldest first.
+    // Durable payloads are evicted oldest first.
     assert_eq!(log.tail(), (2, 2000, 2));
     for from in [0, 5, 17, 18, 19] {
         let all = log.entries(from..u64::MAX, usize::MAX).unwrap();
@@ -277,7 +277,7 @@ fn reads_end_at_their_limits_from_memory_and_from_disk() {
 }
 
 #[test]
-fn names_of_dropped_payloads_do_not_pile_up() {
+fn eviction_queue_drops_purged_entries() {
     let (_disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..3000, 0), ignored());
     writer.step().unwrap();
@@ -289,7 +289,7 @@ fn names_of_dropped_payloads_do_not_pile_up() {
 }
 
 #[test]
-fn the_hook_is_called_when_work_begins() {
+fn hook_is_called_when_work_arrives() {
     let (_disk, wal, mut writer, log) = begin();
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
@@ -311,14 +311,14 @@ fn the_hook_is_called_when_work_begins() {
 }
 
 #[test]
-fn a_closed_log_finishes_what_it_took() {
+fn closed_log_writes_queued_operations() {
     let (disk, wal, writer, log) = begin();
     let done = Arc::new(AtomicUsize::new(0));
     log.append(entries(1, 7, 0..1, 10), counted(&done));
     log.save_committed(id(1, 7, 0));
     wal.close();
     let outcomes = Outcomes::default();
-    log.save_vote(vote(1), told(&outcomes, "late"));
+    log.save_vote(vote(1), recording(&outcomes, "late"));
     assert_eq!(*outcomes.lock(), all(&["late"], &Err(WalError::Closed)));
     writer.run();
     assert_eq!(done.load(Ordering::SeqCst), 1);
@@ -327,17 +327,17 @@ fn a_closed_log_finishes_what_it_took() {
 }
 
 #[test]
-fn without_a_writer_nothing_waits() {
+fn dropping_writer_fails_pending_operations() {
     let (_disk, _wal, writer, log) = begin();
     let outcomes = Outcomes::default();
-    log.append(entries(1, 7, 0..1, 10), told(&outcomes, "waiting"));
+    log.append(entries(1, 7, 0..1, 10), recording(&outcomes, "waiting"));
     drop(writer);
-    log.append(entries(1, 7, 1..2, 10), told(&outcomes, "late"));
+    log.append(entries(1, 7, 1..2, 10), recording(&outcomes, "late"));
     assert_eq!(*outcomes.lock(), all(&["waiting", "late"], &Err(WalError::Closed)));
 }
 
 #[test]
-fn threads_share_the_writer() {
+fn concurrent_threads_share_one_writer() {
     let disk = TestDisk::default();
     let (wal, writer) = open(&disk);
     let running = std::thread::spawn(move || writer.run());

@@ -1,4 +1,4 @@
-//! Which membership entry the hard state names (L6), and what it falls back to.
+//! How the hard state tracks the latest membership entry (L6) across truncations, purges and resets.
 
 use super::disk::TestDisk;
 use super::model::{entry, id, ignored, mixed, open, open_with, options, stream, vote};
@@ -6,7 +6,7 @@ use crate::format::file_name;
 use crate::weaken::Weakened;
 use crate::{Entry, EntryId, GroupLog, Options, Wal, Writer};
 
-/// A log with one replica. Its first segment has room for a small batch and one of [`fill`].
+/// Opens a log with one replica. Its first segment has room for a small batch and one [`fill`] batch.
 fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
     let disk = TestDisk::default();
     let (wal, mut writer) = open(&disk);
@@ -16,25 +16,25 @@ fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
     (disk, wal, writer, log)
 }
 
-/// Every third of them is a membership entry.
+/// Appends entries, of which every third is a membership entry.
 fn append(log: &GroupLog, writer: &mut Writer, indexes: std::ops::Range<u64>) {
     log.append(indexes.map(|index| mixed(id(1, 7, index), 10)).collect(), ignored());
     writer.step().unwrap();
 }
 
-/// A batch of three blocks, of the six that a segment has, with an entry that is no membership.
+/// Appends an ordinary entry whose batch takes three of a segment's six blocks.
 fn fill(log: &GroupLog, writer: &mut Writer, index: u64) {
     log.append(vec![entry(id(1, 7, index), 9_000)], ignored());
     writer.step().unwrap();
 }
 
-/// The entry with this index of the one leader.
+/// The id of the entry at `index`. All entries have the same leader.
 fn at(index: u64) -> Option<EntryId> {
     Some(id(1, 7, index))
 }
 
-/// What is named, and what would be without the held entries; another process finds the same.
-fn named(disk: &TestDisk, log: &GroupLog) -> (Option<EntryId>, Option<EntryId>) {
+/// Returns the latest membership entry with and without the stored entries, and checks that recovery agrees.
+fn latest_memberships(disk: &TestDisk, log: &GroupLog) -> (Option<EntryId>, Option<EntryId>) {
     let (wal, _writer) = open(&disk.after_power_cut(|| false));
     let found = wal.log(stream(1)).unwrap();
     assert_eq!(found.state(), log.state());
@@ -44,25 +44,25 @@ fn named(disk: &TestDisk, log: &GroupLog) -> (Option<EntryId>, Option<EntryId>) 
 }
 
 #[test]
-fn the_newest_membership_is_named_and_a_truncation_falls_back() {
+fn truncation_falls_back_to_previous_membership() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 1..3);
-    assert_eq!(named(&disk, &log), (None, None));
+    assert_eq!(latest_memberships(&disk, &log), (None, None));
     append(&log, &mut writer, 3..9);
-    assert_eq!(named(&disk, &log), (at(6), None));
+    assert_eq!(latest_memberships(&disk, &log), (at(6), None));
     assert_eq!(log.memberships(), [id(1, 7, 3), id(1, 7, 6)]);
     for (after, left) in [(at(7), at(6)), (at(5), at(3)), (at(1), None)] {
         log.truncate_after(after);
-        // A truncation rides with the next batch.
+        // A truncation is only written with the next batch.
         log.save_vote(vote(2), ignored());
         writer.step().unwrap();
-        assert_eq!(named(&disk, &log), (left, None), "{after:?}");
+        assert_eq!(latest_memberships(&disk, &log), (left, None), "{after:?}");
     }
     assert!(log.memberships().is_empty());
 }
 
 #[test]
-fn entries_keep_their_flag_in_memory_and_on_disk() {
+fn membership_flag_is_kept_in_memory_and_on_disk() {
     let disk = TestDisk::default();
     let no_tail = Options { tail_bytes: 0, ..options() };
     let (wal, mut writer) = open_with(&disk, &no_tail, Weakened::default()).unwrap();
@@ -78,7 +78,7 @@ fn entries_keep_their_flag_in_memory_and_on_disk() {
 }
 
 #[test]
-fn the_name_outlives_the_segment_that_held_the_entry() {
+fn membership_id_outlives_its_segment() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..4);
     for index in 4..9 {
@@ -87,61 +87,65 @@ fn the_name_outlives_the_segment_that_held_the_entry() {
     log.purge(id(1, 7, 6));
     writer.step().unwrap();
     assert!(!disk.files().contains(&file_name(1)), "{:?}", disk.files());
-    assert_eq!(named(&disk, &log), (at(3), at(3)));
+    assert_eq!(latest_memberships(&disk, &log), (at(3), at(3)));
     assert!(log.memberships().is_empty());
 
     append(&log, &mut writer, 9..10);
-    assert_eq!(named(&disk, &log), (at(9), at(3)));
+    assert_eq!(latest_memberships(&disk, &log), (at(9), at(3)));
     log.truncate_after(at(8));
     fill(&log, &mut writer, 9);
-    assert_eq!(named(&disk, &log), (at(3), at(3)));
+    assert_eq!(latest_memberships(&disk, &log), (at(3), at(3)));
 }
 
 #[test]
-fn a_truncation_falls_back_to_an_entry_of_a_segment_that_is_gone() {
+fn truncation_falls_back_to_membership_in_deleted_segment() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..4);
     for index in 4..8 {
         fill(&log, &mut writer, index);
     }
-    // The second and the third segment begin with hard state that names entry 3.
+    // The second and third segments start with a hard state that refers to entry 3.
     assert_eq!(disk.files(), [file_name(1), file_name(2), file_name(3)]);
     log.truncate_after(at(2));
     log.purge(id(1, 7, 2));
     writer.step().unwrap();
     assert_eq!(disk.files(), [file_name(2), file_name(3)]);
-    assert_eq!(named(&disk, &log), (at(0), at(0)));
+    assert_eq!(latest_memberships(&disk, &log), (at(0), at(0)));
 }
 
-/// What stays named of 0, 3 and 6 when the log gives up its entries for one that it does not hold.
-fn given_up(committed: Option<u64>, give_up: impl FnOnce(&GroupLog)) -> Option<EntryId> {
+/// Returns which of the membership entries 0, 3 and 6 remains after the log skips to an entry that it does not hold.
+fn membership_after_skip(committed: Option<u64>, skip: impl FnOnce(&GroupLog)) -> Option<EntryId> {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..8);
     if let Some(index) = committed {
         log.save_committed(id(1, 7, index));
     }
-    give_up(&log);
+    skip(&log);
     writer.step().unwrap();
-    let (newest, below) = named(&disk, &log);
+    let (newest, below) = latest_memberships(&disk, &log);
     assert_eq!((newest, log.memberships()), (below, Vec::new()));
     newest
 }
 
 #[test]
-fn what_may_have_been_overruled_is_named_no_more() {
+fn skipping_ahead_forgets_uncommitted_memberships() {
     let other = |index| id(2, 8, index);
     for (committed, left) in [(None, None), (Some(2), at(0)), (Some(5), at(3)), (Some(7), at(6))] {
-        assert_eq!(given_up(committed, |log| log.purge(other(20))), left, "{committed:?}");
+        assert_eq!(
+            membership_after_skip(committed, |log| log.purge(other(20))),
+            left,
+            "{committed:?}"
+        );
         let reset = |log: &GroupLog| log.reset(other(20), ignored());
-        assert_eq!(given_up(committed, reset), left, "{committed:?}");
+        assert_eq!(membership_after_skip(committed, reset), left, "{committed:?}");
     }
-    // In the middle of what is held.
+    // Reset to an index within the stored entries.
     let reset = |log: &GroupLog| log.reset(other(4), ignored());
-    assert_eq!(given_up(Some(7), reset), at(3));
-    // An entry of the log vouches for all before it.
+    assert_eq!(membership_after_skip(Some(7), reset), at(3));
+    // A purge up to a stored entry confirms all earlier entries.
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..8);
     log.purge(id(1, 7, 7));
     writer.step().unwrap();
-    assert_eq!(named(&disk, &log), (at(6), at(6)));
+    assert_eq!(latest_memberships(&disk, &log), (at(6), at(6)));
 }

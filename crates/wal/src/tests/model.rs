@@ -1,4 +1,4 @@
-//! A model of the log, in the plainest words, and scripts to compare the two.
+//! A simple reference model of the log, and scripts that run against both the model and the real log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,14 +25,14 @@ pub(super) fn id(term: u64, leader: u64, index: u64) -> EntryId {
     EntryId { term, leader: ReplicaId(leader), index }
 }
 
-/// An entry whose payload no other entry of the stream has.
+/// An entry whose payload is derived from its id.
 pub(super) fn entry(id: EntryId, len: usize) -> Entry {
     let seed = (id.term * 31 + id.leader.0 * 7 + id.index) as u8;
     let payload: Vec<u8> = (0..len).map(|at| seed.wrapping_add(at as u8)).collect();
     Entry { id, membership: false, payload: Bytes::from(payload) }
 }
 
-/// An entry, every third of which changes who is a member.
+/// An entry that is a membership change if its index is a multiple of three.
 pub(super) fn mixed(id: EntryId, len: usize) -> Entry {
     Entry { membership: id.index.is_multiple_of(3), ..entry(id, len) }
 }
@@ -45,8 +45,8 @@ pub(super) fn options() -> Options {
     Options { segment_bytes: 32 << 10, tail_bytes: 1 << 20, checked_bytes: u64::MAX }
 }
 
-/// A start reads as few segments as it can.
-pub(super) fn outlining() -> Options {
+/// Options with which recovery uses segment indexes wherever possible.
+pub(super) fn indexed_options() -> Options {
     Options { checked_bytes: 0, ..options() }
 }
 
@@ -64,7 +64,7 @@ pub(super) fn open(disk: &TestDisk) -> (Wal, Writer) {
     open_with(disk, &options(), Weakened::default()).unwrap()
 }
 
-/// A completion that counts the calls with `Ok`.
+/// A completion that counts successes.
 pub(super) fn counted(count: &Arc<AtomicUsize>) -> Completion {
     let count = Arc::clone(count);
     Box::new(move |outcome| {
@@ -88,9 +88,8 @@ pub(super) enum Op {
     Truncate(StreamId, Option<EntryId>),
     Purge(StreamId, EntryId),
     Reset(StreamId, EntryId),
-    /// The format's version is raised.
-    Raise(StreamId),
-    /// The writer writes one batch.
+    Upgrade(StreamId),
+    /// Lets the writer write one batch.
     Write,
 }
 
@@ -98,7 +97,7 @@ pub(super) enum Op {
 pub(super) struct ModelLog {
     pub(super) state: LogState,
     pub(super) entries: BTreeMap<u64, Entry>,
-    /// The membership entry that is the newest when no entry is left.
+    /// The latest membership entry among the dropped entries.
     pub(super) membership_below: Option<EntryId>,
 }
 
@@ -111,8 +110,8 @@ impl ModelLog {
         self.state.membership = held.or(self.membership_below);
     }
 
-    /// The log goes on after `upto`. If it held that entry, all before it led there; if not, only
-    /// what was committed is known to.
+    /// Drops the entries up to `upto`. If the log held `upto`, all dropped membership entries remain valid; otherwise
+    /// only the committed ones do.
     fn begin_after(&mut self, upto: EntryId) {
         let kept = self.entries.split_off(&(upto.index + 1));
         let was_held = self.entries.contains_key(&upto.index);
@@ -168,12 +167,12 @@ impl Model {
                     log.state.committed = Some(*after);
                 }
             }
-            Op::Raise(_) | Op::Write => {}
+            Op::Upgrade(_) | Op::Write => {}
         }
     }
 }
 
-/// What a log says about one stream.
+/// Reads one replica's state from the real log.
 pub(super) fn observe_log(wal: &Wal, stream: StreamId) -> Result<ModelLog, WalError> {
     let log = wal.log(stream)?;
     let entries =
@@ -183,13 +182,13 @@ pub(super) fn observe_log(wal: &Wal, stream: StreamId) -> Result<ModelLog, WalEr
     let flagged = entries.values().filter(|entry| entry.membership).map(|entry| entry.id);
     let (flagged, listed) = (flagged.collect::<Vec<_>>(), log.memberships());
     if flagged != listed {
-        return Err(WalError::Refused { reason: format!("{flagged:?} listed as {listed:?}") });
+        return Err(WalError::Rejected { reason: format!("{flagged:?} listed as {listed:?}") });
     }
     let membership_below = log.membership_below();
     Ok(ModelLog { state: log.state(), entries, membership_below })
 }
 
-/// What a log says about everything.
+/// Reads the whole state of the real log.
 pub(super) fn observe(wal: &Wal) -> Result<Model, String> {
     let mut model = Model::default();
     for stream in wal.streams() {
@@ -200,16 +199,15 @@ pub(super) fn observe(wal: &Wal) -> Result<Model, String> {
     Ok(model)
 }
 
-/// A script as far as it went.
+/// The result of running a script, which may have stopped early.
 pub(super) struct Run {
     /// The state before the first operation and after each one.
     pub(super) models: Vec<Model>,
-    /// How many operations were acknowledged, directly or by a later one.
+    /// The number of operations acknowledged, directly or by a later acknowledgement.
     pub(super) acknowledged: usize,
-    /// Segments that were recycled.
     pub(super) recycled: u64,
-    /// Up to here the log said that it was durable.
-    pub(super) told: Position,
+    /// The last durable position that the log reported.
+    pub(super) reported: Position,
 }
 
 impl Run {
@@ -217,17 +215,17 @@ impl Run {
         self.models.last().unwrap()
     }
 
-    /// Whether a state lies between what was acknowledged and what was asked for.
+    /// Whether `observed` is a state between the last acknowledged and the last submitted operation.
     pub(super) fn allows(&self, observed: &Model) -> bool {
         self.models[self.acknowledged..].contains(observed)
     }
 }
 
-/// Plays a script until its end or until the disk fails.
+/// Runs a script to its end or until the disk fails.
 pub(super) fn play(disk: &TestDisk, script: &[Op], weakened: Weakened) -> Run {
     let mut models = vec![Model::default()];
     let acknowledged = Arc::new(AtomicUsize::new(0));
-    let (mut recycled, mut told) = (0, Position::default());
+    let (mut recycled, mut reported) = (0, Position::default());
     if let Ok((wal, mut writer)) = open_with(disk, &options(), weakened) {
         for (nth, op) in script.iter().enumerate() {
             let so_far = Arc::clone(&acknowledged);
@@ -246,7 +244,7 @@ pub(super) fn play(disk: &TestDisk, script: &[Op], weakened: Weakened) -> Run {
                 Op::Truncate(stream, after) => log(stream).truncate_after(*after),
                 Op::Purge(stream, upto) => log(stream).purge(*upto),
                 Op::Reset(stream, after) => log(stream).reset(*after, done),
-                Op::Raise(stream) => log(stream).raise_version(done),
+                Op::Upgrade(stream) => log(stream).raise_version(done),
                 Op::Write => {
                     if writer.step().is_err() {
                         break;
@@ -258,15 +256,15 @@ pub(super) fn play(disk: &TestDisk, script: &[Op], weakened: Weakened) -> Run {
             models.push(model);
         }
         recycled = wal.stats().recycled;
-        told = wal.durable_position();
+        reported = wal.durable_position();
     }
-    Run { models, acknowledged: acknowledged.load(Ordering::SeqCst), recycled, told }
+    Run { models, acknowledged: acknowledged.load(Ordering::SeqCst), recycled, reported }
 }
 
-/// The life of a log with everything in it, by hand: one replica that votes in spring and is silent
-/// ever after, one that fills segments and is purged, so that a segment is recycled; leaders and
-/// members change, logs are truncated and reset, replicas die. A segment holds six blocks.
-pub(super) fn story() -> Vec<Op> {
+/// A hand-written scenario that covers all record kinds of a healthy log. One replica votes early and then stays idle.
+/// Another fills segments and is purged, so that a segment is recycled. A third changes leader and is truncated, reset
+/// and destroyed. A segment holds six blocks.
+pub(super) fn scenario() -> Vec<Op> {
     let (quiet, busy, other) = (stream(1), stream(2), stream(3));
     let big = |index| vec![mixed(id(2, 7, index), 9000)];
     let mut ops = vec![
@@ -286,7 +284,7 @@ pub(super) fn story() -> Vec<Op> {
         Op::Vote(other, vote(2)),
         Op::Append(other, (0..4).map(|index| mixed(id(2, 8, index), 300)).collect()),
         Op::Write,
-        // Another leader of the same term.
+        // Another leader in the same term.
         Op::Truncate(other, Some(id(2, 8, 1))),
         Op::Append(other, vec![mixed(id(2, 9, 2), 700)]),
         Op::Vote(other, vote(3)),
@@ -310,8 +308,7 @@ pub(super) fn story() -> Vec<Op> {
     ops
 }
 
-/// A script by dice.
-pub(super) fn dice(seed: u64, len: usize) -> Vec<Op> {
+pub(super) fn random_script(seed: u64, len: usize) -> Vec<Op> {
     let random = Random::seeded(seed);
     let below = |limit: usize| random.below(limit as u64) as usize;
     let mut model = Model::default();
@@ -345,7 +342,7 @@ pub(super) fn dice(seed: u64, len: usize) -> Vec<Op> {
             (50..=55, Some(one)) => Op::Committed(stream, one),
             (56..=61, one) => Op::Truncate(stream, one.or(log.state.purged)),
             (62..=72, Some(one)) => Op::Purge(stream, one),
-            // Beyond the end.
+            // Purge beyond the end of the log.
             (73, _) => Op::Purge(stream, id(term, 8, next + 2)),
             (74..=75, _) => Op::Reset(stream, id(term, 7, next + 10)),
             (76, _) => Op::Destroy(stream),
@@ -354,7 +351,7 @@ pub(super) fn dice(seed: u64, len: usize) -> Vec<Op> {
         model.apply(&op);
         ops.push(op);
     }
-    // Also what would wait for company is written.
+    // Force a final batch, so that operations that do not trigger one are written too.
     ops.extend([Op::Create(stream(9)), Op::Write]);
     ops
 }

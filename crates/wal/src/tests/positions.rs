@@ -1,97 +1,101 @@
-//! How far the log was durable, as others were told (N1): a sound log never ends below that, and one that
-//! was set back does.
+//! The durable position reported to peers (N1). A recovered log never ends below it, unless the log was rolled back.
 
 use annulus_runtime::Random;
 
 use super::disk::{SECTOR, TestDisk};
-use super::model::{Op, dice, entry, id, ignored, open, open_with, options, play, story, stream};
+use super::model::{
+    Op, entry, id, ignored, open, open_with, options, play, random_script, scenario, stream,
+};
 use crate::format::{BLOCK, HEADER_BYTES};
 use crate::weaken::{Weaken, Weakened};
 use crate::{Position, Wal};
 
-/// Opens what is left of a log, and checks that it ends where it was told to be durable, or behind.
-fn check(left: &TestDisk, told: Position, weakened: Weakened) -> Result<Wal, String> {
+/// Recovers the log and checks that it ends at or after the reported durable position.
+fn check(left: &TestDisk, reported: Position, weakened: Weakened) -> Result<Wal, String> {
     let (wal, _writer) =
         open_with(left, &options(), weakened).map_err(|error| error.to_string())?;
     let (end, position) = (wal.recovered_end(), wal.durable_position());
-    if end < told {
-        return Err(format!("{told:?} was told, and the log ended at {end:?}"));
+    if end < reported {
+        return Err(format!("{reported:?} was reported durable, but the log ended at {end:?}"));
     }
     if position <= end {
-        return Err(format!("it ended at {end:?} and is durable up to {position:?} only"));
+        return Err(format!(
+            "the log ended at {end:?}, but is only durable up to {position:?} after opening"
+        ));
     }
     Ok(wal)
 }
 
-/// Power cuts and kills at every operation of a script, and again after the recovery.
+/// Injects power losses and kills at every disk operation of a script, and another power loss after recovery.
 fn holds_after_crashes(script: &[Op], weakened: Weakened) -> Result<(), String> {
     let whole = TestDisk::default();
     play(&whole, script, weakened);
     let random = Random::seeded(6);
     for cut in 0..=whole.operations() {
         let disk = TestDisk::default();
-        disk.cut_at(cut);
-        let told = play(&disk, script, weakened).told;
+        disk.fail_from(cut);
+        let reported = play(&disk, script, weakened).reported;
         let remainders = [
-            ("nothing unsynced", disk.after_power_cut(|| false)),
-            ("some of it", disk.after_power_cut(|| random.below(2) == 0)),
-            ("all, by a kill", disk.after_kill()),
+            ("no unsynced data", disk.after_power_cut(|| false)),
+            ("some unsynced data", disk.after_power_cut(|| random.below(2) == 0)),
+            ("all data (kill)", disk.after_kill()),
         ];
         for (remainder, left) in remainders {
-            let checked = check(&left, told, weakened).and_then(|wal| {
-                let told_next = wal.durable_position();
-                check(&left.after_power_cut(|| false), told_next, weakened)
+            let checked = check(&left, reported, weakened).and_then(|wal| {
+                let reported_next = wal.durable_position();
+                check(&left.after_power_cut(|| false), reported_next, weakened)
             });
-            checked.map_err(|error| format!("cut at {cut}, left {remainder}: {error}"))?;
+            checked
+                .map_err(|error| format!("crash at operation {cut}, kept {remainder}: {error}"))?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn no_crash_takes_back_how_far_the_log_was_durable() {
-    assert_eq!(holds_after_crashes(&story(), Weakened::default()), Ok(()));
+fn durable_position_survives_every_crash() {
+    assert_eq!(holds_after_crashes(&scenario(), Weakened::default()), Ok(()));
     for seed in 0..3 {
-        let outcome = holds_after_crashes(&dice(seed, 45), Weakened::default());
+        let outcome = holds_after_crashes(&random_script(seed, 45), Weakened::default());
         assert_eq!(outcome, Ok(()), "seed {seed}");
     }
 }
 
 #[test]
-fn telling_before_the_sync_is_caught() {
-    assert!(holds_after_crashes(&story(), Weakened::by(Weaken::TellBeforeSync)).is_err());
+fn reporting_position_before_sync_is_caught() {
+    assert!(holds_after_crashes(&scenario(), Weakened::by(Weaken::PublishBeforeSync)).is_err());
 }
 
 #[test]
-fn a_crash_during_recovery_takes_nothing_back() {
+fn durable_position_survives_crash_during_recovery() {
     let whole = TestDisk::default();
-    play(&whole, &story(), Weakened::default());
-    // Killed while the last batch was under way: it is in the page cache only.
+    play(&whole, &scenario(), Weakened::default());
+    // Kill the process before the last sync, so that the last batch is only in the page cache.
     let killed = TestDisk::default();
-    killed.cut_at(whole.operations() - 1);
-    let told = play(&killed, &story(), Weakened::default()).told;
+    killed.fail_from(whole.operations() - 1);
+    let reported = play(&killed, &scenario(), Weakened::default()).reported;
     let first = killed.after_kill();
     drop(open(&first));
     for cut in 0..first.operations() {
         let disk = killed.after_kill();
-        disk.cut_at(cut);
+        disk.fail_from(cut);
         drop(open_with(&disk, &options(), Weakened::default()));
         for left in [disk.after_power_cut(|| false), disk.after_kill()] {
-            let checked = check(&left, told, Weakened::default()).map(drop);
-            assert_eq!(checked, Ok(()), "cut at {cut}");
+            let checked = check(&left, reported, Weakened::default()).map(drop);
+            assert_eq!(checked, Ok(()), "crash at operation {cut}");
         }
     }
 }
 
-/// One bit of each sector flips.
-fn holds_after_rot(at: usize, weakened: Weakened) -> Result<(), String> {
+/// Flips one bit in each sector in turn.
+fn holds_after_corruption(at: usize, weakened: Weakened) -> Result<(), String> {
     let disk = TestDisk::default();
-    let told = play(&disk, &story(), weakened).told;
+    let reported = play(&disk, &scenario(), weakened).reported;
     for file in disk.files() {
         for sector in 0..disk.bytes(&file).len() / SECTOR {
-            let spoiled = disk.after_kill();
-            spoiled.spoil(&file, |bytes| bytes[sector * SECTOR + at] ^= 0x10);
-            check(&spoiled, told, weakened)
+            let corrupted = disk.after_kill();
+            corrupted.corrupt(&file, |bytes| bytes[sector * SECTOR + at] ^= 0x10);
+            check(&corrupted, reported, weakened)
                 .map_err(|error| format!("{file}, sector {sector}: {error}"))?;
         }
     }
@@ -99,42 +103,42 @@ fn holds_after_rot(at: usize, weakened: Weakened) -> Result<(), String> {
 }
 
 #[test]
-fn rot_does_not_shorten_the_log() {
-    // The last one is in the tag.
+fn corruption_does_not_shorten_log() {
+    // The last offset is in the sector's tag.
     for at in [7, 300, SECTOR - 2] {
-        assert_eq!(holds_after_rot(at, Weakened::default()), Ok(()), "byte {at}");
+        assert_eq!(holds_after_corruption(at, Weakened::default()), Ok(()), "byte {at}");
     }
-    assert!(holds_after_rot(7, Weakened::by(Weaken::CutAnyBadBatch)).is_err());
+    assert!(holds_after_corruption(7, Weakened::by(Weaken::DiscardAnyBadBatch)).is_err());
 }
 
 #[test]
-fn a_segment_whose_header_is_lost_counts_to_the_end_of_its_file() {
+fn segment_without_header_extends_to_end_of_file() {
     let disk = TestDisk::default();
-    let told = play(&disk, &story(), Weakened::default()).told;
+    let reported = play(&disk, &scenario(), Weakened::default()).reported;
     let newest = disk.files().pop().unwrap();
-    disk.spoil(&newest, |bytes| {
+    disk.corrupt(&newest, |bytes| {
         bytes[9] ^= 1;
         bytes[BLOCK as usize + 9] ^= 1;
     });
     let offset = disk.bytes(&newest).len() as u64;
-    let wal = check(&disk, told, Weakened::default()).unwrap();
-    assert_eq!(wal.recovered_end(), Position { segment: told.segment, offset });
+    let wal = check(&disk, reported, Weakened::default()).unwrap();
+    assert_eq!(wal.recovered_end(), Position { segment: reported.segment, offset });
 }
 
 #[test]
-fn a_segment_that_was_born_and_not_written_ends_at_its_header() {
+fn empty_segment_ends_at_its_header() {
     let disk = TestDisk::default();
     let (wal, writer) = open(&disk);
-    assert_eq!(wal.recovered_end(), Position::default(), "there was no log");
+    assert_eq!(wal.recovered_end(), Position::default(), "a new log ends at the minimum position");
     let first = wal.durable_position();
     drop((wal, writer));
-    // The power goes in the first sync of a batch in the segment that the next opening begins.
+    // Lose power at each step of the next open, including the sync of the new segment's first batch.
     let reopened = disk.after_kill();
     drop(open(&reopened));
     let last_write = reopened.operations() - 1;
     let ends = (0..=last_write).map(|cut| {
         let left = disk.after_kill();
-        left.cut_at(cut);
+        left.fail_from(cut);
         drop(open_with(&left, &options(), Weakened::default()));
         check(&left.after_power_cut(|| false), first, Weakened::default()).unwrap().recovered_end()
     });
@@ -144,20 +148,20 @@ fn a_segment_that_was_born_and_not_written_ends_at_its_header() {
 }
 
 #[test]
-fn a_log_that_was_set_back_ends_below_what_it_told() {
+fn rolled_back_log_ends_below_reported_position() {
     let disk = TestDisk::default();
     let (wal, mut writer) = open(&disk);
     wal.create(stream(1), ignored());
     writer.step().unwrap();
     let (before, image) = (wal.durable_position(), disk.after_kill());
     wal.log(stream(1)).unwrap().append(vec![entry(id(1, 7, 0), 100)], ignored());
-    assert_eq!(wal.durable_position(), before, "it is queued only");
+    assert_eq!(wal.durable_position(), before, "the entry is only queued");
     writer.step().unwrap();
     let after = wal.durable_position();
     assert!(before.segment == after.segment && before < after, "{before:?}, {after:?}");
 
     let (set_back, _writer) = open(&image);
     assert_eq!(set_back.recovered_end(), before);
-    let (sound, _writer) = open(&disk.after_kill());
-    assert_eq!(sound.recovered_end(), after);
+    let (intact, _writer) = open(&disk.after_kill());
+    assert_eq!(intact.recovered_end(), after);
 }

@@ -1,4 +1,4 @@
-//! Segments: their end, their second life, and batches that do not fit.
+//! Segment reclamation and recycling, and oversized batches.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use annulus_runtime::Disk;
 
 use super::disk::TestDisk;
 use super::model::{
-    DIR, Op, entry, id, ignored, observe, open, open_with, options, play, story, stream, vote,
+    DIR, Op, entry, id, ignored, observe, open, open_with, options, play, scenario, stream, vote,
 };
 use crate::format::{BLOCK, HEADER_BYTES, Header, file_name};
 use crate::weaken::Weakened;
@@ -31,9 +31,9 @@ fn purge(wal: &Wal, writer: &mut Writer, index: u64) {
 }
 
 #[test]
-fn a_torn_batch_before_a_former_life_is_cut() {
-    // The last batch but one goes to the recycled segment, over whole batches of its former life.
-    let script = story();
+fn torn_batch_in_recycled_segment_is_discarded() {
+    // The second-to-last batch goes to the recycled segment, on top of intact batches from its previous use.
+    let script = scenario();
     let writes: Vec<usize> =
         (0..script.len()).filter(|nth| matches!(script[*nth], Op::Write)).collect();
     let script = &script[..=writes[writes.len() - 2]];
@@ -41,13 +41,13 @@ fn a_torn_batch_before_a_former_life_is_cut() {
     assert_eq!(play(&whole, script, Weakened::default()).recycled, 1);
 
     let cut = TestDisk::default();
-    cut.cut_at(whole.operations() - 1);
+    cut.fail_from(whole.operations() - 1);
     let run = play(&cut, script, Weakened::default());
     let newest = cut.files().pop().unwrap();
     let header = Header::decode(&cut.bytes(&newest)[..BLOCK as usize]).unwrap();
-    assert!(header.former.is_some());
+    assert!(header.previous_salt.is_some());
     for lost in 1_u32..1 << 10 {
-        // Of the batch's sectors, more than ten, those that are lost; never none.
+        // `lost` is a non-empty bit mask of lost sectors, repeated because the batch has more than ten.
         let mut nth = 0;
         let left = cut.after_power_cut(|| {
             nth += 1;
@@ -60,13 +60,13 @@ fn a_torn_batch_before_a_former_life_is_cut() {
 }
 
 #[test]
-fn a_batch_larger_than_a_segment_gets_its_own() {
+fn oversized_batch_gets_its_own_segment() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 100);
     append(&wal, &mut writer, 1, 200_000);
     append(&wal, &mut writer, 2, 100);
     let lengths: Vec<usize> = disk.files().iter().map(|name| disk.bytes(name).len()).collect();
-    // 200,000 bytes of content and a little more fill 50 blocks, after two of the header.
+    // 200,000 bytes plus overhead fill 50 blocks, after the two header blocks.
     assert_eq!(lengths, [32 << 10, 52 * 4096, 32 << 10]);
     let before = observe(&wal);
     let (wal, _writer) = open(&disk.after_power_cut(|| false));
@@ -74,10 +74,10 @@ fn a_batch_larger_than_a_segment_gets_its_own() {
 }
 
 #[test]
-fn a_segment_of_odd_length_is_not_recycled() {
+fn oversized_segment_is_not_recycled() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 40_000);
-    // The first segment holds nothing but the birth, which the second repeats.
+    // The first segment holds only the create record, which the second segment's hard state supersedes.
     append(&wal, &mut writer, 1, 100);
     assert_eq!(wal.stats().recycled, 1);
     purge(&wal, &mut writer, 1);
@@ -97,7 +97,7 @@ fn a_segment_of_odd_length_is_not_recycled() {
 }
 
 #[test]
-fn what_a_reset_dropped_stays_until_a_purge_confirms_it() {
+fn entries_dropped_by_reset_are_retained_until_purge() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 9_000);
     wal.log(stream(1)).unwrap().reset(id(1, 7, 50), ignored());
@@ -107,7 +107,7 @@ fn what_a_reset_dropped_stays_until_a_purge_confirms_it() {
     }
     assert_eq!((disk.files().len(), wal.stats().recycled), (3, 0));
 
-    // A recovery does not forget it.
+    // The retention survives recovery.
     let (wal, mut writer) = open(&disk);
     append(&wal, &mut writer, 54, 9_000);
     append(&wal, &mut writer, 55, 9_000);
@@ -126,7 +126,7 @@ fn what_a_reset_dropped_stays_until_a_purge_confirms_it() {
 }
 
 #[test]
-fn nothing_is_reclaimed_for_a_purge_that_is_only_queued() {
+fn queued_purge_does_not_reclaim_segments() {
     let (disk, wal, mut writer) = begin();
     for index in 0..6 {
         append(&wal, &mut writer, index, 9_000);
@@ -142,13 +142,13 @@ fn nothing_is_reclaimed_for_a_purge_that_is_only_queued() {
 }
 
 #[test]
-fn the_end_of_a_damaged_life_is_not_reclaimed() {
+fn segments_are_retained_until_corrupt_replicas_are_destroyed() {
     let (disk, wal, mut writer) = begin();
     wal.create(stream(2), ignored());
     wal.log(stream(2)).unwrap().append(vec![entry(id(1, 7, 0), 5_000)], ignored());
     append(&wal, &mut writer, 0, 9_000);
     append(&wal, &mut writer, 1, 9_000);
-    disk.spoil(&file_name(1), |bytes| bytes[(HEADER_BYTES + 2 * BLOCK) as usize] ^= 1);
+    disk.corrupt(&file_name(1), |bytes| bytes[(HEADER_BYTES + 2 * BLOCK) as usize] ^= 1);
 
     let (wal, mut writer) = open(&disk);
     assert!(wal.damage(stream(2)).is_some());
@@ -172,7 +172,7 @@ fn the_end_of_a_damaged_life_is_not_reclaimed() {
 }
 
 #[test]
-fn a_value_that_looks_like_the_log_is_a_value() {
+fn payload_containing_log_blocks_is_not_parsed() {
     let (disk, wal, mut writer) = begin();
     wal.create(stream(2), ignored());
     let other = wal.log(stream(2)).unwrap();
@@ -193,8 +193,8 @@ fn a_value_that_looks_like_the_log_is_a_value() {
     let (found, _writer) = open(&disk.after_power_cut(|| false));
     assert_eq!(observe(&found), before);
 
-    // Also when the head of its batch is lost.
-    disk.spoil(&file_name(1), |bytes| bytes[(HEADER_BYTES + 3 * BLOCK) as usize] ^= 1);
+    // The same holds if the head of the enclosing batch is corrupt.
+    disk.corrupt(&file_name(1), |bytes| bytes[(HEADER_BYTES + 3 * BLOCK) as usize] ^= 1);
     let (found, _writer) = open(&disk);
     assert!(found.damage(stream(1)).is_some());
     assert_eq!(found.damage(stream(2)), None);
@@ -202,25 +202,25 @@ fn a_value_that_looks_like_the_log_is_a_value() {
 }
 
 #[test]
-fn a_segment_of_a_later_program_stops_the_node() {
+fn segment_from_newer_release_fails_open() {
     let (disk, wal, writer) = begin();
     drop((wal, writer));
-    disk.spoil(&file_name(1), |bytes| {
+    disk.corrupt(&file_name(1), |bytes| {
         for block in bytes.chunks_mut(BLOCK as usize).take(2) {
             block[8] = 3;
             let crc = crc32fast::hash(&block[..33]);
             block[33..37].copy_from_slice(&crc.to_le_bytes());
         }
     });
-    let refused = open_with(&disk, &options(), Weakened::default());
-    let Err(WalError::Failed { action, reason }) = refused else { panic!("{refused:?}") };
+    let result = open_with(&disk, &options(), Weakened::default());
+    let Err(WalError::Failed { action, reason }) = result else { panic!("{result:?}") };
     assert_eq!(action, "read a segment");
-    assert!(reason.contains("version 3") && reason.contains("newer program"), "{reason}");
+    assert!(reason.contains("version 3") && reason.contains("newer release"), "{reason}");
     assert_eq!(disk.files(), [file_name(1)]);
 }
 
 #[test]
-fn a_shortened_segment_is_damage() {
+fn truncated_segment_is_corruption() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 9_000);
     append(&wal, &mut writer, 1, 9_000);

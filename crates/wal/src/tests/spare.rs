@@ -1,4 +1,4 @@
-//! Files that are made before they are needed.
+//! Segment preallocation.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -10,12 +10,12 @@ use super::disk::TestDisk;
 use crate::spare::{Spare, make, remove};
 
 #[test]
-fn a_file_is_made_ahead_and_taken_once() {
+fn file_is_preallocated_and_taken_once() {
     let (disk, dir) = (TestDisk::default(), Path::new("/log"));
     disk.create_dir_all(dir).unwrap();
     let mut spare = Spare::start(Arc::new(disk.clone()), dir).unwrap();
-    assert!(spare.take(8_192).is_none(), "nobody asked for one");
-    spare.ask_for(8_192);
+    assert!(spare.take(8_192).is_none(), "no file was requested");
+    spare.request(8_192);
     let path = loop {
         match spare.take(8_192) {
             Some(path) => break path.to_owned(),
@@ -30,10 +30,10 @@ fn a_file_is_made_ahead_and_taken_once() {
 }
 
 #[test]
-fn a_disk_with_little_room_is_left_alone() {
+fn preallocation_is_skipped_on_nearly_full_disk() {
     let (disk, path) = (TestDisk::default(), Path::new("/log/next"));
     disk.create_dir_all(Path::new("/log")).unwrap();
-    let refused = make(&disk, path, u64::MAX / 4).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::StorageFull);
+    let result = make(&disk, path, u64::MAX / 4).unwrap_err();
+    assert_eq!(result.kind(), ErrorKind::StorageFull);
     assert!(!disk.exists(path).unwrap());
 }

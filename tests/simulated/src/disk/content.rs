@@ -1,40 +1,41 @@
-//! The bytes of one simulated file: those on the medium, and over them the sectors and the length
-//! that no sync has made durable. Knows nothing of names, processes or planned faults.
+//! The contents of one simulated file: the durable bytes, overlaid by the unsynced sectors and length.
 //!
-//! Invariants: a sector is on the medium whole or not at all; what a returned sync covered is on
-//! the medium; beyond the length all bytes are zeros, so that a file that grows shows no old data.
-//! Sectors of zeros take no room, so that preallocated files are cheap.
+//! Invariants:
+//! - Sectors are written atomically.
+//! - Data covered by a successful sync is durable.
+//! - All bytes beyond the length are zero, so a growing file exposes no old data.
+//!
+//! Zero sectors take no memory, so preallocated files are cheap.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use annulus_runtime::Random;
 
-/// What a disk writes whole or not at all, bytes.
+/// The atomic write unit, in bytes.
 pub(super) const SECTOR: u64 = 512;
 const SECTOR_BYTES: usize = 512;
 
-/// One in so many sectors reaches the medium before it is written again.
+/// An unsynced sector is written back before being overwritten with a probability of one in this many.
 const WRITEBACK_ODDS: u64 = 4;
 
 type Sector = [u8; SECTOR_BYTES];
 
 #[derive(Default)]
 pub(super) struct Content {
-    /// The length that processes see.
+    /// The visible length, which may not be durable.
     len: u64,
     durable_len: u64,
-    /// A sync failed while `len` was not durable: only a write that extends the file again makes
-    /// a later sync mean anything for it.
+    /// A sync failed while `len` was not durable. Later syncs persist the length only after the file grows again.
     len_doubtful: bool,
     unsynced: BTreeMap<u64, Unsynced>,
     durable: BTreeMap<u64, Box<Sector>>,
 }
 
 struct Unsynced {
-    /// `None` stands for zeros.
+    /// `None` represents a sector of zeros.
     data: Option<Box<Sector>>,
-    /// A sync failed since it was written: later syncs leave it where it is.
+    /// A sync failed after this write, so later syncs skip the sector.
     doubtful: bool,
 }
 
@@ -59,7 +60,7 @@ impl Content {
         Ok(())
     }
 
-    /// The caller has checked that the end of `data` is a valid offset.
+    /// The caller must ensure that `offset + data.len()` does not overflow.
     pub(super) fn write(&mut self, data: &[u8], offset: u64, random: &Random) {
         if data.is_empty() {
             return;
@@ -71,11 +72,11 @@ impl Content {
             let mut sector = self.sector(index);
             sector[within..within + count].copy_from_slice(part);
             let written = Unsynced { data: pack(sector), doubtful: false };
-            // Caches are written back at any time: a crash can bring up any of the versions.
-            if let Some(former) = self.unsynced.insert(index, written)
+            // The kernel may write back dirty pages at any time, so a crash can expose any version.
+            if let Some(previous) = self.unsynced.insert(index, written)
                 && random.below(WRITEBACK_ODDS) == 0
             {
-                store(&mut self.durable, index, former.data);
+                store(&mut self.durable, index, previous.data);
             }
         }
         let end = offset + to_u64(data.len());
@@ -98,7 +99,7 @@ impl Content {
         }
     }
 
-    /// As operating systems do: the cache goes on showing what may never reach the medium.
+    /// Like a real kernel, the cache keeps returning data that may never reach the disk.
     pub(super) fn fail_sync(&mut self) {
         for sector in self.unsynced.values_mut() {
             sector.doubtful = true;
@@ -106,9 +107,8 @@ impl Content {
         self.len_doubtful = self.len > self.durable_len;
     }
 
-    /// Leaves what a power cut leaves.
     pub(super) fn crash(&mut self, random: &Random) {
-        // With equal odds for each sector a file of many would never survive, or vanish, whole.
+        // Vary the odds per crash. With fixed odds, a large file would never survive or vanish entirely.
         let odds = random.below(5);
         for (index, sector) in std::mem::take(&mut self.unsynced) {
             if random.below(4) < odds {
@@ -116,7 +116,7 @@ impl Content {
             }
         }
         if self.len > self.durable_len {
-            // A file grows by sectors as its cache is written back: never to the middle of one.
+            // Writeback grows a file by whole sectors, so partial growth ends at a sector boundary.
             let boundaries = (self.len - 1) / SECTOR - self.durable_len / SECTOR;
             match random.below(3) {
                 0 => {}
@@ -130,8 +130,7 @@ impl Content {
         self.cut(self.durable_len);
     }
 
-    /// Inverts the bits of one byte of the medium. A sector that is not yet synced goes on hiding
-    /// it.
+    /// Inverts one durable byte. An unsynced version of the sector masks the change.
     pub(super) fn flip(&mut self, offset: u64) -> io::Result<()> {
         if offset >= self.durable_len {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -155,7 +154,7 @@ impl Content {
         }
     }
 
-    /// As processes see it.
+    /// The visible contents of a sector.
     fn sector(&self, index: u64) -> Sector {
         let stored = match self.unsynced.get(&index) {
             Some(unsynced) => unsynced.data.as_deref(),
@@ -180,7 +179,7 @@ fn store(durable: &mut BTreeMap<u64, Box<Sector>>, index: u64, data: Option<Box<
     }
 }
 
-/// The parts of a range that lie in one sector each: sector, first byte in it, bytes.
+/// Splits a byte range by sector, into `(sector index, offset in sector, length)`.
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let mut index = offset / SECTOR;
     let mut first = within(offset);
@@ -195,9 +194,8 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> 
     })
 }
 
-/// Where in its sector an offset lies.
 fn within(offset: u64) -> usize {
-    // Below 512, which every usize holds.
+    // The remainder is below 512, so the conversion cannot fail.
     usize::try_from(offset % SECTOR).unwrap_or(0)
 }
 

@@ -1,5 +1,5 @@
-//! The faults of the simulated disk. `crates/runtime/tests/disk_conformance.rs` checks it and a
-//! real disk for what they share.
+//! The fault model of the simulated disk. `crates/runtime/tests/disk_conformance.rs` tests the behaviour that it shares
+//! with a real disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +10,7 @@ use super::SimDisk;
 use annulus_runtime::disk::{Disk, DiskFile, Open, Space, create_folder, read_file, replace_file};
 use annulus_runtime::random::Random;
 
-/// Enough to see every outcome that has a chance of one in forty.
+/// Enough seeds to observe every outcome with a probability of at least 1 in 40.
 const SEEDS: u64 = 500;
 
 const SECTOR: usize = 512;
@@ -27,21 +27,21 @@ fn file() -> &'static Path {
     Path::new("/file")
 }
 
-/// A durable file.
+/// Creates a durable file.
 fn create(disk: &SimDisk, path: &Path, data: &[u8]) -> Arc<dyn DiskFile> {
-    let file = disk.open(path, Open::CreateNew).expect("a new name");
-    file.write_all_at(data, 0).expect("room");
-    file.sync_data().expect("a sound disk");
-    disk.sync_dir(path.parent().expect("in a folder")).expect("a sound disk");
+    let file = disk.open(path, Open::CreateNew).expect("create file");
+    file.write_all_at(data, 0).expect("disk has space");
+    file.sync_data().expect("no injected fault");
+    disk.sync_dir(path.parent().expect("path has a parent")).expect("no injected fault");
     file
 }
 
 fn content(disk: &SimDisk, path: &Path) -> Vec<u8> {
-    read_file(disk, path, 1 << 20).expect("a readable file")
+    read_file(disk, path, 1 << 20).expect("read file")
 }
 
 fn names(disk: &SimDisk, path: &str) -> Vec<String> {
-    disk.list(Path::new(path)).expect("a folder")
+    disk.list(Path::new(path)).expect("directory exists")
 }
 
 fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
@@ -49,29 +49,29 @@ fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
 }
 
 #[test]
-fn a_folder_and_those_above_it_survive_every_crash() {
+fn durably_created_directory_and_parents_survive_every_crash() {
     let mut vanished = 0;
     for seed in 0..SEEDS {
         let (careful, careless) = (disk(seed), disk(seed));
         let dir = Path::new("/new/node");
-        create_folder(&careful, dir).expect("room");
-        careless.create_dir_all(dir).expect("room");
+        create_folder(&careful, dir).expect("disk has space");
+        careless.create_dir_all(dir).expect("disk has space");
         careful.crash();
         careless.crash();
-        assert!(careful.exists(dir).expect("a sound disk"), "seed {seed}");
-        vanished += usize::from(!careless.exists(dir).expect("a sound disk"));
+        assert!(careful.exists(dir).expect("no injected fault"), "seed {seed}");
+        vanished += usize::from(!careless.exists(dir).expect("no injected fault"));
     }
-    assert!(vanished > 0, "this disk could not show a difference");
+    assert!(vanished > 0, "unsynced directories must sometimes be lost");
 }
 
 #[test]
-fn what_was_synced_survives_every_crash() {
+fn synced_data_survives_every_crash() {
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let data: Vec<u8> = (0..=255).cycle().take(5000).collect();
         let open = create(&disk, file(), &data[..3000]);
-        open.write_all_at(&data[1000..], 1000).expect("room");
-        open.sync_data().expect("a sound disk");
+        open.write_all_at(&data[1000..], 1000).expect("disk has space");
+        open.sync_data().expect("no injected fault");
         disk.crash();
         disk.crash();
         assert_eq!(content(&disk, file()), data, "seed {seed}");
@@ -79,13 +79,13 @@ fn what_was_synced_survives_every_crash() {
 }
 
 #[test]
-fn each_unsynced_sector_survives_whole_or_not_at_all() {
+fn unsynced_sectors_survive_atomically() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; 4 * SECTOR]);
-        // Starts and ends within sectors, which then hold old bytes beside new ones.
-        open.write_all_at(&[2; 3 * SECTOR], 100).expect("room");
+        // The write is unaligned, so its first and last sectors mix old and new bytes.
+        open.write_all_at(&[2; 3 * SECTOR], 100).expect("disk has space");
         disk.crash();
         let after = content(&disk, file());
         assert_eq!(after.len(), 4 * SECTOR, "seed {seed}");
@@ -102,17 +102,21 @@ fn each_unsynced_sector_survives_whole_or_not_at_all() {
         outcomes.insert(outcome);
     }
     assert!(outcomes.contains(&vec![true; 4]) && outcomes.contains(&vec![false; 4]));
-    assert!(outcomes.contains(&vec![false, true, false, true]), "not any subset: {outcomes:?}");
+    assert!(
+        outcomes.contains(&vec![false, true, false, true]),
+        "any subset of sectors must be able to survive: \
+        {outcomes:?}"
+    );
 }
 
 #[test]
-fn an_overwritten_sector_may_survive_in_an_earlier_version() {
+fn overwritten_sector_may_survive_in_earlier_version() {
     let mut versions = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; SECTOR]);
         for version in [2, 3] {
-            open.write_all_at(&[version; SECTOR], 0).expect("room");
+            open.write_all_at(&[version; SECTOR], 0).expect("disk has space");
         }
         disk.crash();
         versions.insert(content(&disk, file())[0]);
@@ -121,22 +125,22 @@ fn an_overwritten_sector_may_survive_in_an_earlier_version() {
 }
 
 #[test]
-fn unsynced_growth_ends_with_a_sector_and_holes_read_as_zeros() {
+fn partial_growth_ends_at_sector_boundary_and_holes_read_as_zeros() {
     let mut lengths = BTreeSet::new();
     let mut holes = 0;
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; 300]);
-        open.write_all_at(&[2; 1500], 300).expect("room");
+        open.write_all_at(&[2; 1500], 300).expect("disk has space");
         disk.crash();
         let after = content(&disk, file());
         assert!(after[..300].iter().all(|byte| *byte == 1), "seed {seed}: lost synced bytes");
         assert!(after[300..].iter().all(|byte| *byte == 0 || *byte == 2), "seed {seed}");
         holes += u64::from(after[300..].contains(&0) && after[300..].contains(&2));
         lengths.insert(after.len());
-        // What was cut off does not come back when the file grows again.
-        let open = disk.open(file(), Open::Write).expect("a durable name");
-        open.write_all_at(&[3], 4000).expect("room");
+        // Lost bytes do not reappear when the file grows again.
+        let open = disk.open(file(), Open::Write).expect("open durable file");
+        open.write_all_at(&[3], 4000).expect("disk has space");
         assert!(content(&disk, file())[after.len()..4000].iter().all(|byte| *byte == 0));
     }
     assert_eq!(lengths, BTreeSet::from([300, 512, 1024, 1536, 1800]));
@@ -144,16 +148,16 @@ fn unsynced_growth_ends_with_a_sector_and_holes_read_as_zeros() {
 }
 
 #[test]
-fn after_a_failed_sync_a_good_one_proves_nothing() {
+fn successful_sync_does_not_persist_data_of_failed_sync() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; SECTOR]);
-        open.write_all_at(&[2; SECTOR], 0).expect("room");
+        open.write_all_at(&[2; SECTOR], 0).expect("disk has space");
         disk.fail_next_syncs(1);
         assert!(open.sync_data().is_err());
-        open.sync_data().expect("only one was to fail");
-        assert_eq!(content(&disk, file()), [2; SECTOR], "the cache shows it all the same");
+        open.sync_data().expect("only one sync fails");
+        assert_eq!(content(&disk, file()), [2; SECTOR], "the cache still returns the data");
         disk.crash();
         survived.insert(content(&disk, file())[0]);
     }
@@ -161,33 +165,33 @@ fn after_a_failed_sync_a_good_one_proves_nothing() {
 }
 
 #[test]
-fn what_is_written_anew_after_a_failed_sync_is_covered_again() {
+fn data_rewritten_after_failed_sync_can_be_synced() {
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; SECTOR]);
-        open.write_all_at(&[2; SECTOR], 0).expect("room");
+        open.write_all_at(&[2; SECTOR], 0).expect("disk has space");
         disk.fail_next_syncs(1);
         assert!(open.sync_data().is_err());
-        open.write_all_at(&[3; SECTOR], 0).expect("room");
-        open.sync_data().expect("only one was to fail");
+        open.write_all_at(&[3; SECTOR], 0).expect("disk has space");
+        open.sync_data().expect("only one sync fails");
         disk.crash();
         assert_eq!(content(&disk, file()), [3; SECTOR], "seed {seed}");
     }
 }
 
 #[test]
-fn names_survive_only_with_their_folder_synced() {
+fn directory_changes_are_durable_only_after_directory_sync() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         for name in ["/kept", "/moved", "/removed"] {
             create(&disk, Path::new(name), b"x");
         }
-        disk.open(Path::new("/new"), Open::CreateNew).expect("a new name");
-        disk.rename(Path::new("/moved"), Path::new("/there")).expect("no target");
-        disk.remove_file(Path::new("/removed")).expect("a file");
+        disk.open(Path::new("/new"), Open::CreateNew).expect("create file");
+        disk.rename(Path::new("/moved"), Path::new("/there")).expect("rename");
+        disk.remove_file(Path::new("/removed")).expect("file exists");
         if seed % 2 == 0 {
-            disk.sync_dir(root()).expect("a sound disk");
+            disk.sync_dir(root()).expect("no injected fault");
         }
         disk.crash();
         let found = names(&disk, "/");
@@ -199,55 +203,55 @@ fn names_survive_only_with_their_folder_synced() {
         }
         outcomes.insert(found);
     }
-    assert_eq!(outcomes.len(), 8, "each change survives for itself: {outcomes:?}");
+    assert_eq!(outcomes.len(), 8, "changes must survive independently: {outcomes:?}");
 }
 
 #[test]
-fn a_failed_sync_of_a_folder_leaves_its_names_unknown() {
+fn failed_directory_sync_leaves_entries_uncertain() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
-        disk.open(file(), Open::CreateNew).expect("a new name");
+        disk.open(file(), Open::CreateNew).expect("create file");
         disk.fail_next_syncs(1);
         assert!(disk.sync_dir(root()).is_err());
-        disk.sync_dir(root()).expect("only one was to fail");
+        disk.sync_dir(root()).expect("only one sync fails");
         disk.crash();
-        survived.insert(disk.exists(file()).expect("a sound disk"));
+        survived.insert(disk.exists(file()).expect("no injected fault"));
     }
     assert_eq!(survived, BTreeSet::from([false, true]));
 }
 
 #[test]
-fn a_synced_folder_is_lost_with_the_name_of_it() {
+fn synced_directory_can_be_lost_if_parent_is_unsynced() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
-        disk.create_dir_all(Path::new("/a/b")).expect("no file in the way");
+        disk.create_dir_all(Path::new("/a/b")).expect("create directory");
         create(&disk, Path::new("/a/b/file"), b"x");
-        disk.sync_dir(Path::new("/a")).expect("a sound disk");
+        disk.sync_dir(Path::new("/a")).expect("no injected fault");
         disk.crash();
-        let there = disk.exists(Path::new("/a")).expect("a sound disk");
-        assert_eq!(disk.exists(Path::new("/a/b/file")).expect("a sound disk"), there);
+        let there = disk.exists(Path::new("/a")).expect("no injected fault");
+        assert_eq!(disk.exists(Path::new("/a/b/file")).expect("no injected fault"), there);
         outcomes.insert(there);
     }
     assert_eq!(outcomes, BTreeSet::from([false, true]));
 }
 
 #[test]
-fn a_rename_between_folders_never_loses_the_file() {
+fn cross_directory_rename_never_loses_file() {
     let mut places = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
-        disk.create_dir_all(Path::new("/old")).expect("no file in the way");
-        disk.sync_dir(root()).expect("a sound disk");
+        disk.create_dir_all(Path::new("/old")).expect("create directory");
+        disk.sync_dir(root()).expect("no injected fault");
         create(&disk, Path::new("/old/file"), b"x");
-        disk.create_dir_all(Path::new("/new")).expect("no file in the way");
-        disk.rename(Path::new("/old/file"), Path::new("/new/file")).expect("no target");
-        disk.remove_dir_all(Path::new("/old")).expect("a folder");
+        disk.create_dir_all(Path::new("/new")).expect("create directory");
+        disk.rename(Path::new("/old/file"), Path::new("/new/file")).expect("rename");
+        disk.remove_dir_all(Path::new("/old")).expect("directory exists");
         disk.crash();
         let found: Vec<bool> = ["/old/file", "/new/file"]
             .iter()
-            .map(|path| disk.exists(Path::new(path)).expect("a sound disk"))
+            .map(|path| disk.exists(Path::new(path)).expect("no injected fault"))
             .collect();
         assert_eq!(found.iter().filter(|there| **there).count(), 1, "seed {seed}");
         places.insert(found);
@@ -256,14 +260,14 @@ fn a_rename_between_folders_never_loses_the_file() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_of_a_replacement_leaves_one_content_whole() {
+fn file_replacement_is_atomic_under_power_loss() {
     let (old, new) = (vec![1_u8; 2000], vec![2_u8; 3000]);
     let replace = |disk: &SimDisk| replace_file(disk, root(), "file", &new);
-    let sound = disk(0);
-    create(&sound, file(), &old);
-    let before = sound.counters().changes();
-    replace(&sound).expect("a sound disk");
-    let steps = sound.counters().changes() - before;
+    let healthy = disk(0);
+    create(&healthy, file(), &old);
+    let before = healthy.counters().changes();
+    replace(&healthy).expect("no injected fault");
+    let steps = healthy.counters().changes() - before;
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEEDS {
         for cut in 0..=steps {
@@ -276,19 +280,19 @@ fn a_power_cut_at_any_step_of_a_replacement_leaves_one_content_whole() {
             let after = content(&disk, file());
             assert!(after == new || (after == old && !done), "seed {seed}, cut {cut}");
             outcomes.insert((done, after == new));
-            replace(&disk).expect("the next process finds a sound disk");
+            replace(&disk).expect("injected faults end with the process");
         }
     }
     assert_eq!(outcomes.len(), 3);
 }
 
 #[test]
-fn a_crash_ends_handles_and_locks_and_so_does_a_kill() {
+fn crash_and_kill_invalidate_handles_and_locks() {
     for kill in [false, true] {
         let disk = disk(1);
         let process = disk.process();
         let open = create(&process, file(), b"x");
-        let lock = process.lock_dir(root()).expect("free");
+        let lock = process.lock_dir(root()).expect("lock is free");
         assert_eq!(kind(disk.lock_dir(root())), Some(io::ErrorKind::WouldBlock));
         if kill {
             disk.kill();
@@ -304,22 +308,22 @@ fn a_crash_ends_handles_and_locks_and_so_does_a_kill() {
         assert_eq!(disk.counters().changes(), changes);
 
         let next = disk.process();
-        let held = next.lock_dir(root()).expect("let go by the end of its holder");
+        let held = next.lock_dir(root()).expect("the lock is released when its process ends");
         drop(lock);
         assert_eq!(kind(next.lock_dir(root())), Some(io::ErrorKind::WouldBlock));
         drop(held);
-        next.lock_dir(root()).expect("dropped");
+        next.lock_dir(root()).expect("lock was released");
         assert_eq!(content(&disk, file()), b"x");
     }
 }
 
 #[test]
-fn a_kill_loses_nothing_and_makes_nothing_durable() {
+fn kill_neither_loses_nor_persists_data() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), b"old");
-        open.write_all_at(b"new", 0).expect("room");
+        open.write_all_at(b"new", 0).expect("disk has space");
         disk.kill();
         assert_eq!(content(&disk, file()), b"new");
         disk.crash();
@@ -329,53 +333,53 @@ fn a_kill_loses_nothing_and_makes_nothing_durable() {
 }
 
 #[test]
-fn planned_write_faults_leave_a_part_and_end_with_the_process() {
+fn injected_write_faults_write_a_prefix_and_end_with_process() {
     let mut parts = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), b"");
         disk.fail_after_writes(2);
-        open.write_all_at(b"a", 0).expect("the first of two");
-        open.write_all_at(b"b", 1).expect("the second");
+        open.write_all_at(b"a", 0).expect("first allowed write");
+        open.write_all_at(b"b", 1).expect("second allowed write");
         assert!(open.write_all_at(&[7; 1534], 2).is_err());
         parts.insert(open.len().expect("only writes fail"));
         open.sync_data().expect("only writes fail");
         disk.kill();
-        let open = disk.open(file(), Open::Write).expect("a file");
-        open.write_all_at(b"z", 0).expect("the plan has ended");
+        let open = disk.open(file(), Open::Write).expect("file exists");
+        open.write_all_at(b"z", 0).expect("injected faults end with the process");
     }
     assert_eq!(parts, BTreeSet::from([2, 512, 1024]));
 }
 
 #[test]
-fn rot_is_on_the_medium() {
+fn flipped_byte_corrupts_durable_data_only() {
     let disk = disk(1);
     let open = create(&disk, file(), &[7; 1000]);
-    disk.flip_byte(file(), 600).expect("a durable byte");
-    let mut rotten = vec![7_u8; 1000];
-    rotten[600] = 7 ^ 0xff;
-    assert_eq!(content(&disk, file()), rotten);
-    open.write_all_at(&[8], 10).expect("room");
-    disk.flip_byte(file(), 20).expect("a durable byte");
-    assert_eq!(content(&disk, file())[20], 7, "hidden by a sector that is not yet written");
+    disk.flip_byte(file(), 600).expect("offset is durable");
+    let mut corrupted = vec![7_u8; 1000];
+    corrupted[600] = 7 ^ 0xff;
+    assert_eq!(content(&disk, file()), corrupted);
+    open.write_all_at(&[8], 10).expect("disk has space");
+    disk.flip_byte(file(), 20).expect("offset is durable");
+    assert_eq!(content(&disk, file())[20], 7, "an unsynced sector masks the corruption");
     assert!(disk.flip_byte(file(), 1000).is_err());
 }
 
 #[test]
-fn space_is_taken_and_given_back() {
+fn space_is_consumed_and_released() {
     let disk = disk(1);
     let open = create(&disk, file(), &[1; 100]);
     disk.set_space(50, 1000);
     assert_eq!(kind(open.write_all_at(&[2; 80], 90)), Some(io::ErrorKind::StorageFull));
-    assert_eq!(open.len().expect("a file"), 150, "as much as there was room for");
-    open.write_all_at(&[3; 150], 0).expect("no growth");
-    assert_eq!(disk.space(root()).expect("a folder"), Space { free: 0, total: 1000 });
-    disk.remove_file(file()).expect("a file");
-    assert_eq!(disk.space(root()).expect("a folder"), Space { free: 150, total: 1000 });
+    assert_eq!(open.len().expect("file exists"), 150, "the write fills the remaining space");
+    open.write_all_at(&[3; 150], 0).expect("overwriting needs no space");
+    assert_eq!(disk.space(root()).expect("directory exists"), Space { free: 0, total: 1000 });
+    disk.remove_file(file()).expect("file exists");
+    assert_eq!(disk.space(root()).expect("directory exists"), Space { free: 150, total: 1000 });
 }
 
 #[test]
-fn counters_count_what_was_done() {
+fn counters_count_successful_operations() {
     let disk = disk(1);
     let open = create(&disk, file(), b"abc");
     disk.fail_next_syncs(1);
@@ -386,18 +390,18 @@ fn counters_count_what_was_done() {
 }
 
 #[test]
-fn equal_seeds_leave_equal_disks() {
+fn same_seed_gives_same_disk() {
     let run = |seed| {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; 8 * SECTOR]);
         for index in 0..20_u8 {
-            open.write_all_at(&[index; 700], u64::from(index) * 300).expect("room");
-            disk.open(Path::new(&format!("/{index}")), Open::CreateNew).expect("a new name");
+            open.write_all_at(&[index; 700], u64::from(index) * 300).expect("disk has space");
+            disk.open(Path::new(&format!("/{index}")), Open::CreateNew).expect("create file");
         }
         disk.crash();
         (content(&disk, file()), names(&disk, "/"))
     };
     let outcomes: BTreeSet<_> = (0..20).map(run).collect();
-    assert!(outcomes.len() > 10, "seeds decide");
+    assert!(outcomes.len() > 10, "different seeds must give different outcomes");
     assert!((0..20).all(|seed| run(seed) == run(seed)));
 }

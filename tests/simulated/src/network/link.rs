@@ -1,8 +1,10 @@
-//! One simulated connection: what is on its way to each end, and when it arrives. Knows no clock
-//! and no cuts: the caller says what the time is and how the path to an end stands.
+//! One simulated connection: the data in flight to each end and its arrival times. The caller supplies the current time
+//! and the state of the path.
 //!
-//! Invariants: what is sent to an end arrives in the order of sending; of bytes on their way to an
-//! end, read ones not counted, there are at most [`WINDOW`]; an end that is broken stays so.
+//! Invariants:
+//! - Data arrives in the order in which it was sent.
+//! - At most [`WINDOW`] bytes per direction are sent but unread.
+//! - A broken end stays broken.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,30 +15,28 @@ use bytes::Bytes;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
-use super::Flights;
+use super::Latency;
 
-/// Bytes that one end may have sent and the other not yet read.
+/// Maximum number of bytes that are sent but not yet read, per direction.
 pub(super) const WINDOW: usize = 256 * 1024;
 
-/// Which end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
     Caller,
     Listener,
 }
 
-/// How the path to an end stands.
-pub(super) struct Way {
+pub(super) struct PathState {
     pub(super) now: Instant,
-    /// What was to arrive by then is there: now, or the moment of the cut.
+    /// Data due by this time has arrived. It is `now`, or the start of the partition.
     pub(super) horizon: Instant,
     pub(super) is_open: bool,
 }
 
-/// What an attempt to read or write comes to.
+/// The outcome of a read or write attempt.
 pub(super) enum Step<T> {
     Done(io::Result<T>),
-    /// A waker was left; without it, nothing changes before that moment, if any.
+    /// A waker was registered. The caller must also retry at the given time, if there is one.
     Wait(Option<Instant>),
 }
 
@@ -45,19 +45,17 @@ struct Segment {
     bytes: Bytes,
 }
 
-/// One end, with what is under way *to* it.
+/// One end of a connection, with the data in flight *to* it.
 pub(super) struct End {
     host: IpAddr,
-    /// Until its stream is dropped.
+    /// True until this end's stream is dropped.
     is_held: bool,
-    /// It has said that it will write no more.
+    /// This end has shut down writing.
     is_finished: bool,
     is_broken: bool,
     inbox: VecDeque<Segment>,
     inbox_bytes: usize,
-    /// When it learns that the other end has finished.
-    end_due: Option<Instant>,
-    /// When it learns that the other end is gone.
+    eof_due: Option<Instant>,
     reset_due: Option<Instant>,
     last_due: Instant,
     reader: Option<Waker>,
@@ -78,7 +76,7 @@ impl End {
             is_broken: false,
             inbox: VecDeque::new(),
             inbox_bytes: 0,
-            end_due: None,
+            eof_due: None,
             reset_due: None,
             last_due: now,
             reader: None,
@@ -86,14 +84,14 @@ impl End {
         }
     }
 
-    /// When something that takes until `due` arrives: not before what was sent earlier.
+    /// Schedules an arrival at `due` or, to keep the order, after everything sent earlier.
     fn arrival(&mut self, due: Instant) -> Instant {
         self.last_due = self.last_due.max(due);
         self.last_due
     }
 
-    fn learns_of_reset(&mut self, way: &Way) -> bool {
-        self.is_broken |= self.reset_due.is_some_and(|due| due <= way.horizon);
+    fn poll_reset(&mut self, path: &PathState) -> bool {
+        self.is_broken |= self.reset_due.is_some_and(|due| due <= path.horizon);
         self.is_broken
     }
 
@@ -110,7 +108,7 @@ impl End {
         self.wake(wakers);
     }
 
-    /// What the cut since `since` held back arrives at `due` or later.
+    /// Reschedules the data delayed by a partition that started at `since` to arrive at `due` or later.
     pub(super) fn release(&mut self, since: Instant, due: Instant, wakers: &mut Vec<Waker>) {
         let late = |planned: &mut Instant| {
             if *planned > since {
@@ -118,7 +116,7 @@ impl End {
             }
         };
         self.inbox.iter_mut().for_each(|segment| late(&mut segment.due));
-        self.end_due.iter_mut().for_each(late);
+        self.eof_due.iter_mut().for_each(late);
         self.reset_due.iter_mut().for_each(late);
         late(&mut self.last_due);
         self.wake(wakers);
@@ -135,8 +133,8 @@ impl Link {
         Self { caller: End::new(caller, now), listener: End::new(listener, now) }
     }
 
-    /// The end that hears what `from` sends to `to`.
-    pub(super) fn hearing(&mut self, from: IpAddr, to: IpAddr) -> Option<&mut End> {
+    /// The end that receives data sent from `from` to `to`.
+    pub(super) fn receiver(&mut self, from: IpAddr, to: IpAddr) -> Option<&mut End> {
         if (self.caller.host, self.listener.host) == (from, to) {
             Some(&mut self.listener)
         } else if (self.listener.host, self.caller.host) == (from, to) {
@@ -149,19 +147,19 @@ impl Link {
     pub(super) fn read(
         &mut self,
         side: Side,
-        way: &Way,
+        path: &PathState,
         buf: &mut ReadBuf<'_>,
         cx: &Context<'_>,
         wakers: &mut Vec<Waker>,
     ) -> Step<()> {
         let (me, peer) = self.ends(side);
-        if me.learns_of_reset(way) {
+        if me.poll_reset(path) {
             return Step::Done(Err(io::ErrorKind::ConnectionReset.into()));
         }
         let before = me.inbox_bytes;
         while buf.remaining() > 0
             && let Some(segment) = me.inbox.front_mut()
-            && segment.due <= way.horizon
+            && segment.due <= path.horizon
         {
             let count = segment.bytes.len().min(buf.remaining());
             buf.put_slice(&segment.bytes.split_to(count));
@@ -174,41 +172,41 @@ impl Link {
             wakers.extend(peer.writer.take());
             return Step::Done(Ok(()));
         }
-        if me.inbox.is_empty() && me.end_due.is_some_and(|due| due <= way.horizon) {
+        if me.inbox.is_empty() && me.eof_due.is_some_and(|due| due <= path.horizon) {
             return Step::Done(Ok(()));
         }
-        leave(&mut me.reader, cx);
-        let next = me.inbox.front().map(|segment| segment.due).or(me.end_due);
-        Step::Wait(next.into_iter().chain(me.reset_due).min().filter(|_| way.is_open))
+        register_waker(&mut me.reader, cx);
+        let next = me.inbox.front().map(|segment| segment.due).or(me.eof_due);
+        Step::Wait(next.into_iter().chain(me.reset_due).min().filter(|_| path.is_open))
     }
 
     pub(super) fn write(
         &mut self,
         side: Side,
-        way: &Way,
-        flights: &Flights,
+        path: &PathState,
+        latency: &Latency,
         data: &[u8],
         cx: &Context<'_>,
         wakers: &mut Vec<Waker>,
     ) -> Step<usize> {
         let (me, peer) = self.ends(side);
-        if me.learns_of_reset(way) {
+        if me.poll_reset(path) {
             return Step::Done(Err(io::ErrorKind::ConnectionReset.into()));
         }
         if me.is_finished {
             return Step::Done(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let due = way.now + flights.draw();
+        let due = path.now + latency.draw();
         if !peer.is_held {
-            // Nobody is there to read: the answer is a reset, one flight later.
-            let answer = peer.arrival(due) + flights.draw();
+            // The peer has closed its stream, so it replies with a reset after one round trip.
+            let answer = peer.arrival(due) + latency.draw();
             me.send_reset(answer, wakers);
             return Step::Done(Ok(data.len()));
         }
         let count = data.len().min(WINDOW.saturating_sub(peer.inbox_bytes));
         if count == 0 {
-            leave(&mut me.writer, cx);
-            return Step::Wait(me.reset_due.filter(|_| way.is_open));
+            register_waker(&mut me.writer, cx);
+            return Step::Wait(me.reset_due.filter(|_| path.is_open));
         }
         let due = peer.arrival(due);
         peer.inbox.push_back(Segment { due, bytes: Bytes::copy_from_slice(&data[..count]) });
@@ -217,18 +215,18 @@ impl Link {
         Step::Done(Ok(count))
     }
 
-    /// No more will be written: the other end reads what is on its way, then the end.
+    /// Shuts down writing. The peer reads the data in flight and then EOF.
     pub(super) fn finish(&mut self, side: Side, due: Instant, wakers: &mut Vec<Waker>) {
         let (me, peer) = self.ends(side);
         if !me.is_finished && !me.is_broken {
             me.is_finished = true;
-            peer.end_due = Some(peer.arrival(due));
+            peer.eof_due = Some(peer.arrival(due));
             wakers.extend(peer.reader.take());
         }
     }
 
-    /// The stream of an end is dropped. With bytes that it has not read the other end is told by a
-    /// reset, as TCP does. Returns whether both ends are gone.
+    /// Closes one end when its stream is dropped. As in TCP, unread data causes a reset to the peer. Returns whether
+    /// both ends are now closed.
     pub(super) fn close(&mut self, side: Side, due: Instant, wakers: &mut Vec<Waker>) -> bool {
         let (me, peer) = self.ends(side);
         me.is_held = false;
@@ -243,12 +241,11 @@ impl Link {
         both
     }
 
-    /// Whether one of the ends is on `host`.
     pub(super) fn touches(&self, host: IpAddr) -> bool {
         self.caller.host == host || self.listener.host == host
     }
 
-    /// The process on `host` is gone: its end breaks at once, the other one when it hears of it.
+    /// Breaks the end on `host` immediately, and sends a reset to the other end.
     pub(super) fn kill(&mut self, host: IpAddr, due: Instant, wakers: &mut Vec<Waker>) {
         for side in [Side::Caller, Side::Listener] {
             let (me, peer) = self.ends(side);
@@ -259,7 +256,6 @@ impl Link {
         }
     }
 
-    /// Both ends break at once.
     pub(super) fn sever(&mut self, wakers: &mut Vec<Waker>) {
         self.caller.break_now(wakers);
         self.listener.break_now(wakers);
@@ -273,7 +269,7 @@ impl Link {
     }
 }
 
-fn leave(slot: &mut Option<Waker>, cx: &Context<'_>) {
+fn register_waker(slot: &mut Option<Waker>, cx: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(cx.waker()),
         None => *slot = Some(cx.waker().clone()),

@@ -1,5 +1,5 @@
-//! One end of a simulated connection, as tokio sees it: asks the world, and keeps the timers that
-//! wake its task when something arrives. Dropping it closes the end.
+//! One end of a simulated connection as a tokio stream. It polls the world's link and keeps timers that wake its task
+//! when data arrives. Dropping the stream closes the end.
 
 use std::io;
 use std::net::IpAddr;
@@ -48,9 +48,9 @@ impl AsyncRead for SimStream {
         }
         loop {
             let step = stream.world.with(|world, wakers| {
-                let way = world.way(stream.remote, stream.local);
+                let path = world.path(stream.remote, stream.local);
                 match world.links.get_mut(&stream.link) {
-                    Some(link) => link.read(stream.side, &way, buf, cx, wakers),
+                    Some(link) => link.read(stream.side, &path, buf, cx, wakers),
                     None => Step::Done(Err(ended())),
                 }
             });
@@ -75,9 +75,9 @@ impl AsyncWrite for SimStream {
         }
         loop {
             let step = stream.world.with(|world, wakers| {
-                let way = world.way(stream.remote, stream.local);
+                let path = world.path(stream.remote, stream.local);
                 match world.links.get_mut(&stream.link) {
-                    Some(link) => link.write(stream.side, &way, &world.flights, data, cx, wakers),
+                    Some(link) => link.write(stream.side, &path, &world.latency, data, cx, wakers),
                     None => Step::Done(Err(ended())),
                 }
             });
@@ -96,7 +96,7 @@ impl AsyncWrite for SimStream {
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.get_mut();
         stream.world.with(|world, wakers| {
-            let due = Instant::now() + world.flights.draw();
+            let due = Instant::now() + world.latency.draw();
             if let Some(link) = world.links.get_mut(&stream.link) {
                 link.finish(stream.side, due, wakers);
             }
@@ -111,7 +111,7 @@ impl Drop for SimStream {
     }
 }
 
-/// Wakes its task at a moment, which may change.
+/// A sleep whose deadline can change between polls.
 #[derive(Default)]
 struct Timer(Option<Pin<Box<Sleep>>>);
 

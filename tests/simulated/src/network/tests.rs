@@ -13,7 +13,7 @@ use super::{Cut, SimWorld};
 use annulus_runtime::network::{Network, Stream};
 use annulus_runtime::random::Random;
 
-/// Longer than anything takes that is not held back.
+/// Longer than any delivery that is not blocked.
 const LONG: Duration = Duration::from_secs(60);
 
 fn world(seed: u64) -> SimWorld {
@@ -36,13 +36,13 @@ fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
     result.err().map(|error| error.kind())
 }
 
-/// A connection from host 1 to host 2: its end on either.
+/// Connects host 1 to host 2 and returns both ends.
 async fn pair(world: &SimWorld) -> (Stream, Stream) {
     let (caller, called) = (world.network(host(1)), world.network(host(2)));
-    let listener = called.listen(addr(2)).await.expect("a free address");
+    let listener = called.listen(addr(2)).await.expect("listen");
     let target = addr(2).to_string();
     let (near, far) = join(caller.connect(&target), listener.accept()).await;
-    (near.expect("a listener"), far.expect("a caller").0)
+    (near.expect("connect"), far.expect("accept").0)
 }
 
 async fn read_byte(stream: &mut Stream) -> io::Result<u8> {
@@ -50,53 +50,53 @@ async fn read_byte(stream: &mut Stream) -> io::Result<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_arrive_in_order_and_take_their_time() {
+async fn bytes_arrive_in_order_with_latency() {
     let world = world(1);
     world.set_latency(ms(5)..=ms(40));
     let (mut near, mut far) = pair(&world).await;
     let sent: Vec<u8> = (0..=255).cycle().take(10_000).collect();
     let start = Instant::now();
     for part in sent.chunks(100) {
-        near.write_all(part).await.expect("an open stream");
+        near.write_all(part).await.expect("stream is open");
     }
-    near.shutdown().await.expect("an open stream");
-    assert_eq!(start.elapsed(), Duration::ZERO, "there is room for all");
-    let mut received = vec![read_byte(&mut far).await.expect("a byte on its way")];
+    near.shutdown().await.expect("stream is open");
+    assert_eq!(start.elapsed(), Duration::ZERO, "all writes fit in the window");
+    let mut received = vec![read_byte(&mut far).await.expect("read byte")];
     assert!(start.elapsed() >= ms(5) && start.elapsed() <= ms(40), "{:?}", start.elapsed());
-    far.read_to_end(&mut received).await.expect("an end on its way");
+    far.read_to_end(&mut received).await.expect("read to EOF");
     assert!(start.elapsed() <= ms(40), "{:?}", start.elapsed());
     assert_eq!(received, sent);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_waits_for_its_reader() {
+async fn writer_blocks_when_window_is_full() {
     let (mut near, mut far) = pair(&world(1)).await;
     let sent = vec![7_u8; WINDOW + 1000];
-    assert_eq!(near.write(&sent).await.expect("an open stream"), WINDOW);
+    assert_eq!(near.write(&sent).await.expect("stream is open"), WINDOW);
     assert!(timeout(LONG, near.write(&sent)).await.is_err(), "the window is full");
     let mut part = vec![0_u8; 600];
-    far.read_exact(&mut part).await.expect("bytes on their way");
-    assert_eq!(near.write(&sent).await.expect("an open stream"), 600);
+    far.read_exact(&mut part).await.expect("read bytes");
+    assert_eq!(near.write(&sent).await.expect("stream is open"), 600);
 
     let mut all = vec![0_u8; 3 * WINDOW];
     let more = vec![7_u8; 2 * WINDOW];
     let (written, read) = join(near.write_all(&more), far.read_exact(&mut all)).await;
-    written.expect("room as it is read");
-    assert_eq!(read.expect("bytes on their way"), 3 * WINDOW);
+    written.expect("reading frees the window");
+    assert_eq!(read.expect("read bytes"), 3 * WINDOW);
     assert!(all.iter().all(|byte| *byte == 7));
-    assert!(timeout(LONG, far.read_u8()).await.is_err(), "nothing came twice");
+    assert!(timeout(LONG, far.read_u8()).await.is_err(), "no data is duplicated");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_holds_what_healing_delivers() {
+async fn partition_delays_data_until_healed() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
-    near.write_all(b"a").await.expect("an open stream");
+    near.write_all(b"a").await.expect("stream is open");
     advance(ms(10)).await;
-    near.write_all(b"b").await.expect("an open stream");
+    near.write_all(b"b").await.expect("stream is open");
     world.cut(host(1), host(2), Cut::Hold);
-    near.write_all(b"c").await.expect("a stream that knows of no cut");
-    assert_eq!(read_byte(&mut far).await.expect("it had arrived"), b'a');
+    near.write_all(b"c").await.expect("writes succeed during a partition");
+    assert_eq!(read_byte(&mut far).await.expect("the byte arrived before the partition"), b'a');
     assert!(timeout(LONG, far.read_u8()).await.is_err());
 
     let (read, start) = join(far.read_u8(), async {
@@ -110,28 +110,28 @@ async fn a_cut_holds_what_healing_delivers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_of_one_direction_leaves_the_other() {
+async fn one_way_partition_leaves_other_direction_open() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
     world.cut_one_way(host(1), host(2), Cut::Hold);
-    near.write_all(b"x").await.expect("a stream that knows of no cut");
-    far.write_all(b"y").await.expect("an open stream");
-    assert_eq!(read_byte(&mut near).await.expect("this way is open"), b'y');
+    near.write_all(b"x").await.expect("writes succeed during a partition");
+    far.write_all(b"y").await.expect("stream is open");
+    assert_eq!(read_byte(&mut near).await.expect("this direction is open"), b'y');
     assert!(timeout(LONG, far.read_u8()).await.is_err());
     world.heal_all();
     assert_eq!(read_byte(&mut far).await.expect("healed"), b'x');
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resetting_cut_breaks_both_ends_and_callers_wait() {
+async fn resetting_partition_breaks_both_ends_and_blocks_connects() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
     let (mut other, mut served) = {
         let (third, second) = (world.network(host(3)), world.network(host(2)));
-        let listener = second.listen(addr(2)).await.expect("a free address");
+        let listener = second.listen(addr(2)).await.expect("listen");
         let target = addr(2).to_string();
         let (other, served) = join(third.connect(&target), listener.accept()).await;
-        (other.expect("a listener"), served.expect("a caller").0)
+        (other.expect("connect"), served.expect("accept").0)
     };
     let (read, ()) = join(far.read_u8(), async {
         world.cut(host(1), host(2), Cut::Reset);
@@ -142,11 +142,11 @@ async fn a_resetting_cut_breaks_both_ends_and_callers_wait() {
     assert_eq!(kind(near.read_u8().await), reset);
     assert_eq!(kind(near.write(b"x").await), reset);
     assert_eq!(kind(far.write(b"x").await), reset);
-    other.write_all(b"z").await.expect("not across the cut");
-    assert_eq!(read_byte(&mut served).await.expect("not across the cut"), b'z');
+    other.write_all(b"z").await.expect("this stream is not partitioned");
+    assert_eq!(read_byte(&mut served).await.expect("this stream is not partitioned"), b'z');
 
     let (caller, called) = (world.network(host(1)), world.network(host(2)));
-    let listener = called.listen(addr(2)).await.expect("a free address");
+    let listener = called.listen(addr(2)).await.expect("listen");
     let target = addr(2).to_string();
     assert!(timeout(LONG, caller.connect(&target)).await.is_err());
     let (near, (far, ())) = join(
@@ -158,11 +158,11 @@ async fn a_resetting_cut_breaks_both_ends_and_callers_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_killed_host_takes_its_streams_and_listeners_with_it() {
+async fn killing_host_breaks_its_streams_and_listeners() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
     let (first, second) = (world.network(host(1)), world.network(host(2)));
-    let listener = second.listen(addr(2)).await.expect("a free address");
+    let listener = second.listen(addr(2)).await.expect("listen");
     let (accepted, start) = join(listener.accept(), async {
         world.reset_host(host(2));
         Instant::now()
@@ -183,75 +183,75 @@ async fn a_killed_host_takes_its_streams_and_listeners_with_it() {
     assert_eq!(kind(second.connect("10.0.0.1:7401").await), aborted);
 
     let next = world.network(host(2));
-    let again = next.listen(addr(2)).await.expect("free again");
+    let again = next.listen(addr(2)).await.expect("the address is free after the kill");
     drop(listener);
     let (near, far) = join(first.connect(&target), again.accept()).await;
     assert!(near.is_ok() && far.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kill_behind_a_cut_is_heard_of_when_it_is_healed() {
+async fn reset_from_killed_host_arrives_after_partition_heals() {
     let world = world(1);
     let (mut near, _far) = pair(&world).await;
     world.cut(host(1), host(2), Cut::Hold);
     world.reset_host(host(2));
     assert!(timeout(LONG, near.read_u8()).await.is_err());
-    near.write_all(b"x").await.expect("nobody told it");
+    near.write_all(b"x").await.expect("the reset has not arrived yet");
     world.heal(host(1), host(2));
     assert_eq!(kind(near.read_u8().await), Some(io::ErrorKind::ConnectionReset));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_not_accepted_is_refused_or_reset() {
+async fn unaccepted_connections_are_refused_or_reset() {
     let world = world(1);
     let (caller, called) = (world.network(host(1)), world.network(host(2)));
     let target = addr(2).to_string();
     let start = Instant::now();
     let refused = Some(io::ErrorKind::ConnectionRefused);
     assert_eq!(kind(caller.connect(&target).await), refused);
-    assert!(start.elapsed() >= ms(2) && start.elapsed() <= ms(6), "there and back");
+    assert!(start.elapsed() >= ms(2) && start.elapsed() <= ms(6), "a refusal takes one round trip");
 
-    let listener = called.listen(addr(2)).await.expect("a free address");
-    let mut waiting = caller.connect(&target).await.expect("a listener");
+    let listener = called.listen(addr(2)).await.expect("listen");
+    let mut waiting = caller.connect(&target).await.expect("connect");
     drop(listener);
     assert_eq!(kind(waiting.read_u8().await), Some(io::ErrorKind::ConnectionReset));
     assert_eq!(kind(caller.connect(&target).await), refused);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_stream_ends_or_resets_the_other() {
+async fn dropping_stream_sends_eof_or_reset() {
     let (mut near, mut far) = pair(&world(1)).await;
-    near.write_all(b"bye").await.expect("an open stream");
+    near.write_all(b"bye").await.expect("stream is open");
     drop(near);
     let mut received = Vec::new();
-    far.read_to_end(&mut received).await.expect("an orderly end");
+    far.read_to_end(&mut received).await.expect("clean EOF");
     assert_eq!(received, b"bye");
-    far.write_all(b"x").await.expect("it cannot know yet");
+    far.write_all(b"x").await.expect("the first write after EOF succeeds");
     advance(ms(10)).await;
     assert_eq!(kind(far.write(b"x").await), Some(io::ErrorKind::ConnectionReset));
 
     let (near, mut far) = pair(&world(1)).await;
-    far.write_all(b"unread").await.expect("an open stream");
+    far.write_all(b"unread").await.expect("stream is open");
     drop(near);
     assert_eq!(kind(far.read_u8().await), Some(io::ErrorKind::ConnectionReset));
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_shutdown_the_other_direction_goes_on() {
+async fn shutdown_leaves_other_direction_open() {
     let (mut near, mut far) = pair(&world(1)).await;
-    near.shutdown().await.expect("an open stream");
-    assert_eq!(far.read(&mut [0; 4]).await.expect("an orderly end"), 0);
-    far.write_all(b"x").await.expect("an open stream");
-    assert_eq!(read_byte(&mut near).await.expect("this way is open"), b'x');
+    near.shutdown().await.expect("stream is open");
+    assert_eq!(far.read(&mut [0; 4]).await.expect("clean EOF"), 0);
+    far.write_all(b"x").await.expect("stream is open");
+    assert_eq!(read_byte(&mut near).await.expect("this direction is open"), b'x');
     assert_eq!(kind(near.write(b"y").await), Some(io::ErrorKind::BrokenPipe));
 }
 
 #[tokio::test(start_paused = true)]
-async fn addresses_are_those_of_the_host() {
+async fn addresses_are_validated_and_ports_assigned() {
     let world = world(1);
     let network = world.network(host(1));
-    let any = network.listen("0.0.0.0:0".parse().expect("an address")).await.expect("a port");
-    let other = network.listen(SocketAddr::new(host(1), 0)).await.expect("a port");
+    let any = network.listen("0.0.0.0:0".parse().expect("parse address")).await.expect("listen");
+    let other = network.listen(SocketAddr::new(host(1), 0)).await.expect("listen");
     assert_eq!((any.local_addr().ip(), other.local_addr().ip()), (host(1), host(1)));
     assert_ne!(any.local_addr().port(), other.local_addr().port());
     let taken = network.listen(any.local_addr()).await;
@@ -262,7 +262,7 @@ async fn addresses_are_those_of_the_host() {
     assert_eq!(kind(named), Some(io::ErrorKind::InvalidInput));
 }
 
-/// When each of some echoed messages was back.
+/// The times at which 30 echoed messages return.
 async fn trace(seed: u64) -> Vec<Duration> {
     let world = world(seed);
     world.set_latency(ms(1)..=ms(50));
@@ -270,17 +270,17 @@ async fn trace(seed: u64) -> Vec<Duration> {
     let start = Instant::now();
     let mut back = Vec::new();
     for message in 0..30 {
-        near.write_u8(message).await.expect("an open stream");
-        let heard = read_byte(&mut far).await.expect("a byte on its way");
-        far.write_u8(heard).await.expect("an open stream");
-        assert_eq!(read_byte(&mut near).await.expect("a byte on its way"), message);
+        near.write_u8(message).await.expect("stream is open");
+        let received = read_byte(&mut far).await.expect("read byte");
+        far.write_u8(received).await.expect("stream is open");
+        assert_eq!(read_byte(&mut near).await.expect("read byte"), message);
         back.push(start.elapsed());
     }
     back
 }
 
 #[tokio::test(start_paused = true)]
-async fn equal_seeds_give_equal_deliveries() {
+async fn same_seed_gives_same_deliveries() {
     assert_eq!(trace(7).await, trace(7).await);
     assert_ne!(trace(7).await, trace(8).await);
 }

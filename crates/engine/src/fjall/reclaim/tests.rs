@@ -1,4 +1,4 @@
-//! Single rounds of reclamation on a real tree.
+//! Tests of space reclamation on a real tree.
 
 use std::ops::Range;
 
@@ -34,7 +34,7 @@ fn filled() -> (TempDir, FjallEngine) {
 }
 
 #[test]
-fn garbage_is_measured_in_bytes_and_not_in_keys() {
+fn garbage_is_measured_in_bytes_not_keys() {
     // Tables of the last level have partitioned indexes.
     for is_compacted in [false, true] {
         let (_dir, engine) = filled();
@@ -45,13 +45,17 @@ fn garbage_is_measured_in_bytes_and_not_in_keys() {
             engine.delete_range(keys(deleted)).unwrap();
             engine.make_durable().unwrap();
             let bytes = garbage::deleted_bytes(&engine.shared.keyspace.tree).unwrap();
-            assert!(bytes.abs_diff(values * VALUE_BYTES) < 3 * VALUE_BYTES, "{bytes} for {values}");
+            assert!(
+                bytes.abs_diff(values * VALUE_BYTES) < 3 * VALUE_BYTES,
+                "estimated {bytes} bytes for {values} \
+                values"
+            );
         }
     }
 }
 
 #[test]
-fn a_cancelled_compaction_removes_its_output_and_keeps_concurrent_flushes() {
+fn cancelled_compaction_removes_output_and_keeps_concurrent_flushes() {
     let (dir, engine) = filled();
     let shared = Arc::clone(&engine.shared);
     let flush_and_cancel = move || {
@@ -69,10 +73,10 @@ fn a_cancelled_compaction_removes_its_output_and_keeps_concurrent_flushes() {
 }
 
 #[test]
-fn space_returns_without_further_writes_once_no_view_holds_it() {
+fn space_is_reclaimed_without_writes_once_views_are_dropped() {
     let (_dir, engine) = filled();
     let until = |what: &str, holds: &dyn Fn() -> bool| {
-        assert!((0..1_200).any(|_| engine.shared.pace.sleep(POLL) && holds()), "{what}");
+        assert!((0..1_200).any(|_| engine.shared.control.sleep(POLL) && holds()), "{what}");
     };
     let view = engine.view(keys(0..100)).unwrap();
     engine.delete_range(keys(10..100)).unwrap();

@@ -1,4 +1,4 @@
-//! The writer beside a tree that is behind or has failed.
+//! Tests of the writer when compaction is behind or a flush has failed.
 
 use annulus_runtime::{Disk as _, RealDisk};
 use bytes::Bytes;
@@ -10,11 +10,11 @@ use crate::{Batch, Engine as _};
 const KEY: &[u8] = b"a key of a test";
 
 #[test]
-fn a_crowded_tree_that_nobody_compacts_takes_batches_again() {
+fn writer_compacts_full_level_0_itself_and_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
     let Shared { keyspace, database, .. } = &*engine.shared;
-    // These flushes ask for no compaction, like those whose requests came while level 1 was busy.
+    // These flushes trigger no compaction, as happens when their requests arrive while level 1 is busy.
     for value in 0..30_u8 {
         keyspace.tree.insert(KEY, [value], database.supervisor.seqno.next());
         keyspace.tree.flush_active_memtable(0).unwrap();
@@ -25,11 +25,11 @@ fn a_crowded_tree_that_nobody_compacts_takes_batches_again() {
     engine.apply(batch).unwrap();
     engine.make_durable().unwrap();
     assert_eq!(engine.get(&[KEY]).unwrap(), [Some(Bytes::from_static(b"last"))]);
-    assert!(!engine.shared.trickle.is_crowded());
+    assert!(!engine.shared.throttle.is_stalling());
 }
 
 #[test]
-fn a_flush_that_fails_ends_the_wait_for_it() {
+fn failed_flush_unblocks_waiting_writer() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
     let keyspace = &engine.shared.keyspace;
@@ -40,24 +40,24 @@ fn a_flush_that_fails_ends_the_wait_for_it() {
 }
 
 #[test]
-fn the_watchdog_allows_time_for_a_compaction_of_tombstones() {
-    let (dir, trickle) = (tempfile::tempdir().unwrap(), Trickle::new(1));
+fn watchdog_allows_time_for_tombstone_compaction() {
+    let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
     let (database, keyspace) =
-        open_database(dir.path(), FjallOptions::default(), &trickle).unwrap();
+        open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
     let limit_s = || {
-        trickle.watch(&keyspace);
+        throttle.sample(&keyspace);
         let mut watchdog = Watchdog::default();
-        (0..1_000).find(|_| watchdog.tick(Some(1), &trickle)).expect("a hang is still detected")
+        (0..1_000).find(|_| watchdog.tick(Some(1), &throttle)).expect("a hang is still detected")
     };
-    assert_eq!(limit_s(), PATIENCE);
+    assert_eq!(limit_s(), STALL_TIMEOUT_S);
     for _ in 0..25 {
         for key in 0..2_000_u32 {
             keyspace.tree.remove(key.to_be_bytes(), database.supervisor.seqno.next());
         }
         keyspace.tree.flush_active_memtable(0).unwrap();
     }
-    assert_eq!(limit_s(), PATIENCE + 2);
+    assert_eq!(limit_s(), STALL_TIMEOUT_S + 2);
     keyspace.tree.major_compact(u64::MAX, u64::MAX).unwrap();
-    assert_eq!(trickle.awaited_rows(), Some(0), "such a compaction shows no progress");
-    assert_eq!(limit_s(), PATIENCE);
+    assert_eq!(throttle.stall_progress(), Some(0), "compacting only tombstones shows no progress");
+    assert_eq!(limit_s(), STALL_TIMEOUT_S);
 }

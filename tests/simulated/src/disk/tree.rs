@@ -1,14 +1,11 @@
-//! The names of a simulated disk: the tree that processes see, the one on the medium, and the
-//! changes between them that no sync has made durable. Knows nothing of bytes, processes or
-//! planned faults.
+//! The directory tree of a simulated disk: the visible tree, the durable tree, and the unsynced changes between them.
 //!
 //! Invariants:
-//! - a change (create, rename, remove) is on the medium whole or not at all;
-//! - changes of one name keep their order, changes of different names survive a crash
-//!   independently;
-//! - a rename from one folder to another is ordered with everything, as in a journal: else a crash
-//!   could leave a file in neither of them, which no file system does;
-//! - a sync of a folder covers the names in it, not the name *of* it.
+//! - Each change (create, rename, remove) is atomic.
+//! - Changes to one name keep their order. Changes to different names survive a crash independently.
+//! - A rename across directories is ordered with all other changes, as in a journaling file system. Otherwise a crash
+//!   could leave the file in neither directory, which no real file system does.
+//! - Syncing a directory persists its entries, but not its own entry in its parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,27 +17,27 @@ use parking_lot::Mutex;
 use super::content::Content;
 use annulus_runtime::Random;
 
-/// Numbers of folders are never used again.
-pub(super) type Folder = u64;
+/// Directory ids are never reused.
+pub(super) type Dir = u64;
 
-const ROOT: Folder = 0;
+const ROOT: Dir = 0;
 
-/// A name in a folder.
-pub(super) type Slot = (Folder, String);
+/// A directory and a name within it.
+pub(super) type Slot = (Dir, String);
 
 type Names = BTreeMap<Slot, Node>;
 
 #[derive(Clone)]
 pub(super) enum Node {
     File(Arc<Mutex<Content>>),
-    Folder(Folder),
+    Dir(Dir),
 }
 
-/// One step from the tree on the medium to the visible one.
+/// An unsynced change to the tree.
 pub(super) struct Change {
     removed: Option<Slot>,
     added: Option<(Slot, Node)>,
-    /// A sync failed since: later syncs prove nothing for it.
+    /// A sync failed after this change, so later syncs skip it.
     doubtful: bool,
 }
 
@@ -57,21 +54,21 @@ impl Change {
         self.removed.iter().chain(self.added.iter().map(|(slot, _)| slot))
     }
 
-    fn touches(&self, folder: Folder) -> bool {
-        self.slots().any(|(holder, _)| *holder == folder)
+    fn touches(&self, dir_id: Dir) -> bool {
+        self.slots().any(|(holder, _)| *holder == dir_id)
     }
 
-    fn crosses_folders(&self) -> bool {
+    fn crosses_dirs(&self) -> bool {
         match (&self.removed, &self.added) {
             (Some((from, _)), Some(((to, _), _))) => from != to,
             _ => false,
         }
     }
 
-    /// Whether this change cannot be on the medium without that `earlier` one.
+    /// Whether this change can be durable only if `earlier` is.
     fn needs(&self, earlier: &Self) -> bool {
-        self.crosses_folders()
-            || earlier.crosses_folders()
+        self.crosses_dirs()
+            || earlier.crosses_dirs()
             || self.slots().any(|slot| earlier.slots().any(|other| other == slot))
     }
 
@@ -90,7 +87,7 @@ pub(super) struct Tree {
     durable: Names,
     /// Oldest first.
     pending: Vec<Change>,
-    next_folder: Folder,
+    next_dir: Dir,
 }
 
 impl Tree {
@@ -99,7 +96,7 @@ impl Tree {
             visible: Names::new(),
             durable: Names::new(),
             pending: Vec::new(),
-            next_folder: ROOT + 1,
+            next_dir: ROOT + 1,
         }
     }
 
@@ -107,42 +104,42 @@ impl Tree {
         self.walk(&parts(path)?)
     }
 
-    pub(super) fn find_folder(&self, path: &Path) -> io::Result<Folder> {
+    pub(super) fn find_dir(&self, path: &Path) -> io::Result<Dir> {
         match self.find(path)? {
-            Node::Folder(folder) => Ok(folder),
+            Node::Dir(dir_id) => Ok(dir_id),
             Node::File(_) => Err(io::ErrorKind::NotADirectory.into()),
         }
     }
 
-    /// Where the name that ends `path` is, or would be.
+    /// Resolves `path` to its parent directory and final name, which need not exist.
     pub(super) fn slot(&self, path: &Path) -> io::Result<Slot> {
         let mut names = parts(path)?;
         let Some(name) = names.pop() else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         match self.walk(&names)? {
-            Node::Folder(folder) => Ok((folder, name.to_owned())),
+            Node::Dir(dir_id) => Ok((dir_id, name.to_owned())),
             Node::File(_) => Err(io::ErrorKind::NotADirectory.into()),
         }
     }
 
-    /// The changes that create the missing folders of `path`, the outermost first.
-    pub(super) fn missing_folders(&mut self, path: &Path) -> io::Result<Vec<Change>> {
+    /// The changes that create the missing directories of `path`, outermost first.
+    pub(super) fn missing_dirs(&mut self, path: &Path) -> io::Result<Vec<Change>> {
         let mut changes = Vec::new();
-        let mut folder = ROOT;
+        let mut dir_id = ROOT;
         let names = parts(path)?;
         for (position, name) in names.iter().enumerate() {
-            let slot = (folder, (*name).to_owned());
-            folder = match self.visible.get(&slot) {
-                Some(Node::Folder(existing)) => *existing,
+            let slot = (dir_id, (*name).to_owned());
+            dir_id = match self.visible.get(&slot) {
+                Some(Node::Dir(existing)) => *existing,
                 Some(Node::File(_)) if position + 1 == names.len() => {
                     return Err(io::ErrorKind::AlreadyExists.into());
                 }
                 Some(Node::File(_)) => return Err(io::ErrorKind::NotADirectory.into()),
                 None => {
-                    let made = self.next_folder;
-                    self.next_folder += 1;
-                    changes.push(Change::link(slot, Node::Folder(made)));
+                    let made = self.next_dir;
+                    self.next_dir += 1;
+                    changes.push(Change::link(slot, Node::Dir(made)));
                     made
                 }
             };
@@ -150,7 +147,7 @@ impl Tree {
         Ok(changes)
     }
 
-    /// The change that moves `from` to `to`; none when they are the same name.
+    /// The change that renames `from` to `to`, or `None` if they are the same.
     pub(super) fn renaming(&self, from: &Path, to: &Path) -> io::Result<Option<Change>> {
         let node = self.find(from)?;
         let (from, to) = (self.slot(from)?, self.slot(to)?);
@@ -158,12 +155,12 @@ impl Tree {
             return Ok(None);
         }
         let refusal = match (&node, self.visible.get(&to)) {
-            (Node::Folder(moved), _) if self.below(*moved).contains(&to.0) => {
+            (Node::Dir(moved), _) if self.below(*moved).contains(&to.0) => {
                 Some(io::ErrorKind::InvalidInput)
             }
-            (Node::File(_), Some(Node::Folder(_))) => Some(io::ErrorKind::IsADirectory),
-            (Node::Folder(_), Some(Node::File(_))) => Some(io::ErrorKind::NotADirectory),
-            (Node::Folder(_), Some(Node::Folder(target))) if !self.list(*target).is_empty() => {
+            (Node::File(_), Some(Node::Dir(_))) => Some(io::ErrorKind::IsADirectory),
+            (Node::Dir(_), Some(Node::File(_))) => Some(io::ErrorKind::NotADirectory),
+            (Node::Dir(_), Some(Node::Dir(target))) if !self.list(*target).is_empty() => {
                 Some(io::ErrorKind::DirectoryNotEmpty)
             }
             _ => None,
@@ -176,12 +173,12 @@ impl Tree {
         }
     }
 
-    /// The changes that remove a folder and all that it holds, the innermost first.
+    /// The changes that remove a directory recursively, innermost first.
     pub(super) fn removing(&self, path: &Path) -> io::Result<Vec<Change>> {
-        let folder = self.find_folder(path)?;
+        let dir_id = self.find_dir(path)?;
         let outermost = self.slot(path)?;
         let mut changes = Vec::new();
-        for inner in self.below(folder).into_iter().rev() {
+        for inner in self.below(dir_id).into_iter().rev() {
             for name in self.list(inner) {
                 changes.push(Change::unlink((inner, name)));
             }
@@ -195,22 +192,22 @@ impl Tree {
         self.pending.push(change);
     }
 
-    pub(super) fn list(&self, folder: Folder) -> Vec<String> {
-        entries(&self.visible, folder).map(|((_, name), _)| name.clone()).collect()
+    pub(super) fn list(&self, dir_id: Dir) -> Vec<String> {
+        entries(&self.visible, dir_id).map(|((_, name), _)| name.clone()).collect()
     }
 
-    /// The visible files, in the order of their folders and names.
+    /// The visible files, ordered by directory id and name.
     pub(super) fn files(&self) -> impl Iterator<Item = &Arc<Mutex<Content>>> {
         self.visible.values().filter_map(|node| match node {
             Node::File(content) => Some(content),
-            Node::Folder(_) => None,
+            Node::Dir(_) => None,
         })
     }
 
-    /// Makes the names in a folder durable, and the earlier changes that they stand on.
-    pub(super) fn sync(&mut self, folder: Folder) {
+    /// Makes a directory's entries durable, along with the earlier changes that they depend on.
+    pub(super) fn sync(&mut self, dir_id: Dir) {
         let mut durable: Vec<bool> =
-            self.pending.iter().map(|change| change.touches(folder) && !change.doubtful).collect();
+            self.pending.iter().map(|change| change.touches(dir_id) && !change.doubtful).collect();
         for later in (0..durable.len()).rev() {
             if !durable[later] {
                 continue;
@@ -230,13 +227,12 @@ impl Tree {
         self.sweep();
     }
 
-    pub(super) fn fail_sync(&mut self, folder: Folder) {
-        for change in self.pending.iter_mut().filter(|change| change.touches(folder)) {
+    pub(super) fn fail_sync(&mut self, dir_id: Dir) {
+        for change in self.pending.iter_mut().filter(|change| change.touches(dir_id)) {
             change.doubtful = true;
         }
     }
 
-    /// Leaves what a power cut leaves.
     pub(super) fn crash(&mut self, random: &Random) {
         let odds = random.below(5);
         let mut lost: Vec<Change> = Vec::new();
@@ -253,12 +249,12 @@ impl Tree {
     }
 
     fn walk(&self, names: &[&str]) -> io::Result<Node> {
-        let mut node = Node::Folder(ROOT);
+        let mut node = Node::Dir(ROOT);
         for name in names {
-            let Node::Folder(folder) = node else {
+            let Node::Dir(dir_id) = node else {
                 return Err(io::ErrorKind::NotADirectory.into());
             };
-            let Some(child) = self.visible.get(&(folder, (*name).to_owned())) else {
+            let Some(child) = self.visible.get(&(dir_id, (*name).to_owned())) else {
                 return Err(io::ErrorKind::NotFound.into());
             };
             node = child.clone();
@@ -266,14 +262,14 @@ impl Tree {
         Ok(node)
     }
 
-    /// A folder and the visible folders below it; each follows the one that holds it.
-    fn below(&self, folder: Folder) -> Vec<Folder> {
-        let mut found = vec![folder];
+    /// A directory and its visible descendants, parents before children.
+    fn below(&self, dir_id: Dir) -> Vec<Dir> {
+        let mut found = vec![dir_id];
         let mut next = 0;
         while let Some(&holder) = found.get(next) {
             next += 1;
             for (_, node) in entries(&self.visible, holder) {
-                if let Node::Folder(inner) = node {
+                if let Node::Dir(inner) = node {
                     found.push(*inner);
                 }
             }
@@ -281,35 +277,35 @@ impl Tree {
         found
     }
 
-    /// Forgets what nothing leads to any more.
+    /// Drops unreachable directories and their entries.
     fn sweep(&mut self) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut open = vec![ROOT];
-        while let Some(folder) = open.pop() {
+        while let Some(dir_id) = open.pop() {
             let added = self.pending.iter().filter_map(|change| change.added.as_ref());
-            let nodes = entries(&self.visible, folder)
-                .chain(entries(&self.durable, folder))
+            let nodes = entries(&self.visible, dir_id)
+                .chain(entries(&self.durable, dir_id))
                 .map(|(_, node)| node)
-                .chain(added.filter(|(slot, _)| slot.0 == folder).map(|(_, node)| node));
+                .chain(added.filter(|(slot, _)| slot.0 == dir_id).map(|(_, node)| node));
             for node in nodes {
-                if let Node::Folder(inner) = node
+                if let Node::Dir(inner) = node
                     && reached.insert(*inner)
                 {
                     open.push(*inner);
                 }
             }
         }
-        self.visible.retain(|(folder, _), _| reached.contains(folder));
-        self.durable.retain(|(folder, _), _| reached.contains(folder));
-        self.pending.retain(|change| change.slots().any(|(folder, _)| reached.contains(folder)));
+        self.visible.retain(|(dir_id, _), _| reached.contains(dir_id));
+        self.durable.retain(|(dir_id, _), _| reached.contains(dir_id));
+        self.pending.retain(|change| change.slots().any(|(dir_id, _)| reached.contains(dir_id)));
     }
 }
 
-fn entries(names: &Names, folder: Folder) -> impl Iterator<Item = (&Slot, &Node)> {
-    names.range((folder, String::new())..).take_while(move |(slot, _)| slot.0 == folder)
+fn entries(names: &Names, dir_id: Dir) -> impl Iterator<Item = (&Slot, &Node)> {
+    names.range((dir_id, String::new())..).take_while(move |(slot, _)| slot.0 == dir_id)
 }
 
-/// The names along a path from the root. Relative paths start there too.
+/// Splits a path into its components. Relative paths are resolved from the root.
 fn parts(path: &Path) -> io::Result<Vec<&str>> {
     if path.as_os_str().is_empty() {
         return Err(io::ErrorKind::NotFound.into());
@@ -322,7 +318,7 @@ fn parts(path: &Path) -> io::Result<Vec<&str>> {
                 Some(name) => names.push(name),
                 None => return Err(io::ErrorKind::InvalidInput.into()),
             },
-            // Where these lead is for an operating system to say.
+            // `..` and Windows prefixes are not simulated.
             Component::ParentDir | Component::Prefix(_) => {
                 return Err(io::ErrorKind::InvalidInput.into());
             }

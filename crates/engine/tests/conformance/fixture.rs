@@ -1,4 +1,4 @@
-//! An engine in a folder of its own, and small helpers.
+//! A test fixture with an engine in a temporary directory, and small helpers.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -11,15 +11,15 @@ use annulus_engine::{
 use bytes::Bytes;
 use tempfile::TempDir;
 
-/// The engines and shapes under test.
+/// The engine configurations under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Variant {
     Memory,
     Fjall,
-    /// Flushes and compacts during a test, and has room for a few rows in memory.
+    /// Small enough to flush and compact during a test, with a row cache of only a few rows.
     FjallTiny,
     Sled,
-    /// Its views leave memory at once.
+    /// Views spill to disk almost immediately.
     SledSpilling,
 }
 
@@ -32,8 +32,8 @@ impl Variant {
         }
     }
 
-    pub fn open(self, folder: &Folder) -> Arc<dyn Engine> {
-        let dir = folder.engine();
+    pub fn open(self, test_dir: &TestDir) -> Arc<dyn Engine> {
+        let dir = test_dir.engine();
         let fjall = |options| FjallEngine::open(&dir, options).expect("fjall opens");
         let sled = |options| SledEngine::open(&dir, options).expect("sled opens");
         match self {
@@ -46,18 +46,18 @@ impl Variant {
             })),
             Self::Sled => Arc::new(sled(SledOptions::default())),
             Self::SledSpilling => {
-                Arc::new(sled(SledOptions { view_bytes_most: 200, ..SledOptions::default() }))
+                Arc::new(sled(SledOptions { max_view_bytes: 200, ..SledOptions::default() }))
             }
         }
     }
 }
 
-/// A folder that goes with the test, unless the test fails.
-pub struct Folder(TempDir);
+/// A temporary directory that is kept if the test fails.
+pub struct TestDir(TempDir);
 
-impl Folder {
+impl TestDir {
     pub fn new() -> Self {
-        Self(tempfile::tempdir().expect("a folder for the test"))
+        Self(tempfile::tempdir().expect("create temporary directory"))
     }
 
     pub fn engine(&self) -> PathBuf {
@@ -65,7 +65,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.disable_cleanup(true);
@@ -74,24 +74,24 @@ impl Drop for Folder {
     }
 }
 
-/// The engine is closed before its folder goes.
-pub struct Bench {
+/// Field order closes the engine before its directory is removed.
+pub struct Fixture {
     pub engine: Arc<dyn Engine>,
     pub variant: Variant,
-    pub folder: Folder,
+    pub test_dir: TestDir,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new(variant: Variant) -> Self {
-        let folder = Folder::new();
-        Self { engine: variant.open(&folder), variant, folder }
+        let test_dir = TestDir::new();
+        Self { engine: variant.open(&test_dir), variant, test_dir }
     }
 
-    /// Closes the engine, which no view may hold, and opens it again.
+    /// Closes and reopens the engine. No view may be open.
     pub fn reopened(self) -> Self {
-        let Self { engine, variant, folder } = self;
+        let Self { engine, variant, test_dir } = self;
         drop(engine);
-        Self { engine: variant.open(&folder), variant, folder }
+        Self { engine: variant.open(&test_dir), variant, test_dir }
     }
 }
 
@@ -99,7 +99,7 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// From the first key to the last that the tests use.
+/// A range that covers all keys used by the tests.
 pub fn everything() -> Range<Bytes> {
     Bytes::new()..Bytes::from_static(&[u8::MAX; 4])
 }
@@ -127,7 +127,7 @@ pub fn numbered(prefix: &str, count: usize) -> Vec<Row> {
     (0..count).map(|n| (bytes(&format!("{prefix}{n:05}")), bytes(&format!("value {n}")))).collect()
 }
 
-/// Reads a range in pages, as the trait says.
+/// Reads a whole range in pages, following the paging contract of `View::rows`.
 pub fn paged(
     range: Range<Bytes>,
     limit: usize,

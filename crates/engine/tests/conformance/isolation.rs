@@ -1,5 +1,4 @@
-//! R3 under fire: a writer keeps many keys equal, batch by batch, and no answer may mix two of
-//! them.
+//! R3 under concurrency: each batch sets all keys to the same value, and no read may mix two batches.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -7,7 +6,7 @@ use std::thread;
 use annulus_engine::Batch;
 use bytes::Bytes;
 
-use crate::bench::{Bench, Variant, bytes, everything, paged};
+use crate::fixture::{Fixture, Variant, bytes, everything, paged};
 
 const ROUNDS: u32 = 300;
 const KEYS: usize = 20;
@@ -19,7 +18,7 @@ fn value(round: u32) -> Bytes {
     value.into()
 }
 
-/// The round that all values are of.
+/// Asserts that all values are from the same round, and returns that round.
 fn round_of(values: &[Bytes]) -> u32 {
     assert_eq!(values.len(), KEYS);
     let rounds: Vec<u32> = values
@@ -29,15 +28,15 @@ fn round_of(values: &[Bytes]) -> u32 {
             u32::from_be_bytes(head)
         })
         .collect();
-    assert!(rounds.iter().all(|round| *round == rounds[0]), "one answer of rounds {rounds:?}");
+    assert!(rounds.iter().all(|round| *round == rounds[0]), "one read mixes rounds {rounds:?}");
     rounds[0]
 }
 
-pub fn answers_are_of_one_moment(variant: Variant) {
-    let bench = Bench::new(variant);
-    let engine = &*bench.engine;
+pub fn reads_never_mix_batches(variant: Variant) {
+    let fixture = Fixture::new(variant);
+    let engine = &*fixture.engine;
     let keys: Vec<Bytes> = (0..KEYS).map(|n| bytes(&format!("key/{n:02}"))).collect();
-    let asked: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let requested: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let write = |round: u32| {
         let mut batch = Batch::default();
         for key in &keys {
@@ -47,14 +46,14 @@ pub fn answers_are_of_one_moment(variant: Variant) {
     };
     write(0);
 
-    let is_over = AtomicBool::new(false);
+    let is_stopped = AtomicBool::new(false);
     thread::scope(|scope| {
         let writer = scope.spawn(|| (1..=ROUNDS).for_each(&write));
-        // Nothing else between its reads: what one of them leaves in memory the next one finds.
+        // This thread only calls `get`, so that each read sees the rows that the previous one cached.
         scope.spawn(|| {
             let mut seen = 0;
-            while seen < ROUNDS && !is_over.load(Ordering::Relaxed) {
-                let values = engine.get(&asked).expect("get");
+            while seen < ROUNDS && !is_stopped.load(Ordering::Relaxed) {
+                let values = engine.get(&requested).expect("get");
                 let got = round_of(&values.into_iter().flatten().collect::<Vec<_>>());
                 assert!(got >= seen, "round {got} after {seen}");
                 seen = got;
@@ -62,19 +61,19 @@ pub fn answers_are_of_one_moment(variant: Variant) {
         });
         let mut seen = 0;
         loop {
-            // Asked before the reads: if so, these are of the last round.
+            // Checked before the reads: if the writer has finished, they must see the last round.
             let finished = writer.is_finished();
 
-            let values = engine.get(&asked).expect("get");
+            let values = engine.get(&requested).expect("get");
             let values: Vec<Bytes> = values.into_iter().flatten().collect();
             let mut got = round_of(&values);
             assert!(got >= seen, "round {got} after {seen}");
 
-            if let Some(values) = engine.get_at_hand(&[], &asked, usize::MAX).expect("get") {
+            if let Some(values) = engine.get_at_hand(&[], &requested, usize::MAX).expect("get") {
                 let values: Vec<Bytes> = values.into_iter().flatten().collect();
-                let at_hand = round_of(&values);
-                assert!(at_hand >= got, "round {at_hand} after {got}");
-                got = at_hand;
+                let cached = round_of(&values);
+                assert!(cached >= got, "round {cached} after {got}");
+                got = cached;
             }
 
             let rows = engine.rows(everything(), usize::MAX).expect("rows");
@@ -89,8 +88,8 @@ pub fn answers_are_of_one_moment(variant: Variant) {
             let viewed = round_of(&values);
             assert!(viewed >= listed, "round {viewed} after {listed}");
             for key in &keys {
-                let value = view.get(key).expect("get").expect("a value");
-                assert_eq!(value, values[0], "a view has changed");
+                let value = view.get(key).expect("get").expect("key exists");
+                assert_eq!(value, values[0], "the view changed");
             }
 
             seen = viewed;
@@ -98,7 +97,7 @@ pub fn answers_are_of_one_moment(variant: Variant) {
                 break;
             }
         }
-        is_over.store(true, Ordering::Relaxed);
+        is_stopped.store(true, Ordering::Relaxed);
         assert_eq!(seen, ROUNDS);
     });
 }

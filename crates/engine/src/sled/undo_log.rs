@@ -1,12 +1,11 @@
-//! The former values that keep one view of a sled engine as it was when it was taken (E2).
+//! The undo log that keeps a view of a sled engine unchanged (E2).
 //!
-//! Owns the values of the keys that batches have changed since, first in memory, and from a limit
-//! on in a tree of the same database, under the number of the view. A key's first saved value
-//! stays: it is that of the view's moment. Does not know when a batch runs: the engine calls `keep`
-//! with its gate closed and the reading functions with its gate open.
+//! It stores the old values of keys changed since the view was taken: in memory up to a limit, then in a separate tree
+//! under the view's number. Only the first saved value of a key is kept. The engine provides the synchronisation: it
+//! calls `save` under its write lock and the read methods under its read lock.
 //!
-//! A failed `keep` leaves what was saved readable; the batch is then not applied. Values that
-//! remain in the tree when a view ends and cannot be removed go when the engine opens next.
+//! If `save` fails, saved values remain readable and the batch is not applied. Spilled values that cannot be removed
+//! when the view is dropped are cleared on the next open.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,10 +21,10 @@ use parking_lot::RwLock;
 use super::owned;
 use crate::Row;
 
-/// What a row in memory costs beside its bytes: two handles and its share of the map, rounded up.
+/// Memory overhead per row: two `Bytes` handles and the map entry, rounded up.
 const ROW_BYTES: usize = 96;
 
-/// First byte of a stored value: the key was absent, or its value follows.
+/// The first byte of a spilled value says whether the key was absent or a value follows.
 const ABSENT: u8 = 0;
 const PRESENT: u8 = 1;
 
@@ -50,31 +49,33 @@ impl ViewMemory {
     }
 }
 
-pub(super) struct Former {
-    /// Never used twice in one run of the engine.
+pub(super) struct UndoLog {
+    /// Unique while the engine is open.
     number: u64,
     range: Range<Bytes>,
     memory: Arc<ViewMemory>,
     overflow: Tree,
-    kept: RwLock<Kept>,
+    kept: RwLock<Saved>,
 }
 
-enum Kept {
-    /// `None`: the key was absent.
-    Memory { rows: BTreeMap<Bytes, Option<Bytes>>, bytes: usize },
-    /// All in the tree.
+enum Saved {
+    /// A value of `None` means that the key was absent.
+    Memory {
+        rows: BTreeMap<Bytes, Option<Bytes>>,
+        bytes: usize,
+    },
     Overflow,
 }
 
-impl Former {
-    /// For a view of `range`, which must be ordered.
+impl UndoLog {
+    /// Creates the undo log for a view of `range`, which must not be inverted.
     pub(super) fn new(
         number: u64,
         range: Range<Bytes>,
         memory: Arc<ViewMemory>,
         overflow: Tree,
     ) -> Self {
-        let kept = RwLock::new(Kept::Memory { rows: BTreeMap::new(), bytes: 0 });
+        let kept = RwLock::new(Saved::Memory { rows: BTreeMap::new(), bytes: 0 });
         Self { number, range, memory, overflow, kept }
     }
 
@@ -82,22 +83,21 @@ impl Former {
         &self.range
     }
 
-    /// Whether the value of `key` has not been saved yet.
     pub(super) fn lacks(&self, key: &[u8]) -> Result<bool> {
         match &*self.kept.read() {
-            Kept::Memory { rows, .. } => Ok(!rows.contains_key(key)),
-            Kept::Overflow => Ok(!self.overflow.contains_key(self.stored_key(key))?),
+            Saved::Memory { rows, .. } => Ok(!rows.contains_key(key)),
+            Saved::Overflow => Ok(!self.overflow.contains_key(self.stored_key(key))?),
         }
     }
 
-    /// Saves the value of a key that is lacking.
-    pub(super) fn keep(&self, key: &[u8], value: Option<Bytes>) -> Result<()> {
+    /// Saves the old value of a key that has not been saved yet.
+    pub(super) fn save(&self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         let mut kept = self.kept.write();
         match &mut *kept {
-            Kept::Memory { rows, bytes } => {
+            Saved::Memory { rows, bytes } => {
                 let added = ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
                 *bytes += added;
-                // A copy: the caller's key may be a piece of a whole frame, and would hold it.
+                // Copy the key, which may be a slice of a large frame and would pin it.
                 rows.insert(Bytes::copy_from_slice(key), value);
                 if self.memory.charge(added) {
                     return Ok(());
@@ -107,35 +107,35 @@ impl Former {
                 }
                 self.memory.release(*bytes);
             }
-            Kept::Overflow => return self.store(key, value.as_deref()),
+            Saved::Overflow => return self.store(key, value.as_deref()),
         }
-        *kept = Kept::Overflow;
+        *kept = Saved::Overflow;
         Ok(())
     }
 
-    /// The value that `key` had, if it was saved; `Some(None)` says that it was absent.
+    /// Returns the saved value of `key`, if any. `Some(None)` means that the key was absent.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Option<Bytes>>> {
         match &*self.kept.read() {
-            Kept::Memory { rows, .. } => Ok(rows.get(key).cloned()),
-            Kept::Overflow => {
+            Saved::Memory { rows, .. } => Ok(rows.get(key).cloned()),
+            Saved::Overflow => {
                 let stored = self.overflow.get(self.stored_key(key))?;
                 Ok(stored.map(|stored| decode(&stored)))
             }
         }
     }
 
-    /// Up to `limit` rows of `range` (ordered, within the view's) as they were: those of `tree`,
-    /// with the saved ones in their place.
+    /// Returns up to `limit` rows of `range` as of the view: the rows of `tree`, overridden by the saved values.
+    /// `range` must be within the view's range and not inverted.
     pub(super) fn page(&self, tree: &Tree, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>> {
         let current = tree.range(range.clone()).map(|row| row.map(owned));
         match &*self.kept.read() {
-            Kept::Memory { rows, .. } => {
+            Saved::Memory { rows, .. } => {
                 let saved = rows.range::<Bytes, _>(range);
                 merge(current, saved.map(|(key, value)| Ok((key.clone(), value.clone()))), limit)
             }
-            Kept::Overflow => {
+            Saved::Overflow => {
                 let stored = self.stored_key(&range.start)..self.stored_key(&range.end);
-                let saved = self.overflow.range(stored).map(|row| row.map(former_row));
+                let saved = self.overflow.range(stored).map(|row| row.map(saved_row));
                 merge(current, saved, limit)
             }
         }
@@ -151,23 +151,23 @@ impl Former {
     }
 }
 
-impl Drop for Former {
+impl Drop for UndoLog {
     fn drop(&mut self) {
-        if let Kept::Memory { bytes, .. } = self.kept.get_mut() {
+        if let Saved::Memory { bytes, .. } = self.kept.get_mut() {
             self.memory.release(*bytes);
             return;
         }
         for key in self.overflow.scan_prefix(self.number.to_be_bytes()).keys() {
             if let Err(error) = key.and_then(|key| self.overflow.remove(key)) {
-                tracing::warn!(%error, "the overflow of an ended view could not be removed");
+                tracing::warn!(%error, "could not remove the spilled data of a dropped view");
                 return;
             }
         }
     }
 }
 
-/// A row of the overflow tree without the view's number.
-fn former_row(stored: (IVec, IVec)) -> (Bytes, Option<Bytes>) {
+/// Decodes a row of the overflow tree and strips the view's number.
+fn saved_row(stored: (IVec, IVec)) -> (Bytes, Option<Bytes>) {
     let (key, value) = owned(stored);
     (key.slice(size_of::<u64>()..), decode(&value))
 }
@@ -186,8 +186,7 @@ fn decode(stored: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Both in key order; a saved row takes the place of the current one, and hides it if it says that
-/// the key was absent.
+/// Merges two inputs in key order. A saved row overrides the current row, and a saved absence hides it.
 fn merge(
     mut current: impl Iterator<Item = Result<Row>>,
     mut saved: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>>,
@@ -251,10 +250,15 @@ mod tests {
         let database = ::sled::open(dir.path()).unwrap();
         let memory = Arc::new(ViewMemory::new(1_000));
         let views = [0, 1].map(|number| {
-            Former::new(number, bytes("a")..bytes("z"), Arc::clone(&memory), Tree::clone(&database))
+            UndoLog::new(
+                number,
+                bytes("a")..bytes("z"),
+                Arc::clone(&memory),
+                Tree::clone(&database),
+            )
         });
         for view in &views {
-            view.keep(b"k", Some(vec![0; 600].into())).unwrap();
+            view.save(b"k", Some(vec![0; 600].into())).unwrap();
         }
         assert_eq!(database.len(), 1, "the second view spills");
         drop(views);
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_and_empty_are_told_apart() {
+    fn encoding_distinguishes_absent_from_empty() {
         assert_eq!(decode(&encode(None)), None);
         assert_eq!(decode(&encode(Some(b""))), Some(Bytes::new()));
         assert_eq!(decode(&encode(Some(b"v"))), Some(bytes("v")));

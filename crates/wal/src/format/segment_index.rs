@@ -1,6 +1,6 @@
-//! Outlines: the batches of a full segment without their payloads, so that a start need not read them.
+//! Segment indexes: the batches of a full segment without their payloads, so that recovery can skip the segment.
 //!
-//! An outline is a cache. It is never synced, and the segment is read in its place when it is missing or wrong.
+//! A segment index is only a cache. It is never synced, and the segment is read instead if it is missing or invalid.
 //!
 //! ```text
 //!  version u8 = 1
@@ -8,43 +8,42 @@
 //!                    seals: count u32, then each as in a manifest
 //!                    records: count u32, then each: bytes of the whole record u32, group u64, replica u64, kind u8,
 //!                    body without payload
-//!  crc* of all before u32
+//!  crc* of all preceding bytes u32
 //! ```
 //!
-//! Invariant (L2): an outline decodes only under its segment's number and salt, and only if its batches fill the
-//! segment up to exactly the batch that the seal names.
+//! Invariant (L2): an index decodes only under its segment's number and salt, and only if its batches are contiguous
+//! and end with the batch that the seal identifies.
 
 use bytes::BufMut;
 
-use super::batch::{Batch, Encoded, End, HEAD_BYTES, Head, Manifest, Placed, Seal};
+use super::batch::{Batch, Encoded, End, HEAD_BYTES, Head, LocatedRecord, Manifest, Seal};
 use super::record::{Change, Record, put_stream, take_stream};
-use super::{Cursor, HEADER_BYTES, Header, Place};
+use super::{Cursor, HEADER_BYTES, Header, Location};
 
 const VERSION: u8 = 1;
 
-/// The name of the file with a segment's outline.
 pub(crate) fn file_name(number: u64) -> String {
     format!("{number:020}.outline")
 }
 
-/// The segment's number in such a name; `None` for other files.
+/// Parses the segment number from an index's file name. Returns `None` for other files.
 pub(crate) fn parse_file_name(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".outline")?.parse().ok()?;
     (file_name(number) == name).then_some(number)
 }
 
-/// The outline of the segment that is being written.
+/// Builds the index of the active segment.
 #[derive(Debug)]
-pub(crate) struct Outline(Vec<u8>);
+pub(crate) struct SegmentIndex(Vec<u8>);
 
-impl Default for Outline {
+impl Default for SegmentIndex {
     fn default() -> Self {
         Self(vec![VERSION])
     }
 }
 
-impl Outline {
-    /// Adds the next batch, with the seals and records that it was made of.
+impl SegmentIndex {
+    /// Appends a batch, given the seals and records that it was encoded from.
     pub(crate) fn push<'a>(
         &mut self,
         batch: &Encoded,
@@ -54,15 +53,15 @@ impl Outline {
         let out = &mut self.0;
         out.extend_from_slice(&batch.bytes[..HEAD_BYTES as usize]);
         Seal::put_all(out, seals);
-        out.put_u32_le(batch.places.len() as u32);
-        for (record, place) in records.zip(&batch.places) {
-            out.put_u32_le(place.len);
+        out.put_u32_le(batch.locations.len() as u32);
+        for (record, location) in records.zip(&batch.locations) {
+            out.put_u32_le(location.len);
             put_stream(out, record.stream);
             record.change.encode(out);
         }
     }
 
-    /// The bytes of its file.
+    /// Appends the checksum and returns the file contents.
     pub(crate) fn finish(mut self, header: &Header) -> Vec<u8> {
         let crc = header.salt.crc(&self.0);
         self.0.put_u32_le(crc);
@@ -70,7 +69,7 @@ impl Outline {
     }
 }
 
-/// The batches of a sealed segment. Their manifests hold seals only.
+/// Decodes the batches of a sealed segment from its index. Their manifests contain only seals.
 pub(crate) fn decode(header: &Header, seal: &Seal, bytes: &[u8]) -> Option<Vec<Batch>> {
     let (body, crc) = bytes.split_last_chunk()?;
     let mut cursor = Cursor(body);
@@ -92,10 +91,14 @@ fn take_batch(header: &Header, cursor: &mut Cursor<'_>) -> Option<Batch> {
     let manifest = Manifest { seals: Seal::take_all(cursor)?, items: Vec::new() };
     let (mut records, mut at) = (Vec::new(), head.records_at());
     for _ in 0..cursor.u32()? {
-        let place = Place { segment: header.number, at, len: cursor.u32()? };
+        let location = Location { segment: header.number, at, len: cursor.u32()? };
         let stream = take_stream(cursor)?;
-        records.push(Placed { stream, change: Change::decode(cursor.u8()?, cursor)?, place });
-        at += u64::from(place.len);
+        records.push(LocatedRecord {
+            stream,
+            change: Change::decode(cursor.u8()?, cursor)?,
+            location,
+        });
+        at += u64::from(location.len);
     }
     Some(Batch { head, checksum: u32::from_le_bytes(*first.last_chunk()?), manifest, records })
 }

@@ -1,7 +1,7 @@
-//! When the writer writes, who waits for it, and what becomes of its failure.
+//! Schedules the writer thread, tracks its progress for waiting callers, and records its failure.
 //!
-//! Generations are counted from 1, as the buffer does. No lock of the engine is taken while this one is held, and
-//! nobody waits here while he holds another.
+//! Generations are numbered from 1, as in the write buffer. No other engine lock is taken while this module's lock is
+//! held, and callers must not hold another lock while they wait here.
 
 use std::time::Duration;
 
@@ -10,43 +10,40 @@ use parking_lot::{Condvar, Mutex};
 use crate::EngineError;
 use crate::common::APPLY;
 
-/// Changes wait so long for others before they are written.
-const GATHERING: Duration = Duration::from_millis(20);
-/// Without anything to write the writer looks around after this time.
-const IDLE: Duration = Duration::from_secs(5);
+/// How long changes accumulate before they are written.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whoever wants to know that the engine has failed.
-pub(super) type Tell = Box<dyn FnOnce(&str) + Send>;
+pub(super) type FailureCallback = Box<dyn FnOnce(&str) + Send>;
 
 #[derive(Default)]
 struct State {
     has_work: bool,
-    /// Somebody waits, or there is enough for a batch.
+    /// A caller is waiting, or the buffer holds enough for a batch.
     is_urgent: bool,
     is_closed: bool,
-    /// The writer has ended.
-    has_ended: bool,
-    /// What the writer does now: a number that grows; `None` while it waits.
-    busy_with: Option<u64>,
-    turns: u64,
+    has_exited: bool,
+    /// The number of the writer's current iteration, or `None` while it is waiting for work.
+    current_iteration: Option<u64>,
+    iterations: u64,
     /// The last generation that is in the tree.
     written: u64,
     failed: Option<String>,
-    tell: Option<Tell>,
+    callback: Option<FailureCallback>,
 }
 
-/// See the module.
+/// State shared between the writer thread and the threads that wake it or wait for it.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct WriterControl {
     state: Mutex<State>,
-    /// For the writer.
+    /// Wakes the writer.
     work: Condvar,
-    /// For whoever waits for the writer.
+    /// Wakes threads that wait for the writer.
     progress: Condvar,
 }
 
-impl Pace {
-    /// Something is to be written; at once if it is urgent.
+impl WriterControl {
+    /// Signals that there are changes to write. Urgent changes skip the batching delay.
     pub(super) fn wake(&self, is_urgent: bool) {
         let mut state = self.state.lock();
         state.has_work = true;
@@ -55,12 +52,12 @@ impl Pace {
         self.work.notify_one();
     }
 
-    /// Waits for something to write, or for a moment to look around; `false`: there will be nothing more.
+    /// Waits for changes or for the idle interval. Returns false once the engine is closed and no work remains.
     pub(super) fn wait_for_work(&self) -> bool {
         let mut state = self.state.lock();
-        state.busy_with = None;
+        state.current_iteration = None;
         while !state.has_work && !state.is_closed {
-            if self.work.wait_for(&mut state, IDLE).timed_out() {
+            if self.work.wait_for(&mut state, IDLE_INTERVAL).timed_out() {
                 break;
             }
         }
@@ -68,34 +65,31 @@ impl Pace {
             return false;
         }
         while state.has_work && !state.is_urgent && !state.is_closed {
-            if self.work.wait_for(&mut state, GATHERING).timed_out() {
+            if self.work.wait_for(&mut state, BATCH_DELAY).timed_out() {
                 break;
             }
         }
         (state.has_work, state.is_urgent) = (false, false);
-        state.turns += 1;
-        state.busy_with = Some(state.turns);
+        state.iterations += 1;
+        state.current_iteration = Some(state.iterations);
         true
     }
 
-    /// The generation is in the tree.
     pub(super) fn written(&self, generation: u64) {
         self.state.lock().written = generation;
         self.progress.notify_all();
     }
 
-    /// The last generation that is in the tree.
     pub(super) fn last_written(&self) -> u64 {
         self.state.lock().written
     }
 
-    /// Waits until a generation is in the tree.
     pub(super) fn wait_written(&self, generation: u64) -> Result<(), EngineError> {
         let mut state = self.state.lock();
         while state.written < generation {
             state.check()?;
-            if state.has_ended {
-                return Err(EngineError::failed(APPLY, "it is closed"));
+            if state.has_exited {
+                return Err(EngineError::failed(APPLY, "the engine is closed"));
             }
             (state.has_work, state.is_urgent) = (true, true);
             self.work.notify_one();
@@ -104,44 +98,44 @@ impl Pace {
         Ok(())
     }
 
-    /// Whether batches are still taken.
+    /// Returns an error if the engine has failed.
     pub(super) fn check(&self) -> Result<(), EngineError> {
         self.state.lock().check()
     }
 
-    /// Nothing is written any more. The first reason counts.
+    /// Fails the engine permanently. Only the first reason is kept.
     pub(super) fn fail(&self, reason: &str) {
         let mut state = self.state.lock();
         if state.failed.is_some() {
             return;
         }
         state.failed = Some(reason.to_owned());
-        let tell = state.tell.take();
+        let callback = state.callback.take();
         drop(state);
         self.progress.notify_all();
-        if let Some(tell) = tell {
-            tell(reason);
+        if let Some(callback) = callback {
+            callback(reason);
         }
     }
 
-    /// Tells of a failure, also of one that has been.
-    pub(super) fn on_failure(&self, tell: Tell) {
+    /// Registers the failure callback, or calls it immediately if the engine has already failed.
+    pub(super) fn on_failure(&self, callback: FailureCallback) {
         let mut state = self.state.lock();
         match state.failed.clone() {
-            None => state.tell = Some(tell),
+            None => state.callback = Some(callback),
             Some(reason) => {
                 drop(state);
-                tell(&reason);
+                callback(&reason);
             }
         }
     }
 
-    /// What the writer is busy with, after `pause`; `None`: no need to look again.
-    pub(super) fn look(&self, pause: Duration) -> Option<Option<u64>> {
+    /// Returns the writer's current iteration after `pause`, or `None` once the engine has stopped.
+    pub(super) fn poll_iteration(&self, pause: Duration) -> Option<Option<u64>> {
         let mut state = self.state.lock();
-        while !state.is_over() {
+        while !state.is_stopped() {
             if self.progress.wait_for(&mut state, pause).timed_out() {
-                return (!state.is_over()).then_some(state.busy_with);
+                return (!state.is_stopped()).then_some(state.current_iteration);
             }
         }
         None
@@ -150,28 +144,28 @@ impl Pace {
     /// Sleeps for `pause`. Returns false as soon as the engine closes or fails.
     pub(super) fn sleep(&self, pause: Duration) -> bool {
         let mut state = self.state.lock();
-        self.progress.wait_while_for(&mut state, |state| !state.is_over(), pause);
-        !state.is_over()
+        self.progress.wait_while_for(&mut state, |state| !state.is_stopped(), pause);
+        !state.is_stopped()
     }
 
     /// Whether the engine is closing or has failed.
-    pub(super) fn is_over(&self) -> bool {
-        self.state.lock().is_over()
+    pub(super) fn is_stopped(&self) -> bool {
+        self.state.lock().is_stopped()
     }
 
     pub(super) fn end(&self) {
-        self.state.lock().has_ended = true;
+        self.state.lock().has_exited = true;
         self.progress.notify_all();
     }
 
-    /// Has everything written and the writer end; whether it did, within `limit`.
+    /// Asks the writer to write everything and exit. Returns whether it did so successfully within `limit`.
     pub(super) fn close(&self, limit: Duration) -> bool {
         let mut state = self.state.lock();
         (state.has_work, state.is_closed) = (true, true);
         self.work.notify_one();
         self.progress.notify_all();
-        self.progress.wait_while_for(&mut state, |state| !state.has_ended, limit);
-        state.has_ended && state.failed.is_none()
+        self.progress.wait_while_for(&mut state, |state| !state.has_exited, limit);
+        state.has_exited && state.failed.is_none()
     }
 }
 
@@ -183,7 +177,7 @@ impl State {
         }
     }
 
-    fn is_over(&self) -> bool {
-        self.is_closed || self.has_ended || self.failed.is_some()
+    fn is_stopped(&self) -> bool {
+        self.is_closed || self.has_exited || self.failed.is_some()
     }
 }

@@ -1,30 +1,30 @@
-//! Rot: each sector in turn, and the cases that the rules name.
+//! Corruption of each sector in turn, and the specific cases in the safety rules.
 
 use std::path::Path;
 
 use super::disk::{SECTOR, TestDisk};
 use super::model::{
-    DIR, Model, ModelLog, Op, dice, entry, id, ignored, observe, observe_log, open, open_with,
-    options, play, story, stream, vote,
+    DIR, Model, ModelLog, Op, entry, id, ignored, observe, observe_log, open, open_with, options,
+    play, random_script, scenario, stream, vote,
 };
 use crate::format::{BLOCK, HEADER_BYTES, file_name};
 use crate::weaken::{Weaken, Weakened};
 use crate::{StreamId, Wal, WalError};
 
-/// Every stream is as it was, or damaged and unusable, or a tombstone; and no other is there.
-fn as_it_was_or_damaged(wal: &Wal, model: &Model) -> Result<(), String> {
+/// Checks that every replica either matches the model or is reported as corrupt, and that no unexpected replica exists.
+fn intact_or_reported(wal: &Wal, model: &Model) -> Result<(), String> {
     for (stream, expected) in &model.logs {
         match observe_log(wal, *stream) {
             Ok(found) if found == *expected && wal.damage(*stream).is_none() => {}
             Err(WalError::Damaged { .. }) if wal.damage(*stream).is_some() => {}
-            // Its very birth is unreadable.
+            // The replica's create record is unreadable.
             Err(WalError::Unknown) if wal.damage(*stream).is_some() => {}
             found => return Err(format!("{stream}: {found:#?} instead of {expected:#?}")),
         }
     }
     for stream in &model.tombstones {
         if !wal.tombstones().contains(stream) && wal.damage(*stream).is_none() {
-            return Err(format!("{stream} lives again"));
+            return Err(format!("destroyed replica {stream} lost its tombstone"));
         }
     }
     let strange = |stream: &StreamId| {
@@ -33,31 +33,31 @@ fn as_it_was_or_damaged(wal: &Wal, model: &Model) -> Result<(), String> {
             && wal.damage(*stream).is_none()
     };
     match wal.streams().into_iter().find(strange) {
-        Some(stream) => Err(format!("{stream} was never there")),
+        Some(stream) => Err(format!("{stream} was never created")),
         None => Ok(()),
     }
 }
 
-/// Spoils one sector after the other, and opens what is left, twice: damage must not be forgotten.
+/// Corrupts each selected sector in turn and opens the log twice, to check that detected corruption is remembered.
 fn survives(
     disk: &TestDisk,
     model: &Model,
     weakened: Weakened,
     which: impl Fn(&str, usize) -> bool,
-    spoil: impl Fn(&mut [u8]),
+    corrupt: impl Fn(&mut [u8]),
 ) -> Result<(), String> {
     for file in disk.files() {
         for sector in 0..disk.bytes(&file).len() / SECTOR {
             if !which(&file, sector) {
                 continue;
             }
-            let spoiled = disk.after_kill();
-            spoiled.spoil(&file, |bytes| spoil(&mut bytes[sector * SECTOR..][..SECTOR]));
+            let corrupted = disk.after_kill();
+            corrupted.corrupt(&file, |bytes| corrupt(&mut bytes[sector * SECTOR..][..SECTOR]));
             let mut damaged = Vec::new();
             for opening in 0..2 {
-                let (wal, _writer) = open_with(&spoiled, &options(), weakened)
+                let (wal, _writer) = open_with(&corrupted, &options(), weakened)
                     .map_err(|error| format!("{file}, sector {sector}: {error}"))?;
-                as_it_was_or_damaged(&wal, model)
+                intact_or_reported(&wal, model)
                     .map_err(|error| format!("{file}, sector {sector}: {error}"))?;
                 let found: Vec<StreamId> =
                     wal.streams().into_iter().filter(|s| wal.damage(*s).is_some()).collect();
@@ -71,14 +71,14 @@ fn survives(
     Ok(())
 }
 
-/// Flips one bit of each sector, at this byte of it.
+/// Flips one bit in byte `at` of each sector in turn.
 fn survives_flips(script: &[Op], at: usize, weakened: Weakened) -> Result<(), String> {
     let disk = TestDisk::default();
     let run = play(&disk, script, weakened);
     survives(&disk, run.last(), weakened, |_, _| true, |sector| sector[at] ^= 0x10)
 }
 
-/// Zeros in sectors that a durable mark covers: what a disk that lost a write looks like.
+/// Zeroes sectors below a durable mark, as if the disk had lost a write.
 fn survives_zeros(script: &[Op], weakened: Weakened) -> Result<(), String> {
     let before = TestDisk::default();
     play(&before, &script[..script.len() - 1], weakened);
@@ -93,42 +93,42 @@ fn survives_zeros(script: &[Op], weakened: Weakened) -> Result<(), String> {
 }
 
 #[test]
-fn no_flipped_bit_goes_unnoticed() {
-    // The last one is in the tag.
+fn every_bit_flip_is_detected() {
+    // The last offset is in the sector's tag.
     for at in [7, 300, SECTOR - 2] {
-        assert_eq!(survives_flips(&story(), at, Weakened::default()), Ok(()), "byte {at}");
+        assert_eq!(survives_flips(&scenario(), at, Weakened::default()), Ok(()), "byte {at}");
     }
-    assert_eq!(survives_flips(&dice(11, 45), 300, Weakened::default()), Ok(()));
+    assert_eq!(survives_flips(&random_script(11, 45), 300, Weakened::default()), Ok(()));
 }
 
 #[test]
-fn no_lost_sector_below_the_durable_mark_goes_unnoticed() {
-    assert_eq!(survives_zeros(&story(), Weakened::default()), Ok(()));
+fn every_lost_sector_below_durable_mark_is_detected() {
+    assert_eq!(survives_zeros(&scenario(), Weakened::default()), Ok(()));
 }
 
 #[test]
-fn cutting_any_bad_batch_is_caught() {
-    assert!(survives_flips(&story(), 7, Weakened::by(Weaken::CutAnyBadBatch)).is_err());
+fn treating_every_bad_batch_as_torn_is_caught() {
+    assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::DiscardAnyBadBatch)).is_err());
 }
 
 #[test]
-fn cutting_without_proof_is_caught() {
-    assert!(survives_flips(&story(), 7, Weakened::by(Weaken::CutWithoutProof)).is_err());
+fn assuming_torn_without_unwritten_sector_is_caught() {
+    assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::DiscardWithoutProof)).is_err());
 }
 
 #[test]
 fn one_salt_for_all_segments_is_caught() {
-    assert!(survives_flips(&story(), 7, Weakened::by(Weaken::OneSalt)).is_err());
+    assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::OneSalt)).is_err());
 }
 
 #[test]
 fn ignoring_durable_marks_is_caught() {
-    assert!(survives_zeros(&story(), Weakened::by(Weaken::IgnoreMarks)).is_err());
+    assert!(survives_zeros(&scenario(), Weakened::by(Weaken::IgnoreMarks)).is_err());
 }
 
-/// One batch with a large entry of replica 1 and a vote of replica 2; replica 3 is not in it. The
-/// entry rots.
-fn rot_beside_a_vote(weakened: Weakened) -> (Wal, TestDisk) {
+/// Writes one batch with a large entry of replica 1 and a vote of replica 2, then corrupts the entry. Replica 3 is not
+/// in the batch.
+fn corrupt_entry_beside_vote(weakened: Weakened) -> (Wal, TestDisk) {
     let disk = TestDisk::default();
     let (wal, mut writer) = open_with(&disk, &options(), weakened).unwrap();
     for number in 1..=3 {
@@ -140,38 +140,38 @@ fn rot_beside_a_vote(weakened: Weakened) -> (Wal, TestDisk) {
     wal.log(stream(2)).unwrap().save_vote(vote(2), ignored());
     writer.step().unwrap();
 
-    // The first batches of this run fill a block each; this one has three, the payload in between.
+    // The earlier batches take one block each. This one takes three, and the middle block holds only payload.
     let middle = (HEADER_BYTES + 3 * BLOCK + BLOCK / 2) as usize;
-    disk.spoil(&file_name(1), |bytes| bytes[middle] ^= 1);
+    disk.corrupt(&file_name(1), |bytes| bytes[middle] ^= 1);
     let (wal, _writer) = open_with(&disk, &options(), weakened).unwrap();
     (wal, disk)
 }
 
-fn finds_the_vote_beside_rot(weakened: Weakened) -> bool {
-    let (wal, _) = rot_beside_a_vote(weakened);
+fn vote_survives_corrupt_neighbour(weakened: Weakened) -> bool {
+    let (wal, _) = corrupt_entry_beside_vote(weakened);
     wal.log(stream(2)).is_ok_and(|log| log.state().vote == Some(vote(2)))
 }
 
 #[test]
-fn damage_concerns_exactly_the_named_and_votes_are_adopted() {
-    let (wal, disk) = rot_beside_a_vote(Weakened::default());
+fn corruption_affects_only_listed_replicas_and_keeps_votes() {
+    let (wal, disk) = corrupt_entry_beside_vote(Weakened::default());
     let damage = wal.damage(stream(1)).unwrap();
     assert_eq!((damage.file, damage.offset), (file_name(1), HEADER_BYTES + 2 * BLOCK));
     assert!(matches!(wal.log(stream(1)), Err(WalError::Damaged { .. })));
     assert_eq!(wal.damage(stream(2)), None);
     assert_eq!(wal.damage(stream(3)), None);
     assert_eq!(wal.log(stream(3)).unwrap().state().vote, Some(vote(1)));
-    assert!(finds_the_vote_beside_rot(Weakened::default()));
+    assert!(vote_survives_corrupt_neighbour(Weakened::default()));
 
-    // The damage is on record: it survives that the spoiled segment is healed by accident.
-    disk.spoil(&file_name(1), |bytes| {
+    // The corruption is recorded, so it persists even if the segment becomes readable again.
+    disk.corrupt(&file_name(1), |bytes| {
         bytes[(HEADER_BYTES + 3 * BLOCK + BLOCK / 2) as usize] ^= 1;
     });
     let (wal, mut writer) = open(&disk);
     assert!(wal.damage(stream(1)).is_some());
     assert_eq!(wal.log(stream(2)).unwrap().state().vote, Some(vote(2)));
 
-    // A damaged replica ends like any other.
+    // A corrupt replica can be destroyed like any other.
     wal.destroy(stream(1), ignored());
     writer.step().unwrap();
     let (wal, _writer) = open(&disk);
@@ -180,16 +180,16 @@ fn damage_concerns_exactly_the_named_and_votes_are_adopted() {
 
 #[test]
 fn ignoring_manifests_is_caught() {
-    assert!(!finds_the_vote_beside_rot(Weakened::by(Weaken::IgnoreManifests)));
+    assert!(!vote_survives_corrupt_neighbour(Weakened::by(Weaken::IgnoreManifests)));
 }
 
 #[test]
-fn without_a_readable_manifest_everybody_is_concerned_for_good() {
+fn unreadable_manifest_permanently_affects_all_replicas() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
-    // The first batch of the newest segment, both ends: the one with everybody's hard state.
+    let run = play(&disk, &scenario(), Weakened::default());
+    // Corrupt both ends of the newest segment's first batch, which holds the hard state of all replicas.
     let newest = disk.files().pop().unwrap();
-    disk.spoil(&newest, |bytes| {
+    disk.corrupt(&newest, |bytes| {
         bytes[HEADER_BYTES as usize + 20] ^= 1;
         bytes[(HEADER_BYTES + 3 * BLOCK) as usize - 20] ^= 1;
     });
@@ -198,7 +198,7 @@ fn without_a_readable_manifest_everybody_is_concerned_for_good() {
         for stream in run.last().logs.keys() {
             assert!(wal.damage(*stream).is_some(), "{stream}");
         }
-        // Also one that nobody remembers; but a new one is sound.
+        // Unknown replicas are affected too, but newly created ones are not.
         assert!(wal.damage(stream(77)).is_some());
     }
     let (wal, mut writer) = open(&disk);
@@ -211,64 +211,64 @@ fn without_a_readable_manifest_everybody_is_concerned_for_good() {
 }
 
 #[test]
-fn one_header_is_enough_none_is_damage() {
+fn one_header_copy_suffices_and_losing_both_is_corruption() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let newest = disk.files().pop().unwrap();
     for file in disk.files() {
         for copy in 0..2 {
-            let spoiled = disk.after_kill();
-            spoiled.spoil(&file, |bytes| bytes[copy * BLOCK as usize + 9] ^= 1);
-            let (wal, _writer) = open(&spoiled);
+            let corrupted = disk.after_kill();
+            corrupted.corrupt(&file, |bytes| bytes[copy * BLOCK as usize + 9] ^= 1);
+            let (wal, _writer) = open(&corrupted);
             assert_eq!(observe(&wal).as_ref(), Ok(run.last()), "{file}, copy {copy}");
         }
-        let spoiled = disk.after_kill();
-        spoiled.spoil(&file, |bytes| {
+        let corrupted = disk.after_kill();
+        corrupted.corrupt(&file, |bytes| {
             bytes[9] ^= 1;
             bytes[BLOCK as usize + 9] ^= 1;
         });
-        let (wal, _writer) = open(&spoiled);
-        assert_eq!(as_it_was_or_damaged(&wal, run.last()), Ok(()), "{file}");
+        let (wal, _writer) = open(&corrupted);
+        assert_eq!(intact_or_reported(&wal, run.last()), Ok(()), "{file}");
         let damaged = run.last().logs.keys().filter(|stream| wal.damage(**stream).is_some());
-        // A newer segment repeats all that the quiet replica has, but not the other's entries.
+        // The newer segment repeats the quiet replica's whole state, but not the busy replica's entries.
         assert_eq!(damaged.count(), if file == newest { 2 } else { 1 }, "{file}");
     }
 }
 
 #[test]
-fn an_older_segment_that_is_missing_or_empty_is_damage() {
+fn missing_or_zeroed_older_segment_is_corruption() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files();
     assert_eq!(files.len(), 2, "{files:?}");
-    // A header that is gone, of a segment that a seal names.
-    let spoiled = disk.after_kill();
-    spoiled.spoil(&files[0], |bytes| bytes.fill(0));
-    let (wal, _writer) = open(&spoiled);
-    assert_eq!(as_it_was_or_damaged(&wal, run.last()), Ok(()));
+    // Zero a segment that a seal refers to, including its header.
+    let corrupted = disk.after_kill();
+    corrupted.corrupt(&files[0], |bytes| bytes.fill(0));
+    let (wal, _writer) = open(&corrupted);
+    assert_eq!(intact_or_reported(&wal, run.last()), Ok(()));
     assert!(wal.damage(stream(2)).is_some());
 
-    // A file that is gone, between others.
-    let spoiled = disk.after_kill();
-    let (wal, mut writer) = open(&spoiled);
+    // Delete a segment in the middle of the log.
+    let corrupted = disk.after_kill();
+    let (wal, mut writer) = open(&corrupted);
     let busy = wal.log(stream(2)).unwrap();
     for index in 6..8 {
-        // Each fills a segment.
+        // Each entry fills a segment.
         busy.append(vec![entry(id(2, 7, index), 40_000)], ignored());
         writer.step().unwrap();
     }
     drop((wal, writer));
-    let files = spoiled.files();
+    let files = corrupted.files();
     let path = Path::new(DIR).join(&files[files.len() - 2]);
-    annulus_runtime::Disk::remove_file(&spoiled, &path).unwrap();
-    let (wal, _writer) = open(&spoiled);
+    annulus_runtime::Disk::remove_file(&corrupted, &path).unwrap();
+    let (wal, _writer) = open(&corrupted);
     assert!(run.last().logs.keys().all(|stream| wal.damage(*stream).is_some()));
 }
 
 #[test]
-fn files_that_were_never_segments_are_ignored() {
+fn uninitialised_and_unrelated_files_are_ignored() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let newest: u64 = disk.files().pop().unwrap().trim_end_matches(".wal").parse().unwrap();
     let path = |number| Path::new(DIR).join(file_name(number));
     disk.add_file(&path(newest + 1), &[0; 100]);
@@ -281,9 +281,9 @@ fn files_that_were_never_segments_are_ignored() {
 }
 
 #[test]
-fn a_header_that_was_there_is_not_unborn() {
+fn garbage_header_is_corruption() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let newest: u64 = disk.files().pop().unwrap().trim_end_matches(".wal").parse().unwrap();
     disk.add_file(&Path::new(DIR).join(file_name(newest + 1)), &[1; 64 << 10]);
     let (wal, _writer) = open(&disk);
@@ -291,10 +291,10 @@ fn a_header_that_was_there_is_not_unborn() {
 }
 
 #[test]
-fn a_damaged_segment_that_counts_no_more_is_kept_aside() {
+fn superseded_corrupt_segment_is_quarantined() {
     let disk = TestDisk::default();
     drop(open(&disk));
-    disk.spoil(&file_name(1), |bytes| bytes[HEADER_BYTES as usize + 30] ^= 1);
+    disk.corrupt(&file_name(1), |bytes| bytes[HEADER_BYTES as usize + 30] ^= 1);
     for newest in 2..5 {
         let (wal, _writer) = open(&disk);
         assert_eq!(wal.newest_segment(), newest);
@@ -303,11 +303,11 @@ fn a_damaged_segment_that_counts_no_more_is_kept_aside() {
 }
 
 #[test]
-fn replacements_born_after_damage_of_all_stay_sound() {
+fn replicas_created_after_node_wide_corruption_stay_healthy() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let newest = disk.files().pop().unwrap();
-    disk.spoil(&newest, |bytes| {
+    disk.corrupt(&newest, |bytes| {
         bytes[9] ^= 1;
         bytes[BLOCK as usize + 9] ^= 1;
     });
@@ -323,18 +323,18 @@ fn replacements_born_after_damage_of_all_stay_sound() {
 }
 
 #[test]
-fn a_block_that_the_device_refuses_is_damage_not_the_end() {
+fn unreadable_block_is_corruption_not_end_of_log() {
     let disk = TestDisk::default();
-    let run = play(&disk, &story(), Weakened::default());
+    let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files();
     disk.break_sector(&files[0], (HEADER_BYTES as usize + 20) / SECTOR);
     let (wal, _writer) = open(&disk);
-    assert_eq!(as_it_was_or_damaged(&wal, run.last()), Ok(()));
+    assert_eq!(intact_or_reported(&wal, run.last()), Ok(()));
     assert!(wal.streams().iter().any(|stream| wal.damage(*stream).is_some()));
 }
 
 #[test]
-fn rot_found_while_reading_damages_the_replica_on_record() {
+fn corruption_found_on_read_is_recorded_durably() {
     let disk = TestDisk::default();
     let small_tail = crate::Options { tail_bytes: 0, ..options() };
     let (wal, mut writer) = open_with(&disk, &small_tail, Weakened::default()).unwrap();
@@ -344,14 +344,14 @@ fn rot_found_while_reading_damages_the_replica_on_record() {
     log.append(vec![entry(id(1, 7, 0), 3000)], ignored());
     writer.step().unwrap();
     let at = (HEADER_BYTES + BLOCK + 2 * SECTOR as u64) as usize;
-    disk.spoil(&file_name(1), |bytes| bytes[at] ^= 1);
+    disk.corrupt(&file_name(1), |bytes| bytes[at] ^= 1);
 
     assert!(matches!(log.entries(0..1, 1), Err(WalError::Damaged { .. })));
     assert!(wal.damage(stream(1)).is_some());
     assert!(matches!(wal.log(stream(1)), Err(WalError::Damaged { .. })));
     wal.log(stream(2)).unwrap().save_vote(vote(1), ignored());
     writer.step().unwrap();
-    disk.spoil(&file_name(1), |bytes| bytes[at] ^= 1);
+    disk.corrupt(&file_name(1), |bytes| bytes[at] ^= 1);
     let (wal, _writer) = open(&disk);
     assert!(wal.damage(stream(1)).is_some());
     assert_eq!(wal.log(stream(2)).unwrap().state().vote, Some(vote(1)));

@@ -1,0 +1,261 @@
+//! Throttles compactions so that they do not delay WAL syncs.
+//!
+//! fjall writes up to 64 MiB into the page cache and then syncs it. Every WAL sync queues behind that, for 100 ms on a
+//! fast disk. fjall has no rate limit, but it calls a filter for each row that a compaction keeps. Our filter changes
+//! no rows: after each megabyte it syncs the tables that have grown and sleeps briefly.
+//!
+//! The filter also limits the number of concurrent compactions. The index of a table under construction pins the blocks
+//! that its keys came from, so one compaction of large values holds a whole table in memory.
+//!
+//! Invariants:
+//! - Durability does not depend on the throttle. fjall syncs each table through its own descriptor, which reports every
+//!   failure.
+//! - Throttling stops well before writes would stall, and while a caller waits for a compaction to finish.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use ::fjall::compaction::filter::{
+    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+};
+use ::fjall::{AbstractTree as _, Keyspace};
+use annulus_runtime::{Disk as _, Open, RealDisk};
+use annulus_types::limits::VALUE_BYTES;
+
+use super::cancel::Cancel;
+
+const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_PAUSE: Duration = Duration::from_millis(4);
+/// Level 0 run count at which compaction is behind. fjall starts compacting at 4 runs and slows writers at 20.
+const RUNS_BEHIND: usize = 12;
+/// Level 0 run count at which our writer waits for compaction, before fjall would halt it at 30.
+const RUNS_STALLED: usize = 24;
+/// A table under construction is assumed to be among this many newest tables.
+const NEWEST_TABLES: usize = 8;
+/// A compaction that handles fewer tombstones, or skips fewer deleted bytes, is considered stuck.
+const MIN_TOMBSTONES_PER_SECOND: u64 = 25_000;
+const MIN_DELETED_BYTES_PER_SECOND: u64 = 8 << 20;
+const MAX_GRACE_S: u64 = 1_800;
+
+/// The compaction filter factory. Clones share their state.
+#[derive(Clone)]
+pub(super) struct Throttle(Arc<ThrottleState>);
+
+#[derive(Default)]
+struct ThrottleState {
+    tables: OnceLock<PathBuf>,
+    runs: AtomicUsize,
+    /// Total number of rows that compactions have kept.
+    rows: AtomicUsize,
+    grace_s: AtomicU64,
+    /// Number of callers waiting for compactions to finish.
+    waiting: AtomicUsize,
+    free_permits: Mutex<u64>,
+    permit_released: Condvar,
+}
+
+struct Permit(Arc<ThrottleState>);
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        *self.0.free_permits.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        self.0.permit_released.notify_one();
+    }
+}
+
+impl Throttle {
+    /// Allows `permits` concurrent compactions, and at least one.
+    pub(super) fn new(permits: u64) -> Self {
+        Self(Arc::new(ThrottleState {
+            free_permits: Mutex::new(permits.max(1)),
+            ..ThrottleState::default()
+        }))
+    }
+
+    fn acquire(&self) -> Permit {
+        let free = self.0.free_permits.lock().unwrap_or_else(PoisonError::into_inner);
+        let free = self.0.permit_released.wait_while(free, |free| *free == 0);
+        *free.unwrap_or_else(PoisonError::into_inner) -= 1;
+        Permit(Arc::clone(&self.0))
+    }
+
+    /// Samples the state of the tree. Called on open and before each write.
+    pub(super) fn sample(&self, keyspace: &Keyspace) {
+        self.0.tables.get_or_init(|| keyspace.path().join("tables"));
+        self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
+        if self.is_stalling() {
+            let tombstones = keyspace.tree.tombstone_count();
+            let deleted_bytes = keyspace.disk_space().min(tombstones * VALUE_BYTES as u64);
+            let grace_s = tombstones / MIN_TOMBSTONES_PER_SECOND
+                + deleted_bytes / MIN_DELETED_BYTES_PER_SECOND;
+            self.0.grace_s.fetch_max(grace_s.min(MAX_GRACE_S), Ordering::Relaxed);
+        } else {
+            self.0.grace_s.store(0, Ordering::Release);
+        }
+    }
+
+    /// How long the compactions that the writer waits for may show no progress. fjall calls the filter neither for
+    /// tombstones nor for the rows that they hide, so this is the time a slow machine needs to process all of those.
+    pub(super) fn grace_s(&self) -> u64 {
+        self.0.grace_s.load(Ordering::Acquire)
+    }
+
+    /// Whether level 0 has grown faster than compactions drain it.
+    pub(super) fn is_behind(&self) -> bool {
+        self.0.runs.load(Ordering::Relaxed) >= RUNS_BEHIND
+    }
+
+    /// Lets compactions run at full speed during `work`.
+    pub(super) fn unthrottled<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.0.waiting.fetch_add(1, Ordering::Relaxed);
+        let done = work();
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+        done
+    }
+
+    /// Whether level 0 must shrink before anything more is written.
+    pub(super) fn is_stalling(&self) -> bool {
+        self.0.runs.load(Ordering::Relaxed) >= RUNS_STALLED
+    }
+
+    /// A counter of compaction progress while the writer is stalled, otherwise `None`.
+    pub(super) fn stall_progress(&self) -> Option<usize> {
+        self.is_stalling().then(|| self.0.rows.load(Ordering::Relaxed))
+    }
+
+    fn should_throttle(&self) -> bool {
+        !self.is_behind() && self.0.waiting.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl Factory for Throttle {
+    fn name(&self) -> &'static str {
+        "trickle"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(Compaction {
+            throttle: self.clone(),
+            permit: None,
+            cancel: Cancel::take(),
+            bytes: 0,
+            synced: BTreeMap::new(),
+        })
+    }
+}
+
+struct Compaction {
+    throttle: Throttle,
+    /// Acquired at the first row, because fjall holds its locks while it creates a filter.
+    permit: Option<Permit>,
+    cancel: Option<Cancel>,
+    /// Bytes kept since the last chunk boundary.
+    bytes: usize,
+    /// The length of each table when it was last checked, by table id.
+    synced: BTreeMap<u64, u64>,
+}
+
+impl Compaction {
+    /// Syncs the tables that have grown since the last call; returns how many.
+    fn sync_grown(&mut self) -> io::Result<usize> {
+        let Some(dir) = self.throttle.0.tables.get() else { return Ok(0) };
+        let mut tables: Vec<u64> =
+            RealDisk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect();
+        tables.sort_unstable();
+        let mut grown = 0;
+        for table in tables.into_iter().rev().take(NEWEST_TABLES) {
+            let file = RealDisk.open(&dir.join(table.to_string()), Open::Read)?;
+            let len = file.len()?;
+            if self.synced.insert(table, len).is_some_and(|before| before < len) {
+                file.sync_data()?;
+                grown += 1;
+            }
+        }
+        Ok(grown)
+    }
+}
+
+impl CompactionFilter for Compaction {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
+        self.permit.get_or_insert_with(|| self.throttle.acquire());
+        self.throttle.0.rows.fetch_add(1, Ordering::Relaxed);
+        self.bytes += item.key().len() + item.value()?.len();
+        if self.bytes >= CHUNK_BYTES {
+            self.bytes = 0;
+            if let Some(cancel) = &self.cancel {
+                cancel.check()?;
+            }
+            if self.throttle.should_throttle()
+                && !self.cancel.as_ref().is_some_and(Cancel::is_blocking)
+            {
+                // A table may have been deleted meanwhile. fjall sees real disk errors itself.
+                let _ = self.sync_grown();
+                std::thread::sleep(CHUNK_PAUSE);
+            }
+        }
+        Ok(Verdict::Keep)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{FjallOptions, open_database};
+    use super::*;
+
+    #[test]
+    fn growing_tables_are_found_and_synced() {
+        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
+        let (_database, keyspace) =
+            open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
+        keyspace.insert("k", "v").unwrap();
+        keyspace.rotate_memtable_and_wait().unwrap();
+        let tables = throttle.0.tables.get().unwrap().clone();
+        let mut compaction =
+            Compaction { throttle, permit: None, cancel: None, bytes: 0, synced: BTreeMap::new() };
+        assert_eq!((compaction.sync_grown().unwrap(), compaction.synced.len()), (0, 1));
+
+        let growing = RealDisk.open(&tables.join("99"), Open::CreateNew).unwrap();
+        assert_eq!(compaction.sync_grown().unwrap(), 0);
+        growing.write_all_at(b"rows", 0).unwrap();
+        assert_eq!(compaction.sync_grown().unwrap(), 1);
+        assert_eq!(compaction.sync_grown().unwrap(), 0);
+    }
+
+    #[test]
+    fn compaction_waits_for_permit_without_blocking_flushes() {
+        let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
+        let (_database, keyspace) =
+            open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
+        let permit = throttle.acquire();
+        for value in 0..10_u8 {
+            keyspace.insert("k", [value]).unwrap();
+            keyspace.rotate_memtable_and_wait().unwrap();
+        }
+        assert_eq!(keyspace.tree.table_count(), 10, "no tables were merged");
+        assert_eq!(
+            throttle.stall_progress(),
+            None,
+            "compaction progress must not mask a hung writer"
+        );
+        throttle.0.runs.store(RUNS_STALLED, Ordering::Relaxed);
+        assert_eq!(throttle.stall_progress(), Some(0));
+        drop(permit);
+        keyspace.major_compact().unwrap();
+        assert!(throttle.stall_progress() > Some(0));
+        assert_eq!(keyspace.tree.table_count(), 1);
+        assert_eq!(keyspace.get("k").unwrap().as_deref(), Some(&[9][..]));
+    }
+
+    #[test]
+    fn throttling_stops_when_behind_or_awaited() {
+        let throttle = Throttle::new(1);
+        assert!(!throttle.unthrottled(|| throttle.should_throttle()));
+        assert!(throttle.should_throttle());
+        throttle.0.runs.store(RUNS_BEHIND, Ordering::Relaxed);
+        assert!(!throttle.should_throttle());
+    }
+}
