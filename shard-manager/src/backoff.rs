@@ -20,7 +20,10 @@ use crate::state::{is_ended, main_node};
 pub(crate) const AGAIN_MS: u64 = 30_000;
 /// The longest delay, milliseconds of the group's time.
 pub(crate) const AGAIN_MOST_MS: u64 = 600_000;
-/// The reason of moves that were given up before they began, for a newer plan.
+/// The reason recorded for a move that a newer plan superseded before it started.
+///
+/// The exact string is part of the stored state and must never change: [`Backoff::of`] looks for it in a history that
+/// any release may have written.
 pub(crate) const GIVEN_UP: &str = "the nodes changed since it was planned";
 
 /// Until when steps wait, the group's time, by their group and the node that they are most about. Empty:
@@ -157,5 +160,17 @@ mod tests {
         let why = GIVEN_UP.to_owned();
         state.history.push(v1::Decision { move_id: 2, why, ..Default::default() });
         assert!(!Backoff::of(&state).holds(&step, 2_000));
+    }
+
+    #[test]
+    fn released_reason_of_a_superseded_move_causes_no_backoff() {
+        let backs_off = |why: &str| {
+            let mut state = state_of(vec![ended(1, 4, MoveState::Cancelled, 1_000)]);
+            let why = why.to_owned();
+            state.history.push(v1::Decision { move_id: 1, why, ..Default::default() });
+            Backoff::of(&state).holds(&ended(0, 4, MoveState::Planned, 0), 1_000)
+        };
+        assert!(!backs_off("the nodes changed since it was planned"));
+        assert!(backs_off("any other reason"));
     }
 }

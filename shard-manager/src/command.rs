@@ -132,6 +132,7 @@ fn bootstrap(
     check(first).map_err(|error| Refusal::Unreadable(error.to_string()))?;
     let mut change = Change::new(first.clone(), now_ms);
     let (groups, shards) = (first.groups.len(), first.shards.len());
+    // Replicated text: never change it (see `Change::decide`).
     let what = format!("the cluster begins with {shards} shards in {groups} groups");
     let why = if first.era <= 1 { "it is born" } else { "it has a new manager" };
     change.decide(About::default(), what, why);
@@ -140,6 +141,7 @@ fn bootstrap(
 
 fn settings(change: &mut Change, wanted: v1::SettingsChange) -> Result<(), Refusal> {
     let mut settings = change.state.settings();
+    // Replicated text: never change these descriptions or their reason (see `Change::decide`).
     let mut changed = Vec::new();
     if let Some(down_after_ms) = wanted.down_after_ms {
         if down_after_ms < DOWN_AFTER_LEAST_MS {
@@ -202,6 +204,11 @@ impl Change {
         Self { state, now_ms, outcome: Outcome::default() }
     }
 
+    /// Records a decision in the history.
+    ///
+    /// The history is replicated state. Replicas of different releases must produce identical state, because their
+    /// digests are compared (W8). Text that is generated while a command is applied must therefore never change, not
+    /// even by one byte. Text that arrives inside a command, and the text of an error reply, may be reworded.
     fn decide(&mut self, about: About, what: String, why: impl Into<String>) {
         self.outcome.decisions.push(v1::Decision {
             at_ms: self.now_ms,

@@ -8,7 +8,10 @@ use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
 use annulus_types::{Error, ErrorKind};
 
-/// So nodes begin the refusal of a command that they carry out already, for managers that know no other way.
+/// The prefix of the error with which a node rejects a command that it is already executing. The first release has no
+/// `under_way` field in the reply and uses this text instead.
+///
+/// The exact string is part of the peer protocol and must never change.
 pub const UNDER_WAY: &str = "in progress";
 
 /// Which command; see [`Errand`].
@@ -172,5 +175,13 @@ mod tests {
         assert_eq!(Answer::from(&Err(Error::not_ready("no room"))), Answer::Failed);
         let done = v1::CommandReply { equal: true, ..Default::default() };
         assert_eq!(Answer::from(&Ok(done.clone())), Answer::Done(done));
+    }
+
+    #[test]
+    fn released_error_prefix_means_in_progress() {
+        let answer = |reason: &str| Answer::from(&Err(Error::not_ready(reason.to_owned())));
+        assert_eq!(answer("in progress"), Answer::UnderWay);
+        assert_eq!(answer("seed is in progress"), Answer::Failed);
+        assert_eq!(UNDER_WAY, "in progress", "managers of the first release match this prefix");
     }
 }

@@ -25,6 +25,7 @@ pub(super) fn observe(change: &mut Change, observed: &v1::ObserveGroups) {
         group.membership_index = seen.membership_index;
         group.members.clone_from(&members);
         if known != members {
+            // Replicated text, including the format of `list`: never change it (see `Change::decide`).
             let what = format!("group {} has the members {}", seen.group, list(&members));
             let why = format!("its entry {} says so", seen.membership_index);
             change.decide(About::group(seen.group), what, why);
@@ -65,6 +66,7 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
         kind: v1::MoveKind::Transfer.into(),
         group: id,
         to: Some(v1::MemberRoute { node, replica: 0, learner: false }),
+        // Replicated text: never change it (see `Change::decide`).
         rule: "an operator asked for it".to_owned(),
         ..Default::default()
     };
@@ -78,6 +80,7 @@ pub(super) fn balance_leaders(change: &mut Change) {
         group.pinned = 0;
         freed += 1;
     }
+    // Replicated text: never change it (see `Change::decide`).
     let what = format!("homes lead their groups again; {freed} were led by others on demand");
     change.decide(About::default(), what, "an operator said so");
 }

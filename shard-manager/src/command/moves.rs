@@ -61,6 +61,7 @@ pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Refusa
     }
     change.outcome.id = plan.plan;
     if count > 0 || plan.applied {
+        // Replicated text: never change it (see `Change::decide`).
         let what = format!("plan {} with {count} steps", plan.plan);
         change.decide(About::default(), what, plan.why.clone());
     }
@@ -82,6 +83,7 @@ pub(super) fn push(change: &mut Change, step: v1::Move) -> Result<u64, Refusal> 
         ..step
     };
     let about = About { node: main_node(&step), group: Some(step.group), move_id: id };
+    // Replicated text: never change it (see `Change::decide`).
     change.decide(about, format!("move {id} is planned: {}", describe(&step)), step.rule.clone());
     change.state.moves.push(step);
     Ok(id)
@@ -116,6 +118,7 @@ fn describe(step: &v1::Move) -> String {
     let group = step.group;
     let node = |seat: Option<v1::MemberRoute>| seat.map_or(0, |seat| seat.node);
     let (from, to) = (node(step.from), node(step.to));
+    // Replicated text: never change it (see `Change::decide`).
     match step.kind() {
         MoveKind::Reseat if step.from.is_none() => format!("group {group} gets node {to}"),
         MoveKind::Reseat if step.to.is_none() => format!("group {group} gives node {from} up"),
@@ -177,6 +180,7 @@ fn enter(change: &mut Change, at: usize, next: MoveState, why: &str) -> Result<(
     if next != MoveState::Cancelled || !was_to_come || step.plan == 0 {
         return Ok(());
     }
+    // Replicated text: never change it (see `Change::decide`).
     let why = format!("it builds on move {} of the same plan, which was cancelled", step.id);
     for later in 0..change.state.moves.len() {
         let other = &mut change.state.moves[later];
@@ -223,6 +227,7 @@ fn put_into(change: &mut Change, at: usize, next: MoveState, why: &str) -> Resul
         entered.ended_ms = now_ms;
     }
     let about = About { node: main_node(&step), group: Some(step.group), move_id: step.id };
+    // Replicated text: never change it (see `Change::decide`).
     let state = next.as_str_name().trim_start_matches("MOVE_STATE_");
     change.decide(about, format!("move {}: {state}", step.id), why);
     Ok(())
@@ -254,6 +259,7 @@ pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Refusal> {
             // Not about the move: its last decision tells since when it is in its state.
             let about = About { node: main_node(step), group: Some(step.group), move_id: 0 };
             change.state.moves[at].cancel = true;
+            // Replicated text: never change it (see `Change::decide`).
             change.decide(
                 about,
                 format!("move {id} is being undone already"),
@@ -266,5 +272,6 @@ pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Refusal> {
         _ => Undo,
     };
     change.state.moves[at].cancel = true;
+    // Replicated text: never change it (see `Change::decide`).
     enter(change, at, next, "an operator said so")
 }

@@ -123,6 +123,7 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
     let Some(known) = change.state.node(id).cloned() else {
         change.state.nodes.push(new_node(told.clone(), admit.incarnation));
         change.state.nodes.sort_by_key(id_of);
+        // Replicated text: never change it (see `Change::decide`).
         change.decide(About::node(id), format!("node {id} joins at {addr}"), "it is new");
         return Ok(());
     };
@@ -130,6 +131,7 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
     next.info = Some(updated(&known, told));
     next.set_state(v1::NodeState::Up);
     next.down_since_ms = 0;
+    // Replicated text: never change `what` or `why` in any branch (see `Change::decide`).
     let (what, why) = if known.incarnation == admit.incarnation {
         let why = if is_up(&known) { "its description changed" } else { "it is heard again" };
         (format!("node {id} is up at {addr}"), why)
@@ -169,6 +171,7 @@ pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), 
     };
     record.set_state(v1::NodeState::Down);
     record.down_since_ms = now_ms.max(1);
+    // Replicated text: never change it (see `Change::decide`).
     change.decide(About::node(id), format!("node {id} is down"), "it was not heard for 3 s");
     Ok(())
 }
@@ -186,6 +189,7 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
     };
     let mut next = record.clone();
     let mut info = next.info.take().unwrap_or_default();
+    // Replicated text: never change `what` or the reason below (see `Change::decide`).
     let what = match wanted {
         Wanted::Draining(true) => {
             next.draining = true;

@@ -48,6 +48,8 @@ impl Round<'_> {
 
     fn tell_once(&mut self, seen: &Seen) {
         let (group, replica, node) = (seen.report.group, seen.report.replica, seen.node);
+        // The exact text of `what` is part of the stored state and must never change: it identifies a note that any
+        // release may have recorded.
         let what = format!(
             "node {node} keeps replica {replica} of group {group}, which is not its member"
         );

@@ -183,7 +183,10 @@ impl Round<'_> {
         }
     }
 
-    /// Tells people, once.
+    /// Records a note for operators, unless the history already has it.
+    ///
+    /// The exact texts of `what` and of every `why` are part of the stored state and must never change: they identify
+    /// a note that any release may have recorded.
     fn note(&mut self, seen: &Seen, why: &str) {
         let (group, replica, node) = (seen.report.group, seen.report.replica, seen.node);
         let what = format!("node {node} holds replica {replica} of group {group}; it stays");

@@ -4,6 +4,7 @@
 mod exits;
 mod laws;
 mod members;
+mod notes;
 mod world;
 
 use super::*;
