@@ -1,36 +1,33 @@
-//! A manager that lost its memory: its state rebuilt from what the nodes tell. Pure.
+//! Adoption: rebuilds the state of a lost manager from node reports. Pure.
 //!
-//! Groups know their members and nodes know the routing table, so all that is really lost is what
-//! the manager alone kept: settings, admitted lives, moves, history. An exported state may bring
-//! some of it back; where it and the nodes disagree, the nodes are right, because theirs is
-//! committed.
+//! Groups know their members and nodes hold the routing table, so only the manager's own data is lost: settings,
+//! admitted incarnations, moves and history. An exported state can restore some of it. Where the export and the nodes
+//! disagree, the nodes win, because their data is committed.
 //!
-//! - *Members* come from the committed membership with the highest index that any replica reports,
-//!   else from the newest table.
-//! - *Shards* come from all tables, the higher epoch winning (H7).
-//! - *Lives*: what answers is admitted, unless others remember that its folder was given up for another
-//!   one: then it is named, and nothing is adopted while it is there. A node that is known and does not
-//!   answer is down, in the life that is remembered to be admitted, so that another one does not come
-//!   back for it (N1). Of several memories the one that came with the newest table counts, the export's
-//!   among them. Only if nobody remembers any life, the first that comes is taken at its word; what it
-//!   does not hold by then is lost ([`nodes`](crate::command::nodes)).
-//! - *Lost replicas*: a seat of a node that answers and does not hold the replica, open or closed. It
-//!   died with a former life of the folder, and must not be created again under its id (N1). Lost
-//!   replicas of a silent node are unknown. They are not created either: only the manager of the birth
-//!   has replicas created by its table, and a node tells a later one which of its seats it never held.
-//! - *Nodes*: a node that the export has and a newer table lacks was removed since.
-//! - *Era* is above every one that a node has stored, so that whatever an old manager still says is
-//!   refused (H6). The *incarnation* is new, so that no id is given twice (H5).
-//! - *Table version* is far above every one that is known: a former manager may have given out others
-//!   to nodes that do not answer, and a table replaces lower versions only.
-//! - *Moves* are forgotten. Learners and replicas without a seat that they left behind are cleared
-//!   up like any stray; nothing is destroyed because it is not known (H4).
+//! - *Members* come from the reported committed membership with the highest index, or else from the newest table.
+//! - *Shards* are merged from all tables; the higher epoch wins (H7).
+//! - *Incarnations*: a responding node is admitted, unless others remember that its data directory was replaced.
+//!   Adoption then fails and names the node. A known node that does not respond is marked down and keeps its remembered
+//!   incarnation, so that another incarnation cannot pose as it (N1). If the nodes and the export remember different
+//!   incarnations, the source with the newest table wins. If none is remembered, the first incarnation to connect is
+//!   admitted, and any replica that it lacks is lost ([`nodes`](crate::command::nodes)).
+//! - *Lost replicas* are members whose node responds but does not hold them, open or closed. They vanished with a
+//!   previous incarnation and must not be recreated under the same id (N1). The lost replicas of a silent node are
+//!   unknown, but are not recreated either: nodes create replicas only from the bootstrap manager's table, and report
+//!   their missing replicas to later managers.
+//! - *Nodes* that are in the export but not in a newer table count as removed.
+//! - The *era* exceeds every era that a node has stored, which fences off old managers (H6). The manager's
+//!   *incarnation* is new, so no id is allocated twice (H5).
+//! - The *table version* jumps far beyond all known versions. A previous manager may have sent higher ones to silent
+//!   nodes, and a table replaces only lower versions.
+//! - *Moves* are dropped. Their leftover learners and replicas are cleaned up like any orphan. A replica is never
+//!   destroyed just because it is unknown (H4).
 //!
-//! When the nodes are asked they must have stored the new era already: from then on no former manager
-//! changes anything of what they told. That is the caller's part, as is asking.
+//! The caller collects the reports, and must first make the nodes store the new era, so that no previous manager can
+//! invalidate them.
 //!
-//! Failure: nodes of different clusters, shards that nobody knows, or an incarnation that was used
-//! before are refused by name; then nothing was changed anywhere.
+//! Adoption fails without changing anything if the nodes belong to different clusters, a shard is in no table, or the
+//! manager incarnation was used before.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,73 +37,72 @@ use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
 use crate::plan::FIRST_COUNTER;
 use crate::state::{
-    SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, new_node, order_members,
+    DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, new_node,
+    order_members,
 };
 
 mod report;
 
 pub use report::{Report, Stray, report};
 
-/// Members of a group where nobody says otherwise, as for a new cluster.
-const REPLICATION: u32 = 3;
-/// Bits of an id below the manager's incarnation.
+/// The default replication factor, as for a new cluster.
+const DEFAULT_REPLICATION: u32 = 3;
+/// The low bits of an id that hold the counter. The manager's incarnation is above them.
 const COUNTER_BITS: u32 = 32;
-/// Table versions that a former manager may have given out to nodes that do not answer: more than any
-/// gives out in years.
+/// Table versions to skip, in case a previous manager sent newer tables to silent nodes. This is more than a manager
+/// issues in years.
 const VERSION_GAP: u64 = 1 << 20;
 
-/// What a node told.
+/// One node's reply to the adoption survey.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Told {
-    /// As it would tell a manager.
+    /// The heartbeat that the node would send to a manager.
     pub heartbeat: v1::HeartbeatRequest,
-    /// The routing table that it holds.
+    /// The node's routing table.
     pub table: Option<RoutingTable>,
-    /// The lives of folders that it remembers to be admitted, by node.
+    /// The admitted incarnations that the node remembers, by node id.
     pub lives: BTreeMap<u32, u64>,
 }
 
-/// No state can be rebuilt.
+/// The manager's state cannot be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptError {
-    /// Nobody told anything.
+    /// No node responded.
     #[error("no node answered")]
     Nobody,
-    /// They do not belong together.
-    #[error("node {0} belongs to another cluster than the others")]
+    /// The nodes belong to different clusters.
+    #[error("node {0} belongs to a different cluster than the other nodes")]
     OtherCluster(u32),
-    /// Ids of this incarnation exist.
-    #[error("ids of the manager's incarnation {0} exist already; draw another one")]
+    /// The manager incarnation was used before.
+    #[error("manager incarnation {0} has already allocated ids; choose another one")]
     Incarnation(u32),
-    /// The tables have holes.
-    #[error("nobody knows which group hosts slice {0}")]
+    /// No table covers this slice.
+    #[error("no routing table says which group hosts slice {0}")]
     Slice(u32),
-    /// No node knows a table.
     #[error("no node holds a routing table")]
     NoTable,
-    /// Nobody can be the new manager.
-    #[error("no node that answers has the manager role: start one that has it")]
+    /// No node can host the new manager.
+    #[error("no responding node has the manager role: start one that has it")]
     NoManager,
-    /// A folder that must not be heard any more (N1).
-    #[error("node {0} answers with a data folder that was given up for another one: stop it")]
+    /// A node runs on a replaced data directory, which must stay out of the cluster (N1).
+    #[error("node {0} is running on a data directory that has been replaced: stop it")]
     GivenUp(u32),
-    /// What was put together makes no sense.
-    #[error("the nodes do not agree: {0}")]
+    /// The rebuilt state fails validation.
+    #[error("the nodes' reports are inconsistent: {0}")]
     Nonsense(String),
 }
 
-/// The era of a new manager: above every one that a node or the export knows (H6).
+/// The era for a new manager: higher than any era known to a node or the export (H6).
 #[must_use]
 pub fn next_era(told: &[Told], from: Option<&v1::ManagerState>) -> u64 {
     let stored = told.iter().map(|told| told.heartbeat.era).max().unwrap_or(0);
     stored.max(from.map_or(0, |from| from.era)) + 1
 }
 
-/// The state of a new manager for existing nodes. `era`: as [`next_era`] gave it before the nodes
-/// stored it. `incarnation`: freshly drawn, 21 bits. `from`: what an earlier manager exported.
+/// Builds the state of a new manager for existing nodes.
 ///
-/// # Errors
-/// See [`AdoptError`].
+/// `from` is an earlier manager's export. `era` is the result of [`next_era`] from before the nodes stored it.
+/// `incarnation` is a new random 21-bit number.
 pub fn adopt(
     told: &[Told],
     from: Option<&v1::ManagerState>,
@@ -114,7 +110,7 @@ pub fn adopt(
     incarnation: u32,
 ) -> Result<v1::ManagerState, AdoptError> {
     let cluster_id = cluster_of_all(told)?;
-    check_lives(told, from)?;
+    check_incarnations(told, from)?;
     let tables: Vec<&RoutingTable> = told.iter().filter_map(|told| told.table.as_ref()).collect();
     let newest = tables.iter().max_by_key(|table| table.version).ok_or(AdoptError::NoTable)?;
     let shards = shards_of(&tables)?;
@@ -144,7 +140,7 @@ pub fn adopt(
         shards_total: count(shards.len()),
         lanes: from.map_or(count(groups.len().div_ceil(storage.max(1))), |from| from.lanes),
         replication: from.map_or(replication_of(&groups, storage), |from| from.replication),
-        settings: Some(from.and_then(|from| from.settings).unwrap_or(SETTINGS)),
+        settings: Some(from.and_then(|from| from.settings).unwrap_or(DEFAULT_SETTINGS)),
         table_version: newest.version.0.max(known_version) + VERSION_GAP,
         nodes,
         groups,
@@ -157,10 +153,8 @@ pub fn adopt(
     Ok(state)
 }
 
-/// How many members a group shall have, as far as the groups tell: what most of them have, the fewer of
-/// two as common ones. A single group may have one more for a moment, while a move replaces a member.
-/// With fewer nodes than the usual number of members all have as many as there are nodes, and the usual
-/// number is taken.
+/// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
+/// have an extra voter during a move. If the number of nodes caps the voter count, the result is at least the default.
 fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
     let mut having: BTreeMap<usize, usize> = BTreeMap::new();
     for group in groups {
@@ -168,10 +162,10 @@ fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
         *having.entry(voters).or_default() += 1;
     }
     let common = having.iter().max_by_key(|(voters, groups)| (**groups, Reverse(**voters)));
-    let common =
-        common.map_or(REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
+    let common = common
+        .map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
     let has_few_nodes = u32::try_from(storage).is_ok_and(|storage| storage <= common);
-    if has_few_nodes { common.max(REPLICATION) } else { common }
+    if has_few_nodes { common.max(DEFAULT_REPLICATION) } else { common }
 }
 
 fn cluster_of_all(told: &[Told]) -> Result<bytes::Bytes, AdoptError> {
@@ -179,12 +173,12 @@ fn cluster_of_all(told: &[Told]) -> Result<bytes::Bytes, AdoptError> {
     let cluster = &first.heartbeat.cluster_id;
     let other = told.iter().find(|told| told.heartbeat.cluster_id != *cluster);
     match other {
-        Some(other) => Err(AdoptError::OtherCluster(teller_of(other))),
+        Some(other) => Err(AdoptError::OtherCluster(reporter_of(other))),
         None => Ok(cluster.clone()),
     }
 }
 
-/// By slice; of several opinions the one of the higher epoch (H7).
+/// Merges the shards of all tables in slice order. The higher epoch wins (H7).
 fn shards_of(tables: &[&RoutingTable]) -> Result<Vec<ShardRoute>, AdoptError> {
     let mut by_slice: BTreeMap<u32, &ShardRoute> = BTreeMap::new();
     for shard in tables.iter().flat_map(|table| &table.shards) {
@@ -202,7 +196,7 @@ fn shards_of(tables: &[&RoutingTable]) -> Result<Vec<ShardRoute>, AdoptError> {
     Ok(by_slice.into_values().cloned().collect())
 }
 
-/// Every group that a shard names, with the newest that is known of it.
+/// Builds a record for every group that hosts a shard, from the newest information available.
 fn groups_of(
     told: &[Told],
     tables: &[&RoutingTable],
@@ -222,7 +216,7 @@ fn groups_of(
             .iter()
             .flat_map(|table| table.groups.iter().map(move |route| (table.version, route)));
         let of_group = routes.filter(|(_, route)| route.id.0 == id);
-        // A node's own table lacks its seats of replicas that died with a former life of its folder.
+        // Prefer the longest member list, because a node's own table omits that node's lost replicas.
         let fullest = of_group.max_by_key(|(version, route)| (*version, route.members.len()));
         fullest.map(|(_, route)| route)
     };
@@ -256,7 +250,7 @@ fn groups_of(
     groups
 }
 
-/// An incarnation of which a node still knows an id would give ids out twice (H5).
+/// Rejects a manager incarnation that appears in a known id, because it would allocate ids twice (H5).
 fn check_unused(
     told: &[Told],
     groups: &[v1::GroupRecord],
@@ -278,49 +272,50 @@ fn check_unused(
     Ok(())
 }
 
-/// The node that told it; 0 for none, which nobody is.
-fn teller_of(told: &Told) -> u32 {
+/// The id of the reporting node, or the invalid id 0 if it is missing.
+fn reporter_of(told: &Told) -> u32 {
     told.heartbeat.info.as_ref().map_or(0, |info| info.id)
 }
 
-/// The version of the table that a node holds; 0 for none.
+/// The version of the node's table, or 0 if it has none.
 fn version_of(told: &Told) -> u64 {
     told.table.as_ref().map_or(0, |table| table.version.0)
 }
 
-/// The lives of a node that others remember to be admitted, each with the version of the table that the
-/// memory came with: admissions come with tables, or just before the first one of a new manager.
-/// The nodes' memories come last.
+/// The admitted incarnations of `node` according to the export and then the other nodes, as `(table version,
+/// incarnation)`. The table version dates each entry: admissions arrive with a table, or just before a new manager's
+/// first table.
 fn remembered(
     told: &[Told],
     from: Option<&v1::ManagerState>,
     node: u32,
 ) -> impl Iterator<Item = (u64, u64)> {
     let exported = from.and_then(|from| Some((from.table_version, from.node(node)?.incarnation)));
-    let peers = told.iter().filter(move |told| teller_of(told) != node);
+    let peers = told.iter().filter(move |told| reporter_of(told) != node);
     let by_peers = peers.filter_map(move |told| Some((version_of(told), *told.lives.get(&node)?)));
     exported.into_iter().chain(by_peers).filter(|(_, life)| *life != 0)
 }
 
-/// The life of a node that counts, as the newest memory has it; 0 for none.
-fn admitted_life(told: &[Told], from: Option<&v1::ManagerState>, node: u32) -> u64 {
+/// The most recently admitted incarnation of `node`, or 0 if none is remembered.
+fn admitted_incarnation(told: &[Told], from: Option<&v1::ManagerState>, node: u32) -> u64 {
     let newest = remembered(told, from, node).max_by_key(|(version, _)| *version);
     newest.map_or(0, |(_, life)| life)
 }
 
-/// Refuses a folder that was given up: another life of its node was admitted by a table that is no older
-/// than its own. The life that was admitted last holds no table from before its admission. One that holds
-/// no table and no data is new, and comes in place of a folder that was lost. An adoption that did not finish may have
-/// left it a replica of a manager.
-fn check_lives(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), AdoptError> {
+/// Rejects a node that runs on a replaced data directory.
+///
+/// A directory was replaced if another incarnation was admitted with a table at least as new as the directory's own.
+/// (The latest incarnation never holds a table from before its admission.) A directory with no table and no data is new
+/// and replaces a lost one. It may still hold a manager replica from an unfinished adoption.
+fn check_incarnations(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), AdoptError> {
     for answering in told {
-        let (id, version) = (teller_of(answering), version_of(answering));
+        let (id, version) = (reporter_of(answering), version_of(answering));
         let life = answering.heartbeat.incarnation;
         let memories = remembered(told, from, id);
         let newest = memories.max_by_key(|(version, admitted)| (*version, *admitted == life));
         let is_other = |(known, admitted): (u64, u64)| admitted != life && known >= version;
         let exported = from.and_then(|from| from.node(id));
-        // A removed node stays removed, and is of no consequence.
+        // A removed node stays removed, so its incarnation does not matter.
         let exported = exported.filter(|node| node.state() != v1::NodeState::Removed);
         let is_former = exported.is_some_and(|node| node.former.contains(&life));
         let tells = &answering.heartbeat;
@@ -333,7 +328,7 @@ fn check_lives(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), Ado
     Ok(())
 }
 
-/// Who answers is up; who is only known of is down.
+/// Builds the node records. Responding nodes are up; other known nodes are down.
 fn nodes_of(
     told: &[Told],
     newest: &RoutingTable,
@@ -343,7 +338,7 @@ fn nodes_of(
     let mut nodes: BTreeMap<u32, v1::NodeRecord> = BTreeMap::new();
     for info in newest.nodes.iter().map(v1::NodeInfo::from) {
         let mut record = new_node(info, 0);
-        record.incarnation = admitted_life(told, from, id_of(&record));
+        record.incarnation = admitted_incarnation(told, from, id_of(&record));
         record.set_state(v1::NodeState::Down);
         record.down_since_ms = 1;
         nodes.insert(id_of(&record), record);
@@ -362,8 +357,8 @@ fn nodes_of(
             } else {
                 record.set_state(v1::NodeState::Down);
                 record.down_since_ms = 1;
-                record.incarnation = admitted_life(told, from, id);
-                // What was changed since the export is in the table.
+                record.incarnation = admitted_incarnation(told, from, id);
+                // The table has the changes made since the export.
                 record.info = listed.or(record.info);
             }
         }
@@ -376,7 +371,7 @@ fn nodes_of(
         if record.state() == v1::NodeState::Removed {
             continue;
         }
-        // What operators chose for it is in the table and in the export.
+        // Keep the operator's zone and weight, which come from the table or the export.
         let (zone, weight) = match &record.info {
             Some(known) => (known.zone.clone(), known.weight),
             None => (info.zone.clone(), info.weight),
@@ -392,11 +387,11 @@ fn nodes_of(
     nodes.into_values().filter(|node| id_of(node) != 0).collect()
 }
 
-/// Replicas with a seat on a node that holds nothing of them.
+/// The replicas that are assigned to `node` but missing from its heartbeat.
 fn lost_by(heartbeat: &v1::HeartbeatRequest, node: u32, groups: &[v1::GroupRecord]) -> Vec<u64> {
     let held: BTreeSet<u64> =
         heartbeat.groups.iter().chain(&heartbeat.absent).map(|report| report.replica).collect();
-    let seats = groups.iter().flat_map(|group| crate::state::seats_on(group, node));
+    let seats = groups.iter().flat_map(|group| crate::state::members_on(group, node));
     seats.map(|seat| seat.replica).filter(|replica| !held.contains(replica)).collect()
 }
 

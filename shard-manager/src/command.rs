@@ -1,22 +1,21 @@
-//! How the manager's state changes: one function from a state and a command to the next state.
+//! The manager's state transitions: one function from a state and a command to the next state.
 //!
-//! Every replica of group 0 applies the same commands in the same order, so [`apply`] is pure,
-//! total and deterministic (W8): no clock but the group's time, no randomness, no order that
-//! depends on a hash. A command is a wish; what it meets when it is applied decides. A refused one
-//! changes nothing and says why, to the leader that proposed it or to the operator behind it.
+//! Every replica of group 0 applies the same commands in the same order, so [`apply`] is pure, total and deterministic
+//! (W8). It uses only group time, no randomness and no hash ordering. A command is validated against the state at apply
+//! time. A rejected command changes nothing and returns the reason.
 //!
 //! # Invariants
 //!
-//! - A replica, a plan or a move gets its id here and nowhere else (H5).
-//! - The table's version grows exactly when the table changes: the two tables are compared.
-//! - Every change is a [`v1::Decision`] with its reason. Figures (bytes, what a move waits for) are
-//!   not decisions.
-//! - Repeated commands, and those of a deposed leader, are refused by what they expect: the state
-//!   of the move, the version of the table, the life of the node.
-//! - The history is bounded: [`HISTORY_MOST`] decisions, [`ENDED_MOST`] ended moves.
+//! - Ids of replicas, plans and moves are assigned only here (H5).
+//! - The table version increases exactly when the table or an admitted incarnation changes.
+//! - Every change is recorded as a [`v1::Decision`] with its reason. Progress updates (bytes, what a move waits for)
+//!   are not decisions.
+//! - Each command carries a precondition: the move's state, the table version or the node's incarnation. Duplicates and
+//!   commands from a deposed leader fail that check.
+//! - The history is bounded to [`MAX_HISTORY`] decisions and [`MAX_ENDED_MOVES`] finished moves.
 //!
-//! `nodes` holds who is admitted and what operators want of nodes, `moves` the way of a move
-//! through its states, `groups` what leaders reported.
+//! `nodes` handles admission and operators' node changes, `moves` the states of a move, and `groups` leaders' reports
+//! and leadership transfers.
 
 pub mod groups;
 pub mod moves;
@@ -28,85 +27,82 @@ use annulus_types::Error;
 
 use crate::state::{StateExt, check, is_ended};
 
-/// Decisions that are kept.
-pub const HISTORY_MOST: usize = 1_000;
-/// Ended moves that are kept.
-pub const ENDED_MOST: usize = 200;
-/// Shortest time after which a node that is down is replaced, milliseconds.
-const DOWN_AFTER_LEAST_MS: u64 = 1_000;
+/// Maximum number of decisions kept in the history.
+pub const MAX_HISTORY: usize = 1_000;
+/// Maximum number of finished moves kept.
+pub const MAX_ENDED_MOVES: usize = 200;
+/// The lowest allowed value of the `down_after_ms` setting.
+const MIN_DOWN_AFTER_MS: u64 = 1_000;
 
-/// What a command brought about.
+/// The result of an applied command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// The plan or move that it made; 0 if it made none.
+    /// The id of the plan or move that the command created, or 0.
     pub id: u64,
-    /// What it decided.
+    /// The decisions that the command recorded.
     pub decisions: Vec<v1::Decision>,
 }
 
-/// Why a command changed nothing.
+/// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The first state is there.
-    #[error("the cluster exists already")]
+pub enum Rejection {
+    /// The cluster is already bootstrapped.
+    #[error("the cluster already exists")]
     Exists,
-    /// It is not.
+    /// The cluster is not bootstrapped yet.
     #[error("there is no cluster yet")]
-    NotMade,
-    /// It makes no sense in any state.
-    #[error("the command does not read: {0}")]
-    Unreadable(String),
-    /// What it was decided on is so no more. Look again.
+    NotBootstrapped,
+    /// The command is invalid in any state.
+    #[error("malformed command: {0}")]
+    Malformed(String),
+    /// The command was based on an outdated state. Read the state again and retry.
     #[error("{0}")]
     Stale(String),
-    /// An operator asked for what cannot be.
+    /// An operator's request is invalid.
     #[error("{field}: {message}")]
-    Wrong {
-        /// The field, by its wire name.
+    Invalid {
+        /// The field's name on the wire.
         field: &'static str,
-        /// What is wrong with it.
         message: String,
     },
 }
 
-impl Refusal {
-    fn wrong(field: &'static str, message: impl Into<String>) -> Self {
-        Self::Wrong { field, message: message.into() }
+impl Rejection {
+    fn invalid(field: &'static str, message: impl Into<String>) -> Self {
+        Self::Invalid { field, message: message.into() }
     }
 }
 
-impl From<&Refusal> for Error {
-    fn from(refusal: &Refusal) -> Self {
+impl From<&Rejection> for Error {
+    fn from(refusal: &Rejection) -> Self {
         match refusal {
-            Refusal::Wrong { field, message } => Self::bad_request(field, message.clone()),
-            Refusal::Exists | Refusal::NotMade | Refusal::Unreadable(_) | Refusal::Stale(_) => {
-                Self::not_ready(refusal.to_string())
-            }
+            Rejection::Invalid { field, message } => Self::bad_request(field, message.clone()),
+            Rejection::Exists
+            | Rejection::NotBootstrapped
+            | Rejection::Malformed(_)
+            | Rejection::Stale(_) => Self::not_ready(refusal.to_string()),
         }
     }
 }
 
-/// The state after `command`, at the group's time `now_ms`.
-///
-/// # Errors
-/// When the command does not fit the state; it has then changed nothing.
+/// Applies `command` at group time `now_ms` and returns the next state.
 pub fn apply(
     state: Option<&v1::ManagerState>,
     command: &v1::ManagerCommand,
     now_ms: u64,
-) -> Result<(v1::ManagerState, Outcome), Refusal> {
+) -> Result<(v1::ManagerState, Outcome), Rejection> {
     let Some(command) = &command.command else {
-        return Err(Refusal::Unreadable("it is empty".to_owned()));
+        return Err(Rejection::Malformed("it is empty".to_owned()));
     };
     let Some(before) = state else {
         return match command {
             Command::Bootstrap(first) => bootstrap(first, now_ms),
-            _ => Err(Refusal::NotMade),
+            _ => Err(Rejection::NotBootstrapped),
         };
     };
     let mut change = Change::new(before.clone(), now_ms);
     match command {
-        Command::Bootstrap(_) => return Err(Refusal::Exists),
+        Command::Bootstrap(_) => return Err(Rejection::Exists),
         Command::Admit(admit) => nodes::admit(&mut change, admit)?,
         Command::Silent(silent) => nodes::silent(&mut change, *silent)?,
         Command::ChangeNode(wanted) => nodes::change_node(&mut change, wanted)?,
@@ -118,7 +114,7 @@ pub fn apply(
         Command::Transfer(transfer) => groups::transfer(&mut change, *transfer)?,
         Command::BalanceLeaders(_) => groups::balance_leaders(&mut change),
         Command::Note(note) => {
-            let about = About { node: note.node, group: note.group, move_id: note.move_id };
+            let about = Subject { node: note.node, group: note.group, move_id: note.move_id };
             change.decide(about, note.what.clone(), note.why.clone());
         }
     }
@@ -128,25 +124,25 @@ pub fn apply(
 fn bootstrap(
     first: &v1::ManagerState,
     now_ms: u64,
-) -> Result<(v1::ManagerState, Outcome), Refusal> {
-    check(first).map_err(|error| Refusal::Unreadable(error.to_string()))?;
+) -> Result<(v1::ManagerState, Outcome), Rejection> {
+    check(first).map_err(|error| Rejection::Malformed(error.to_string()))?;
     let mut change = Change::new(first.clone(), now_ms);
     let (groups, shards) = (first.groups.len(), first.shards.len());
     // Replicated text: never change it (see `Change::decide`).
     let what = format!("the cluster begins with {shards} shards in {groups} groups");
     let why = if first.era <= 1 { "it is born" } else { "it has a new manager" };
-    change.decide(About::default(), what, why);
+    change.decide(Subject::default(), what, why);
     Ok(change.finish(first))
 }
 
-fn settings(change: &mut Change, wanted: v1::SettingsChange) -> Result<(), Refusal> {
+fn settings(change: &mut Change, wanted: v1::SettingsChange) -> Result<(), Rejection> {
     let mut settings = change.state.settings();
     // Replicated text: never change these descriptions or their reason (see `Change::decide`).
     let mut changed = Vec::new();
     if let Some(down_after_ms) = wanted.down_after_ms {
-        if down_after_ms < DOWN_AFTER_LEAST_MS {
-            let message = format!("at least {DOWN_AFTER_LEAST_MS}, got {down_after_ms}");
-            return Err(Refusal::wrong("down_after_ms", message));
+        if down_after_ms < MIN_DOWN_AFTER_MS {
+            let message = format!("must be at least {MIN_DOWN_AFTER_MS}, got {down_after_ms}");
+            return Err(Rejection::invalid("down_after_ms", message));
         }
         if down_after_ms != settings.down_after_ms {
             changed.push(format!("a node is replaced when it is down for {down_after_ms} ms"));
@@ -169,20 +165,20 @@ fn settings(change: &mut Change, wanted: v1::SettingsChange) -> Result<(), Refus
     }
     change.state.settings = Some(settings);
     for what in changed {
-        change.decide(About::default(), what, "an operator said so");
+        change.decide(Subject::default(), what, "an operator said so");
     }
     Ok(())
 }
 
-/// What a decision is about.
+/// The node, group or move that a decision concerns.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct About {
+pub(crate) struct Subject {
     pub node: u32,
     pub group: Option<u64>,
     pub move_id: u64,
 }
 
-impl About {
+impl Subject {
     fn node(node: u32) -> Self {
         Self { node, ..Self::default() }
     }
@@ -192,7 +188,7 @@ impl About {
     }
 }
 
-/// A state on its way to the next one.
+/// A working copy of the state while a command is applied.
 pub(crate) struct Change {
     pub state: v1::ManagerState,
     pub now_ms: u64,
@@ -209,7 +205,7 @@ impl Change {
     /// The history is replicated state. Replicas of different releases must produce identical state, because their
     /// digests are compared (W8). Text that is generated while a command is applied must therefore never change, not
     /// even by one byte. Text that arrives inside a command, and the text of an error reply, may be reworded.
-    fn decide(&mut self, about: About, what: String, why: impl Into<String>) {
+    fn decide(&mut self, about: Subject, what: String, why: impl Into<String>) {
         self.outcome.decisions.push(v1::Decision {
             at_ms: self.now_ms,
             what,
@@ -220,10 +216,10 @@ impl Change {
         });
     }
 
-    /// The next number that nobody had (H5).
-    fn count(&mut self) -> Result<u32, Refusal> {
+    /// Allocates the next unused counter value (H5).
+    fn count(&mut self) -> Result<u32, Rejection> {
         let Some(next) = self.state.counter.checked_add(1) else {
-            return Err(Refusal::Stale("this life of the manager has no ids left".to_owned()));
+            return Err(Rejection::Stale("this manager incarnation has run out of ids".to_owned()));
         };
         self.state.counter = next;
         Ok(next)
@@ -238,12 +234,12 @@ impl Change {
         groups.iter_mut().chain(manager.as_mut()).find(|group| group.id == id)
     }
 
-    /// Cleans up after the change, and counts the table if it is another one than `before`, or comes
-    /// with other admitted lives: nodes take both only with a higher version.
+    /// Prunes old records, and increments the table version if the table or the admitted incarnations differ from
+    /// `before`. Nodes accept either only with a higher version.
     fn finish(mut self, before: &v1::ManagerState) -> (v1::ManagerState, Outcome) {
         forget_lost(&mut self.state);
         let ended = self.state.moves.iter().filter(|step| is_ended(step.state())).count();
-        let mut surplus = ended.saturating_sub(ENDED_MOST);
+        let mut surplus = ended.saturating_sub(MAX_ENDED_MOVES);
         self.state.moves.retain(|step| {
             let goes = surplus > 0 && is_ended(step.state());
             surplus -= usize::from(goes);
@@ -251,7 +247,7 @@ impl Change {
         });
         let history = &mut self.state.history;
         history.extend(self.outcome.decisions.iter().cloned());
-        history.drain(..history.len().saturating_sub(HISTORY_MOST));
+        history.drain(..history.len().saturating_sub(MAX_HISTORY));
         let is_other = self.state.table() != before.table();
         if is_other || self.state.admitted() != before.admitted() {
             self.state.table_version += 1;
@@ -260,7 +256,7 @@ impl Change {
     }
 }
 
-/// A lost replica matters as long as a group counts it, or a move is about to bring it in.
+/// Forgets lost replicas that are neither a member of a group nor being added by a move.
 fn forget_lost(state: &mut v1::ManagerState) {
     if state.nodes.iter().all(|node| node.lost.is_empty()) {
         return;

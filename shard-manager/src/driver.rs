@@ -1,15 +1,14 @@
-//! The work that the leader of group 0 does without being asked: a thin task around pure parts.
+//! The background task of the leader of group 0: a thin loop around the pure modules.
 //!
-//! Each round looks at the stored state and at what was seen in this term, and does what is
-//! missing: makes the planned cluster, finds silent nodes, carries moves on
-//! ([`crate::executor`]), makes plans ([`crate::schedule`]), and tells every
-//! node the table until it says that it holds it. So a new leader needs no memory of the old one.
+//! Each round reconciles the stored state with the state observed in this term. It bootstraps the cluster, marks silent
+//! nodes down, advances moves ([`crate::executor`]), creates plans ([`crate::schedule`]), and pushes the table until
+//! every node confirms it. A new leader therefore needs nothing from the old leader's memory.
 //!
-//! Everything that leaves names the era and term of the manager (H6) and the life of the folder
-//! that it is meant for (N1); nodes refuse what is older or meant for another life. Proposals are
-//! made one after another and waited for, so that the next round looks at a state that has them.
-//! A refused proposal about a group leaves the group's other actions to the next round; other
-//! groups go on. A proposal that fails otherwise ends the round.
+//! Every outgoing message names the manager's era and term (H6) and the target's incarnation (N1). Nodes reject
+//! messages that are stale or meant for another incarnation.
+//!
+//! Proposals are awaited one at a time, so the next round sees their effects. If a proposal for a group is rejected,
+//! that group's other actions wait for the next round. Any other proposal failure ends the round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,37 +21,36 @@ use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
 use annulus_types::{Error, ErrorKind};
 
-use crate::courier::Speaker;
+use crate::dispatcher::Issuer;
 use crate::executor::{self, Action, Now};
 use crate::machine::ManagerMachine;
 use crate::manager::Manager;
+use crate::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
 use crate::schedule::Schedule;
-use crate::sight::{SILENT_MS, Sight};
 use crate::state::{StateExt, id_of, is_up};
 
-/// Between two rounds.
-const ROUND: Duration = Duration::from_millis(100);
-/// A new leader that is not able to vouch for its state within this tries again.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a new leader waits to confirm that its state is current before it retries.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Runs the manager's reconciliation loop while this node leads group 0.
 pub struct Driver {
     manager: Arc<Manager>,
-    /// What the manager begins with, if this node was told: of a birth or of an adoption.
+    /// The initial state from a bootstrap or an adoption, if this node received it.
     first: Option<v1::ManagerState>,
 }
 
-/// What a round found to do.
-struct Found {
+/// The work found by one round.
+struct RoundWork {
     proposals: Vec<v1::ManagerCommand>,
     actions: Vec<Action>,
-    /// The tables that nodes said they hold, and when they did.
-    told: BTreeMap<u32, (u64, u64)>,
+    /// Each node's reported table version, and the time of the report.
+    reported: BTreeMap<u32, (u64, u64)>,
     now: Now,
 }
 
 impl Driver {
-    /// A driver for this node's replica of group 0. `first` must be of the manager whose replica it is.
+    /// Creates a driver for this node's replica of group 0. `first` must belong to the same manager as the replica.
     #[must_use]
     pub fn new(
         env: Env,
@@ -72,7 +70,7 @@ impl Driver {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut ticker = tokio::time::interval(ROUND);
+        let mut ticker = tokio::time::interval(ROUND_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut schedule = Schedule::default();
         let mut led_in = 0;
@@ -80,8 +78,8 @@ impl Driver {
             ticker.tick().await;
             let Ok(term) = self.manager.leading() else { continue };
             if term != led_in {
-                // Only what every earlier leader stored may be acted on.
-                if self.manager.group.read_grant(false, CATCH_UP_LIMIT).await.is_err() {
+                // Act only after everything that earlier leaders committed is applied.
+                if self.manager.group.read_grant(false, CATCH_UP_TIMEOUT).await.is_err() {
                     continue;
                 }
                 led_in = term;
@@ -89,27 +87,27 @@ impl Driver {
                 self.manager.forget_pushes();
             }
             match self.manager.machine.state() {
-                None => self.make().await,
+                None => self.bootstrap().await,
                 Some(state) => {
-                    self.manager.raise(term).await;
+                    self.manager.upgrade_version(term).await;
                     self.round(&state, term, &mut schedule).await;
                 }
             }
         }
     }
 
-    async fn make(&self) {
+    async fn bootstrap(&self) {
         let Some(first) = &self.first else { return };
         match self.manager.propose(Command::Bootstrap(first.clone())).await {
-            Ok(_) => tracing::info!("the cluster is made"),
-            Err(error) => tracing::info!(%error, "the cluster is not made yet"),
+            Ok(_) => tracing::info!("cluster bootstrapped"),
+            Err(error) => tracing::info!(%error, "cluster bootstrap failed; will retry"),
         }
     }
 
     async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, schedule: &mut Schedule) {
-        let Ok(found) = self.look(state, term, schedule) else { return };
-        self.manager.push_table(state, term, &found.told, found.now.mono_ms);
-        let by = Speaker { reign: Reign { era: state.era, incarnation: state.incarnation }, term };
+        let Ok(found) = self.evaluate(state, term, schedule) else { return };
+        self.manager.push_table(state, term, &found.reported, found.now.mono_ms);
+        let by = Issuer { reign: Reign { era: state.era, incarnation: state.incarnation }, term };
         let mut skipped = BTreeSet::new();
         for action in found.actions {
             let group = group_of(state, &action);
@@ -117,81 +115,85 @@ impl Driver {
                 continue;
             }
             match action {
-                Action::Tell(tell) => self.manager.send(tell, by),
+                Action::NodeCommand(request) => self.manager.send(request, by),
                 Action::Propose(command) => match self.propose(command).await {
                     Ok(()) => {}
-                    Err(error) if is_refusal(&error) => skipped.extend(group),
+                    Err(error) if is_rejection(&error) => skipped.extend(group),
                     Err(_) => return,
                 },
             }
         }
         for command in found.proposals {
             if self.propose(command).await.is_err() {
-                schedule.again();
+                schedule.mark_due();
                 return;
             }
         }
     }
 
-    /// Looks at everything; does nothing yet.
-    fn look(
+    /// Computes this round's work without performing it.
+    fn evaluate(
         &self,
         state: &Arc<v1::ManagerState>,
         term: u64,
         schedule: &mut Schedule,
-    ) -> Result<Found, Error> {
-        let (desk, now) = self.manager.desk(term)?;
-        let told = state
+    ) -> Result<RoundWork, Error> {
+        let (leader_state, now) = self.manager.leader_state(term)?;
+        let reported = state
             .nodes
             .iter()
-            .filter_map(|node| Some((id_of(node), desk.sight.table_version(node)?)))
+            .filter_map(|node| Some((id_of(node), leader_state.observations.table_version(node)?)))
             .collect();
-        let silent = silent(state, &desk.sight, now.mono_ms);
-        let actions = executor::next(state, &desk.sight, now);
+        let silent = silent(state, &leader_state.observations, now.mono_ms);
+        let actions = executor::next(state, &leader_state.observations, now);
         let quiet = silent.is_empty() && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
         let proposals = if quiet {
-            let damaged = desk.sight.damaged(state);
-            schedule.next(state, &damaged, now.group_ms)
+            let corrupt = leader_state.observations.corrupt(state);
+            schedule.next(state, &corrupt, now.group_ms)
         } else {
-            // What is planned shall be planned from the state that these lead to.
+            // Postpone planning until these changes are applied.
             silent
         };
-        Ok(Found { proposals, actions, told, now })
+        Ok(RoundWork { proposals, actions, reported, now })
     }
 
     async fn propose(&self, command: v1::ManagerCommand) -> Result<(), Error> {
         let Some(command) = command.command else { return Ok(()) };
         let proposed = self.manager.propose(command).await;
         proposed.map(drop).inspect_err(|error| {
-            tracing::info!(%error, "a change of the cluster was not made");
+            tracing::info!(%error, "a proposed cluster change failed");
         })
     }
 }
 
-/// The group that an action is about, if it is one: a group has one move under way.
+/// The group that an action concerns, if any. A group has at most one move in progress.
 fn group_of(state: &v1::ManagerState, action: &Action) -> Option<u64> {
     match action {
-        Action::Tell(tell) => Some(tell.group),
+        Action::NodeCommand(request) => Some(request.group),
         Action::Propose(command) => match &command.command {
             Some(Command::Advance(step)) => {
                 let mut moves = state.unfinished();
                 moves.find(|known| known.id == step.id).map(|known| known.group)
             }
-            Some(Command::Note(told)) => told.group,
+            Some(Command::Note(reported)) => reported.group,
             _ => None,
         },
     }
 }
 
-/// Whether the state refused the change, rather than that nothing can be stored now.
-fn is_refusal(error: &Error) -> bool {
+/// Whether the state machine rejected the change, as opposed to the proposal failing to commit.
+fn is_rejection(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::NotReady { .. } | ErrorKind::BadRequest { .. })
 }
 
-/// Nodes that are up in the state and were not heard for too long.
-fn silent(state: &v1::ManagerState, sight: &Sight, now_ms: u64) -> Vec<v1::ManagerCommand> {
+/// Commands that mark nodes down after their heartbeats have timed out.
+fn silent(
+    state: &v1::ManagerState,
+    observations: &ObservedState,
+    now_ms: u64,
+) -> Vec<v1::ManagerCommand> {
     let up = state.nodes.iter().filter(|node| is_up(node));
-    up.filter(|node| sight.silent_ms(node, now_ms) >= SILENT_MS)
+    up.filter(|node| observations.silent_ms(node, now_ms) >= HEARTBEAT_TIMEOUT_MS)
         .map(|node| {
             let silent = v1::NodeSilent { node: id_of(node), incarnation: node.incarnation };
             v1::ManagerCommand { command: Some(Command::Silent(silent)) }
@@ -206,7 +208,7 @@ mod tests {
     use crate::testing::{plan_of, put};
 
     #[test]
-    fn a_refused_proposal_holds_up_its_own_group_only() {
+    fn rejected_proposal_blocks_only_its_own_group() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         let step = |group: &v1::GroupRecord| v1::Move {
             group: group.id,
@@ -226,18 +228,19 @@ mod tests {
             assert_eq!(about(Command::Advance(advance)), Some(group.id));
         }
         assert_eq!(about(Command::Observe(v1::ObserveGroups::default())), None);
-        let tell = crate::errand::Tell {
+        let request = crate::errand::NodeCommand {
             node: 1,
             incarnation: 7,
             group: 44,
             generation: 1,
             command: v1::command_request::Command::Create(v1::CreateReplica { replica: 3 }),
         };
-        assert_eq!(group_of(&state, &Action::Tell(tell)), Some(44));
+        assert_eq!(group_of(&state, &Action::NodeCommand(request)), Some(44));
 
-        let stale = Error::from(&crate::command::Refusal::Stale("it went on".to_owned()));
-        assert!(is_refusal(&stale));
-        assert!(!is_refusal(&Error::refused(ErrorKind::NotLeader { leader: None })));
-        assert!(!is_refusal(&Error::unknown(ErrorKind::OutcomeUnknown)));
+        let stale =
+            Error::from(&crate::command::Rejection::Stale("the move has advanced".to_owned()));
+        assert!(is_rejection(&stale));
+        assert!(!is_rejection(&Error::refused(ErrorKind::NotLeader { leader: None })));
+        assert!(!is_rejection(&Error::unknown(ErrorKind::OutcomeUnknown)));
     }
 }

@@ -1,5 +1,4 @@
-//! The commands of the manager to nodes: which there are, how long they may take, and what came of one.
-//! Their fields are in the wire's [`v1::CommandRequest`].
+//! Commands from the manager to nodes: their kinds, timeouts and results. [`v1::CommandRequest`] is the wire format.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use annulus_types::{Error, ErrorKind};
 /// The exact string is part of the peer protocol and must never change.
 pub const UNDER_WAY: &str = "in progress";
 
-/// Which command; see [`Errand`].
+/// The kind of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Act {
     /// [`v1::CreateReplica`].
@@ -48,21 +47,20 @@ impl From<&Command> for Act {
 }
 
 impl Act {
-    /// How long a node may take. Both ends go by it: the manager waits so long, and a node that is told no
-    /// deadline sets this one.
+    /// The command's timeout. The manager waits this long, and a node uses it if the request has no deadline.
     #[must_use]
     pub fn limit(self) -> Duration {
         Duration::from_secs(match self {
-            // The whole state of a group crosses the network.
+            // Copies the group's entire state over the network.
             Self::Seed => 600,
-            // It is read back from two engines.
+            // Reads the group's entire state from two engines.
             Self::Verify => 120,
             Self::Create | Self::Change | Self::Transfer | Self::Retire | Self::Cancel => 10,
         })
     }
 
-    /// Whether it may take minutes.
-    pub(crate) fn takes_long(self) -> bool {
+    /// Whether the command may take minutes.
+    pub(crate) fn is_long_running(self) -> bool {
         matches!(self, Self::Seed | Self::Verify)
     }
 }
@@ -81,42 +79,37 @@ impl fmt::Display for Act {
     }
 }
 
-/// What tells one command from another, so that it is not sent twice at a time.
+/// Identifies a command, so that it is never in flight twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Errand {
-    /// The group.
+pub struct CommandKey {
     pub group: u64,
-    /// Its generation.
+    /// The group's generation.
     pub generation: u64,
-    /// The node that is told.
+    /// The target node.
     pub node: u32,
-    /// What it is told.
-    pub act: Act,
-    /// The replica that it is about; the node, for a transfer.
+    pub kind: Act,
+    /// The affected replica or, for a transfer, the node that should lead.
     pub about: u64,
-    /// The membership that it was decided on; 0 where that does not matter.
+    /// The membership index that the command is based on, or 0 if it has none.
     pub index: u64,
 }
 
-/// A command for a node, without what only the driver knows: era and term.
+/// A command for a node. The driver adds the era and term.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Tell {
-    /// The node.
+pub struct NodeCommand {
     pub node: u32,
-    /// The life of its folder.
+    /// The target node's incarnation.
     pub incarnation: u64,
-    /// The group.
     pub group: u64,
-    /// Its generation.
+    /// The group's generation.
     pub generation: u64,
-    /// The command.
     pub command: Command,
 }
 
-impl Tell {
-    /// What tells it from others.
+impl NodeCommand {
+    /// The key that identifies this command.
     #[must_use]
-    pub fn errand(&self) -> Errand {
+    pub fn key(&self) -> CommandKey {
         let replica = |seat: Option<v1::Seat>| seat.map_or(0, |seat| seat.replica);
         let (about, index) = match &self.command {
             Command::Create(create) => (create.replica, 0),
@@ -131,31 +124,31 @@ impl Tell {
             Command::Cancel(cancel) => (cancel.replica, 0),
         };
         let Self { node, group, generation, .. } = *self;
-        Errand { group, generation, node, act: Act::from(&self.command), about, index }
+        CommandKey { group, generation, node, kind: Act::from(&self.command), about, index }
     }
 }
 
-/// What a node says to a command.
+/// A node's response to a command.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
-    /// It is done, or was before.
+pub enum Response {
+    /// The command succeeded, now or earlier.
     Done(v1::CommandReply),
-    /// The node is at it already.
-    UnderWay,
-    /// It was refused or got lost.
+    /// The node is already executing the command.
+    InProgress,
+    /// The command was rejected or lost.
     Failed,
 }
 
-impl From<&Result<v1::CommandReply, Error>> for Answer {
+impl From<&Result<v1::CommandReply, Error>> for Response {
     fn from(result: &Result<v1::CommandReply, Error>) -> Self {
         match result {
-            Ok(reply) if reply.under_way => Self::UnderWay,
+            Ok(reply) if reply.under_way => Self::InProgress,
             Ok(reply) => Self::Done(reply.clone()),
-            // A node of the first release.
+            // A node of the first release reports this as an error.
             Err(Error { kind: ErrorKind::NotReady { reason }, .. })
                 if reason.starts_with(UNDER_WAY) =>
             {
-                Self::UnderWay
+                Self::InProgress
             }
             Err(_) => Self::Failed,
         }
@@ -167,21 +160,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_of_every_release_can_say_that_they_are_at_it() {
+    fn in_progress_is_recognized_from_every_release() {
         let told = v1::CommandReply { under_way: true, ..Default::default() };
-        assert_eq!(Answer::from(&Ok(told)), Answer::UnderWay);
+        assert_eq!(Response::from(&Ok(told)), Response::InProgress);
         let reason = "in progress: seed of group 7 is under way already";
-        assert_eq!(Answer::from(&Err(Error::not_ready(reason))), Answer::UnderWay);
-        assert_eq!(Answer::from(&Err(Error::not_ready("no room"))), Answer::Failed);
+        assert_eq!(Response::from(&Err(Error::not_ready(reason))), Response::InProgress);
+        assert_eq!(Response::from(&Err(Error::not_ready("no room"))), Response::Failed);
         let done = v1::CommandReply { equal: true, ..Default::default() };
-        assert_eq!(Answer::from(&Ok(done.clone())), Answer::Done(done));
+        assert_eq!(Response::from(&Ok(done.clone())), Response::Done(done));
     }
 
     #[test]
     fn released_error_prefix_means_in_progress() {
-        let answer = |reason: &str| Answer::from(&Err(Error::not_ready(reason.to_owned())));
-        assert_eq!(answer("in progress"), Answer::UnderWay);
-        assert_eq!(answer("seed is in progress"), Answer::Failed);
+        let answer = |reason: &str| Response::from(&Err(Error::not_ready(reason.to_owned())));
+        assert_eq!(answer("in progress"), Response::InProgress);
+        assert_eq!(answer("seed is in progress"), Response::Failed);
         assert_eq!(UNDER_WAY, "in progress", "managers of the first release match this prefix");
     }
 }

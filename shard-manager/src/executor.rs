@@ -1,88 +1,80 @@
-//! The next actions of the leader of group 0: from the stored state and what it sees to proposals and
-//! commands. Pure.
+//! Computes the next proposals and node commands of the leader of group 0 from the stored and observed state. Pure.
 //!
-//! The executor has no memory. The next action for a move follows from its stored state, from the
-//! latest reports, and from the outcomes of the commands sent in this term; each may be missing,
-//! and then the answer is "ask" or "wait". So a new leader goes on where the old one stopped, a
-//! command that got lost is sent again, and one that arrived twice meets a node for which it is
-//! done already. Nothing here counts on a command having had an effect: effects are seen, in the
-//! memberships that groups report as committed.
+//! The executor is stateless. A move's next action follows from its stored state, the latest reports, and the results
+//! of the commands sent in this term. If an input is missing, the executor sends a command or waits. A new leader
+//! therefore resumes where the old one stopped, lost commands are resent, and duplicates are harmless. The executor
+//! never assumes that a command took effect: it reads the memberships that groups report as committed.
 //!
-//! # The way of a reseat (H3)
+//! # Steps of a replica replacement (H3)
 //!
-//! | state | what is done | it is over when |
+//! | state | action | complete when |
 //! | --- | --- | --- |
-//! | CREATE | an empty replica is made, under the id allocated for it | the node holds it |
-//! | SEED | the group's leader copies its state there (H2) | the leader says so |
-//! | CATCH_UP | it joins as a learner | it has nearly all, and what the leader had before |
-//! | VERIFY | its digest is compared with the leader's (E5) | they are equal; else UNDO |
-//! | LEAD | who leaves hands leadership over | another one leads, or nobody else votes |
-//! | SWAP | the newcomer gets a vote, who leaves loses it | a settled membership says so |
-//! | RETIRE | the old replica is destroyed on its group's proof (H4) | it is; or its node is gone |
-//! | UNDO | the learner leaves, and the new replica is destroyed | it is; or its node is gone |
+//! | CREATE | create an empty replica with the allocated id | the node holds it |
+//! | SEED | the group's leader copies its state there (H2) | the leader reports success |
+//! | CATCH_UP | add the replica as a learner | it has the leader's previously reported index and little lag |
+//! | VERIFY | compare its digest with the leader's (E5) | the digests match; otherwise UNDO |
+//! | LEAD | transfer leadership off the outgoing member | another member leads, or there is no other voter |
+//! | SWAP | promote the new replica, remove the outgoing member | a settled membership shows the change |
+//! | RETIRE | destroy the old replica, on proof from its group (H4) | it is destroyed, or its node is gone |
+//! | UNDO | remove the learner, destroy the new replica | it is destroyed, or its node is gone |
 //!
-//! A newcomer votes only after SWAP, so nobody hands leadership to it before. The exception is a
-//! member that leaves as the only voter: it lets the newcomer vote first, hands over, and then
-//! goes.
+//! A membership is *settled* when it is committed and not joint. The new replica votes only after SWAP, so it cannot
+//! take leadership earlier. If the outgoing member is the only voter, it first promotes the new replica, then transfers
+//! leadership, and then leaves.
 //!
-//! # What waits, and for how long
+//! # Timeouts
 //!
-//! Every state has an exit that no other party has to give:
+//! Every state has an exit that depends on no other party:
 //!
-//! | what is missing | the move |
+//! | problem | result |
 //! | --- | --- |
-//! | the newcomer's node | is undone after [`PATIENCE_MS`]; ends when who came votes already |
-//! | a leader, or a settled membership | is undone after [`PATIENCE_MS`]; ends if nobody comes |
-//! | the success of a command | is undone when it fails for [`PATIENCE_MS`]; RETIRE is done then |
-//! | progress of the learner | is undone after [`STALL_MS`]; a copy that goes on is waited for |
-//! | who takes leadership over | after [`PATIENCE_MS`], all voters tried: is undone, or ends |
-//! | a sound newcomer, in SWAP | is undone after [`PATIENCE_MS`]; ends when who came votes already |
-//! | enough live members without who leaves, where nobody comes | ends |
-//! | anything, in UNDO | ends after [`PATIENCE_MS`] |
+//! | the new replica's node is down | roll back after [`MOVE_TIMEOUT_MS`]; cancel if the replica already votes |
+//! | no leader, or no settled membership | roll back after [`MOVE_TIMEOUT_MS`]; cancel if there is no new replica |
+//! | a command keeps failing | roll back after [`MOVE_TIMEOUT_MS`]; RETIRE completes instead |
+//! | the learner makes no progress | roll back after [`STALL_TIMEOUT_MS`]; a copy in progress is awaited |
+//! | no voter accepts leadership | try all voters, then roll back or cancel after [`MOVE_TIMEOUT_MS`] |
+//! | the new replica is unhealthy in SWAP | roll back after [`MOVE_TIMEOUT_MS`]; cancel if it already votes |
+//! | a plain removal would leave too few live members | cancel |
+//! | UNDO cannot finish | cancel after [`MOVE_TIMEOUT_MS`] |
 //!
-//! CREATE and SEED, where nothing was asked of the group, end at once instead of being undone when it
-//! is the leader that is missing.
+//! CREATE and SEED have not changed the membership, so without a leader they are cancelled instead of rolled back.
 //!
-//! A move may end while something of it is left: a learner, a replica, a change that the group makes
-//! or drops when it has a leader again. That is safe, because what ends is only the manager's wish:
-//! the membership is what the group says, and `strays` clears up what it does not hold, on its word
-//! (H4), and finishes what is half done. Moves still needed are planned anew.
+//! A move may end and leave behind a learner, a replica, or a membership change that the group's next leader commits or
+//! drops. This is safe, because the group is the authority on its membership. `orphans` destroys non-members on proof
+//! from the group (H4) and finishes partial changes. Moves that are still needed are planned again.
 //!
-//! How long is judged by what is stored (since when a move is in its state) and by what was seen in
-//! this term (see [`Sight`]); the latter begins anew with every leader of group 0.
+//! Timeouts are measured from the stored time at which a move entered its state, and from the observations of this term
+//! (see [`ObservedState`]). The latter restart with each leader of group 0.
 //!
-//! No move holds up another group: one whose group has no leader takes no room at its nodes, plans are
-//! made around it ([`schedule`](crate::schedule)), and homes of other groups lead. A planned move waits
-//! without limit for its turn, and for a leader of its group with a settled, stored membership; it takes
-//! no room meanwhile.
+//! No move blocks another group. A move whose group has no leader does not count against node limits, plans skip its
+//! group ([`schedule`](crate::schedule)), and other groups still return leadership to their homes. A planned move waits
+//! indefinitely for its turn and for a leader whose membership is settled and stored. It does not count against node
+//! limits either.
 //!
 //! # Invariants
 //!
-//! - A command is sent when the state that it belongs to is stored, never before; a change of
-//!   membership names the membership that it was decided on (H6).
-//! - One group has one move under way. At a node at most [`RESEATS_PER_NODE`] begin; neither nodes
-//!   that are down count nor moves of groups without a leader, which do nothing.
-//! - Before a replica is cancelled, its group's leader confirms that the membership does not hold
-//!   it and is fenced by a higher generation, or by a later reign if a former manager gave the
-//!   replica its id: no addition that is still on its way can succeed there.
-//! - A replica is retired or cancelled because its own group does not have it; that the manager
-//!   does not know it is no reason (H4), and neither is impatience.
-//! - No live voter leaves for a newcomer whose node does not report it just now, or reports that it serves
-//!   nothing.
-//! - Where nobody comes for who leaves, as many live voters stay as the group should have: the number of
-//!   members falls only when there are not enough nodes. (The manager's own group may be drained to fewer,
-//!   H9; a majority stays there, too.)
+//! - A command is sent only after the move state that it belongs to is stored. A membership change names the membership
+//!   that it is based on (H6).
+//! - A group has at most one move in progress, and at most [`MAX_REPLACEMENTS_PER_NODE`] replacements start per node.
+//!   Nodes that are down and moves of leaderless groups are not counted.
+//! - Before a replica is cancelled, its group's leader confirms that the replica is not a member. That leader is fenced
+//!   by a higher generation, or by a later manager epoch if a previous manager allocated the replica's id, so no
+//!   addition still in flight can succeed there.
+//! - A replica is retired or cancelled only because its own group excludes it, never because the manager does not know
+//!   it or a timeout expired (H4).
+//! - A live voter is replaced only while the new replica has a fresh, healthy report.
+//! - A removal without replacement keeps as many live voters as the group should have, so a group shrinks only when
+//!   there are too few nodes. The manager's own group may be drained to fewer (H9), but keeps a majority.
 //!
-//! `reseat` and `leads` hold the states, `health` whom a group can count on, `undo` the way back, `strays`
-//! what is left over from moves that ended while a node was away and from changes whose leader died,
-//! `floors` what `strays` cannot clear up.
+//! `replace` and `leadership` implement the states, `health` classifies replicas, and `undo` rolls back. `orphans`
+//! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
 
-mod floors;
 mod health;
-mod leads;
-mod reseat;
-mod strays;
+mod leadership;
+mod orphans;
+mod replace;
 mod undo;
+mod unproven;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,100 +83,98 @@ use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, MoveState};
 
-use crate::errand::Tell;
-use crate::sight::{Seen, Sight, Standing};
-use crate::state::{StateExt, is_up, order_members, seat_of, seats_on};
-use health::Spares;
+use crate::errand::NodeCommand;
+use crate::observed::{CommandStatus, ObservedState, ReplicaObservation};
+use crate::state::{StateExt, find_member, is_up, members_on, order_members};
+use health::Removable;
 
-/// Reseats that may be under way at a node, coming and going.
-pub const RESEATS_PER_NODE: usize = 2;
-/// What does not come about in this time is given up, milliseconds: a newcomer that is down, a leader
-/// of the group, a command that fails again and again; so are waiting moves by plans.
-pub const PATIENCE_MS: u64 = 60_000;
-/// A learner that takes nothing for so long is given up, milliseconds. Its node may be silent for
-/// [`PATIENCE_MS`] of it.
-pub const STALL_MS: u64 = 2 * PATIENCE_MS;
-/// What a node allows for one copy of a group's state, milliseconds. A learner that has taken no
-/// entry yet may be receiving one.
-const COPY_MS: u64 = 600_000;
-/// A replica that lacks at most so many entries is as good as caught up.
-const LAG_MOST: u64 = 256;
-/// After this a command without effect is sent again, milliseconds.
-const RETRY_MS: u64 = 1_000;
-/// How long the success of a command is taken for what still is so, milliseconds; among them a leader's
-/// word that its membership does not hold a replica.
-const CONFIRMED_MS: u64 = 3_000;
+/// Maximum number of concurrent replica replacements per node, incoming and outgoing.
+pub const MAX_REPLACEMENTS_PER_NODE: usize = 2;
+/// How long a move waits for a node that is down, a group leader or a failing command before it gives up. Planning also
+/// stops waiting for a blocked move after this time.
+pub const MOVE_TIMEOUT_MS: u64 = 60_000;
+/// How long a learner may make no progress before its move is rolled back. Its node may be silent for
+/// [`MOVE_TIMEOUT_MS`] of this time.
+pub const STALL_TIMEOUT_MS: u64 = 2 * MOVE_TIMEOUT_MS;
+/// A node's timeout for one copy of a group's state. A learner that has no entries yet may still be receiving a copy.
+const COPY_TIMEOUT_MS: u64 = 600_000;
+/// A replica that lags by at most this many entries counts as caught up.
+const MAX_LAG: u64 = 256;
+/// The delay before a failed command is resent.
+const RETRY_INTERVAL_MS: u64 = 1_000;
+/// How long a successful reply stays valid, such as a leader's confirmation that a replica is not a member.
+const CONFIRMATION_TTL_MS: u64 = 3_000;
 
-/// What is to be done.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// To be stored. In the order given.
+    /// Propose a command to group 0. Proposals must keep their order.
     Propose(v1::ManagerCommand),
-    /// To be said to a node.
-    Tell(Tell),
+    /// Send a command to a node.
+    NodeCommand(NodeCommand),
 }
 
-/// Two readings of now.
+/// The current time on both clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The leader's monotonic clock, milliseconds: the clock of its [`Sight`].
+    /// The leader's monotonic clock, used by [`ObservedState`].
     pub mono_ms: u64,
-    /// The group's time, milliseconds: the clock of what is stored.
+    /// Group time, used by the stored state.
     pub group_ms: u64,
 }
 
-/// What is to be done now. Asking again without having done it gives the same answer.
+/// Returns the actions that are due now. The same inputs give the same actions.
 #[must_use]
-pub fn next(state: &v1::ManagerState, sight: &Sight, now: Now) -> Vec<Action> {
+pub fn next(state: &v1::ManagerState, observations: &ObservedState, now: Now) -> Vec<Action> {
     let groups = state.all_groups().map(|group| (group.id, group)).collect();
-    let leaders = sight.leaders(state, now.mono_ms);
-    let mut round = Round { state, groups, leaders, sight, now, actions: Vec::new() };
+    let leaders = observations.leaders(state, now.mono_ms);
+    let mut round = Round { state, groups, leaders, observations, now, actions: Vec::new() };
     let observed = round.observe();
     for step in state.running().filter(|step| !observed.contains(&step.group)) {
-        round.go_on(step);
+        round.resume(step);
     }
     round.begin(&observed);
-    round.lead_at_home();
-    round.clear_up(&observed);
-    round.tell_of_unproved(&observed);
+    round.return_leadership_home();
+    round.clean_up(&observed);
+    round.report_unproven(&observed);
     round.actions
 }
 
 struct Round<'a> {
     state: &'a v1::ManagerState,
-    /// All groups, the manager's own too.
+    /// All groups by id, including the manager's own.
     groups: BTreeMap<u64, &'a v1::GroupRecord>,
-    /// By group.
-    leaders: BTreeMap<u64, &'a Seen>,
-    sight: &'a Sight,
+    /// The leader's latest report, by group id.
+    leaders: BTreeMap<u64, &'a ReplicaObservation>,
+    observations: &'a ObservedState,
     now: Now,
     actions: Vec<Action>,
 }
 
-/// How the node that a move needs is doing.
+/// The status of the node that a move targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Newcomer {
-    /// The move needs none.
-    Nobody,
+enum TargetNode {
+    /// The move has no target node.
+    NotNeeded,
     Up,
-    /// Down for a short time.
+    /// Down for less than [`MOVE_TIMEOUT_MS`].
     Silent,
-    /// Not to be waited for: removed, in another life, or down for too long.
+    /// Removed, replaced by a new incarnation, or down for too long.
     Gone,
 }
 
-/// What became of a command that [`Round::ask`] may just have sent.
-enum Asked<'a> {
+/// The status of a command, as returned by [`Round::send_or_poll`].
+enum CallStatus<'a> {
     Done(&'a v1::CommandReply),
     Failed,
-    /// It has failed for [`PATIENCE_MS`]; only of [`Round::attempt`].
-    InVain,
+    /// The command has been failing for [`MOVE_TIMEOUT_MS`]. Only [`Round::attempt`] returns this.
+    TimedOut,
     Waiting,
 }
 
 impl<'a> Round<'a> {
-    /// Reports what leaders say of their groups, where that is news; returns the groups whose
-    /// stored membership is about to change.
+    /// Proposes new memberships and sizes from leaders' reports. Returns the groups whose stored membership is about to
+    /// change.
     fn observe(&mut self) -> BTreeSet<u64> {
         let mut groups = Vec::new();
         let mut observed = BTreeSet::new();
@@ -209,24 +199,24 @@ impl<'a> Round<'a> {
         observed
     }
 
-    fn go_on(&mut self, step: &v1::Move) {
+    fn resume(&mut self, step: &v1::Move) {
         let Some(record) = self.group(step.group) else { return };
         match (step.kind(), step.state()) {
             (_, MoveState::Planned | MoveState::Done | MoveState::Cancelled) => {}
-            (MoveKind::Transfer | MoveKind::Rehome, _) => self.hand_over(step, record),
+            (MoveKind::Transfer | MoveKind::Rehome, _) => self.transfer_or_rehome(step, record),
             (_, MoveState::Create) => self.create(step, record),
             (_, MoveState::Seed) => self.seed(step, record),
             (_, MoveState::CatchUp) => self.catch_up(step, record),
             (_, MoveState::Verify) => self.verify(step, record),
-            (_, MoveState::Lead) => self.lead_off(step, record),
+            (_, MoveState::Lead) => self.transfer_off_outgoing(step, record),
             (_, MoveState::Swap) => self.swap(step, record),
             (_, MoveState::Retire) => self.retire(step, record),
             (_, MoveState::Undo) => self.undo(step, record),
         }
     }
 
-    /// Begins planned moves: the most urgent first, one of a group at a time and in its order. Only on a
-    /// settled membership that is stored: those that are `observed` come next time.
+    /// Starts planned moves, most urgent first, one per group and in plan order. A move starts only on a settled,
+    /// stored membership, so groups in `observed` wait for the next round.
     fn begin(&mut self, observed: &BTreeSet<u64>) {
         if self.state.settings().paused {
             return;
@@ -234,7 +224,7 @@ impl<'a> Round<'a> {
         let mut taken: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
         let mut load: BTreeMap<u32, usize> = BTreeMap::new();
         for step in self.state.running().filter(|step| self.leader(step.group).is_some()) {
-            for node in self.loaded(step) {
+            for node in self.loaded_nodes(step) {
                 *load.entry(node).or_default() += 1;
             }
         }
@@ -248,37 +238,41 @@ impl<'a> Round<'a> {
             if !self.is_ready(step) {
                 continue;
             }
-            let nodes = self.loaded(step);
-            if nodes.iter().any(|node| load.get(node).is_some_and(|n| *n >= RESEATS_PER_NODE)) {
+            let nodes = self.loaded_nodes(step);
+            if nodes
+                .iter()
+                .any(|node| load.get(node).is_some_and(|n| *n >= MAX_REPLACEMENTS_PER_NODE))
+            {
                 continue;
             }
             for node in nodes {
                 *load.entry(node).or_default() += 1;
             }
-            let comes = step.kind() == MoveKind::Reseat && step.to.is_some();
-            let first = if comes { MoveState::Create } else { MoveState::Lead };
-            self.advance(step, first, "it is its turn");
+            let adds = step.kind() == MoveKind::Reseat && step.to.is_some();
+            let first = if adds { MoveState::Create } else { MoveState::Lead };
+            self.advance(step, first, "the move is ready to start");
         }
     }
 
-    /// Whether a planned move can begin as far as its group and its nodes go; says what is waited for if
-    /// not, or cancels it.
+    /// Whether a planned move's group and nodes are ready. If not, records what the move waits for, or cancels it.
     fn is_ready(&mut self, step: &v1::Move) -> bool {
-        let waits = match self.premise(step) {
+        let waits = match self.check_preconditions(step) {
             Err(why) => {
                 self.advance(step, MoveState::Cancelled, &why);
                 return false;
             }
-            Ok(()) if self.newcomer(step) == Newcomer::Silent => "its node to come back",
+            Ok(()) if self.target_node(step) == TargetNode::Silent => {
+                "the target node to come back"
+            }
             Ok(()) => match self.leader(step.group).map(|leader| &leader.report) {
-                None => "a leader of the group",
+                None => "a group leader",
                 Some(report) if report.joint || !report.membership_committed => {
                     "the membership to settle"
                 }
-                Some(report) => match self.spares(step, report) {
-                    Spares::Yes => return true,
-                    Spares::Unheard => "the other voters to be heard",
-                    Spares::No(why) => {
+                Some(report) => match self.can_remove(step, report) {
+                    Removable::Yes => return true,
+                    Removable::Unknown => "heartbeats from the other voters",
+                    Removable::No(why) => {
                         self.advance(step, MoveState::Cancelled, why);
                         return false;
                     }
@@ -289,37 +283,37 @@ impl<'a> Round<'a> {
         false
     }
 
-    /// Whether a planned move still makes sense.
-    fn premise(&self, step: &v1::Move) -> Result<(), String> {
+    /// Checks that a planned move is still valid.
+    fn check_preconditions(&self, step: &v1::Move) -> Result<(), String> {
         let Some(record) = self.group(step.group) else {
-            return Err("its group is gone".to_owned());
+            return Err("the group no longer exists".to_owned());
         };
-        if self.newcomer(step) == Newcomer::Gone {
-            return Err("its node is gone".to_owned());
+        if self.target_node(step) == TargetNode::Gone {
+            return Err("the target node is gone".to_owned());
         }
         let voters = record.members.iter().filter(|member| !member.learner).count();
         match (step.kind(), step.from, step.to) {
             (MoveKind::Transfer | MoveKind::Rehome, _, Some(to)) => {
                 let votes =
                     |seat: v1::MemberRoute| !seat.learner && !self.state.is_lost(seat.replica);
-                if seats_on(record, to.node).any(votes) {
+                if members_on(record, to.node).any(votes) {
                     return Ok(());
                 }
-                Err(format!("node {} has no vote in the group", to.node))
+                Err(format!("node {} is not a voter in the group", to.node))
             }
             (MoveKind::Transfer | MoveKind::Rehome, _, None) | (_, None, None) => {
-                Err("it says nothing".to_owned())
+                Err("the move has no target".to_owned())
             }
-            (MoveKind::Reseat, Some(from), _) if seat_of(record, from.replica).is_none() => {
-                Err(format!("replica {} has left already", from.replica))
+            (MoveKind::Reseat, Some(from), _) if find_member(record, from.replica).is_none() => {
+                Err(format!("replica {} has already left", from.replica))
             }
             (MoveKind::Reseat, Some(_), None) if voters < 2 => {
-                Err("it would take the last member away".to_owned())
+                Err("the move would remove the last member".to_owned())
             }
             (MoveKind::Reseat, from, Some(to)) => {
                 let in_place = from.is_some_and(|from| from.node == to.node);
-                if !in_place && seats_on(record, to.node).next().is_some() {
-                    return Err(format!("node {} has a seat already", to.node));
+                if !in_place && members_on(record, to.node).next().is_some() {
+                    return Err(format!("node {} is already a member", to.node));
                 }
                 Ok(())
             }
@@ -327,46 +321,44 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// How the node that a move needs is doing.
-    fn newcomer(&self, step: &v1::Move) -> Newcomer {
-        let Some(to) = step.to else { return Newcomer::Nobody };
-        let Some(node) = self.state.node(to.node) else { return Newcomer::Gone };
+    fn target_node(&self, step: &v1::Move) -> TargetNode {
+        let Some(to) = step.to else { return TargetNode::NotNeeded };
+        let Some(node) = self.state.node(to.node) else { return TargetNode::Gone };
         if to.replica != 0 && self.state.is_lost(to.replica) {
-            return Newcomer::Gone;
+            return TargetNode::Gone;
         }
         match node.state() {
-            v1::NodeState::Up => Newcomer::Up,
-            v1::NodeState::Removed => Newcomer::Gone,
+            v1::NodeState::Up => TargetNode::Up,
+            v1::NodeState::Removed => TargetNode::Gone,
             v1::NodeState::Down => {
                 let down_ms = self.now.group_ms.saturating_sub(node.down_since_ms);
-                if down_ms >= PATIENCE_MS { Newcomer::Gone } else { Newcomer::Silent }
+                if down_ms >= MOVE_TIMEOUT_MS { TargetNode::Gone } else { TargetNode::Silent }
             }
         }
     }
 
-    /// The nodes at which a reseat works now: one that is down has no work with it.
-    fn loaded(&self, step: &v1::Move) -> Vec<u32> {
-        reseated(step).filter(|node| self.state.node(*node).is_some_and(is_up)).collect()
+    /// The nodes whose replacement limit this move counts against. Nodes that are down are excluded.
+    fn loaded_nodes(&self, step: &v1::Move) -> Vec<u32> {
+        involved_nodes(step).filter(|node| self.state.node(*node).is_some_and(is_up)).collect()
     }
 
-    /// Whether the group has had no leader, or none with a settled membership, for so long that moves
-    /// need not wait any more.
+    /// Whether the group has lacked a leader with a settled membership for [`MOVE_TIMEOUT_MS`].
     fn is_unsettled(&self, group: u64) -> bool {
-        self.sight.unsettled_ms(group, self.now.mono_ms) >= PATIENCE_MS
+        self.observations.unsettled_ms(group, self.now.mono_ms) >= MOVE_TIMEOUT_MS
     }
 
-    /// How long a move is in its state.
+    /// How long the move has been in its current state.
     fn in_state_ms(&self, step: &v1::Move) -> u64 {
         self.now.group_ms.saturating_sub(self.state.entered_ms(step))
     }
 
-    /// Whether a learner takes nothing any more.
+    /// Whether a learner has stopped making progress.
     fn has_stalled(&self, group: u64, seat: v1::SeatReport) -> bool {
-        let most_ms = if seat.matched == 0 { COPY_MS } else { STALL_MS };
-        self.sight.stalled_ms(group, seat.replica, self.now.mono_ms) >= most_ms
+        let most_ms = if seat.matched == 0 { COPY_TIMEOUT_MS } else { STALL_TIMEOUT_MS };
+        self.observations.stalled_ms(group, seat.replica, self.now.mono_ms) >= most_ms
     }
 
-    fn leader(&self, group: u64) -> Option<&'a Seen> {
+    fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {
         self.leaders.get(&group).copied()
     }
 
@@ -374,29 +366,31 @@ impl<'a> Round<'a> {
         self.groups.get(&id).copied()
     }
 
-    /// The leader of a group whose membership is settled. If there is none, says what is waited for,
-    /// or gives the move up.
-    fn settled(&mut self, step: &v1::Move) -> Option<&'a Seen> {
+    /// Returns the group's leader if its membership is settled. Otherwise records what the move waits for, or aborts
+    /// the move after the timeout.
+    fn settled(&mut self, step: &v1::Move) -> Option<&'a ReplicaObservation> {
         let leader = self.leader(step.group);
-        let is_settled = |seen: &&Seen| !seen.report.joint && seen.report.membership_committed;
+        let is_settled =
+            |seen: &&ReplicaObservation| !seen.report.joint && seen.report.membership_committed;
         let settled = leader.filter(is_settled);
         if settled.is_some() {
             return settled;
         }
         if self.is_unsettled(step.group) {
-            self.give_up(step, "its group has no leader, or does not settle its membership");
+            self.abort(step, "the group has no leader, or its membership does not settle");
         } else if leader.is_none() {
-            self.wait(step, "a leader of the group");
+            self.wait(step, "a group leader");
         } else {
             self.wait(step, "the membership to settle");
         }
         None
     }
 
-    /// Ends a move whose newcomer, if one comes, has no vote: by the way back if one comes.
-    fn give_up(&mut self, step: &v1::Move, why: &str) {
-        let comes = step.kind() == MoveKind::Reseat && step.to.is_some();
-        let next = if comes { MoveState::Undo } else { MoveState::Cancelled };
+    /// Aborts a move: rolls it back if it adds a replica, and cancels it otherwise. The new replica must not be a
+    /// voter.
+    fn abort(&mut self, step: &v1::Move, why: &str) {
+        let adds = step.kind() == MoveKind::Reseat && step.to.is_some();
+        let next = if adds { MoveState::Undo } else { MoveState::Cancelled };
         self.advance(step, next, why);
     }
 
@@ -415,7 +409,7 @@ impl<'a> Round<'a> {
         }));
     }
 
-    /// Says what a move waits for, where that is news.
+    /// Records what a move is waiting for, if that has changed.
     fn wait(&mut self, step: &v1::Move, what: &str) {
         if step.waiting != what {
             self.propose(Change::Advance(v1::AdvanceMove {
@@ -429,47 +423,53 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A command about a group for a node in its admitted life; `None` for a node that is not up.
-    fn tell(&self, node: u32, record: &v1::GroupRecord, command: Command) -> Option<Tell> {
+    /// Addresses a command to the node's admitted incarnation. Returns `None` if the node is not up.
+    fn request(
+        &self,
+        node: u32,
+        record: &v1::GroupRecord,
+        command: Command,
+    ) -> Option<NodeCommand> {
         let known = self.state.node(node).filter(|node| is_up(node))?;
         let (group, generation) = (record.id, record.generation);
-        Some(Tell { node, incarnation: known.incarnation, group, generation, command })
+        Some(NodeCommand { node, incarnation: known.incarnation, group, generation, command })
     }
 
-    /// What became of a command. It is sent if it never was, and again when its answer is old.
-    fn ask(&mut self, tell: Option<Tell>, retry_ms: u64) -> Asked<'a> {
-        let Some(tell) = tell else { return Asked::Waiting };
+    /// Returns the status of a command. Sends the command if it is new or its last result is too old.
+    fn send_or_poll(&mut self, request: Option<NodeCommand>, retry_ms: u64) -> CallStatus<'a> {
+        let Some(request) = request else { return CallStatus::Waiting };
         let is_older = |at_ms: u64, ms: u64| self.now.mono_ms.saturating_sub(at_ms) >= ms;
         let due = |at_ms: u64| is_older(at_ms, retry_ms);
-        // Longer than a round of a busy manager takes, or no round would ever see a success.
-        let is_old = |at_ms: u64| is_older(at_ms, retry_ms.max(CONFIRMED_MS));
-        let (again, asked) = match self.sight.standing(&tell.errand()) {
-            Standing::New => (true, Asked::Waiting),
-            Standing::Busy => (false, Asked::Waiting),
-            Standing::Done(at_ms, _) if is_old(at_ms) => (true, Asked::Waiting),
-            Standing::Done(_, reply) => (false, Asked::Done(reply)),
-            Standing::Failed { at_ms, .. } => (due(at_ms), Asked::Failed),
+        // A success must outlive one round of a busy manager, or no round would ever see it.
+        let is_old = |at_ms: u64| is_older(at_ms, retry_ms.max(CONFIRMATION_TTL_MS));
+        let (mark_due, status) = match self.observations.command_status(&request.key()) {
+            CommandStatus::New => (true, CallStatus::Waiting),
+            CommandStatus::Busy => (false, CallStatus::Waiting),
+            CommandStatus::Done(at_ms, _) if is_old(at_ms) => (true, CallStatus::Waiting),
+            CommandStatus::Done(_, reply) => (false, CallStatus::Done(reply)),
+            CommandStatus::Failed { at_ms, .. } => (due(at_ms), CallStatus::Failed),
         };
-        if again {
-            self.actions.push(Action::Tell(tell));
+        if mark_due {
+            self.actions.push(Action::NodeCommand(request));
         }
-        asked
+        status
     }
 
-    /// The same for a command that the move does not wait for for ever.
-    fn attempt(&mut self, tell: Option<Tell>) -> Asked<'a> {
-        let standing = tell.as_ref().map(|tell| self.sight.standing(&tell.errand()));
-        if let Some(Standing::Failed { since_ms, .. }) = standing
-            && self.now.mono_ms.saturating_sub(since_ms) >= PATIENCE_MS
+    /// Like [`Round::send_or_poll`], but times out once the command has been failing for [`MOVE_TIMEOUT_MS`].
+    fn attempt(&mut self, request: Option<NodeCommand>) -> CallStatus<'a> {
+        let command_status =
+            request.as_ref().map(|request| self.observations.command_status(&request.key()));
+        if let Some(CommandStatus::Failed { since_ms, .. }) = command_status
+            && self.now.mono_ms.saturating_sub(since_ms) >= MOVE_TIMEOUT_MS
         {
-            return Asked::InVain;
+            return CallStatus::TimedOut;
         }
-        self.ask(tell, RETRY_MS)
+        self.send_or_poll(request, RETRY_INTERVAL_MS)
     }
 }
 
-/// The nodes at which a reseat works.
-fn reseated(step: &v1::Move) -> impl Iterator<Item = u32> {
+/// The nodes involved in a replica replacement.
+fn involved_nodes(step: &v1::Move) -> impl Iterator<Item = u32> {
     let nodes = if step.kind() == MoveKind::Reseat { [step.from, step.to] } else { [None, None] };
     let in_place = nodes[0].map(|seat| seat.node) == nodes[1].map(|seat| seat.node);
     nodes.into_iter().take(if in_place { 1 } else { 2 }).flatten().map(|seat| seat.node)
@@ -491,18 +491,18 @@ fn sighting(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::GroupSigh
     }
 }
 
-/// Whether a size is worth an entry in the log: it changed by more than an eighth and 64 KiB.
+/// Whether a size change is worth a log entry: it must exceed both an eighth and 64 KiB.
 fn differs(known: u64, seen: u64) -> bool {
     known.abs_diff(seen) > (known / 8).max(64 * 1024)
 }
 
-fn seat_in(report: &v1::GroupReport, replica: u64) -> Option<v1::SeatReport> {
+fn reported_member(report: &v1::GroupReport, replica: u64) -> Option<v1::SeatReport> {
     report.seats.iter().find(|seat| seat.replica == replica).copied()
 }
 
-/// Whether a seat has nearly all that its leader has.
-fn is_near(report: &v1::GroupReport, seat: v1::SeatReport) -> bool {
-    seat.matched > 0 && report.last_index.saturating_sub(seat.matched) <= LAG_MOST
+/// Whether a member is within [`MAX_LAG`] entries of its leader.
+fn is_caught_up(report: &v1::GroupReport, seat: v1::SeatReport) -> bool {
+    seat.matched > 0 && report.last_index.saturating_sub(seat.matched) <= MAX_LAG
 }
 
 #[cfg(test)]

@@ -1,34 +1,33 @@
-//! The shard manager: Raft group 0, which keeps the routing table and makes it come true.
+//! The shard manager: Raft group 0, which stores the routing table and reconciles the cluster with it.
 //!
-//! It knows the nodes and what each group shall look like, plans the way there, and carries plans
-//! out step by step. The data path never needs it: nodes keep the table on disk, and groups decide
-//! for themselves who leads and what they host (H7).
+//! The manager tracks the nodes and the desired shape of each group, plans changes, and executes them step by step. It
+//! is not on the data path: nodes keep the table on disk, and each group decides for itself who leads it and which
+//! shards it hosts (H7).
 //!
-//! Three things are kept apart. The [`state`] is *wanted and stored*, and changed by
-//! [`command`]s only. The [`sight`] of the present leader is *seen*. The *actions* follow
-//! from both: [`executor`] for moves that are under way, [`schedule`] and [`planner`] for
-//! new ones. All of these are pure; [`machine`] puts the state into group 0, [`manager`] and
-//! [`driver`] put it to work.
+//! Three things are kept apart. The [`state`] is desired and stored, and only [`command`]s change it. The [`observed`]
+//! state exists only in the current leader's memory. Actions follow from both: [`executor`] advances running moves, and
+//! [`schedule`] and [`planner`] create new ones. All of these are pure. [`machine`] replicates the state in group 0,
+//! and [`manager`] and [`driver`] do the I/O.
 //!
-//! Reading order: [`plan`] (from the plan of a birth to a table), [`state`], [`command`],
-//! [`machine`], [`errand`], [`sight`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`manager`], `operators`, `courier`, [`driver`], [`adopt`] (a manager that lost its memory).
+//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`errand`] (commands
+//! to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`], [`manager`],
+//! `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
 
 pub mod adopt;
 mod backoff;
 pub mod command;
-mod courier;
+mod dispatcher;
 pub mod driver;
 pub mod errand;
 pub mod executor;
 pub mod machine;
 pub mod manager;
+pub mod observed;
 mod operators;
 pub mod plan;
 pub mod planner;
 pub mod planning;
 pub mod schedule;
-pub mod sight;
 pub mod state;
 #[cfg(test)]
 mod testing;
@@ -42,7 +41,7 @@ pub use plan::{PlanError, table_of};
 use annulus_types::ids::allocated_id;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 
-/// Voters of the manager's group in a cluster of `nodes` nodes with the manager role.
+/// The number of voters in the manager's group, given the number of nodes with the manager role.
 #[must_use]
 pub fn voter_count(nodes: usize) -> usize {
     match nodes {
@@ -52,7 +51,7 @@ pub fn voter_count(nodes: usize) -> usize {
     }
 }
 
-/// The replicas of the manager's group at birth (H5): counters from 1, lowest node ids first.
+/// The initial replicas of the manager's group (H5). They get counters from 1, lowest node id first.
 #[must_use]
 pub fn founders(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
     let mut nodes = managers.to_vec();
@@ -61,5 +60,5 @@ pub fn founders(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId
     (1u32..).map(|n| ReplicaId(allocated_id(incarnation, n))).zip(nodes).collect()
 }
 
-/// The manager's group.
+/// The id of the manager's group.
 pub const GROUP: GroupId = GroupId::MANAGER;

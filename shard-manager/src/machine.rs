@@ -1,4 +1,4 @@
-//! Group 0's replicated machine: the manager's state and the commands that change it.
+//! The replicated state machine of group 0.
 //!
 //! ```text
 //! operation   ManagerCommand (protobuf)
@@ -7,13 +7,15 @@
 //! snapshot    one file, with at most one row: `state` -> state
 //! ```
 //!
-//! [`command`](crate::command) knows the meaning of commands; here they are carried from the
-//! log to the engine and to those who wait. The state is one row, written whole: it is small, and
-//! it changes only when something about the cluster does.
+//! [`command`](crate::command) defines what commands do. This module decodes them from the log, writes the result to
+//! the engine, and notifies watchers. The state is a single row that is rewritten in full, because it is small and
+//! changes rarely.
 //!
-//! Invariants: what [`ManagerMachine::state`] shows is in the engine. The first bootstrap that
-//! commits makes the cluster, every later one is refused, so that whoever leads may propose it
-//! again. A command that does not decode is refused like any other, by every replica alike (W8).
+//! Invariants:
+//!
+//! - The state that [`ManagerMachine::state`] returns is already in the engine.
+//! - The first committed bootstrap creates the cluster and later ones are rejected, so any leader may propose it again.
+//! - Every replica rejects an undecodable command in the same way (W8).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,26 +31,26 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::command::nodes::outdated;
-use crate::command::{Outcome, Refusal, apply};
+use crate::command::{Outcome, Rejection, apply};
 
 const STATE_VERSION: u8 = 2;
-/// The one file of a snapshot, and the one row in it.
+/// The ids of a snapshot's only file and only row.
 const FILE: u64 = 0;
 const STATE_ROW: &[u8] = b"state";
 
-/// A command as an operation.
+/// Encodes a command as a Raft operation.
 #[must_use]
 pub fn operation_of(command: &v1::ManagerCommand) -> Bytes {
     Bytes::from(command.encode_to_vec())
 }
 
-/// What the machine's reply to a command says.
+/// Decodes the state machine's reply to a command.
 ///
 /// # Errors
-/// The refusal; nothing was changed.
+/// The command was rejected and changed nothing.
 pub fn outcome_of(reply: Bytes) -> Result<Outcome, Error> {
     let Ok(outcome) = v1::ManagerOutcome::decode(reply) else {
-        // The change is made: the reply came from an applied entry.
+        // Report success, because the reply came from an applied entry.
         return Ok(Outcome::default());
     };
     match outcome.refused {
@@ -57,7 +59,7 @@ pub fn outcome_of(reply: Bytes) -> Result<Outcome, Error> {
     }
 }
 
-fn reply_of(result: &Result<Outcome, Refusal>) -> Bytes {
+fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
     let reply = match result {
         Ok(Outcome { id, decisions }) => {
             v1::ManagerOutcome { id: *id, decisions: decisions.clone(), refused: None }
@@ -70,14 +72,14 @@ fn reply_of(result: &Result<Outcome, Refusal>) -> Bytes {
     Bytes::from(reply.encode_to_vec())
 }
 
-/// Refuses to admit a node that could not apply what groups propose by now (W8).
-fn check_program(command: &v1::ManagerCommand, version: u16) -> Result<(), Refusal> {
+/// Rejects the admission of a node that does not support the current state machine version (W8).
+fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
     let Some(Command::Admit(admit)) = &command.command else { return Ok(()) };
     let node = admit.info.as_ref().map_or(0, |info| info.id);
-    outdated(node, admit.machine_version, version).map_or(Ok(()), |why| Err(Refusal::Stale(why)))
+    outdated(node, admit.machine_version, version).map_or(Ok(()), |why| Err(Rejection::Stale(why)))
 }
 
-/// See the module.
+/// The state machine of the manager's group.
 pub struct ManagerMachine {
     state: watch::Sender<Option<Arc<v1::ManagerState>>>,
     next: Mutex<Option<Arc<v1::ManagerState>>>,
@@ -107,23 +109,23 @@ fn encode(state: &v1::ManagerState) -> Bytes {
 }
 
 impl ManagerMachine {
-    /// Reads what the engine holds.
+    /// Loads the state from the engine.
     ///
     /// # Errors
-    /// As the engine says, or when the state does not decode.
+    /// The engine fails, or the stored state cannot be decoded.
     pub fn open(engine: &dyn Engine) -> Result<Arc<Self>, EngineError> {
         let stored = engine.get(&[&state_key()])?.into_iter().next().flatten();
         let state = stored.as_ref().map(decode).transpose()?.map(Arc::new);
         Ok(Arc::new(Self { state: watch::Sender::new(state), next: Mutex::new(None) }))
     }
 
-    /// The state as applied here; `None` before the cluster is made.
+    /// The locally applied state, or `None` before bootstrap.
     #[must_use]
     pub fn state(&self) -> Option<Arc<v1::ManagerState>> {
         self.state.borrow().clone()
     }
 
-    /// The state, as it changes.
+    /// Subscribes to state changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<v1::ManagerState>>> {
         self.state.subscribe()
@@ -132,16 +134,16 @@ impl ManagerMachine {
     fn apply_one(&self, body: &Bytes, at: &Applying) -> Bytes {
         let result = self.try_one(body, at);
         if let Err(refusal) = &result {
-            tracing::debug!(%refusal, "a command of the manager changed nothing");
+            tracing::debug!(%refusal, "a manager command was rejected");
         }
         reply_of(&result)
     }
 
-    fn try_one(&self, body: &Bytes, at: &Applying) -> Result<Outcome, Refusal> {
-        // A copy: what is kept of a command must not pin the entry's buffer.
+    fn try_one(&self, body: &Bytes, at: &Applying) -> Result<Outcome, Rejection> {
+        // Decode from a slice to copy the data, so that the state does not pin the entry's buffer.
         let command = v1::ManagerCommand::decode(body.as_ref())
-            .map_err(|error| Refusal::Unreadable(error.to_string()))?;
-        check_program(&command, at.version)?;
+            .map_err(|error| Rejection::Malformed(error.to_string()))?;
+        check_version(&command, at.version)?;
         let mut next = self.next.lock();
         let before = next.clone().or_else(|| self.state());
         let (after, outcome) = apply(before.as_deref(), &command, at.group_time_ms)?;
@@ -177,13 +179,13 @@ impl Machine for ManagerMachine {
 
     fn export(&self, _file: u64, (key, value): Row) -> Result<Row, EngineError> {
         if key != state_key() {
-            return Err(unreadable("a row that is not the manager's"));
+            return Err(unreadable("unexpected row in the manager's key range"));
         }
         Ok((Bytes::from_static(STATE_ROW), value))
     }
 
     fn import(self: Arc<Self>) -> Box<dyn Import> {
-        Box::new(Incoming { machine: self, came: None })
+        Box::new(Incoming { machine: self, received: None })
     }
 
     fn destroy(&self, batch: &mut Batch) {
@@ -193,26 +195,26 @@ impl Machine for ManagerMachine {
     }
 }
 
-/// The state of a snapshot; it is small, and kept here until it is switched in.
+/// A snapshot being imported. The state is small and stays in memory until the switch.
 struct Incoming {
     machine: Arc<ManagerMachine>,
-    came: Option<(Bytes, Arc<v1::ManagerState>)>,
+    received: Option<(Bytes, Arc<v1::ManagerState>)>,
 }
 
 impl Import for Incoming {
     fn rows(&mut self, file: u64, rows: Vec<Row>, _: &mut Batch) -> Result<(), EngineError> {
         for (name, stored) in rows {
             if file != FILE || name != STATE_ROW {
-                return Err(unreadable("a row of a snapshot that has no meaning here"));
+                return Err(unreadable("unexpected row in the snapshot"));
             }
             let state = Arc::new(decode(&stored)?);
-            self.came = Some((stored, state));
+            self.received = Some((stored, state));
         }
         Ok(())
     }
 
     fn switch(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        match &self.came {
+        match &self.received {
             Some((stored, _)) => batch.put(state_key(), stored.clone()),
             None => batch.delete(state_key()),
         }
@@ -220,12 +222,12 @@ impl Import for Incoming {
     }
 
     fn switched(self: Box<Self>) {
-        let Self { machine, came } = *self;
-        machine.state.send_replace(came.map(|(_, state)| state));
+        let Self { machine, received } = *self;
+        machine.state.send_replace(received.map(|(_, state)| state));
     }
 }
 
-/// All keys of the manager's state.
+/// The key range of the manager's state.
 #[must_use]
 pub fn range() -> Range<Bytes> {
     key::records_range(GroupId::MANAGER)
@@ -256,7 +258,7 @@ mod tests {
         Applying { group: GroupId::MANAGER, id, version, group_time_ms, wall_ms: 0 }
     }
 
-    /// Applies the commands as one entry of the first version.
+    /// Applies the commands as one entry of state machine version 1.
     fn entry(
         engine: &MemoryEngine,
         machine: &ManagerMachine,
@@ -282,7 +284,7 @@ mod tests {
         replies.into_iter().map(outcome_of).collect()
     }
 
-    /// An engine that holds a state, or none.
+    /// Creates an engine and a state machine, bootstrapped if `made` is set.
     fn holding(made: bool) -> (MemoryEngine, Arc<ManagerMachine>) {
         let engine = MemoryEngine::new();
         let machine = ManagerMachine::open(&engine).unwrap();
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_one_entry_see_each_other_and_survive() {
+    fn commands_in_one_entry_see_each_other_and_persist() {
         let (engine, machine) = holding(false);
         let results = entry(&engine, &machine, &[paused(true), first(), first(), paused(true)]);
         let refused = |result: &Result<Outcome, Error>| match result {
@@ -301,16 +303,16 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(refused(&results[0]), "there is no cluster yet");
-        assert_eq!(refused(&results[2]), "the cluster exists already");
+        assert_eq!(refused(&results[2]), "the cluster already exists");
         assert_eq!(results[3].as_ref().unwrap().decisions[0].at_ms, 7);
         let state = machine.state().unwrap();
         assert!(state.settings.unwrap().paused);
-        let again = ManagerMachine::open(&engine).unwrap();
-        assert_eq!(again.state(), Some(state));
+        let mark_due = ManagerMachine::open(&engine).unwrap();
+        assert_eq!(mark_due.state(), Some(state));
     }
 
     #[test]
-    fn a_node_of_an_older_program_is_not_admitted_any_more_once_the_group_is_raised() {
+    fn outdated_node_is_rejected_after_a_version_upgrade() {
         let (engine, machine) = holding(true);
         let admit = |id, machine_version| {
             let info = Some(crate::testing::node_of(id));
@@ -324,13 +326,13 @@ mod tests {
             let Err(Error { kind: ErrorKind::NotReady { reason }, .. }) = refused else {
                 panic!("{refused:?}");
             };
-            assert!(reason.contains("start a newer program there"), "{reason}");
+            assert!(reason.contains("upgrade that node"), "{reason}");
         }
         assert!(results[2].is_ok());
     }
 
     #[test]
-    fn what_does_not_decode_is_refused_and_changes_nothing() {
+    fn undecodable_command_is_rejected_without_effect() {
         let (engine, machine) = holding(true);
         let before = machine.state();
         let operation = Operation { shard: ShardId(0), body: Bytes::from_static(b"\xff\xff") };
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_a_state_that_is_destroyed() {
+    fn destroy_removes_the_whole_state() {
         for state in [true, false] {
             let (engine, machine) = holding(state);
             let mut batch = Batch::default();
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_brings_the_state_whatever_was_there() {
+    fn snapshot_replaces_any_existing_state() {
         for (source, target) in [(true, false), (false, true), (false, false)] {
             let (from, exporting) = holding(source);
             let (into, importing) = holding(target);
@@ -372,8 +374,8 @@ mod tests {
             into.apply(batch).unwrap();
             import.switched();
             assert_eq!(importing.state(), exporting.state());
-            let again = ManagerMachine::open(&into).unwrap();
-            assert_eq!(again.state(), exporting.state());
+            let mark_due = ManagerMachine::open(&into).unwrap();
+            assert_eq!(mark_due.state(), exporting.state());
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The requests of operators: the methods behind the `Admin` service.
+//! Operator requests: the methods behind the `Admin` service.
 //!
-//! Every change is one command: it is stored before it is answered, and a dry run applies it to a
-//! copy of the state and stores nothing. Reads are of the leader, after it proved that it still
-//! leads.
+//! Each change is one command and is committed before the reply. A dry run applies the command to a copy of the state.
+//! Reads are served by the leader after it confirms its leadership.
+//!
+//! Reads fail with `NotLeader`, with `NoQuorum`, or with `NotReady` before bootstrap. Changes fail with `BadRequest` if
+//! they are invalid, and otherwise like any proposal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,41 +20,41 @@ use prost::Message as _;
 use crate::command::apply;
 use crate::manager::Manager;
 use crate::planning::{Figures, plan};
-use crate::state::{StateExt, id_of, is_up, seats_on};
+use crate::state::{StateExt, id_of, is_up, members_on};
 
-/// Why the data of a node that is drained stay where they are, if so, and how it goes on.
-fn held_up(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
+/// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
+fn drain_blocker(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
     let takes = |other: &&v1::NodeRecord| {
         let holds_data = other.info.as_ref().is_some_and(|info| info.storage);
         id_of(other) != node && is_up(other) && !other.draining && holds_data
     };
     let (others, copies) = (state.nodes.iter().filter(takes).count(), state.replication);
     (others < copies as usize).then(|| v1::Decision {
-        what: format!("node {node} keeps its data, and its vote, for now"),
+        what: format!("node {node} keeps its data and its vote for now"),
         why: format!(
-            "{copies} copies need {copies} nodes, and {others} others are up; start another one, and the drain goes \
-             on by itself, or end it with `kvctl node undrain {node}`"
+            "{copies} copies need {copies} nodes, but only {others} others are up; start another node and the drain \
+                resumes automatically, or cancel it with `kvctl node undrain {node}`"
         ),
         node,
         ..Default::default()
     })
 }
 
-/// A read that the leader cannot vouch for within this is refused.
-const READ_LIMIT: Duration = Duration::from_secs(2);
+/// How long a read waits for the leader to confirm its leadership.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Manager {
-    /// The state, no older than this call.
+    /// Reads the state linearizably.
     async fn read(&self) -> Result<(u64, Arc<v1::ManagerState>), Error> {
         let term = self.leading()?;
-        self.group.read_grant(false, READ_LIMIT).await?;
+        self.group.read_grant(false, READ_TIMEOUT).await?;
         Ok((term, self.state()?))
     }
 
     async fn change(&self, command: Command, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let outcome = if dry_run {
             let (term, state) = self.read().await?;
-            let now_ms = self.desk(term)?.1.group_ms;
+            let now_ms = self.leader_state(term)?.1.group_ms;
             let command = v1::ManagerCommand { command: Some(command) };
             let applied = apply(Some(state.as_ref()), &command, now_ms);
             applied.map_err(|refusal| Error::from(&refusal))?.1
@@ -63,23 +65,20 @@ impl Manager {
         Ok(v1::ChangeReply { id: outcome.id, decisions: outcome.decisions })
     }
 
-    /// What the manager thinks of the nodes, and what is under way.
-    ///
-    /// # Errors
-    /// `NotLeader` elsewhere, `NoQuorum`, or `NotReady` before the cluster is made; so for all
-    /// reads.
+    /// The status of all nodes and unfinished moves.
     pub async fn overview(&self) -> Result<v1::OverviewReply, Error> {
         let (term, state) = self.read().await?;
-        let (desk, now) = self.desk(term)?;
+        let (leader_state, now) = self.leader_state(term)?;
         let node = |record: &v1::NodeRecord| {
             let id = id_of(record);
-            let seats = state.groups.iter().map(|group| seats_on(group, id).count()).sum::<usize>();
+            let seats =
+                state.groups.iter().map(|group| members_on(group, id).count()).sum::<usize>();
             v1::NodeOverview {
                 node: id,
                 state: record.state,
                 draining: record.draining,
                 seats: u32::try_from(seats).unwrap_or(u32::MAX),
-                silent_ms: desk.sight.heard_ms(record, now.mono_ms),
+                silent_ms: leader_state.observations.heartbeat_age_ms(record, now.mono_ms),
             }
         };
         let manager = state.manager.as_ref().map(|group| group.members.clone());
@@ -95,10 +94,7 @@ impl Manager {
         })
     }
 
-    /// Drains a node or ends that, removes it, changes its weight or zone.
-    ///
-    /// # Errors
-    /// `BadRequest` when that cannot be; else as any proposal. So for all changes.
+    /// Drains, undrains or removes a node, or changes its weight or zone.
     pub async fn change_node(
         &self,
         change: v1::NodeChange,
@@ -108,24 +104,18 @@ impl Manager {
         let node = change.node;
         let mut reply = self.change(Command::ChangeNode(change), dry_run).await?;
         if drains {
-            // Said here and not by the command: what a command leaves is the same on all nodes.
-            reply.decisions.extend(held_up(&*self.state()?, node));
+            // Add this hint outside the command, whose result must be identical on all replicas.
+            reply.decisions.extend(drain_blocker(&*self.state()?, node));
         }
         Ok(reply)
     }
 
-    /// The settings.
-    ///
-    /// # Errors
-    /// See [`Manager::overview`].
+    /// The cluster settings.
     pub async fn settings(&self) -> Result<v1::ClusterSettings, Error> {
         Ok(self.read().await?.1.settings())
     }
 
-    /// Changes settings, the pause of all moves among them.
-    ///
-    /// # Errors
-    /// See [`Manager::change_node`].
+    /// Changes the cluster settings, including whether moves are paused.
     pub async fn change_settings(
         &self,
         settings: v1::SettingsChange,
@@ -137,33 +127,32 @@ impl Manager {
     async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan), Error> {
         let (term, state) = self.read().await?;
         check_plannable(&state)?;
-        let (damaged, now_ms) = {
-            let (desk, now) = self.desk(term)?;
-            (desk.sight.damaged(&state), now.group_ms)
+        let (corrupt, now_ms) = {
+            let (leader_state, now) = self.leader_state(term)?;
+            (leader_state.observations.corrupt(&state), now.group_ms)
         };
-        let planned = plan(&state, &damaged, now_ms, Figures::Wanted);
+        let planned = plan(&state, &corrupt, now_ms, Figures::Wanted);
         Ok((state, planned))
     }
 
-    /// What a rebalance would do now. Groups that have a move which has not ended are left out, and
-    /// it says how many.
+    /// Computes a rebalance plan without starting it. The plan skips groups with an unfinished move and reports how
+    /// many.
     ///
     /// # Errors
-    /// See [`Manager::overview`]; `NotReady` while every group has a move.
+    /// `NotReady` while every group has an unfinished move.
     pub async fn plan(&self) -> Result<v1::RebalancePlan, Error> {
         Ok(self.planned().await?.1)
     }
 
-    /// Starts the plan of this name.
+    /// Starts the plan with this id.
     ///
     /// # Errors
-    /// See [`Manager::change_node`]; `BadRequest` when another plan would be shown now, `NotReady`
-    /// while every group has a move.
+    /// `BadRequest` if the plan is out of date; `NotReady` while every group has an unfinished move.
     pub async fn apply_plan(&self, plan: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let (state, planned) = self.planned().await?;
         if planned.plan != plan {
             let message = format!(
-                "the cluster has changed since plan {plan} was shown; now it would be {}",
+                "the cluster has changed since plan {plan} was shown; the current plan is {}",
                 planned.plan
             );
             return Err(Error::bad_request("plan", message));
@@ -172,16 +161,13 @@ impl Manager {
             plan,
             table_version: state.table_version,
             moves: planned.steps,
-            why: "an operator applied it".to_owned(),
+            why: "an operator applied the plan".to_owned(),
             applied: true,
         };
         self.change(Command::AddMoves(moves), dry_run).await
     }
 
-    /// The moves: those that have not ended, or all that are kept.
-    ///
-    /// # Errors
-    /// See [`Manager::overview`].
+    /// Lists the unfinished moves, plus the retained finished ones if `ended` is set.
     pub async fn moves(&self, ended: bool) -> Result<Vec<v1::Move>, Error> {
         let (_, state) = self.read().await?;
         if ended {
@@ -190,20 +176,15 @@ impl Manager {
         Ok(state.unfinished().cloned().collect())
     }
 
-    /// Undoes a move that has not begun to change the membership. Of one that has it says so: it
-    /// completes, or ends by itself.
+    /// Cancels a move and rolls it back.
     ///
     /// # Errors
-    /// See [`Manager::change_node`].
+    /// `BadRequest` if the move has started to change the voters. It then completes or times out.
     pub async fn cancel_move(&self, id: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         self.change(Command::Cancel(v1::CancelMove { id }), dry_run).await
     }
 
-    /// Hands the leadership of a group to a member, which keeps it until
-    /// [`Manager::balance_leaders`].
-    ///
-    /// # Errors
-    /// See [`Manager::change_node`].
+    /// Transfers a group's leadership to a member and pins it there until [`Manager::balance_leaders`].
     pub async fn move_leader(
         &self,
         group: u64,
@@ -213,44 +194,39 @@ impl Manager {
         self.change(Command::Transfer(v1::TransferTo { group, node }), dry_run).await
     }
 
-    /// Lets homes lead their groups again.
-    ///
-    /// # Errors
-    /// See [`Manager::change_node`].
+    /// Unpins all leaders, so that leadership returns to the homes.
     pub async fn balance_leaders(&self, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         self.change(Command::BalanceLeaders(v1::Plain {}), dry_run).await
     }
 
-    /// Everything that the manager keeps, as an encoded `ManagerState`.
-    ///
-    /// # Errors
-    /// See [`Manager::overview`].
+    /// Exports the whole state as an encoded `ManagerState`.
     pub async fn export(&self) -> Result<Bytes, Error> {
         let (_, state) = self.read().await?;
         Ok(Bytes::from(state.encode_to_vec()))
     }
 
-    /// The decisions and moves that concern one thing, or all.
+    /// The decisions and moves that concern one node, group, shard or move, or all of them.
     ///
     /// # Errors
-    /// See [`Manager::overview`]; `BadRequest` for a shard that does not exist.
+    /// `BadRequest` if the shard does not exist.
     pub async fn explain(&self, about: Option<About>) -> Result<v1::ExplainReply, Error> {
         let (_, state) = self.read().await?;
         explain(&state, about)
     }
 }
 
-/// Refuses a plan that could say nothing.
+/// Rejects planning while every group has an unfinished move.
 fn check_plannable(state: &v1::ManagerState) -> Result<(), Error> {
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
     if moving.is_empty() || state.groups.iter().any(|group| !moving.contains(&group.id)) {
         return Ok(());
     }
-    let reason = "every group has a move that has not ended; plan when some have".to_owned();
+    let reason =
+        "every group has an unfinished move; plan again when some have finished".to_owned();
     Err(Error::not_ready(reason))
 }
 
-/// See [`Manager::explain`].
+/// Filters the history and the moves for [`Manager::explain`].
 fn explain(state: &v1::ManagerState, about: Option<About>) -> Result<v1::ExplainReply, Error> {
     let about = match about {
         Some(About::Shard(id)) => {
@@ -294,7 +270,7 @@ mod tests {
     use crate::testing::plan_of;
 
     #[test]
-    fn a_plan_is_refused_only_while_every_group_has_a_move() {
+    fn planning_is_rejected_only_while_every_group_has_a_move() {
         let mut state = from_plan(&plan_of(3)).unwrap();
         assert!(check_plannable(&state).is_ok());
         let step = |group: &v1::GroupRecord| v1::Move { group: group.id, ..Default::default() };
@@ -309,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_are_found_by_what_they_are_about() {
+    fn explain_filters_decisions_by_subject() {
         let mut state = from_plan(&plan_of(3)).unwrap();
         let group = state.shards[5].group;
         let seat = |node| Some(v1::MemberRoute { node, replica: 1, learner: false });
@@ -334,7 +310,7 @@ mod tests {
         assert_eq!(found(Some(About::Shard(5))), ("begins".to_owned(), 1));
         assert_eq!(found(Some(About::Group(0))), ("the manager's own".to_owned(), 0));
         assert_eq!(found(Some(About::Node(2))), ("node 2 joins; begins".to_owned(), 1));
-        // Who leaves is touched, too.
+        // The move also concerns the outgoing node.
         assert_eq!(found(Some(About::Node(1))), ("begins".to_owned(), 1));
         assert_eq!(found(Some(About::MoveId(77))), ("begins".to_owned(), 1));
         assert_eq!(found(None).1, 1);

@@ -1,8 +1,8 @@
-//! From the plan of a birth to the first routing table. Pure.
+//! Builds the first routing table from a bootstrap plan. Pure.
 //!
-//! Ids come from the manager's incarnation and a counter (H5): the manager's own replicas take the
-//! first counters, then every group in the order of its placement takes one for itself and one for
-//! each member. Shard ids are the slice numbers. The same plan gives the same table everywhere.
+//! Ids consist of the manager's incarnation and a counter (H5). The manager's own replicas take the first counter
+//! values. Then each group, in placement order, takes one for itself and one per member. Shard ids are the slice
+//! numbers. The same plan gives the same table on every node.
 
 use annulus_proto::convert::{ConvertError, cluster_of};
 use annulus_proto::v1;
@@ -13,19 +13,19 @@ use annulus_types::{
     ShardId, ShardRoute, TableVersion,
 };
 
-/// Counters below this belong to the manager's own replicas.
+/// Counter values up to this one are reserved for the manager's own replicas.
 pub(crate) const FIRST_COUNTER: u32 = 16;
 
-/// A plan that no cluster can be made from.
+/// A bootstrap plan is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// The placement refuses it.
+    /// The nodes or settings allow no placement.
     #[error("{0}")]
     Placement(#[from] PlacementError),
-    /// A field makes no sense.
+    /// A field is invalid.
     #[error("{0}")]
     Field(#[from] ConvertError),
-    /// A planned node lacks its description.
+    /// A planned node has no `info`.
     #[error("a planned node has no description")]
     Node,
 }
@@ -33,7 +33,7 @@ pub enum PlanError {
 /// The nodes of a plan.
 ///
 /// # Errors
-/// When one lacks its description.
+/// A node has no `info`.
 pub fn nodes_of(plan: &v1::Plan) -> Result<Vec<NodeInfo>, PlanError> {
     plan.nodes
         .iter()
@@ -44,7 +44,7 @@ pub fn nodes_of(plan: &v1::Plan) -> Result<Vec<NodeInfo>, PlanError> {
 /// The first table of the cluster that `plan` describes.
 ///
 /// # Errors
-/// When the settings or nodes are outside their limits.
+/// The settings or nodes are out of range.
 pub fn table_of(plan: &v1::Plan) -> Result<RoutingTable, PlanError> {
     let nodes = nodes_of(plan)?;
     let candidates: Vec<PlacementNode> = nodes
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_named() {
+    fn invalid_plan_is_rejected_with_the_field_name() {
         let wrong = v1::Plan { shards: 100, ..plan(3) };
         assert!(table_of(&wrong).unwrap_err().to_string().contains("shards"));
         assert!(table_of(&plan(0)).is_err());

@@ -1,16 +1,13 @@
-//! The planner's words and the manager's: the one place where they meet.
+//! The adapter between the manager's records and moves and the planner's input and steps.
 //!
-//! The planner speaks of nodes, seats and steps; the manager keeps records and moves. Nothing is
-//! decided here but who counts as dead (down for `down_after_ms` of the group's time) and which
-//! weights and zones count: plans that start by themselves go by those that an operator has
-//! applied, the plan that an operator is shown by those that he has set.
+//! It decides only which nodes are dead (down for `down_after_ms` of group time) and which weights and zones to use.
+//! Automatic plans use the values that an operator has applied. A plan shown to an operator uses the latest configured
+//! values.
 //!
-//! A group that has a move which has not ended is left out: what that move leads to is not known yet.
-//! The planner gets every group as it is, and the steps of these are taken away. That keeps what it
-//! promises for the others, since the steps of one group lean on no other's.
+//! Groups with an unfinished move are skipped, because the move's result is not known yet. The planner still sees them,
+//! and their steps are dropped afterwards. This is safe because no group's steps depend on another's.
 //!
-//! A plan is named by a hash of what it was made from and what it holds: the same name means that
-//! the same would be planned now.
+//! A plan's id is a hash of the table version and the steps, so an equal id means an equal plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +16,20 @@ use annulus_types::{GroupId, NodeId};
 use prost::Message as _;
 
 use crate::planner::{
-    NodeState, PlanGroup, PlanNode, Priority, Rules, Seat, Step, StepKind, plan as plan_steps,
+    Member, NodeState, PlanGroup, PlanNode, Priority, Rules, Step, StepKind, plan as plan_steps,
 };
 use crate::state::{StateExt, id_of};
 
-/// Which weights and zones a plan goes by.
+/// Selects the weights and zones that a plan uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Figures {
-    /// Those that were applied.
+    /// The values of the last plan that an operator applied.
     Applied,
-    /// Those that are set.
+    /// The latest configured values.
     Wanted,
 }
 
-/// Whether what a node holds is to be made good elsewhere: it is removed, or has been down for
-/// `down_after_ms`.
+/// Whether a node is removed or has been down for `down_after_ms`, so that its replicas must be rebuilt elsewhere.
 #[must_use]
 pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> bool {
     match node.state() {
@@ -45,17 +41,17 @@ pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> 
     }
 }
 
-/// What the rules ask for now, of groups without a move. `damaged`: replicas that said they are,
-/// beside those that are lost.
+/// Plans the steps for all groups without an unfinished move. `corrupt` holds the replicas reported as corrupt; lost
+/// replicas are taken from `state`.
 #[must_use]
 pub fn plan(
     state: &v1::ManagerState,
-    damaged: &BTreeSet<u64>,
+    corrupt: &BTreeSet<u64>,
     now_ms: u64,
     figures: Figures,
 ) -> v1::RebalancePlan {
     let nodes = nodes_of(state, now_ms, figures);
-    let groups = groups_of(state, damaged);
+    let groups = groups_of(state, corrupt);
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     let mut planned = plan_steps(&nodes, &groups, &rules);
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
@@ -64,17 +60,17 @@ pub fn plan(
     if left_out > 0 {
         let all = groups.len();
         planned.unmet.push(format!(
-            "left out: {left_out} of {all} groups, which have a move that has not ended"
+            "skipped {left_out} of {all} groups because they have an unfinished move"
         ));
     }
     let steps: Vec<v1::Move> =
-        planned.steps.iter().map(|step| move_of(state, damaged, step)).collect();
+        planned.steps.iter().map(|step| move_of(state, corrupt, step)).collect();
     let (mut before, mut after) = (Vec::new(), Vec::new());
     for node in planned.summary(&nodes, &groups) {
         before.push(load_of(node.node, node.before));
         after.push(load_of(node.node, node.after));
     }
-    let plan = name_of(state.table_version, &steps);
+    let plan = plan_id(state.table_version, &steps);
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
 }
 
@@ -98,16 +94,16 @@ fn nodes_of(state: &v1::ManagerState, now_ms: u64, figures: Figures) -> Vec<Plan
     .collect()
 }
 
-fn groups_of(state: &v1::ManagerState, damaged: &BTreeSet<u64>) -> Vec<PlanGroup> {
+fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup> {
     let mut shards: BTreeMap<u64, u32> = BTreeMap::new();
     for shard in &state.shards {
         *shards.entry(shard.group).or_default() += 1;
     }
     let seats = |group: &v1::GroupRecord| {
         let voters = group.members.iter().filter(|member| !member.learner);
-        let seat = |member: &v1::MemberRoute| Seat {
+        let seat = |member: &v1::MemberRoute| Member {
             node: NodeId(member.node),
-            damaged: is_damaged(state, damaged, member.replica),
+            corrupt: is_corrupt(state, corrupt, member.replica),
         };
         voters.map(seat).collect()
     };
@@ -125,8 +121,8 @@ fn groups_of(state: &v1::ManagerState, damaged: &BTreeSet<u64>) -> Vec<PlanGroup
         .collect()
 }
 
-fn is_damaged(state: &v1::ManagerState, damaged: &BTreeSet<u64>, replica: u64) -> bool {
-    damaged.contains(&replica) || state.is_lost(replica)
+fn is_corrupt(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, replica: u64) -> bool {
+    corrupt.contains(&replica) || state.is_lost(replica)
 }
 
 fn load_of(node: NodeId, load: crate::planner::Load) -> v1::NodeLoad {
@@ -134,17 +130,17 @@ fn load_of(node: NodeId, load: crate::planner::Load) -> v1::NodeLoad {
     v1::NodeLoad {
         node: node.0,
         homes: count(load.groups),
-        seats: count(load.seats),
+        seats: count(load.replicas),
         copies: count(load.copies),
     }
 }
 
-fn move_of(state: &v1::ManagerState, damaged: &BTreeSet<u64>, step: &Step) -> v1::Move {
+fn move_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, step: &Step) -> v1::Move {
     let group = step.kind.group();
     let to_node = |node: NodeId| v1::MemberRoute { node: node.0, replica: 0, learner: false };
     let (kind, from, to, lane) = match step.kind {
-        StepKind::Reseat { from, to, .. } => {
-            let from = from.map(|node| seat_on(state, damaged, group, node));
+        StepKind::Replace { from, to, .. } => {
+            let from = from.map(|node| outgoing_member(state, corrupt, group, node));
             (v1::MoveKind::Reseat, from, to.map(to_node), 0)
         }
         StepKind::Transfer { to, .. } => (v1::MoveKind::Transfer, None, Some(to_node(to)), 0),
@@ -170,22 +166,22 @@ fn move_of(state: &v1::ManagerState, damaged: &BTreeSet<u64>, step: &Step) -> v1
     }
 }
 
-/// The replica that leaves when `node` does: the damaged one, should the node have two.
-fn seat_on(
+/// The replica to remove from `node`. If the node has two, prefers the corrupt one.
+fn outgoing_member(
     state: &v1::ManagerState,
-    damaged: &BTreeSet<u64>,
+    corrupt: &BTreeSet<u64>,
     group: GroupId,
     node: NodeId,
 ) -> v1::MemberRoute {
     let members = state.group(group.0).map(|group| group.members.as_slice()).unwrap_or_default();
     let here = members.iter().filter(|member| member.node == node.0 && !member.learner);
     here.copied()
-        .min_by_key(|member| (!is_damaged(state, damaged, member.replica), member.replica))
+        .min_by_key(|member| (!is_corrupt(state, corrupt, member.replica), member.replica))
         .unwrap_or(v1::MemberRoute { node: node.0, replica: 0, learner: false })
 }
 
-/// FNV-1a, 32 bits: short enough to be typed.
-fn name_of(table_version: u64, steps: &[v1::Move]) -> u64 {
+/// The plan id: a 32-bit FNV-1a hash, short enough to type.
+fn plan_id(table_version: u64, steps: &[v1::Move]) -> u64 {
     let mut hash: u32 = 0x811c_9dc5;
     let mut eat = |bytes: &[u8]| {
         for byte in bytes {
@@ -220,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_named_by_what_it_was_made_from_and_what_it_holds() {
+    fn plan_id_depends_on_the_table_version_and_the_steps() {
         let state = heavier(100);
         let first = shown(&state);
         assert!(!first.steps.is_empty());
@@ -231,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_name_the_replicas_that_leave_and_loads_add_up() {
+    fn steps_name_the_outgoing_replicas_and_loads_add_up() {
         let state = heavier(100);
         let shown = shown(&state);
         for step in &shown.steps {
@@ -247,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_that_have_a_move_are_left_out_and_the_others_are_planned_as_before() {
+    fn groups_with_a_move_are_skipped_without_affecting_others() {
         let mut state = heavier(100);
         let all = shown(&state);
         assert!(all.unmet.is_empty() && all.steps.len() > 1);
@@ -257,8 +253,8 @@ mod tests {
         let others = all.steps.iter().filter(|step| step.group != first.group).cloned();
         assert_eq!(rest.steps, others.collect::<Vec<_>>());
         assert_ne!(rest.plan, all.plan);
-        assert!(rest.unmet[0].starts_with("left out: 1 of 12 groups"), "{:?}", rest.unmet);
-        // Seats are counted without what is left out.
+        assert!(rest.unmet[0].starts_with("skipped 1 of 12 groups"), "{:?}", rest.unmet);
+        // The replica counts exclude the skipped steps.
         let seats = |loads: &[v1::NodeLoad], node: u32| {
             loads.iter().find(|load| load.node == node).map_or(0, |load| load.seats)
         };
@@ -268,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_storage_and_removed_ones_hold_nothing() {
+    fn removed_and_non_storage_nodes_get_no_replicas() {
         let mut state = heavier(100);
         state.nodes[3].info.as_mut().unwrap().storage = false;
         assert!(shown(&state).steps.is_empty());

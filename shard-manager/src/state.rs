@@ -1,16 +1,16 @@
-//! The manager's state: [`v1::ManagerState`], and questions about it. Pure.
+//! Queries on the manager's state, [`v1::ManagerState`], and the construction of the initial state. Pure.
 //!
-//! The stored form and the working form are one: everything in it is ids, counts and texts, and a
-//! second set of types would only be copied to and fro. Changes are made in one place, the
-//! [`command`](crate::command) module; here is what is read from it, and how the first one comes
-//! about.
+//! The protobuf type is used directly, because the state is only ids, counts and text. All changes go through
+//! [`command`](crate::command).
 //!
-//! Invariants: nodes, groups and moves stand by id, shards by slice. The routing table is a
-//! function of the state: [`StateExt::table`] is the only way to one. Ids come from the manager's
-//! incarnation and its counter, which only grows (H5); moves are numbered by the counter alone, so
-//! that people can type them.
+//! Invariants:
 //!
-//! Failure: a plan that no cluster can be made from is refused by name; see [`PlanError`].
+//! - Nodes, groups and moves are sorted by id, and shards by slice.
+//! - The routing table is derived from the state, only by [`StateExt::table`].
+//! - Ids consist of the manager's incarnation and a counter that only grows (H5). Move ids use the counter alone, so
+//!   that they are easy to type.
+//!
+//! An invalid bootstrap plan is rejected with a [`PlanError`].
 
 use annulus_proto::convert::{ConvertError, cluster_of};
 use annulus_proto::v1;
@@ -22,36 +22,36 @@ use annulus_types::{
 use crate::founders;
 use crate::plan::{FIRST_COUNTER, PlanError, nodes_of, table_of};
 
-/// Settings of a new cluster.
-pub const SETTINGS: v1::ClusterSettings =
+/// The default settings of a new cluster.
+pub const DEFAULT_SETTINGS: v1::ClusterSettings =
     v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: false, paused: false };
-/// Bits of an id below the manager's incarnation.
+/// The low bits of an id that hold the counter. The manager's incarnation is above them.
 const COUNTER_BITS: u32 = 32;
 
-/// What can be asked of the manager's state.
+/// Queries on the manager's state.
 pub trait StateExt {
     /// The routing table: shards, groups, and the nodes that are not removed.
     fn table(&self) -> RoutingTable;
-    /// The admitted life of each node of the table, as far as one is known (N1).
+    /// The admitted incarnation of each node in the table, where it is known (N1).
     fn admitted(&self) -> Vec<v1::AdmittedLife>;
-    /// The node with this id, removed ones too.
+    /// Finds a node, even a removed one.
     fn node(&self, id: u32) -> Option<&v1::NodeRecord>;
-    /// The group with this id; 0 is the manager's own.
+    /// Finds a group. Id 0 is the manager's own.
     fn group(&self, id: u64) -> Option<&v1::GroupRecord>;
     /// All groups, the manager's own last.
     fn all_groups(&self) -> impl Iterator<Item = &v1::GroupRecord>;
-    /// What operators may change.
+    /// The settings that operators can change.
     fn settings(&self) -> v1::ClusterSettings;
-    /// Moves that have not ended, by id.
+    /// The unfinished moves, sorted by id.
     fn unfinished(&self) -> impl Iterator<Item = &v1::Move>;
-    /// Moves that have begun and not ended, by id.
+    /// The moves that have started but not finished, sorted by id.
     fn running(&self) -> impl Iterator<Item = &v1::Move>;
-    /// When a move came to its state, the group's time, as far as the history goes back; else when
-    /// it was planned.
+    /// The group time at which a move entered its state. Falls back to its planning time if the history has been
+    /// pruned.
     fn entered_ms(&self, step: &v1::Move) -> u64;
-    /// Whether the replica died with a former life of its node's folder.
+    /// Whether the replica was lost with a previous incarnation of its node.
     fn is_lost(&self, replica: u64) -> bool;
-    /// Whether the manager allocated the id and remembers having done so (H5).
+    /// Whether this manager allocated the id (H5).
     fn allocated(&self, id: u64) -> bool;
 }
 
@@ -88,7 +88,7 @@ impl StateExt for v1::ManagerState {
     }
 
     fn settings(&self) -> v1::ClusterSettings {
-        self.settings.unwrap_or(SETTINGS)
+        self.settings.unwrap_or(DEFAULT_SETTINGS)
     }
 
     fn unfinished(&self) -> impl Iterator<Item = &v1::Move> {
@@ -125,41 +125,41 @@ fn route_of(group: &v1::GroupRecord) -> GroupRoute {
     }
 }
 
-/// The id of a node; 0 for a record without a description, which nobody makes.
+/// The id of a node, or 0 for a malformed record without `info`.
 #[must_use]
 pub fn id_of(node: &v1::NodeRecord) -> u32 {
     node.info.as_ref().map_or(0, |info| info.id)
 }
 
-/// Whether its heartbeats arrive.
+/// Whether the node is marked up.
 #[must_use]
 pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
 }
 
-/// Whether a move in this state is over.
+/// Whether this is a final state.
 #[must_use]
 pub fn is_ended(state: v1::MoveState) -> bool {
     matches!(state, v1::MoveState::Done | v1::MoveState::Cancelled)
 }
 
-/// The node that a move is most about.
+/// A move's target node or, for a plain removal, the outgoing node.
 pub(crate) fn main_node(step: &v1::Move) -> u32 {
     step.to.or(step.from).map_or(0, |seat| seat.node)
 }
 
-/// The seat of a replica in a group.
+/// Finds a group's member by replica id.
 #[must_use]
-pub fn seat_of(group: &v1::GroupRecord, replica: u64) -> Option<v1::MemberRoute> {
+pub fn find_member(group: &v1::GroupRecord, replica: u64) -> Option<v1::MemberRoute> {
     group.members.iter().find(|member| member.replica == replica).copied()
 }
 
-/// The seats of a node in a group: more than one while it replaces its own replica.
-pub fn seats_on(group: &v1::GroupRecord, node: u32) -> impl Iterator<Item = v1::MemberRoute> {
+/// A group's members on one node. There are two during an in-place replacement.
+pub fn members_on(group: &v1::GroupRecord, node: u32) -> impl Iterator<Item = v1::MemberRoute> {
     group.members.iter().filter(move |member| member.node == node).copied()
 }
 
-/// Puts members in the order in which they are stored: home first, then by node.
+/// Sorts members into their stored order: the home first, then by node.
 pub(crate) fn order_members(members: &mut [v1::MemberRoute], home: u32) {
     members.sort_by_key(|member| (member.node != home, member.node, member.replica));
 }
@@ -168,11 +168,8 @@ pub(crate) fn counter_of(id: u64) -> u32 {
     u32::try_from(id & u64::from(u32::MAX)).unwrap_or(u32::MAX)
 }
 
-/// The state of the cluster that `plan` describes: the table of [`table_of`], the nodes in the
-/// lives that were planned with, and the manager's group with its founders.
-///
-/// # Errors
-/// As [`table_of`].
+/// Builds the initial state from a bootstrap plan: the table from [`table_of`], the nodes with their planned
+/// incarnations, and the manager's group.
 pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
     let table = table_of(plan)?;
     let infos = nodes_of(plan)?;
@@ -194,7 +191,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         shards_total: plan.shards,
         lanes: plan.lanes,
         replication: plan.replication,
-        settings: Some(SETTINGS),
+        settings: Some(DEFAULT_SETTINGS),
         table_version: table.version.0,
         nodes,
         groups,
@@ -205,7 +202,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
     })
 }
 
-/// A node that is up and holds nothing.
+/// The record of a new node that is up.
 pub(crate) fn new_node(info: v1::NodeInfo, incarnation: u64) -> v1::NodeRecord {
     v1::NodeRecord {
         incarnation,
@@ -217,7 +214,7 @@ pub(crate) fn new_node(info: v1::NodeInfo, incarnation: u64) -> v1::NodeRecord {
     }
 }
 
-/// The manager's group at its birth: its founders, by node.
+/// The manager's group with its initial members.
 pub(crate) fn manager_group(incarnation: u32, managers: &[NodeId]) -> v1::GroupRecord {
     let members = founders(incarnation, managers)
         .into_iter()
@@ -237,16 +234,15 @@ fn record_of(route: &GroupRoute) -> v1::GroupRecord {
     }
 }
 
-/// The ids that a group takes: its own and its replicas'.
+/// The ids of a group and its replicas.
 pub(crate) fn ids_of(group: &v1::GroupRecord) -> impl Iterator<Item = u64> {
     std::iter::once(group.id).chain(group.members.iter().map(|member| member.replica))
 }
 
-/// What every reader of a state relies on. States come from our own functions; this is the check at
-/// the one door through which a whole one enters.
+/// Validates the invariants that readers rely on. It runs wherever a complete state enters the manager.
 ///
 /// # Errors
-/// The first field that breaks a promise.
+/// Names the first invalid field.
 pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
     cluster_of(&state.cluster_id)?;
     let wrong = |field: &'static str, problem: String| Err(ConvertError { field, problem });
@@ -256,19 +252,22 @@ pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
     let total = state.shards_total;
     if !total.is_power_of_two() || total > SHARDS || state.shards.len() != total as usize {
         let found = state.shards.len();
-        return wrong("shards", format!("{found} shards where {total} are meant"));
+        return wrong("shards", format!("found {found} shards, expected {total}"));
     }
     let misplaced = (0u32..).zip(&state.shards).find(|(place, shard)| shard.slice != *place);
     if let Some((place, shard)) = misplaced {
-        return wrong("shards", format!("slice {} stands at place {place}", shard.slice));
+        return wrong("shards", format!("slice {} is at index {place}", shard.slice));
     }
     let homeless = state.shards.iter().find(|shard| state.group(shard.group).is_none());
     if let Some(shard) = homeless {
-        return wrong("shards", format!("shard {} names group {}", shard.id, shard.group));
+        return wrong(
+            "shards",
+            format!("shard {} refers to unknown group {}", shard.id, shard.group),
+        );
     }
     let ids: Vec<u32> = state.nodes.iter().map(id_of).collect();
     if ids.first() == Some(&0) || !ids.is_sorted_by(|a, b| a < b) {
-        return wrong("nodes", "ids must be at least 1 and ascend".to_owned());
+        return wrong("nodes", "ids must be at least 1 and strictly ascending".to_owned());
     }
     Ok(())
 }

@@ -1,11 +1,11 @@
-//! Common beginnings of this crate's tests.
+//! Test fixtures.
 
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 
-use crate::command::{Outcome, Refusal, apply};
+use crate::command::{Outcome, Rejection, apply};
 
-/// Equal nodes with both roles, from id 1, in the life 7.
+/// A node with both roles and the default weight.
 pub fn node_of(id: u32) -> v1::NodeInfo {
     v1::NodeInfo {
         id,
@@ -17,7 +17,7 @@ pub fn node_of(id: u32) -> v1::NodeInfo {
     }
 }
 
-/// The plan of a birth with so many equal nodes.
+/// A bootstrap plan for equal nodes with ids from 1, each with incarnation 7.
 pub fn plan_of(nodes: u32) -> v1::Plan {
     let node = |id| v1::PlannedNode { info: Some(node_of(id)), incarnation: 7 };
     v1::Plan {
@@ -36,7 +36,7 @@ pub fn put(
     state: &mut v1::ManagerState,
     command: Command,
     now_ms: u64,
-) -> Result<Outcome, Refusal> {
+) -> Result<Outcome, Rejection> {
     let command = v1::ManagerCommand { command: Some(command) };
     let (next, outcome) = apply(Some(&*state), &command, now_ms)?;
     *state = next;

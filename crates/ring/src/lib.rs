@@ -1,40 +1,33 @@
-//! Where data live: the ring of virtual nodes, the quotas, and the placement of a fresh cluster.
+//! Data placement: the ring of virtual nodes, quotas, and the initial placement of a cluster.
 //!
-//! A key has a token, a token lies in a slice of the token space, a slice is a *shard*, a shard is
-//! hosted by a *group* of replicas. This crate answers one question: given the nodes with their
-//! weights and zones, and the settings of the cluster, which node is *home* of which shard, which
-//! groups exist, and which nodes sit in them?
+//! A key hashes to a token, each slice of the token space is a *shard*, and each shard is hosted by a *group* of
+//! replicas. Given the nodes (with weights and zones) and the cluster settings, this crate computes the *home* node of
+//! each shard, the groups, and their members.
 //!
-//! Two ideas divide the work, because neither is good enough alone.
+//! It combines two mechanisms, because neither is enough alone:
 //!
-//! - The **ring** gives every token an order of preference among the nodes, and a node that
-//!   comes or goes leaves the order of the others as it was. But a ring is uneven: taken by its
-//!   word it loads the busiest node up to 1.8 times the mean.
-//! - The **quota** says how many of something each node takes, as evenly as whole numbers allow and
-//!   in proportion to the weights. But a quota does not say *which*.
+//! - The **ring** gives every token a preference order over the nodes, called its *walk*. Adding or removing a node
+//!   does not reorder the others. But a ring alone is uneven: the busiest node gets up to 1.8 times the mean load.
+//! - The **quota** sets how many units each node takes, in proportion to its weight and as evenly as integers allow. It
+//!   does not choose which units.
 //!
-//! So the quota decides how many, and the ring decides which: a shard goes to the first node on its
-//! walk that still has room, a seat to the node with the most room left, ties by the walk. One rule
-//! of evenness serves homes, groups, and seats per zone and per node, so that there is one thing to
-//! understand when somebody asks why a node holds what it holds.
+//! A shard goes to the first node on its walk that is below its quota. A replica goes to the node with the most quota
+//! left, and the walk breaks ties. The same quota rule distributes homes, groups, and replicas per zone and per node.
 //!
-//! Everything here is a pure function: no clock, no randomness, no I/O, no floating point, and no
-//! order that depends on a hash seed. The same nodes and settings give the same table on every
-//! machine and in every build, whatever the order in which the nodes are listed; an independent
-//! implementation agrees to the last seat (`testdata/placement.json`).
+//! All functions are pure: no clock, randomness, I/O, floating point or hash-seed-dependent ordering. The same nodes
+//! and settings give the same table on every machine and build, in any input order. An independent implementation
+//! produces identical results (`testdata/placement.json`).
 //!
-//! Deliberately absent are ids of groups and replicas (the manager allocates them, never
-//! twice), addresses, liveness, and the way from a present table to a better one (the planner's
-//! work, which reaches for the same quotas). A placement gives no authority: groups
-//! themselves decide what they own (H7).
+//! Out of scope: group and replica ids (the manager allocates them), addresses, liveness, and rebalancing an existing
+//! table (the planner does that, with the same quotas). A placement grants no authority: each group decides what it
+//! owns (H7).
 //!
-//! Reading order: `quota` (the rule of evenness), `vnodes` (the ring), `seats` (who sits where),
-//! `placement` (all of it put together).
+//! Reading order: `quota`, `vnodes` (the ring), `replicas` (member selection), `placement` (combines them).
 
 pub mod quota;
 pub mod vnodes;
 
-pub mod seats;
+pub mod replicas;
 
 pub mod placement;
 
@@ -42,7 +35,7 @@ pub use placement::{
     PlacedGroup, Placement, PlacementError, PlacementNode, Settings, SettingsError, place,
 };
 pub use quota::{Candidate, quota};
-pub use seats::{SeatQuota, seat_quota};
+pub use replicas::{ReplicaQuota, replica_quota};
 pub use vnodes::{Point, Ring, RingNode};
 
 #[cfg(test)]

@@ -1,23 +1,20 @@
-//! The placement of a fresh cluster: homes, groups and members, from nodes and settings alone.
+//! The initial placement of a cluster: homes, groups and members, computed from the nodes and settings.
 //!
-//! In four steps, each of which only reads what the earlier ones decided:
+//! 1. **Homes.** `quota` sets how many shards each node is the home of. In slice order, each shard goes to the first
+//!    node with quota left on the walk from the slice's first token.
+//! 2. **Groups.** There are `lanes` groups per node on average, but no more groups than shards. They are distributed by
+//!    quota: a node that is the home of any shard gets at least one group, and at most one per shard.
+//! 3. **Shards.** Each home assigns its shards to its groups round-robin, in slice order.
+//! 4. **Replicas.** `replicas` selects the other members of each group.
 //!
-//! 1. **Homes.** `quota` says of how many shards a node is home. In slice order each shard takes
-//!    the first node with room on the walk from the first token of its slice.
-//! 2. **Groups.** Up to `lanes` per node on average, never more than shards; shared among the nodes
-//!    by quota so that every node with a home has one, and none has more groups than homes.
-//! 3. **Shards of a group.** A home deals its shards, in slice order, to its groups in turn.
-//! 4. **Seats.** See the module `seats`.
+//! Invariants:
 //!
-//! Invariants: every shard is in exactly one group, whose home is its home; a group's members are
-//! different nodes, its home first; groups stand in the order lane, then node id, in which the
-//! manager allocates their ids (H5). The answer does not depend on the order in which nodes are
-//! listed.
+//! - Every shard is in exactly one group and has the same home as that group.
+//! - The members of a group are distinct nodes, home first.
+//! - Groups are sorted by lane, then node id. The manager allocates their ids in that order (H5).
+//! - The result does not depend on the order of the input nodes.
 //!
-//! Not decided here: ids, and how an existing cluster gets from one table to another.
-//!
-//! Failure: settings or nodes out of bounds are refused before anything is computed, with the field
-//! and its limit in the error.
+//! Invalid settings or nodes are rejected up front, with an error that names the field and its limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,25 +22,25 @@ use annulus_types::token::slice_bounds;
 use annulus_types::{NodeId, limits};
 
 use crate::quota::{Candidate, quota};
-use crate::seats::Seats;
+use crate::replicas::ReplicaAllocator;
 use crate::vnodes::{Ring, RingNode};
 
-/// Most lanes: as many as there can be shards, since a group without a shard does not exist.
-pub const LANES_LIMIT: u32 = limits::SHARDS;
-/// Most replicas of a shard. Seven survive three failures; every further one costs bandwidth on
-/// every write and is no safer in practice.
+/// Maximum number of lanes. It equals the shard limit, because every group hosts at least one shard.
+pub const MAX_LANES: u32 = limits::SHARDS;
+/// Maximum replication factor. Seven replicas survive three failures; more would cost bandwidth on every write without
+/// a practical gain in safety.
 pub const REPLICATION_LIMIT: u32 = 7;
-/// Largest weight, hundredths: a hundred default nodes in one, 6,400 points on the ring.
+/// Maximum node weight in hundredths: 100 times the default, or 6,400 points on the ring.
 pub const WEIGHT_LIMIT: u32 = 10_000;
 
-/// What is fixed when a cluster is created.
+/// Settings that are fixed when a cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// A power of two from 1 to 1,024.
     pub shards: u32,
-    /// Groups per node on average: fewer batch better, more balance finer.
+    /// Average number of groups per node. Fewer groups batch better; more allow finer balancing.
     pub lanes: u32,
-    /// Members of a group, as far as there are nodes.
+    /// Members per group, capped by the number of nodes.
     pub replication: u32,
 }
 
@@ -53,7 +50,7 @@ impl Default for Settings {
     }
 }
 
-/// A setting is out of its bounds.
+/// A setting is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     #[error("shards must be a power of two from 1 to {limit}, got {got}")]
@@ -63,18 +60,17 @@ pub enum SettingsError {
 }
 
 impl Settings {
-    /// Refuses settings that no cluster can have.
+    /// Checks that every setting is in range.
     ///
     /// # Errors
-    /// The first field that is out of its bounds, with the bound.
+    /// Names the first invalid field and its limit.
     pub fn validate(&self) -> Result<(), SettingsError> {
         if !self.shards.is_power_of_two() || self.shards > limits::SHARDS {
             return Err(SettingsError::Shards { got: self.shards, limit: limits::SHARDS });
         }
-        for (field, got, limit) in [
-            ("lanes", self.lanes, LANES_LIMIT),
-            ("replication", self.replication, REPLICATION_LIMIT),
-        ] {
+        for (field, got, limit) in
+            [("lanes", self.lanes, MAX_LANES), ("replication", self.replication, REPLICATION_LIMIT)]
+        {
             if got == 0 || got > limit {
                 return Err(SettingsError::OutOfRange { field, got, limit });
             }
@@ -83,17 +79,17 @@ impl Settings {
     }
 }
 
-/// A node that takes replicas.
+/// A node that can host replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementNode {
     pub id: NodeId,
-    /// Hundredths, from 1 to [`WEIGHT_LIMIT`].
+    /// In hundredths, from 1 to [`WEIGHT_LIMIT`].
     pub weight: u32,
-    /// Failure domain; unset is the zone `""`.
+    /// The failure domain. Nodes without a zone share the zone `""`.
     pub zone: String,
 }
 
-/// No placement follows from these nodes and settings.
+/// The nodes or settings are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     #[error(transparent)]
@@ -106,32 +102,32 @@ pub enum PlacementError {
     Weight { node: NodeId, got: u32, limit: u32 },
 }
 
-/// A group before it has an id.
+/// A group that has no id yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedGroup {
-    /// The node that is meant to lead it.
+    /// The preferred leader.
     pub home: NodeId,
-    /// Its number among the groups of its home, from 0.
+    /// The group's index among the groups with the same home, from 0.
     pub lane: u32,
-    /// Home first, then in the order in which they took their seats.
+    /// The home first, then the other members in selection order.
     pub members: Vec<NodeId>,
-    /// Slices, ascending; never empty.
+    /// Slice numbers, ascending and never empty.
     pub shards: Vec<u32>,
 }
 
-/// The whole table of a fresh cluster.
+/// The complete placement of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// By slice.
+    /// The home of each shard, indexed by slice.
     pub homes: Vec<NodeId>,
-    /// In the order lane, then home.
+    /// Sorted by lane, then home.
     pub groups: Vec<PlacedGroup>,
 }
 
-/// Places every shard of a fresh cluster.
+/// Places every shard of a new cluster.
 ///
 /// # Errors
-/// When a setting or a weight is out of its bounds, or nodes are missing or listed twice.
+/// A setting or weight is out of range, `nodes` is empty, or a node is listed twice.
 pub fn place(nodes: &[PlacementNode], settings: &Settings) -> Result<Placement, PlacementError> {
     settings.validate()?;
     check(nodes)?;
@@ -149,11 +145,11 @@ pub fn place(nodes: &[PlacementNode], settings: &Settings) -> Result<Placement, 
         (homes.min(1), homes)
     });
 
-    let mut seats = Seats::new(nodes, &ring, &at_home, settings.replication);
-    let groups = deal(&homes, &at_home)
+    let mut allocator = ReplicaAllocator::new(nodes, &ring, &at_home, settings.replication);
+    let groups = assign_shards(&homes, &at_home)
         .into_iter()
         .map(|((lane, home), shards)| {
-            let members = seats.take(home, lane);
+            let members = allocator.take(home, lane);
             PlacedGroup { home, lane, members, shards }
         })
         .collect();
@@ -177,23 +173,23 @@ fn check(nodes: &[PlacementNode]) -> Result<(), PlacementError> {
     Ok(())
 }
 
-/// The quota of every node, with the low and the high mark that `marks` gives it.
+/// Computes each node's quota of `total`, within the minimum and maximum that `bounds` returns for the node.
 fn share(
     total: u64,
     nodes: &[PlacementNode],
-    marks: impl Fn(NodeId) -> (u64, u64),
+    bounds: impl Fn(NodeId) -> (u64, u64),
 ) -> BTreeMap<NodeId, u64> {
     let candidates: Vec<Candidate> = nodes
         .iter()
         .map(|node| {
-            let (low, high) = marks(node.id);
+            let (low, high) = bounds(node.id);
             Candidate { id: u64::from(node.id.0), weight: u64::from(node.weight), low, high }
         })
         .collect();
     nodes.iter().map(|node| node.id).zip(quota(total, &candidates)).collect()
 }
 
-/// The home of every slice, `room` being how many each node takes.
+/// Picks the home of every slice. `room` holds the number of shards that each node may take.
 fn find_homes(ring: &Ring, shards: u32, mut room: BTreeMap<NodeId, u64>) -> Vec<NodeId> {
     let mut homes = Vec::with_capacity(shards as usize);
     for slice in 0..shards {
@@ -201,21 +197,24 @@ fn find_homes(ring: &Ring, shards: u32, mut room: BTreeMap<NodeId, u64>) -> Vec<
         let home = ring
             .walk(first)
             .find(|node| room.get(node).is_some_and(|left| *left > 0))
-            .expect("every weight is at least 1, so the rooms add up to the shards");
+            .expect("every weight is at least 1, so the quotas sum to the shard count");
         room.entry(home).and_modify(|left| *left -= 1);
         homes.push(home);
     }
     homes
 }
 
-/// The slices of every group, keyed and so ordered by lane, then home.
-fn deal(homes: &[NodeId], at_home: &BTreeMap<NodeId, u64>) -> BTreeMap<(u32, NodeId), Vec<u32>> {
-    let mut dealt: BTreeMap<NodeId, u64> = BTreeMap::new();
+/// Assigns slices to groups, keyed by lane and home.
+fn assign_shards(
+    homes: &[NodeId],
+    at_home: &BTreeMap<NodeId, u64>,
+) -> BTreeMap<(u32, NodeId), Vec<u32>> {
+    let mut assigned: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut hosted: BTreeMap<(u32, NodeId), Vec<u32>> = BTreeMap::new();
     for (slice, home) in (0u32..).zip(homes) {
-        let turn = dealt.entry(*home).or_default();
-        // All groups of a home start empty, so "to the emptiest, lower lane first" is in turn. A
-        // node with a home has at least one group, and no more than homes: none stays empty.
+        let turn = assigned.entry(*home).or_default();
+        // All groups start empty, so round-robin equals "emptiest group first, lower lane on ties". A home has at least
+        // one group and no more groups than shards, so no group stays empty.
         let lane = *turn % at_home[home];
         *turn += 1;
         hosted.entry((lane as u32, *home)).or_default().push(slice);

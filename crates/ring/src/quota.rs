@@ -1,38 +1,35 @@
-//! The one rule of evenness: how many units each candidate takes.
+//! Weighted apportionment: how many units each candidate gets.
 //!
-//! Everyone starts at a low mark; the remaining units are handed out one by one, each to the
-//! candidate below its high mark for which `(2q + 1) / w` is smallest, `q` being what it has and
-//! `w` its weight; the lower id wins a tie. This is the method of odd divisors (Sainte-Laguë): a
-//! share is rounded to the nearest whole number rather than up or down, so neither large nor small
-//! candidates are favoured, and equal weights end within one unit of each other.
+//! Every candidate starts at its minimum. Each remaining unit goes to the candidate below its maximum with the smallest
+//! `(2q + 1) / w`, where `q` is its current share and `w` its weight. The lower id wins a tie. This is the Sainte-Laguë
+//! method. It rounds shares to the nearest integer, so it favours neither large nor small candidates, and equal weights
+//! differ by at most one unit.
 //!
-//! Invariants: exact whole numbers, never a float; the answer depends on the set of candidates and
-//! not on their order; one more unit never takes a unit away from anybody. This module does
-//! not say *which* units a candidate gets.
+//! Invariants: all arithmetic is exact; the order of the candidates does not matter; raising the total never lowers a
+//! share.
 //!
-//! Nothing here fails. When the low marks exceed the total everybody keeps the low mark; when the
-//! high marks are below it the rest stays unplaced. Callers compare the sum where that matters.
+//! If the minimums exceed the total, every candidate keeps its minimum. If the maximums sum to less than the total, the
+//! rest stays unassigned. Callers check the sum where that matters.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// One taker of units. A high mark below the low mark counts as equal to it, and a candidate of
-/// weight 0 stays at its low mark.
+/// A recipient of units. If `high` is below `low` or the weight is 0, the candidate gets exactly `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Breaks ties: the lower id takes the unit.
+    /// Breaks ties: the lower id wins.
     pub id: u64,
-    /// Compared with the other weights only; the unit is free.
+    /// Relative to the other weights, in any unit.
     pub weight: u64,
-    /// Units that it has in any case.
+    /// The minimum share.
     pub low: u64,
-    /// Units beyond which it takes no more.
+    /// The maximum share.
     pub high: u64,
 }
 
-/// Shares `total` units out among `candidates`; the answer is in their order.
+/// Distributes `total` units among `candidates` and returns the shares in the same order.
 ///
-/// The time grows with the units above the low marks, times the logarithm of the candidates.
+/// Takes O(u log n) time for `u` units above the minimums and `n` candidates.
 #[must_use]
 pub fn quota(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     let mut shares: Vec<u64> = candidates.iter().map(|candidate| candidate.low).collect();
@@ -58,7 +55,7 @@ pub fn quota(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     shares
 }
 
-/// A candidate below its high mark. The smaller claim takes the next unit.
+/// A candidate below its maximum. The smallest claim gets the next unit.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     candidate: Candidate,
@@ -70,8 +67,8 @@ impl Ord for Claim {
     fn cmp(&self, other: &Self) -> Ordering {
         let (a, b) = (u128::from(self.candidate.weight), u128::from(other.candidate.weight));
         let (p, q) = (2 * u128::from(self.share) + 1, 2 * u128::from(other.share) + 1);
-        // p / a against q / b: whole parts first, then the rests crosswise. Multiplying p by b at
-        // once could need 129 bits; a rest is below its divisor, so these products fit in 128.
+        // Compare p / a with q / b: quotients first, then cross-multiplied remainders. The product p * b could need 129
+        // bits. A remainder is less than its divisor, so these products fit in 128.
         (p / a)
             .cmp(&(q / b))
             .then_with(|| (p % a * b).cmp(&(q % b * a)))
@@ -103,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn ties_go_to_the_lower_id_wherever_it_stands() {
+    fn ties_go_to_the_lower_id_in_any_order() {
         let candidates = [candidate(9, 1, 0, 9), candidate(4, 1, 0, 9), candidate(6, 1, 0, 9)];
         assert_eq!(quota(1, &candidates), [0, 1, 0]);
         assert_eq!(quota(2, &candidates), [0, 1, 1]);
@@ -111,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_rounded_to_the_nearest() {
-        // Of 7 units: 0.7, 2.1 and 4.2 in proportion.
+    fn shares_are_rounded_to_the_nearest_integer() {
+        // The exact shares of 7 units are 0.7, 2.1 and 4.2.
         let candidates = [candidate(1, 1, 0, 7), candidate(2, 3, 0, 7), candidate(3, 6, 0, 7)];
         assert_eq!(quota(7, &candidates), [1, 2, 4]);
     }
 
     #[test]
-    fn marks_hold_even_when_the_total_cannot_be_met() {
+    fn bounds_hold_even_if_the_total_cannot_be_met() {
         let candidates = [candidate(1, 1, 2, 3), candidate(2, 100, 0, 4), candidate(3, 1, 5, 1)];
         assert_eq!(quota(0, &candidates), [2, 0, 5]);
         assert_eq!(quota(9, &candidates), [2, 2, 5]);
@@ -127,12 +124,12 @@ mod tests {
     }
 
     #[test]
-    fn weight_zero_takes_nothing_beyond_its_low_mark() {
+    fn zero_weight_gets_only_its_minimum() {
         assert_eq!(quota(5, &[candidate(1, 0, 1, 9), candidate(2, 1, 0, 9)]), [1, 4]);
     }
 
     #[test]
-    fn the_largest_numbers_neither_overflow_nor_lose_a_digit() {
+    fn extreme_values_neither_overflow_nor_lose_precision() {
         let most = u64::MAX;
         let near = [candidate(1, most - 1, 0, 9), candidate(2, most, 0, 9)];
         assert_eq!(quota(1, &near), [0, 1]);

@@ -1,5 +1,5 @@
-//! Tests of the crate as a whole: vectors of an independent implementation, golden scripts, laws.
+//! Crate-level tests: vectors from an independent implementation, golden scripts and property tests.
 
-mod laws;
+mod properties;
 mod scripts;
 mod vectors;

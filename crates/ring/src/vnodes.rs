@@ -1,27 +1,23 @@
-//! The ring of virtual nodes: an order of preference among the nodes for every token.
+//! The ring of virtual nodes, which gives every token a preference order over the nodes.
 //!
-//! A node of weight `w` (hundredths) stands on the ring at `(64 w + 50) / 100` points, at least
-//! one: the hashes of `server{id}-{i}`. The *walk* from a token meets the points at or after it,
-//! wraps around at the end of the token space, and names every node once, where it is first met;
-//! points with the same token follow each other by node id.
+//! A node of weight `w` (in hundredths) has `(64 w + 50) / 100` points on the ring, at least one. They are the hashes
+//! of `server{id}-{i}`. The *walk* from a token visits the points at or after it, wraps around at the end of the token
+//! space, and yields each node at its first point. Points with equal tokens are ordered by node id.
 //!
-//! Invariants: the points of a node depend on its own id and weight and on nothing else, so a node
-//! that comes or goes leaves the order of the others in every walk as it was; a node that gains
-//! weight keeps the points that it had. This module does not balance (see `quota`), and
-//! knows no zones.
-//!
-//! Nothing here fails. An empty ring has empty walks and no owners.
+//! A node's points depend only on its own id and weight. Adding or removing a node therefore never reorders the others
+//! in a walk, and a node that gains weight keeps its existing points. Balancing (see `quota`) and zones are handled
+//! elsewhere.
 
 use std::collections::BTreeSet;
 
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
-/// A node as the ring sees it.
+/// A node's id and weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingNode {
     pub id: NodeId,
-    /// Hundredths. Memory grows with it, so callers bound it first, as `place` does.
+    /// In hundredths. Memory use grows with the weight, so callers must bound it, as `place` does.
     pub weight: u32,
 }
 
@@ -32,17 +28,17 @@ pub struct Point {
     pub node: NodeId,
 }
 
-/// All virtual nodes of all nodes.
+/// The virtual nodes of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ring {
-    /// Sorted.
+    /// Sorted in ring order.
     points: Vec<Point>,
-    /// How many different nodes the points name: the length of every walk.
+    /// The number of distinct nodes, which is the length of every walk.
     nodes: usize,
 }
 
 impl Ring {
-    /// The ring of these nodes, in whatever order they are listed; their ids are distinct.
+    /// Builds the ring. Node ids must be distinct; their order does not matter.
     #[must_use]
     pub fn new(nodes: &[RingNode]) -> Self {
         let mut points: Vec<Point> = nodes
@@ -66,8 +62,7 @@ impl Ring {
         &self.points
     }
 
-    /// Every node once, in the order in which the ring meets them from `token` on. Lazy: it looks
-    /// no further than the caller asks.
+    /// Lazily yields every node once, in ring order starting at `token`.
     pub fn walk(&self, token: Token) -> impl Iterator<Item = NodeId> {
         let first = self.points.partition_point(|point| point.token < token);
         let (before, from) = self.points.split_at(first);
@@ -85,7 +80,7 @@ impl Ring {
     }
 }
 
-/// 64 for the default weight of 100, in proportion for others, rounded to the nearest, never none.
+/// The number of points for a weight: 64 per 100, rounded to the nearest integer, and at least one.
 fn virtual_nodes(weight: u32) -> u64 {
     ((64 * u64::from(weight) + 50) / 100).max(1)
 }
@@ -101,21 +96,21 @@ mod tests {
     }
 
     #[test]
-    fn points_are_in_proportion_to_the_weight_and_never_none() {
+    fn point_count_is_proportional_to_weight_and_never_zero() {
         for (weight, points) in [(0, 1), (1, 1), (2, 1), (3, 2), (50, 32), (100, 64), (1000, 640)] {
             assert_eq!(ring(&[(1, weight)]).points().len(), points, "weight {weight}");
         }
     }
 
     #[test]
-    fn an_empty_ring_owns_nothing() {
+    fn empty_ring_has_no_owner() {
         let ring = ring(&[]);
         assert_eq!(ring.owner(Token(7)), None);
         assert_eq!(ring.walk(Token(7)).count(), 0);
     }
 
     #[test]
-    fn equal_tokens_follow_each_other_by_node_id() {
+    fn equal_tokens_are_ordered_by_node_id() {
         // server29-57 and server1207-31 hash to the same token.
         let shared = Token(4_043_565_046);
         for nodes in [[(29, 100), (1207, 100)], [(1207, 100), (29, 100)]] {
@@ -127,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heavier_node_keeps_its_points() {
+    fn node_keeps_its_points_when_its_weight_grows() {
         let (light, heavy) = (ring(&[(3, 70)]), ring(&[(3, 100)]));
         assert!(light.points().iter().all(|point| heavy.points().contains(point)));
     }

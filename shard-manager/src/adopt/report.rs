@@ -1,7 +1,7 @@
-//! The report about an adoption, for the operator: what it takes and what it leaves. Pure.
+//! The operator's report on an adoption: orphan replicas, values restored from the export, and differences. Pure.
 //!
-//! Decides nothing: it compares a state that [`adopt`](super::adopt) made with what it was made from. So it
-//! cannot fail, and what it does not mention is as the nodes told.
+//! The report only compares the result of [`adopt`](super::adopt) with its inputs. Anything it does not mention is as
+//! the nodes reported it.
 
 use std::collections::BTreeSet;
 
@@ -10,32 +10,29 @@ use annulus_proto::v1;
 use super::Told;
 use crate::state::{StateExt, id_of};
 
-/// Differences of one kind that are told one by one; more are counted.
-const LISTED_MOST: usize = 20;
+/// Maximum number of differences listed per kind. The rest are only counted.
+const MAX_LISTED: usize = 20;
 
-/// A replica that has no seat in its group.
+/// A replica that is not a member of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stray {
-    /// Its group.
     pub group: u64,
-    /// The replica.
     pub replica: u64,
-    /// The node that holds it.
     pub node: u32,
 }
 
-/// See the module.
+/// A summary of an adoption for the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Replicas without a seat, by group. They are kept.
+    /// Orphan replicas, sorted by group. Adoption does not destroy them.
     pub strays: Vec<Stray>,
-    /// What came from the export.
+    /// Values restored from the export.
     pub taken: Vec<String>,
-    /// Where the nodes knew otherwise.
+    /// Differences in which the nodes overruled the export.
     pub overruled: Vec<String>,
 }
 
-/// Compares a state with what it was made from.
+/// Compares the adopted state with the node reports and the export.
 #[must_use]
 pub fn report(told: &[Told], from: Option<&v1::ManagerState>, state: &v1::ManagerState) -> Report {
     let mut report = Report { strays: strays(told, state), ..Report::default() };
@@ -74,28 +71,28 @@ fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
         } else {
             format!("lanes {}", from.lanes)
         },
-        format!("{} decisions on record", from.history.len()),
+        format!("{} decisions in the history", from.history.len()),
     ];
     let draining = state.nodes.iter().filter(|node| node.draining);
     taken.extend(draining.map(|node| format!("node {} is being drained", id_of(node))));
     taken
 }
 
-/// The first of them, and how many more there are.
+/// Truncates the list and appends the number of omitted entries.
 fn bounded(mut all: Vec<String>, what: &str) -> Vec<String> {
-    if all.len() > LISTED_MOST {
-        let more = all.len() - LISTED_MOST;
-        all.truncate(LISTED_MOST);
+    if all.len() > MAX_LISTED {
+        let more = all.len() - MAX_LISTED;
+        all.truncate(MAX_LISTED);
         all.push(format!("{more} more {what}"));
     }
     all
 }
 
-fn seats_of(group: &v1::GroupRecord) -> BTreeSet<(u32, u64)> {
+fn member_set(group: &v1::GroupRecord) -> BTreeSet<(u32, u64)> {
     group.members.iter().map(|member| (member.node, member.replica)).collect()
 }
 
-fn in_words(group: &v1::GroupRecord) -> String {
+fn describe_members(group: &v1::GroupRecord) -> String {
     let members = group.members.iter().map(|it| format!("{} on node {}", it.replica, it.node));
     members.collect::<Vec<_>>().join(", ")
 }
@@ -105,19 +102,19 @@ fn groups(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
     for group in &state.groups {
         let id = group.id;
         let Some(exported) = from.groups.iter().find(|it| it.id == id) else {
-            differences.push(format!("group {id}: the export does not have it"));
+            differences.push(format!("group {id}: not in the export"));
             continue;
         };
-        if seats_of(exported) != seats_of(group) {
+        if member_set(exported) != member_set(group) {
             differences.push(format!(
                 "group {id}: the export has replicas {}; the nodes have {}",
-                in_words(exported),
-                in_words(group)
+                describe_members(exported),
+                describe_members(group)
             ));
         }
     }
     let gone = from.groups.iter().filter(|group| !state.groups.iter().any(|it| it.id == group.id));
-    differences.extend(gone.map(|group| format!("group {}: no node knows it", group.id)));
+    differences.extend(gone.map(|group| format!("group {}: unknown to all nodes", group.id)));
     bounded(differences, "groups differ")
 }
 
@@ -138,22 +135,22 @@ fn nodes(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
     for node in &state.nodes {
         let id = id_of(node);
         let Some(exported) = from.node(id) else {
-            differences.push(format!("node {id}: the export does not have it"));
+            differences.push(format!("node {id}: not in the export"));
             continue;
         };
         let is_removed = node.state() == v1::NodeState::Removed;
         if is_removed && exported.state() != v1::NodeState::Removed {
-            let why = "a newer table does not have it, so that it was removed";
+            let why = "removed, because it is missing from a newer table";
             differences.push(format!("node {id}: {why}"));
         }
         let (Some(now), Some(before)) = (&node.info, &exported.info) else { continue };
         if now.weight != before.weight {
             let (now, before) = (now.weight, before.weight);
-            differences.push(format!("node {id}: weighs {now} hundredths, not {before}"));
+            differences.push(format!("node {id}: weight is {now} hundredths, not {before}"));
         }
         if now.zone != before.zone {
             let (now, before) = (&now.zone, &before.zone);
-            differences.push(format!("node {id}: is in the zone {now:?}, not in {before:?}"));
+            differences.push(format!("node {id}: zone is {now:?}, not {before:?}"));
         }
     }
     bounded(differences, "nodes differ")

@@ -1,4 +1,4 @@
-//! A manager's state made anew from what nodes report.
+//! Tests of rebuilding the manager's state from node reports.
 
 use annulus_types::{Epoch, TableVersion};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::state::{StateExt, from_plan};
 use crate::testing::{node_of, plan_of};
 
-/// What node `id` of the cluster in `state` tells: its replicas, each with the membership at 9.
+/// The survey reply of node `id`. All of its replicas report membership index 9.
 fn told(state: &v1::ManagerState, id: u32) -> Told {
     let report = |group: &v1::GroupRecord| v1::GroupReport {
         group: group.id,
@@ -35,8 +35,8 @@ fn seat(member: &v1::MemberRoute) -> v1::SeatReport {
     v1::SeatReport { node, replica, voter: !learner, matched: 0 }
 }
 
-/// The replicas with a seat on a node in groups with data, ascending.
-fn seats_on(state: &v1::ManagerState, node: u32) -> Vec<u64> {
+/// The sorted ids of a node's replicas in data groups.
+fn members_on(state: &v1::ManagerState, node: u32) -> Vec<u64> {
     let members = state.groups.iter().flat_map(|group| &group.members);
     let mut seats: Vec<u64> =
         members.filter(|member| member.node == node).map(|it| it.replica).collect();
@@ -44,7 +44,7 @@ fn seats_on(state: &v1::ManagerState, node: u32) -> Vec<u64> {
     seats
 }
 
-/// Node 3 knocks with a life of its folder, which holds these replicas.
+/// Admits node 3 with this incarnation and these replicas.
 fn admit(state: &mut v1::ManagerState, incarnation: u64, held: Vec<u64>) {
     let info = Some(node_of(3));
     let admit = v1::AdmitNode { info, incarnation, held, ..Default::default() };
@@ -56,7 +56,7 @@ fn nodes_of(members: &[v1::MemberRoute]) -> Vec<u32> {
 }
 
 #[test]
-fn the_table_comes_back_with_a_new_era_and_new_ids() {
+fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
     let before = from_plan(&plan_of(4)).unwrap();
     let all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     let after = adopt(&all, None, next_era(&all, None), 6).unwrap();
@@ -70,7 +70,7 @@ fn the_table_comes_back_with_a_new_era_and_new_ids() {
         order_members(&mut members, old.home);
         assert_eq!((&new.members, new.membership_index), (&members, 9));
     }
-    // The replicas of the manager's own group are new: three, told apart by their era.
+    // The manager's group gets three replicas with newly allocated ids.
     let own = after.group(0).unwrap();
     assert_eq!(nodes_of(&own.members), [1, 2, 3]);
     assert!(own.members.iter().all(|member| after.allocated(member.replica)));
@@ -78,10 +78,10 @@ fn the_table_comes_back_with_a_new_era_and_new_ids() {
 }
 
 #[test]
-fn the_newest_membership_and_the_higher_epoch_win() {
+fn newest_membership_and_highest_epoch_win() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
-    // A report that is newer, one that is newest and not committed, and a table behind.
+    // One report is newer, one is newest but uncommitted, and one table has a stale shard.
     let group = before.groups[0].id;
     let reports = all.iter_mut().flat_map(|told| &mut told.heartbeat.groups);
     let mut reports: Vec<&mut v1::GroupReport> =
@@ -103,18 +103,22 @@ fn the_newest_membership_and_the_higher_epoch_win() {
 }
 
 #[test]
-fn who_does_not_answer_is_down_and_may_come_back_with_its_seats() {
+fn silent_node_is_down_and_can_return_with_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
     let remembered = adopt(&some, None, 4, 6).unwrap();
-    assert_eq!(remembered.node(3).unwrap().incarnation, 7, "the others know its life");
-    // Nobody does.
+    assert_eq!(
+        remembered.node(3).unwrap().incarnation,
+        7,
+        "the other nodes remember its incarnation"
+    );
+    // Now no node remembers the incarnation.
     some.iter_mut().for_each(|told| told.lives.clear());
     let mut after = adopt(&some, None, 4, 6).unwrap();
     let absent = after.node(3).unwrap();
     assert_eq!((absent.state(), absent.incarnation), (v1::NodeState::Down, 0));
-    // The first that comes is let in. A wiped one would be an empty voter: what it lacks is lost.
-    let mut held = seats_on(&after, 3);
+    // The first incarnation is admitted. It may have been wiped, so replicas that it lacks are lost.
+    let mut held = members_on(&after, 3);
     let gone = held.remove(0);
     admit(&mut after, 7, held);
     let back = after.node(3).unwrap();
@@ -123,17 +127,21 @@ fn who_does_not_answer_is_down_and_may_come_back_with_its_seats() {
 }
 
 #[test]
-fn an_export_may_remember_the_life_of_a_node_that_was_away() {
+fn export_supplies_the_incarnation_of_a_silent_node() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
     some.iter_mut().for_each(|told| told.lives.clear());
     let mut after = adopt(&some, Some(&before), 4, 6).unwrap();
     assert_eq!(after.node(3).unwrap().incarnation, 7);
-    let held = seats_on(&after, 3);
+    let held = members_on(&after, 3);
     admit(&mut after, 8, held.clone());
     let back = after.node(3).unwrap();
-    assert_eq!((back.incarnation, &back.lost), (8, &held), "another life holds nothing of them");
-    // What came with a newer table counts.
+    assert_eq!(
+        (back.incarnation, &back.lost),
+        (8, &held),
+        "a new incarnation has lost all replicas"
+    );
+    // The source with the newer table wins.
     for told in &mut some {
         told.table.as_mut().unwrap().version = TableVersion(5);
         told.lives.insert(3, 9);
@@ -143,7 +151,7 @@ fn an_export_may_remember_the_life_of_a_node_that_was_away() {
 }
 
 #[test]
-fn a_folder_that_was_given_up_is_refused_by_name() {
+fn replaced_data_directory_is_rejected() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     let refused = Err(AdoptError::GivenUp(3));
@@ -151,13 +159,13 @@ fn a_folder_that_was_given_up_is_refused_by_name() {
         all[at].lives.insert(3, 8);
     }
     assert_eq!(adopt(&all, None, 4, 6), refused);
-    // One that was away remembers what was before.
+    // A node that was offline still remembers the old incarnation.
     for at in [0, 1] {
         all[at].table.as_mut().unwrap().version = TableVersion(5);
     }
     all[3].lives.insert(3, 7);
     assert_eq!(adopt(&all, None, 4, 6), refused);
-    // Who holds a newer table than those who remember otherwise was admitted after that.
+    // Node 3 has a newer table than the nodes that disagree, so it was admitted later.
     all[2].table.as_mut().unwrap().version = TableVersion(6);
     assert_eq!(adopt(&all, None, 4, 6).unwrap().node(3).unwrap().incarnation, 7);
 
@@ -168,7 +176,7 @@ fn a_folder_that_was_given_up_is_refused_by_name() {
 }
 
 #[test]
-fn an_empty_folder_comes_in_place_of_one_that_was_lost() {
+fn empty_data_directory_replaces_a_lost_one() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     all[2].table = None;
@@ -176,9 +184,9 @@ fn an_empty_folder_comes_in_place_of_one_that_was_lost() {
     all[2].heartbeat.groups.clear();
     let after = adopt(&all, None, 4, 6).unwrap();
     let node = after.node(3).unwrap();
-    assert_eq!((node.incarnation, &node.lost), (8, &seats_on(&after, 3)));
+    assert_eq!((node.incarnation, &node.lost), (8, &members_on(&after, 3)));
 
-    // That adoption got as far as appointing it.
+    // The first adoption got far enough to create a manager replica on the node.
     let replica = after.manager.unwrap().members[2].replica;
     all[2].heartbeat.groups.push(v1::GroupReport { replica, ..Default::default() });
     assert_eq!(adopt(&all, None, 5, 7).unwrap().node(3).unwrap().incarnation, 8);
@@ -187,7 +195,7 @@ fn an_empty_folder_comes_in_place_of_one_that_was_lost() {
 }
 
 #[test]
-fn a_table_that_lacks_lost_seats_of_its_node_is_not_taken_for_the_whole() {
+fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     let group = before.groups[0].clone();
@@ -201,27 +209,27 @@ fn a_table_that_lacks_lost_seats_of_its_node_is_not_taken_for_the_whole() {
     let node = (1..=4).find(|id| group.members.iter().all(|it| it.node != *id)).unwrap();
     let after = adopt(&all, None, 4, 6).unwrap();
     let members = &after.group(group.id).unwrap().members;
-    assert_eq!(members.len(), 3, "as node {node} knows it");
+    assert_eq!(members.len(), 3, "node {node} knows all members");
 }
 
 #[test]
-fn another_life_of_a_node_that_was_away_does_not_come_back_for_it() {
+fn new_incarnation_of_a_silent_node_loses_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
     let some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
     let mut after = adopt(&some, None, 4, 6).unwrap();
     admit(&mut after, 8, Vec::new());
     let back = after.node(3).unwrap();
     assert_eq!((back.incarnation, &back.former), (8, &vec![7]));
-    assert!(seats_on(&after, 3).iter().all(|replica| after.is_lost(*replica)));
-    assert!(seats_on(&after, 4).iter().all(|replica| !after.is_lost(*replica)));
+    assert!(members_on(&after, 3).iter().all(|replica| after.is_lost(*replica)));
+    assert!(members_on(&after, 4).iter().all(|replica| !after.is_lost(*replica)));
 }
 
 #[test]
-fn a_seat_of_which_its_node_holds_nothing_is_lost() {
+fn replica_missing_from_its_node_is_lost() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     let gone = all[1].heartbeat.groups.remove(0).replica;
-    // One that is held and stays closed is not gone.
+    // A closed replica is not lost.
     let closed = all[1].heartbeat.groups.remove(0);
     all[1].heartbeat.absent.push(closed.clone());
     let after = adopt(&all, None, 4, 6).unwrap();
@@ -230,7 +238,7 @@ fn a_seat_of_which_its_node_holds_nothing_is_lost() {
 }
 
 #[test]
-fn a_learner_makes_no_higher_replication() {
+fn learner_does_not_raise_the_replication_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
     let group = &before.groups[0];
@@ -245,7 +253,7 @@ fn a_learner_makes_no_higher_replication() {
 }
 
 #[test]
-fn what_is_newer_than_the_export_is_told() {
+fn report_lists_changes_since_the_export() {
     let exported = from_plan(&plan_of(4)).unwrap();
     let mut now = exported.clone();
     now.table_version += 5;
@@ -268,18 +276,18 @@ fn what_is_newer_than_the_export_is_told() {
     assert_eq!(report.strays, [Stray { group, replica: 99, node: 1 }]);
     assert!(report.taken[0].starts_with("settings: down_after_ms 300000, rebalance auto"));
     let told = report.overruled.join("\n");
-    assert!(told.contains("node 2: weighs 250 hundredths, not 100"), "{told}");
-    assert!(told.contains("node 4: a newer table does not have it"), "{told}");
+    assert!(told.contains("node 2: weight is 250 hundredths, not 100"), "{told}");
+    assert!(told.contains("node 4: removed, because it is missing from a newer table"), "{told}");
     assert!(told.contains("the export has replicas"), "{told}");
     let without = super::report(&some, None, &after);
     assert!(without.taken.is_empty() && without.overruled.is_empty());
 }
 
 #[test]
-fn an_export_brings_back_what_nodes_do_not_know() {
+fn export_restores_what_nodes_do_not_know() {
     let mut before = from_plan(&plan_of(4)).unwrap();
     before.era = 8;
-    before.settings = Some(v1::ClusterSettings { down_after_ms: 9_000, ..SETTINGS });
+    before.settings = Some(v1::ClusterSettings { down_after_ms: 9_000, ..DEFAULT_SETTINGS });
     before.nodes[1].draining = true;
     before.nodes[3].set_state(v1::NodeState::Removed);
     let some: Vec<Told> = [1, 2].map(|id| told(&before, id)).into();
@@ -292,7 +300,7 @@ fn an_export_brings_back_what_nodes_do_not_know() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_refused() {
+fn inconsistent_input_is_rejected() {
     let state = from_plan(&plan_of(3)).unwrap();
     let good: Vec<Told> = (1..=3).map(|id| told(&state, id)).collect();
     assert_eq!(adopt(&[], None, 4, 6), Err(AdoptError::Nobody));
@@ -318,7 +326,7 @@ fn what_does_not_fit_together_is_refused() {
 }
 
 #[test]
-fn replication_is_what_most_groups_have_and_no_less_than_usual_for_want_of_nodes() {
+fn replication_is_inferred_from_the_most_common_voter_count() {
     let groups = |voters: &[usize]| -> Vec<v1::GroupRecord> {
         let member = |at: usize| v1::MemberRoute { node: at as u32, ..Default::default() };
         let group = |voters: &usize| v1::GroupRecord {
@@ -333,7 +341,7 @@ fn replication_is_what_most_groups_have_and_no_less_than_usual_for_want_of_nodes
         (vec![4, 3], 4, 3),
         (vec![2, 2], 2, 3),
         (vec![1], 1, 3),
-        // Chosen so: there would be nodes for more.
+        // There are enough nodes for more voters, so the operator chose 2.
         (vec![2, 2], 5, 2),
         (vec![5, 5], 5, 5),
     ] {

@@ -1,12 +1,12 @@
-//! Groups: what their leaders reported, and who shall lead them.
+//! Group commands: memberships reported by leaders, and leadership transfers.
 //!
-//! Reported members count only if the membership is newer than the stored one (H6). Members are
-//! taken as the group says; the home is wanted, not observed, and stays.
+//! A reported membership is stored only if it is newer than the stored one (H6). A report never changes the home, which
+//! is desired state.
 
 use annulus_proto::v1;
 
-use super::{About, Change, Refusal, moves};
-use crate::state::{StateExt, is_up, order_members, seats_on};
+use super::{Change, Rejection, Subject, moves};
+use crate::state::{StateExt, is_up, members_on, order_members};
 
 pub(super) fn observe(change: &mut Change, observed: &v1::ObserveGroups) {
     for seen in &observed.groups {
@@ -28,12 +28,12 @@ pub(super) fn observe(change: &mut Change, observed: &v1::ObserveGroups) {
             // Replicated text, including the format of `list`: never change it (see `Change::decide`).
             let what = format!("group {} has the members {}", seen.group, list(&members));
             let why = format!("its entry {} says so", seen.membership_index);
-            change.decide(About::group(seen.group), what, why);
+            change.decide(Subject::group(seen.group), what, why);
         }
     }
 }
 
-/// Node ids, learners in brackets.
+/// Formats the members as node ids, with learners in parentheses.
 fn list(members: &[v1::MemberRoute]) -> String {
     let one = |member: &v1::MemberRoute| {
         if member.learner { format!("({})", member.node) } else { member.node.to_string() }
@@ -41,23 +41,29 @@ fn list(members: &[v1::MemberRoute]) -> String {
     members.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<(), Refusal> {
+pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<(), Rejection> {
     let (id, node) = (wanted.group, wanted.node);
     if change.state.settings().paused {
-        return Err(Refusal::wrong("group", "moves are paused"));
+        return Err(Rejection::invalid("group", "moves are paused"));
     }
     let Some(group) = change.state.group(id) else {
-        return Err(Refusal::wrong("group", format!("there is no group {id}")));
+        return Err(Rejection::invalid("group", format!("there is no group {id}")));
     };
-    if !seats_on(group, node).any(|seat| !seat.learner) {
-        return Err(Refusal::wrong("node", format!("node {node} has no vote in group {id}")));
+    if !members_on(group, node).any(|seat| !seat.learner) {
+        return Err(Rejection::invalid(
+            "node",
+            format!("node {node} is not a voter in group {id}"),
+        ));
     }
     if !change.state.node(node).is_some_and(is_up) {
-        return Err(Refusal::wrong("node", format!("node {node} is not up")));
+        return Err(Rejection::invalid("node", format!("node {node} is not up")));
     }
     let is_home = group.home == node;
     if let Some(step) = change.state.running().find(|step| step.group == id) {
-        return Err(Refusal::wrong("group", format!("move {} of it is under way", step.id)));
+        return Err(Rejection::invalid(
+            "group",
+            format!("move {} of this group is in progress", step.id),
+        ));
     }
     if let Some(group) = change.group_mut(id).filter(|_| id != 0) {
         group.pinned = if is_home { 0 } else { node };
@@ -82,5 +88,5 @@ pub(super) fn balance_leaders(change: &mut Change) {
     }
     // Replicated text: never change it (see `Change::decide`).
     let what = format!("homes lead their groups again; {freed} were led by others on demand");
-    change.decide(About::default(), what, "an operator said so");
+    change.decide(Subject::default(), what, "an operator said so");
 }

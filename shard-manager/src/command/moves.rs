@@ -1,48 +1,48 @@
-//! Moves: taken over from a plan, carried through their states, cancelled.
+//! Move commands: add the moves of a plan, advance them through their states, and cancel them.
 //!
 //! ```text
-//! reseat     PLANNED -> CREATE -> SEED -> CATCH_UP -> VERIFY -> LEAD -> SWAP -> RETIRE -> DONE
-//!            PLANNED -> LEAD -> SWAP -> RETIRE -> DONE                  nobody comes
-//!            CREATE ... SWAP -> UNDO -> CANCELLED                       the newcomer has no vote
-//!            CREATE, SEED -> CANCELLED                                  nobody leads the group
-//!            SWAP -> CANCELLED                                          the group does not do it
-//!            UNDO -> SWAP                                               it votes after all
-//! transfer   PLANNED -> LEAD -> DONE
-//! rehome     PLANNED -> LEAD -> DONE
+//! replacement  PLANNED -> CREATE -> SEED -> CATCH_UP -> VERIFY -> LEAD -> SWAP -> RETIRE -> DONE
+//!              PLANNED -> LEAD -> SWAP -> RETIRE -> DONE       removal without a new replica
+//!              CREATE ... SWAP -> UNDO -> CANCELLED            the new replica is not a voter
+//!              CREATE, SEED -> CANCELLED                       the group has no leader
+//!              SWAP -> CANCELLED                               the membership change fails
+//!              UNDO -> SWAP                                    the promotion succeeded after all
+//! transfer     PLANNED -> LEAD -> DONE
+//! rehome       PLANNED -> LEAD -> DONE
 //! ```
 //!
-//! Every state says what may have been begun, never what was reached: a move is in SWAP before the
-//! first command that changes the membership leaves, so whoever leads next knows what may be under
-//! way. The ways out of SWAP are the executor's alone: back for a newcomer that has no vote and
-//! does not get one, and out where nobody comes, or who came votes and the other does not leave.
-//! Operators cannot ask for them. Neither can they for the short way out of CREATE and SEED, which
-//! leaves the new replica to be cleared up when its group has a leader again.
+//! A state records what may have started, never what has completed. For example, a move enters SWAP before the first
+//! command that changes the voters is sent, so the next manager leader knows what may be in flight.
 //!
-//! A reseat that was to bring a member in and is cancelled takes with it what its plan has for the group
-//! after it and has not begun: a seat may be given up there because another one was to be filled.
+//! Only the executor can abort SWAP. It rolls back if the new replica cannot be promoted. It cancels if there is no new
+//! replica, or if the new replica votes but the old one cannot be removed. Likewise, only the executor cancels CREATE
+//! or SEED directly; the new replica is then cleaned up once its group has a leader again.
 //!
-//! Every state that is not final has an exit, and no move holds up moves or plans of other groups.
+//! Cancelling a move that adds a member also cancels the later, unstarted moves of the same plan and group, because
+//! they may remove a member in exchange.
 //!
-//! A move raises its group's generation when it begins, when it begins to be undone, and when it ends
-//! in SWAP (H6): what was sent before and is still on its way is refused.
+//! Every non-final state has an exit, and no move blocks the moves or plans of other groups.
+//!
+//! A move increments its group's generation when it starts, when it enters UNDO, and when it is cancelled in SWAP. This
+//! fences off commands that are still in flight (H6).
 
 use annulus_proto::v1;
 use annulus_proto::v1::{MoveKind, MoveState};
 use annulus_types::ids::allocated_id;
 
-use super::{About, Change, Refusal};
-use crate::state::{StateExt, is_ended, main_node, order_members, seat_of};
+use super::{Change, Rejection, Subject};
+use crate::state::{StateExt, find_member, is_ended, main_node, order_members};
 
-/// Unfinished moves that are kept. The steps of a plan beyond them are left out: any first part of
-/// a plan is safe, and the next plan has the rest.
-const UNFINISHED_MOST: usize = 4_096;
+/// Maximum number of unfinished moves. Further steps of a plan are dropped: any prefix of a plan is safe, and the next
+/// plan includes the rest.
+const MAX_UNFINISHED_MOVES: usize = 4_096;
 
-pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Refusal> {
+pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Rejection> {
     if plan.table_version != change.state.table_version {
         let message = format!("the table changed since plan {} was made", plan.plan);
-        return Err(Refusal::Stale(message));
+        return Err(Rejection::Stale(message));
     }
-    let room = UNFINISHED_MOST.saturating_sub(change.state.unfinished().count());
+    let room = MAX_UNFINISHED_MOVES.saturating_sub(change.state.unfinished().count());
     let steps = plan.moves.get(..room).unwrap_or(&plan.moves);
     for step in steps {
         check_step(&change.state, step)?;
@@ -63,13 +63,13 @@ pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Refusa
     if count > 0 || plan.applied {
         // Replicated text: never change it (see `Change::decide`).
         let what = format!("plan {} with {count} steps", plan.plan);
-        change.decide(About::default(), what, plan.why.clone());
+        change.decide(Subject::default(), what, plan.why.clone());
     }
     Ok(())
 }
 
-/// Gives a step its number and its place in the queue.
-pub(super) fn push(change: &mut Change, step: v1::Move) -> Result<u64, Refusal> {
+/// Assigns an id to a step and appends it to the queue.
+pub(super) fn push(change: &mut Change, step: v1::Move) -> Result<u64, Rejection> {
     let id = u64::from(change.count()?);
     let step = v1::Move {
         id,
@@ -82,23 +82,23 @@ pub(super) fn push(change: &mut Change, step: v1::Move) -> Result<u64, Refusal> 
         cancel: false,
         ..step
     };
-    let about = About { node: main_node(&step), group: Some(step.group), move_id: id };
+    let about = Subject { node: main_node(&step), group: Some(step.group), move_id: id };
     // Replicated text: never change it (see `Change::decide`).
     change.decide(about, format!("move {id} is planned: {}", describe(&step)), step.rule.clone());
     change.state.moves.push(step);
     Ok(id)
 }
 
-/// What a step needs in any case. Whether it still makes sense is seen when it begins.
-fn check_step(state: &v1::ManagerState, step: &v1::Move) -> Result<(), Refusal> {
-    let stale = |message: String| Err(Refusal::Stale(message));
+/// Checks a step's basic validity. The executor checks its preconditions again when it starts.
+fn check_step(state: &v1::ManagerState, step: &v1::Move) -> Result<(), Rejection> {
+    let stale = |message: String| Err(Rejection::Stale(message));
     let Some(group) = state.group(step.group) else {
         return stale(format!("there is no group {}", step.group));
     };
     if let Some(from) = step.from
-        && seat_of(group, from.replica).is_none_or(|seat| seat.node != from.node)
+        && find_member(group, from.replica).is_none_or(|seat| seat.node != from.node)
     {
-        return stale(format!("group {} has no seat {} to give up", group.id, from.replica));
+        return stale(format!("group {} has no replica {} to remove", group.id, from.replica));
     }
     if let Some(to) = step.to {
         let known = state.node(to.node).filter(|node| node.state() != v1::NodeState::Removed);
@@ -108,12 +108,12 @@ fn check_step(state: &v1::ManagerState, step: &v1::Move) -> Result<(), Refusal> 
     }
     let reseat = step.kind() == MoveKind::Reseat;
     if step.to.is_none() && (step.from.is_none() || !reseat) {
-        return stale(format!("a step of group {} that does nothing", group.id));
+        return stale(format!("a step of group {} has no effect", group.id));
     }
     Ok(())
 }
 
-/// What a move does, in a few words.
+/// Summarizes a move for the history.
 fn describe(step: &v1::Move) -> String {
     let group = step.group;
     let node = |seat: Option<v1::MemberRoute>| seat.map_or(0, |seat| seat.node);
@@ -129,74 +129,79 @@ fn describe(step: &v1::Move) -> String {
     }
 }
 
-/// Whether a move may go from its state to `next`.
-fn may_go(step: &v1::Move, next: MoveState) -> bool {
+/// Whether the transition to `next` is allowed.
+fn can_transition(step: &v1::Move, next: MoveState) -> bool {
     use MoveState::{
         Cancelled, CatchUp, Create, Done, Lead, Planned, Retire, Seed, Swap, Undo, Verify,
     };
     let reseat = step.kind() == MoveKind::Reseat;
-    let comes = reseat && step.to.is_some();
+    let adds = reseat && step.to.is_some();
     match (step.state(), next) {
         (now, next) if now == next => !is_ended(now),
         (Planned, Cancelled) => true,
-        (Planned, Create) | (Create, Seed) | (Seed, CatchUp) | (CatchUp, Verify) => comes,
-        (Verify, Lead) | (Undo, Swap | Cancelled) => comes,
-        (Create | Seed | CatchUp | Verify | Lead | Swap, Undo) => comes,
-        // No change of the membership was asked for yet.
-        (Create | Seed, Cancelled) => comes,
+        (Planned, Create) | (Create, Seed) | (Seed, CatchUp) | (CatchUp, Verify) => adds,
+        (Verify, Lead) | (Undo, Swap | Cancelled) => adds,
+        (Create | Seed | CatchUp | Verify | Lead | Swap, Undo) => adds,
+        // No membership change has been requested yet.
+        (Create | Seed, Cancelled) => adds,
         (Swap, Cancelled) => reseat,
-        (Planned, Lead) | (Lead, Cancelled) => !comes,
+        (Planned, Lead) | (Lead, Cancelled) => !adds,
         (Lead, Swap) | (Swap, Retire) | (Retire, Done) => reseat,
         (Lead, Done) => !reseat,
         _ => false,
     }
 }
 
-pub(super) fn advance(change: &mut Change, advance: &v1::AdvanceMove) -> Result<(), Refusal> {
+pub(super) fn advance(change: &mut Change, advance: &v1::AdvanceMove) -> Result<(), Rejection> {
     let (expected, next) = (advance.expected(), advance.next());
     let found = change.state.moves.iter().position(|step| step.id == advance.id);
     let Some(at) = found else {
-        return Err(Refusal::Stale(format!("there is no move {}", advance.id)));
+        return Err(Rejection::Stale(format!("there is no move {}", advance.id)));
     };
     let step = &change.state.moves[at];
-    if step.state() != expected || !may_go(step, next) {
+    if step.state() != expected || !can_transition(step, next) {
         let now = step.state().as_str_name();
-        return Err(Refusal::Stale(format!("move {} is in {now}", advance.id)));
+        return Err(Rejection::Stale(format!("move {} is in state {now}", advance.id)));
     }
     let step = &mut change.state.moves[at];
     step.waiting.clone_from(&advance.waiting);
     step.bytes_done = step.bytes_done.max(advance.bytes_done);
     if expected != next {
-        enter(change, at, next, &advance.why)?;
+        transition(change, at, next, &advance.why)?;
     }
     Ok(())
 }
 
-/// Puts the move at `at` into another state, with all that goes with it.
-fn enter(change: &mut Change, at: usize, next: MoveState, why: &str) -> Result<(), Refusal> {
-    put_into(change, at, next, why)?;
+/// Transitions the move at index `at`, and cancels dependent moves if needed.
+fn transition(change: &mut Change, at: usize, next: MoveState, why: &str) -> Result<(), Rejection> {
+    transition_one(change, at, next, why)?;
     let step = change.state.moves[at].clone();
-    let was_to_come = step.kind() == MoveKind::Reseat && step.to.is_some();
-    if next != MoveState::Cancelled || !was_to_come || step.plan == 0 {
+    let adds_member = step.kind() == MoveKind::Reseat && step.to.is_some();
+    if next != MoveState::Cancelled || !adds_member || step.plan == 0 {
         return Ok(());
     }
     // Replicated text: never change it (see `Change::decide`).
     let why = format!("it builds on move {} of the same plan, which was cancelled", step.id);
     for later in 0..change.state.moves.len() {
         let other = &mut change.state.moves[later];
-        let builds_on_it = (other.plan, other.group) == (step.plan, step.group)
+        let is_dependent = (other.plan, other.group) == (step.plan, step.group)
             && other.id > step.id
             && other.state() == MoveState::Planned;
-        if builds_on_it {
+        if is_dependent {
             other.cancel = step.cancel;
-            put_into(change, later, MoveState::Cancelled, &why)?;
+            transition_one(change, later, MoveState::Cancelled, &why)?;
         }
     }
     Ok(())
 }
 
-/// The same for this move alone.
-fn put_into(change: &mut Change, at: usize, next: MoveState, why: &str) -> Result<(), Refusal> {
+/// Transitions the move at index `at` without touching other moves.
+fn transition_one(
+    change: &mut Change,
+    at: usize,
+    next: MoveState,
+    why: &str,
+) -> Result<(), Rejection> {
     let step = change.state.moves[at].clone();
     let replica = if next == MoveState::Create {
         allocated_id(change.state.incarnation, change.count()?)
@@ -226,38 +231,40 @@ fn put_into(change: &mut Change, at: usize, next: MoveState, why: &str) -> Resul
     if is_ended(next) {
         entered.ended_ms = now_ms;
     }
-    let about = About { node: main_node(&step), group: Some(step.group), move_id: step.id };
+    let about = Subject { node: main_node(&step), group: Some(step.group), move_id: step.id };
     // Replicated text: never change it (see `Change::decide`).
     let state = next.as_str_name().trim_start_matches("MOVE_STATE_");
     change.decide(about, format!("move {}: {state}", step.id), why);
     Ok(())
 }
 
-pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Refusal> {
+pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Rejection> {
     use MoveState::{Cancelled, Done, Lead, Planned, Retire, Swap, Undo};
     let found = change.state.moves.iter().position(|step| step.id == id);
     let Some(at) = found else {
-        return Err(Refusal::wrong("id", format!("there is no move {id}")));
+        return Err(Rejection::invalid("id", format!("there is no move {id}")));
     };
     let step = &change.state.moves[at];
     let next = match step.state() {
         Done | Cancelled => {
-            return Err(Refusal::wrong("id", format!("move {id} has ended")));
+            return Err(Rejection::invalid("id", format!("move {id} has already ended")));
         }
         Swap => {
             let message = format!(
-                "move {id} has begun to change the membership; it completes, or ends by itself when \
-                 its group does not do it for a minute"
+                "move {id} has started to change the membership and cannot be cancelled; it completes, or times out \
+                    after a minute without progress"
             );
-            return Err(Refusal::wrong("id", message));
+            return Err(Rejection::invalid("id", message));
         }
         Retire => {
-            let message = format!("move {id} has changed the membership; it completes");
-            return Err(Refusal::wrong("id", message));
+            let message = format!(
+                "move {id} has changed the membership and cannot be cancelled; it completes"
+            );
+            return Err(Rejection::invalid("id", message));
         }
         Undo => {
-            // Not about the move: its last decision tells since when it is in its state.
-            let about = About { node: main_node(step), group: Some(step.group), move_id: 0 };
+            // Omit the move id: a move's latest decision marks when it entered its state.
+            let about = Subject { node: main_node(step), group: Some(step.group), move_id: 0 };
             change.state.moves[at].cancel = true;
             // Replicated text: never change it (see `Change::decide`).
             change.decide(
@@ -268,10 +275,10 @@ pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Refusal> {
             return Ok(());
         }
         Planned => Cancelled,
-        Lead if may_go(step, Cancelled) => Cancelled,
+        Lead if can_transition(step, Cancelled) => Cancelled,
         _ => Undo,
     };
     change.state.moves[at].cancel = true;
     // Replicated text: never change it (see `Change::decide`).
-    enter(change, at, next, "an operator said so")
+    transition(change, at, next, "an operator said so")
 }

@@ -1,38 +1,39 @@
-//! Nodes: which life of a folder is admitted (N1), who is down, what operators want.
+//! Node commands: admission of incarnations (N1), marking nodes down, and operators' changes.
 //!
-//! One life per node id. Another one is let in only when the admitted life is down or silent; from
-//! then on the former is refused for ever, and the replicas that it held are lost, whatever their
-//! disk may say: a wiped node under its old replica ids would be an empty voter. Of a node of which
-//! nobody remembers the admitted life (a manager that was made anew) the first life that comes is let
-//! in; what it does not hold then is lost, for it may be a wiped one.
+//! Each node id has one admitted incarnation. A new incarnation is admitted only while the current one is down or
+//! silent. The previous incarnation is then rejected forever, and its replicas are lost whatever the disk contains: a
+//! wiped node with its old replica ids would be an empty voter.
+//!
+//! After an adoption, a node's admitted incarnation may be unknown. The first incarnation to connect is then admitted.
+//! It may have been wiped, so any replica that it lacks is lost.
 
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change as Wanted;
 use annulus_ring::placement::WEIGHT_LIMIT;
 
-use super::{About, Change, Refusal};
-use crate::state::{StateExt, id_of, is_up, new_node, seats_on};
+use super::{Change, Rejection, Subject};
+use crate::state::{StateExt, id_of, is_up, members_on, new_node};
 
-/// Longest zone, bytes.
-const ZONE_BYTES: usize = 64;
+/// Maximum length of a zone name.
+const MAX_ZONE_BYTES: usize = 64;
 
-/// What a life of a folder that knocks is told.
+/// The verdict on an incarnation that asks to be admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// It belongs to the cluster, and everything about it is known.
+    /// The incarnation is admitted and its record is up to date.
     Known,
-    /// It may come in, come back, or tell its new addresses: that takes a command.
+    /// The node may join, return or update its addresses. This requires a command.
     Enter,
-    /// It may not.
+    /// The incarnation is rejected.
     Refused {
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
-        /// For ever.
+        /// Whether the rejection is permanent.
         dead: bool,
     },
 }
 
-/// Judges a life of a folder. `former_silent`: the admitted life said nothing for 10 s.
+/// Decides whether to admit an incarnation. `former_silent` means that the admitted one has been silent for 10 s.
 #[must_use]
 pub fn admission(
     state: &v1::ManagerState,
@@ -43,7 +44,7 @@ pub fn admission(
     let id = info.id;
     let refused = |dead: bool, reason: String| Admission::Refused { reason, dead };
     if id == 0 || incarnation == 0 {
-        return refused(false, "a node needs an id and a life of its folder".to_owned());
+        return refused(false, "a node needs a non-zero id and incarnation".to_owned());
     }
     let Some(known) = state.node(id) else {
         return match check_new(info) {
@@ -52,37 +53,37 @@ pub fn admission(
         };
     };
     if known.state() == v1::NodeState::Removed {
-        return refused(true, format!("node {id} was removed, and no node gets its id again"));
+        return refused(true, format!("node {id} was removed, and its id cannot be reused"));
     }
     if known.former.contains(&incarnation) {
         let here = peer_addr(known);
-        return refused(true, format!("node {id} goes on with another data folder, at {here}"));
+        return refused(true, format!("node {id} now runs with another data directory, at {here}"));
     }
     if known.incarnation == incarnation {
         let news = updated(known, info);
         let is_news = !is_up(known) || known.info.as_ref() != Some(&news);
         return if is_news { Admission::Enter } else { Admission::Known };
     }
-    // 0: nobody remembers which life it was, so the first that comes is taken at its word.
+    // 0 means that the admitted incarnation is unknown, so the first one to connect is trusted.
     if known.incarnation == 0 || !is_up(known) || former_silent {
         return Admission::Enter;
     }
     let (here, there) = (peer_addr(known), &info.peer_addr);
     refused(
         false,
-        format!("node {id} is alive at {here}; the one at {there} has another data folder"),
+        format!("node {id} is alive at {here}; the process at {there} has another data directory"),
     )
 }
 
-/// Why a node whose program knows no state machine version above `known` may not come into a cluster that has
-/// `needed` (W8); `None`: it may. 0 is told by the first release, which knows version 1.
+/// Returns the reason to reject a node whose highest state machine version, `known`, is below the cluster's version,
+/// `needed` (W8). The first release reports 0 and supports version 1.
 #[must_use]
 pub fn outdated(node: u32, known: u32, needed: u16) -> Option<String> {
     let known = known.max(1);
     (known < u32::from(needed)).then(|| {
         format!(
-            "the cluster has state machine version {needed}, and the program of node {node} knows none above \
-             {known}: start a newer program there"
+            "the cluster uses state machine version {needed}, but node {node} supports only up to {known}: upgrade \
+                that node"
         )
     })
 }
@@ -91,8 +92,11 @@ fn check_new(info: &v1::NodeInfo) -> Result<(), String> {
     if info.weight == 0 || info.weight > WEIGHT_LIMIT {
         return Err(format!("the weight must be from 1 to {WEIGHT_LIMIT}, got {}", info.weight));
     }
-    if info.zone.len() > ZONE_BYTES {
-        return Err(format!("a zone has at most {ZONE_BYTES} bytes, got {}", info.zone.len()));
+    if info.zone.len() > MAX_ZONE_BYTES {
+        return Err(format!(
+            "the zone must be at most {MAX_ZONE_BYTES} bytes, got {}",
+            info.zone.len()
+        ));
     }
     if !info.storage && !info.manager {
         return Err("a node needs a role".to_owned());
@@ -104,31 +108,31 @@ fn peer_addr(node: &v1::NodeRecord) -> &str {
     node.info.as_ref().map_or("", |info| info.peer_addr.as_str())
 }
 
-/// What is told of a known node, with what only an operator changes as it was.
-fn updated(known: &v1::NodeRecord, told: &v1::NodeInfo) -> v1::NodeInfo {
-    let Some(info) = &known.info else { return told.clone() };
-    v1::NodeInfo { zone: info.zone.clone(), weight: info.weight, ..told.clone() }
+/// Merges a node's reported info into its record. Keeps the zone and weight, which only operators change.
+fn updated(known: &v1::NodeRecord, reported: &v1::NodeInfo) -> v1::NodeInfo {
+    let Some(info) = &known.info else { return reported.clone() };
+    v1::NodeInfo { zone: info.zone.clone(), weight: info.weight, ..reported.clone() }
 }
 
-pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Refusal> {
-    let Some(told) = &admit.info else {
-        return Err(Refusal::Unreadable("a node without a description".to_owned()));
+pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Rejection> {
+    let Some(reported) = &admit.info else {
+        return Err(Rejection::Malformed("the node info is missing".to_owned()));
     };
-    match admission(&change.state, told, admit.incarnation, admit.former_silent) {
+    match admission(&change.state, reported, admit.incarnation, admit.former_silent) {
         Admission::Known => return Ok(()),
         Admission::Enter => {}
-        Admission::Refused { reason, .. } => return Err(Refusal::Stale(reason)),
+        Admission::Refused { reason, .. } => return Err(Rejection::Stale(reason)),
     }
-    let (id, addr) = (told.id, &told.peer_addr);
+    let (id, addr) = (reported.id, &reported.peer_addr);
     let Some(known) = change.state.node(id).cloned() else {
-        change.state.nodes.push(new_node(told.clone(), admit.incarnation));
+        change.state.nodes.push(new_node(reported.clone(), admit.incarnation));
         change.state.nodes.sort_by_key(id_of);
         // Replicated text: never change it (see `Change::decide`).
-        change.decide(About::node(id), format!("node {id} joins at {addr}"), "it is new");
+        change.decide(Subject::node(id), format!("node {id} joins at {addr}"), "it is new");
         return Ok(());
     };
     let mut next = known.clone();
-    next.info = Some(updated(&known, told));
+    next.info = Some(updated(&known, reported));
     next.set_state(v1::NodeState::Up);
     next.down_since_ms = 0;
     // Replicated text: never change `what` or `why` in any branch (see `Change::decide`).
@@ -151,41 +155,41 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
     if let Some(record) = change.node_mut(id) {
         *record = next;
     }
-    change.decide(About::node(id), what, why);
+    change.decide(Subject::node(id), what, why);
     Ok(())
 }
 
-/// Replicas that a node holds or is being given.
+/// The replicas that a node holds or that a move is adding to it.
 fn held_by(state: &v1::ManagerState, node: u32) -> Vec<u64> {
-    let seated = state.all_groups().flat_map(|group| seats_on(group, node));
+    let seated = state.all_groups().flat_map(|group| members_on(group, node));
     let coming = state.unfinished().filter_map(|step| step.to).filter(|seat| seat.node == node);
     seated.chain(coming).map(|seat| seat.replica).filter(|replica| *replica != 0).collect()
 }
 
-pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), Refusal> {
+pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), Rejection> {
     let id = silent.node;
     let now_ms = change.now_ms;
     let record = change.node_mut(id).filter(|node| is_up(node));
     let Some(record) = record.filter(|node| node.incarnation == silent.incarnation) else {
-        return Err(Refusal::Stale(format!("node {id} is not up in that life")));
+        return Err(Rejection::Stale(format!("node {id} is not up with that incarnation")));
     };
     record.set_state(v1::NodeState::Down);
     record.down_since_ms = now_ms.max(1);
     // Replicated text: never change it (see `Change::decide`).
-    change.decide(About::node(id), format!("node {id} is down"), "it was not heard for 3 s");
+    change.decide(Subject::node(id), format!("node {id} is down"), "it was not heard for 3 s");
     Ok(())
 }
 
-pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Result<(), Refusal> {
+pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Result<(), Rejection> {
     let id = wanted.node;
     let Some(record) = change.state.node(id) else {
-        return Err(Refusal::wrong("node", format!("there is no node {id}")));
+        return Err(Rejection::invalid("node", format!("there is no node {id}")));
     };
     if record.state() == v1::NodeState::Removed {
-        return Err(Refusal::wrong("node", format!("node {id} is removed")));
+        return Err(Rejection::invalid("node", format!("node {id} is removed")));
     }
     let Some(wanted) = &wanted.change else {
-        return Err(Refusal::wrong("change", "is missing"));
+        return Err(Rejection::invalid("change", "is missing"));
     };
     let mut next = record.clone();
     let mut info = next.info.take().unwrap_or_default();
@@ -202,7 +206,7 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
         Wanted::Weight(weight) => {
             if *weight == 0 || *weight > WEIGHT_LIMIT {
                 let message = format!("must be from 1 to {WEIGHT_LIMIT}, got {weight}");
-                return Err(Refusal::wrong("weight", message));
+                return Err(Rejection::invalid("weight", message));
             }
             info.weight = *weight;
             format!("node {id} weighs {weight} hundredths from the next rebalance on")
@@ -226,41 +230,40 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
     if let Some(record) = change.node_mut(id) {
         *record = next;
     }
-    change.decide(About::node(id), what, "an operator said so");
+    change.decide(Subject::node(id), what, "an operator said so");
     Ok(())
 }
 
-fn check_zone(zone: &str) -> Result<(), Refusal> {
+fn check_zone(zone: &str) -> Result<(), Rejection> {
     let plain = |c: char| c != ',' && !c.is_whitespace() && !c.is_control();
-    if zone.len() > ZONE_BYTES {
-        let message = format!("at most {ZONE_BYTES} bytes, got {}", zone.len());
-        return Err(Refusal::wrong("zone", message));
+    if zone.len() > MAX_ZONE_BYTES {
+        let message = format!("must be at most {MAX_ZONE_BYTES} bytes, got {}", zone.len());
+        return Err(Rejection::invalid("zone", message));
     }
     if !zone.chars().all(plain) {
-        let message = format!("{zone:?} has a comma, white space or a control character");
-        return Err(Refusal::wrong("zone", message));
+        let message = format!("{zone:?} contains a comma, whitespace or a control character");
+        return Err(Rejection::invalid("zone", message));
     }
     Ok(())
 }
 
-/// A node leaves only when no group counts on it: what it holds may be the last copy.
-fn check_empty(state: &v1::ManagerState, id: u32) -> Result<(), Refusal> {
-    let seats = state.groups.iter().filter(|group| seats_on(group, id).next().is_some()).count();
+/// Checks that no group depends on the node, because it may hold the last copy.
+fn check_empty(state: &v1::ManagerState, id: u32) -> Result<(), Rejection> {
+    let seats = state.groups.iter().filter(|group| members_on(group, id).next().is_some()).count();
     if seats > 0 {
         let message = format!(
-            "node {id} has a seat in {seats} groups: drain it first, or let it be replaced when it \
-             is down"
+            "node {id} has replicas in {seats} groups: drain it first or, if it is down, wait until they are replaced"
         );
-        return Err(Refusal::wrong("node", message));
+        return Err(Rejection::invalid("node", message));
     }
-    if state.manager.as_ref().is_some_and(|group| seats_on(group, id).next().is_some()) {
-        let message = format!("node {id} has a seat in the manager's group: drain it first");
-        return Err(Refusal::wrong("node", message));
+    if state.manager.as_ref().is_some_and(|group| members_on(group, id).next().is_some()) {
+        let message = format!("node {id} has a replica in the manager's group: drain it first");
+        return Err(Rejection::invalid("node", message));
     }
-    let comes = |step: &&v1::Move| step.to.is_some_and(|to| to.node == id);
-    if let Some(step) = state.unfinished().find(comes) {
+    let adds = |step: &&v1::Move| step.to.is_some_and(|to| to.node == id);
+    if let Some(step) = state.unfinished().find(adds) {
         let message = format!("move {} is about to use node {id}: cancel it first", step.id);
-        return Err(Refusal::wrong("node", message));
+        return Err(Rejection::invalid("node", message));
     }
     Ok(())
 }

@@ -1,41 +1,38 @@
-//! The health of a group: which replicas are sound, and whether a member can be spared.
+//! Replica health, and whether a group can afford to lose a member.
 //!
-//! Judged by what nodes say of their replicas just now, not by what a leader knows of its followers: a
-//! replica that serves nothing may still hold all entries.
+//! Health comes from each node's latest report on its replicas, not from the leader's view of its followers: a halted
+//! replica may still have every log entry.
 //!
 //! # Invariants
 //!
-//! - A replica that its node has not told of just now is not counted on; whether that ends a move or is
-//!   waited for depends on whether the node itself was heard.
-//! - Beyond a majority, a member is spared without a successor only while the others are as many as the
-//!   group should have: its replication, or one for each node that could hold a seat if those are fewer.
-//!
-//! Nothing here decides what becomes of a move.
+//! - A replica without a fresh report never counts as healthy. A move waits if the node's heartbeat is late, and treats
+//!   the replica as broken otherwise.
+//! - A member is removed without replacement only if the healthy voters that remain are a majority and reach the
+//!   group's target size. That size is the replication factor, capped by the number of eligible nodes.
 
 use annulus_proto::v1;
 
 use super::Round;
+use crate::observed::REPORT_TTL_MS;
 use crate::planning::is_dead;
-use crate::sight::FRESH_MS;
 use crate::state::{StateExt, is_up};
 
-/// What is known of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
-    /// Its node has just reported it, and it serves.
-    Sound,
-    /// Its node counts as up and has not been heard just now: soon it is heard, or down.
-    Unheard,
-    /// It is lost, or its node is down, does not hold it, or says that it serves nothing.
+    /// The replica has a fresh report and is serving.
+    Healthy,
+    /// The node is up but its heartbeat is late. It will soon report or be marked down.
+    Unknown,
+    /// The replica is lost, missing or not serving, or its node is down.
     Broken,
 }
 
-/// Whether a group can spare the member that leaves.
+/// Whether a group can afford to lose the outgoing member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Spares {
+pub(super) enum Removable {
     Yes,
-    /// It depends on voters whose nodes were not heard just now.
-    Unheard,
+    /// The answer depends on voters whose heartbeats are late.
+    Unknown,
     No(&'static str),
 }
 
@@ -48,43 +45,44 @@ impl Round<'_> {
             return Health::Broken;
         }
         let now_ms = self.now.mono_ms;
-        // `None` also while only a former life of the node was heard.
-        let Some(heard_ms) = self.sight.heard_ms(known, now_ms) else { return Health::Unheard };
-        match self.sight.replica(node, replica, now_ms) {
-            Some(seen) if !seen.absent && seen.report.halted.is_empty() => Health::Sound,
-            None if heard_ms > FRESH_MS => Health::Unheard,
+        // This is also `None` if only a previous incarnation has reported.
+        let Some(heartbeat_age_ms) = self.observations.heartbeat_age_ms(known, now_ms) else {
+            return Health::Unknown;
+        };
+        match self.observations.replica(node, replica, now_ms) {
+            Some(seen) if !seen.absent && seen.report.halted.is_empty() => Health::Healthy,
+            None if heartbeat_age_ms > REPORT_TTL_MS => Health::Unknown,
             _ => Health::Broken,
         }
     }
 
-    /// Whether the group can go on, as large as it should be, without the member that leaves. Always where
-    /// somebody comes for it.
-    pub(super) fn spares(&self, step: &v1::Move, report: &v1::GroupReport) -> Spares {
-        let Some(from) = step.from.filter(|_| step.to.is_none()) else { return Spares::Yes };
-        let (mut voters, mut sound, mut unheard) = (0usize, 0usize, 0usize);
+    /// Whether the group keeps its target size without the outgoing member. Always `Yes` if the move adds a replica.
+    pub(super) fn can_remove(&self, step: &v1::Move, report: &v1::GroupReport) -> Removable {
+        let Some(from) = step.from.filter(|_| step.to.is_none()) else { return Removable::Yes };
+        let (mut voters, mut healthy, mut unknown) = (0usize, 0usize, 0usize);
         for seat in report.seats.iter().filter(|it| it.voter && it.replica != from.replica) {
             voters += 1;
             match self.health(seat.node, seat.replica) {
-                Health::Sound => sound += 1,
-                Health::Unheard => unheard += 1,
+                Health::Healthy => healthy += 1,
+                Health::Unknown => unknown += 1,
                 Health::Broken => {}
             }
         }
         let majority = voters / 2 + 1;
-        let least = majority.max(self.least_members(step.group));
-        if sound >= least {
-            Spares::Yes
-        } else if sound + unheard >= least {
-            Spares::Unheard
-        } else if sound + unheard < majority {
-            Spares::No("the others would be no majority")
+        let least = majority.max(self.min_members(step.group));
+        if healthy >= least {
+            Removable::Yes
+        } else if healthy + unknown >= least {
+            Removable::Unknown
+        } else if healthy + unknown < majority {
+            Removable::No("the remaining healthy voters would not be a majority")
         } else {
-            Spares::No("fewer live members would be left than the group should have")
+            Removable::No("too few live members would remain")
         }
     }
 
-    /// Members that a group is not brought below by a plan.
-    fn least_members(&self, group: u64) -> usize {
+    /// The size below which no plan may shrink a group.
+    fn min_members(&self, group: u64) -> usize {
         if group == 0 {
             return 0;
         }

@@ -1,10 +1,10 @@
-//! Stories of single moves; how they end when something never comes is in `exits`, whom a group counts on
-//! in `members`, the laws for all of them are in `laws`.
+//! Scenarios for single moves. `timeouts` covers moves that cannot finish, `members` the protection of a group's size,
+//! `notes` the notes for operators, and `properties` random faults.
 
-mod exits;
-mod laws;
 mod members;
 mod notes;
+mod properties;
+mod timeouts;
 mod world;
 
 use super::*;
@@ -12,8 +12,8 @@ use crate::errand::Act;
 use crate::testing::put;
 use world::World;
 
-/// A move of the first group: `from` the member at this place, if given, `to` a node.
-fn reseat(world: &World, from: Option<usize>, to: Option<u32>) -> v1::Move {
+/// A move in the first group that removes the member at index `from` and adds node `to`.
+fn replacement(world: &World, from: Option<usize>, to: Option<u32>) -> v1::Move {
     let group = &world.state.groups[0];
     let seat = |node| v1::MemberRoute { node, replica: 0, learner: false };
     v1::Move {
@@ -35,39 +35,39 @@ fn move_of(world: &World, id: u64) -> v1::Move {
     world.state.moves.iter().find(|step| step.id == id).unwrap().clone()
 }
 
-/// A node without a seat in the first group.
+/// A node that is not a member of the first group.
 fn outsider(world: &World) -> u32 {
     let group = &world.state.groups[0];
-    (1..).find(|node| seats_on(group, *node).next().is_none()).unwrap()
+    (1..).find(|node| members_on(group, *node).next().is_none()).unwrap()
 }
 
-/// One calm turn; returns the commands that were sent in it.
-fn turn(world: &mut World) -> Vec<Tell> {
+/// Runs one fault-free turn and returns the commands sent.
+fn turn(world: &mut World) -> Vec<NodeCommand> {
     world.tick(250);
     world.settle();
     world.heartbeats();
     world.round(usize::MAX);
-    let sent: Vec<Tell> = world.wire.iter().map(|sent| sent.tell).collect();
+    let sent: Vec<NodeCommand> = world.wire.iter().map(|sent| sent.request).collect();
     while !world.wire.is_empty() {
         world.deliver(0, true);
     }
     sent
 }
 
-/// Turns until `done`; returns the states that the move was seen in and the commands sent.
+/// Runs turns until `done`. Returns the states that the move passed through and the commands sent.
 fn run(world: &mut World, id: u64, done: impl Fn(&World) -> bool) -> (Vec<MoveState>, Vec<Act>) {
-    let (mut states, mut acts) = (Vec::new(), Vec::new());
+    let (mut states, mut kinds) = (Vec::new(), Vec::new());
     for _ in 0..400 {
         let state = move_of(world, id).state();
         if states.last() != Some(&state) {
             states.push(state);
         }
         if done(world) {
-            return (states, acts);
+            return (states, kinds);
         }
-        acts.extend(turn(world).iter().map(|tell| tell.errand().act));
+        kinds.extend(turn(world).iter().map(|request| request.key().kind));
     }
-    panic!("not in 400 turns: {:?} {:?}", states, move_of(world, id));
+    panic!("not done after 400 turns: {:?} {:?}", states, move_of(world, id));
 }
 
 fn ended(id: u64) -> impl Fn(&World) -> bool {
@@ -86,17 +86,17 @@ fn voters(world: &World, group: u64) -> Vec<u32> {
 }
 
 #[test]
-fn a_reseat_of_a_follower_takes_every_state_and_leaves_nothing() {
+fn follower_replacement_passes_every_state_and_cleans_up() {
     use MoveState::{CatchUp, Create, Done, Lead, Planned, Retire, Seed, Swap, Verify};
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
-    let step = reseat(&world, Some(2), Some(node));
+    let step = replacement(&world, Some(2), Some(node));
     let left = step.from.unwrap();
     let id = add(&mut world, vec![step])[0];
-    let (states, acts) = run(&mut world, id, ended(id));
+    let (states, kinds) = run(&mut world, id, ended(id));
     assert_eq!(states, [Planned, Create, Seed, CatchUp, Verify, Lead, Swap, Retire, Done]);
     let expected = [Act::Create, Act::Seed, Act::Change, Act::Verify, Act::Change, Act::Retire];
-    assert_eq!(acts, expected);
+    assert_eq!(kinds, expected);
     assert!(voters(&world, group).contains(&node) && !voters(&world, group).contains(&left.node));
     assert!(!world.nodes[&left.node].replicas.contains_key(&left.replica));
     let stored: Vec<u32> = world.state.groups[0].members.iter().map(|m| m.node).collect();
@@ -105,56 +105,56 @@ fn a_reseat_of_a_follower_takes_every_state_and_leaves_nothing() {
 }
 
 #[test]
-fn a_command_leaves_only_after_its_state_is_stored() {
+fn command_is_sent_only_after_its_state_is_stored() {
     let mut world = World::new(5, 3);
-    let step = reseat(&world, Some(2), Some(outsider(&world)));
+    let step = replacement(&world, Some(2), Some(outsider(&world)));
     add(&mut world, vec![step]);
     world.heartbeats();
-    let first = next(&world.state, &world.sight, world.now);
+    let first = next(&world.state, &world.observations, world.now);
     assert!(first.iter().all(|action| matches!(action, Action::Propose(_))), "{first:?}");
-    // Asked again without having done anything, the answer is the same.
-    assert_eq!(next(&world.state, &world.sight, world.now), first);
+    // The same inputs give the same actions.
+    assert_eq!(next(&world.state, &world.observations, world.now), first);
 }
 
 #[test]
-fn a_leader_hands_over_before_it_leaves() {
+fn leader_transfers_leadership_before_it_is_removed() {
     let mut world = World::new(5, 3);
     let group = world.state.groups[0].id;
     let home = world.state.groups[0].home;
     assert_eq!(world.leader_node(group), Some(home));
-    let step = reseat(&world, Some(0), Some(outsider(&world)));
+    let step = replacement(&world, Some(0), Some(outsider(&world)));
     let id = add(&mut world, vec![step])[0];
-    let (_, acts) = run(&mut world, id, ended(id));
-    let transfer = acts.iter().position(|act| *act == Act::Transfer).unwrap();
-    let last_change = acts.iter().rposition(|act| *act == Act::Change).unwrap();
+    let (_, kinds) = run(&mut world, id, ended(id));
+    let transfer = kinds.iter().position(|kind| *kind == Act::Transfer).unwrap();
+    let last_change = kinds.iter().rposition(|kind| *kind == Act::Change).unwrap();
     assert!(transfer < last_change);
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
     assert_ne!(world.leader_node(group), Some(home));
 }
 
 #[test]
-fn leadership_that_comes_back_to_who_leaves_is_handed_over_again() {
+fn transfer_is_repeated_if_the_outgoing_member_is_reelected() {
     let mut world = World::new(5, 3);
     let group = world.state.groups[0].id;
-    let step = reseat(&world, Some(0), Some(outsider(&world)));
+    let step = replacement(&world, Some(0), Some(outsider(&world)));
     let left = step.from.unwrap();
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
-    // Before the membership changed, its former leader wins an election.
+    // The old leader wins an election before the membership changes.
     let place = world.groups[&group].members.iter().filter(|(_, seat)| seat.1);
     let place = place.map(|(replica, _)| *replica).position(|replica| replica == left.replica);
     world.elect(group, place.unwrap());
-    let (_, acts) = run(&mut world, id, ended(id));
-    assert!(acts.contains(&Act::Transfer), "{acts:?}");
+    let (_, kinds) = run(&mut world, id, ended(id));
+    assert!(kinds.contains(&Act::Transfer), "{kinds:?}");
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
 }
 
 #[test]
-fn a_membership_that_is_left_joint_is_finished_by_the_next_leader() {
+fn next_leader_finishes_a_joint_membership() {
     for leads in [1, 2] {
         let mut world = World::new(5, 3);
         let (group, node) = (world.state.groups[0].id, outsider(&world));
-        let step = reseat(&world, Some(2), Some(node));
+        let step = replacement(&world, Some(2), Some(node));
         let left = step.from.unwrap();
         let next = world.state.groups[0].members[leads].replica;
         let id = add(&mut world, vec![step])[0];
@@ -162,25 +162,25 @@ fn a_membership_that_is_left_joint_is_finished_by_the_next_leader() {
         world.is_slow = true;
         turn(&mut world);
         assert!(world.is_joint(group));
-        // Before the second half is written another one wins: one that stays, or who leaves.
+        // Before the uniform entry is written, elect a remaining member or the outgoing one.
         let voters_of = world.groups[&group].members.iter().filter(|(_, seat)| seat.1);
         let place = voters_of.map(|(replica, _)| *replica).position(|replica| replica == next);
         world.elect(group, place.unwrap());
         world.is_slow = false;
-        let (_, acts) = run(&mut world, id, ended(id));
+        let (_, kinds) = run(&mut world, id, ended(id));
         assert_eq!(move_of(&world, id).state(), MoveState::Done);
-        assert_eq!(acts.contains(&Act::Transfer), next == left.replica, "{acts:?}");
+        assert_eq!(kinds.contains(&Act::Transfer), next == left.replica, "{kinds:?}");
         let voters = voters(&world, group);
         assert!(voters.contains(&node) && !voters.contains(&left.node), "{voters:?}");
     }
 }
 
 #[test]
-fn a_joint_membership_without_a_move_is_finished_too() {
+fn joint_membership_is_finished_without_a_move() {
     for place in [0, 2] {
         let mut world = World::new(5, 3);
         let group = world.state.groups[0].id;
-        // The one that leads, and one that follows.
+        // Remove the leader in one run and a follower in the other.
         let gone = world.state.groups[0].members[place];
         turn(&mut world);
         world.leave_joint(group, gone.replica);
@@ -194,11 +194,11 @@ fn a_joint_membership_without_a_move_is_finished_too() {
 }
 
 #[test]
-fn a_group_without_a_leader_is_not_waited_for_before_it_was_asked_anything() {
+fn create_and_seed_are_cancelled_if_the_group_has_no_leader() {
     for state in [MoveState::Create, MoveState::Seed] {
         let mut world = World::new(5, 3);
         let node = outsider(&world);
-        let step = reseat(&world, Some(2), Some(node));
+        let step = replacement(&world, Some(2), Some(node));
         let others: Vec<u32> =
             world.state.groups[0].members[..2].iter().map(|member| member.node).collect();
         let id = add(&mut world, vec![step])[0];
@@ -208,10 +208,10 @@ fn a_group_without_a_leader_is_not_waited_for_before_it_was_asked_anything() {
         }
         let since = world.now.mono_ms;
         run(&mut world, id, ended(id));
-        assert!(world.now.mono_ms - since >= PATIENCE_MS);
+        assert!(world.now.mono_ms - since >= MOVE_TIMEOUT_MS);
         let ended = move_of(&world, id);
         assert_eq!((ended.state(), ended.cancel), (MoveState::Cancelled, false));
-        // What it made is destroyed on the group's word.
+        // The new replica is destroyed only after the group confirms that it is not a member.
         let replica = ended.to.unwrap().replica;
         assert!(world.nodes[&node].replicas.contains_key(&replica));
         for other in others {
@@ -225,9 +225,9 @@ fn a_group_without_a_leader_is_not_waited_for_before_it_was_asked_anything() {
 }
 
 #[test]
-fn nothing_begins_without_a_leader_of_the_group() {
+fn move_does_not_start_without_a_group_leader() {
     let mut world = World::new(5, 3);
-    let step = reseat(&world, Some(2), Some(outsider(&world)));
+    let step = replacement(&world, Some(2), Some(outsider(&world)));
     let killed: Vec<u32> =
         world.state.groups[0].members[..2].iter().map(|member| member.node).collect();
     for node in killed {
@@ -241,14 +241,14 @@ fn nothing_begins_without_a_leader_of_the_group() {
     }
     let waiting = move_of(&world, id);
     assert_eq!(waiting.state(), MoveState::Planned);
-    assert_eq!(waiting.waiting, "a leader of the group");
+    assert_eq!(waiting.waiting, "a group leader");
 }
 
 #[test]
-fn a_node_that_is_down_holds_up_none_of_its_groups() {
+fn down_node_does_not_limit_concurrent_moves() {
     let mut world = World::new(6, 3);
     let seats = |node: &u32| {
-        world.state.groups.iter().filter(|group| seats_on(group, *node).next().is_some()).count()
+        world.state.groups.iter().filter(|group| members_on(group, *node).next().is_some()).count()
     };
     let dead = (1..=6).max_by_key(seats).unwrap();
     world.kill(dead);
@@ -257,10 +257,10 @@ fn a_node_that_is_down_holds_up_none_of_its_groups() {
     let mut coming: BTreeMap<u32, usize> = BTreeMap::new();
     let mut moves = Vec::new();
     for group in &world.state.groups {
-        let Some(from) = seats_on(group, dead).next() else { continue };
+        let Some(from) = members_on(group, dead).next() else { continue };
         let free = (1..=6).find(|node| {
-            seats_on(group, *node).next().is_none()
-                && coming.get(node).is_none_or(|n| *n < RESEATS_PER_NODE)
+            members_on(group, *node).next().is_none()
+                && coming.get(node).is_none_or(|n| *n < MAX_REPLACEMENTS_PER_NODE)
         });
         let Some(node) = free else { continue };
         *coming.entry(node).or_default() += 1;
@@ -268,41 +268,41 @@ fn a_node_that_is_down_holds_up_none_of_its_groups() {
         moves.push(v1::Move { group: group.id, from: Some(from), to, ..Default::default() });
     }
     let count = moves.len();
-    assert!(count > RESEATS_PER_NODE);
+    assert!(count > MAX_REPLACEMENTS_PER_NODE);
     add(&mut world, moves);
     turn(&mut world);
     assert_eq!(world.state.running().count(), count);
 }
 
 #[test]
-fn the_only_member_lets_its_successor_vote_before_it_hands_over() {
+fn sole_member_promotes_its_successor_before_the_transfer() {
     let mut world = World::new(3, 1);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
-    let step = reseat(&world, Some(0), Some(node));
+    let step = replacement(&world, Some(0), Some(node));
     let id = add(&mut world, vec![step])[0];
-    let (_, acts) = run(&mut world, id, ended(id));
-    let changes = acts.iter().filter(|act| **act == Act::Change).count();
-    // Learner in, vote, old member out; and leadership before the last.
-    assert_eq!(changes, 3, "{acts:?}");
+    let (_, kinds) = run(&mut world, id, ended(id));
+    let changes = kinds.iter().filter(|kind| **kind == Act::Change).count();
+    // Add the learner, promote it, and remove the old member after the transfer.
+    assert_eq!(changes, 3, "{kinds:?}");
     assert_eq!(voters(&world, group), [node]);
 }
 
 #[test]
-fn the_last_member_is_never_given_up() {
+fn last_member_is_never_removed() {
     let mut world = World::new(3, 1);
-    let step = reseat(&world, Some(0), None);
+    let step = replacement(&world, Some(0), None);
     let id = add(&mut world, vec![step])[0];
-    let (states, acts) = run(&mut world, id, ended(id));
+    let (states, kinds) = run(&mut world, id, ended(id));
     assert_eq!(states, [MoveState::Planned, MoveState::Cancelled]);
-    assert!(acts.is_empty());
+    assert!(kinds.is_empty());
 }
 
 #[test]
-fn a_copy_that_differs_is_undone_and_destroyed() {
+fn digest_mismatch_rolls_back_and_destroys_the_replica() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     let before = voters(&world, group);
-    let step = reseat(&world, Some(2), Some(node));
+    let step = replacement(&world, Some(2), Some(node));
     let id = add(&mut world, vec![step])[0];
     world.bad_digests = 1;
     run(&mut world, id, ended(id));
@@ -313,15 +313,15 @@ fn a_copy_that_differs_is_undone_and_destroyed() {
     assert!(!world.nodes[&node].replicas.contains_key(&replica));
     let why: Vec<&str> =
         world.state.history.iter().filter(|d| d.move_id == id).map(|d| d.why.as_str()).collect();
-    assert!(why.contains(&"its digest differs from the leader's"), "{why:?}");
+    assert!(why.contains(&"the new replica's digest differs from the leader's"), "{why:?}");
 }
 
 #[test]
-fn a_new_leader_of_the_manager_goes_on_from_every_state() {
+fn new_manager_leader_resumes_from_every_state() {
     use MoveState::{CatchUp, Create, Lead, Retire, Seed, Swap, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Retire] {
         let mut world = World::new(5, 3);
-        let step = reseat(&world, Some(0), Some(outsider(&world)));
+        let step = replacement(&world, Some(0), Some(outsider(&world)));
         let id = add(&mut world, vec![step])[0];
         run(&mut world, id, reached(id, state));
         world.change_manager();
@@ -331,16 +331,16 @@ fn a_new_leader_of_the_manager_goes_on_from_every_state() {
 }
 
 #[test]
-fn a_newcomer_that_died_before_it_votes_is_given_up_even_in_swap() {
+fn replica_lost_before_promotion_is_rolled_back_in_swap() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     let before = voters(&world, group);
-    let step = reseat(&world, Some(2), Some(node));
+    let step = replacement(&world, Some(2), Some(node));
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
     world.wipe(node);
     world.tick(4_000);
-    // The new life is let in, and with it the replica is lost.
+    // Admitting the new incarnation marks the replica as lost.
     turn(&mut world);
     let (states, _) = run(&mut world, id, ended(id));
     assert!(states.contains(&MoveState::Undo), "{states:?}");
@@ -348,9 +348,9 @@ fn a_newcomer_that_died_before_it_votes_is_given_up_even_in_swap() {
 }
 
 #[test]
-fn pause_holds_back_what_has_not_begun() {
+fn pause_blocks_only_moves_that_have_not_started() {
     let mut world = World::new(5, 3);
-    let step = reseat(&world, Some(2), Some(outsider(&world)));
+    let step = replacement(&world, Some(2), Some(outsider(&world)));
     let other = v1::Move {
         group: world.state.groups[1].id,
         to: Some(world.state.groups[1].members[1]),
@@ -372,16 +372,16 @@ fn pause_holds_back_what_has_not_begun() {
 }
 
 #[test]
-fn two_reseats_per_node_and_the_urgent_first() {
+fn two_replacements_run_per_node_most_urgent_first() {
     let mut world = World::new(6, 3);
     turn(&mut world);
-    // A node that takes in every group that it has no seat in.
+    // Add this node to groups that it is not a member of.
     let node = 6;
     let moves: Vec<v1::Move> = world
         .state
         .groups
         .iter()
-        .filter(|group| seats_on(group, node).next().is_none())
+        .filter(|group| members_on(group, node).next().is_none())
         .zip([2, 2, 0])
         .map(|(group, priority)| v1::Move {
             group: group.id,
@@ -401,12 +401,12 @@ fn two_reseats_per_node_and_the_urgent_first() {
 }
 
 #[test]
-fn a_planned_move_without_premise_is_given_up() {
+fn planned_move_is_cancelled_if_no_longer_valid() {
     let mut world = World::new(5, 3);
     let (first, second) = {
         let node = outsider(&world);
-        let step = reseat(&world, Some(2), Some(node));
-        // The same member to leave again.
+        let step = replacement(&world, Some(2), Some(node));
+        // Both moves remove the same member.
         let ids = add(&mut world, vec![step.clone(), step]);
         (ids[0], ids[1])
     };
@@ -416,7 +416,7 @@ fn a_planned_move_without_premise_is_given_up() {
 }
 
 #[test]
-fn homes_lead_again_one_after_another_and_pinned_members_instead() {
+fn leadership_returns_to_homes_or_pinned_members_one_at_a_time() {
     let mut world = World::new(5, 3);
     let homes: BTreeMap<u64, u32> = world.state.groups.iter().map(|g| (g.id, g.home)).collect();
     let pinned = world.state.groups[1].id;
@@ -436,28 +436,27 @@ fn homes_lead_again_one_after_another_and_pinned_members_instead() {
     let mut gone_home = 0;
     for _ in 0..400 {
         let before = world.now.mono_ms;
-        let acts: Vec<Act> = turn(&mut world).iter().map(|tell| tell.errand().act).collect();
-        gone_home += acts.len();
-        assert!(acts.len() <= 1 && acts.iter().all(|act| *act == Act::Transfer), "{acts:?}");
-        assert!(before >= 1_000 + SETTLED_MS || acts.is_empty(), "too early");
+        let kinds: Vec<Act> = turn(&mut world).iter().map(|request| request.key().kind).collect();
+        gone_home += kinds.len();
+        assert!(kinds.len() <= 1 && kinds.iter().all(|kind| *kind == Act::Transfer), "{kinds:?}");
+        assert!(before >= 1_000 + MIN_LEADER_AGE_MS || kinds.is_empty(), "too early");
         if is_settled(&world) {
             assert!(gone_home <= homes.len());
             return;
         }
     }
-    panic!("homes do not lead");
+    panic!("leadership did not return to the homes");
 }
 
-/// As in `leads`: a leadership is left alone for so long.
-const SETTLED_MS: u64 = 2_500;
+/// Slightly less than the constant of the same name in `leadership`.
+const MIN_LEADER_AGE_MS: u64 = 2_500;
 
 #[test]
-fn a_replica_that_nobody_expects_is_retired_cancelled_or_left_alone() {
+fn orphan_is_retired_cancelled_or_kept() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
-    // One that was a member until its node was away, one that never was, and one of an unknown
-    // hand.
-    let step = reseat(&world, Some(2), Some(node));
+    // Three orphans: one removed while its node was down, one never added, and one from an unknown manager.
+    let step = replacement(&world, Some(2), Some(node));
     let left = step.from.unwrap();
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
@@ -473,18 +472,18 @@ fn a_replica_that_nobody_expects_is_retired_cancelled_or_left_alone() {
         world.plant(left.node, group, replica);
     }
     let voter = world.state.groups[0].home;
-    world.unaware.insert(voter);
+    world.unfenced.insert(voter);
     for _ in 0..120 {
         turn(&mut world);
     }
     let held = &world.nodes[&left.node].replicas;
     assert!(!held.contains_key(&left.replica), "retired");
     assert!(!held.contains_key(&unused), "cancelled");
-    assert!(held.contains_key(&foreign), "left alone");
+    assert!(held.contains_key(&foreign), "the foreign replica must stay");
     let told = world.state.history.iter().filter(|d| d.what.contains(&foreign.to_string()));
     assert_eq!(told.count(), 1);
-    // No voter obeys the one any more that made it.
-    world.unaware.clear();
+    // Now all voters have fenced off the manager that created the replica.
+    world.unfenced.clear();
     for _ in 0..60 {
         turn(&mut world);
     }
@@ -492,15 +491,15 @@ fn a_replica_that_nobody_expects_is_retired_cancelled_or_left_alone() {
 }
 
 #[test]
-fn a_damaged_seat_of_the_managers_group_is_replaced_like_any_other() {
+fn corrupt_replica_of_the_manager_group_is_replaced() {
     let mut world = World::new(5, 3);
     let own = world.state.group(0).unwrap().clone();
     let bad = own.members[0];
     world.nodes.get_mut(&bad.node).unwrap().replicas.get_mut(&bad.replica).unwrap().halted = true;
     turn(&mut world);
-    let damaged = world.sight.damaged(&world.state);
-    assert_eq!(damaged, BTreeSet::from([bad.replica]));
-    let step = crate::voters::next_step(&world.state, &damaged, world.now.group_ms).unwrap();
+    let corrupt = world.observations.corrupt(&world.state);
+    assert_eq!(corrupt, BTreeSet::from([bad.replica]));
+    let step = crate::voters::next_step(&world.state, &corrupt, world.now.group_ms).unwrap();
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Done);

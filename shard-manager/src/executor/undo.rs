@@ -1,86 +1,88 @@
-//! The way back of a reseat: the learner leaves the group, the new replica is destroyed.
+//! Rollback of a replica replacement: remove the learner, then destroy the new replica.
 //!
-//! The order carries the safety (H4). First the group's leader is told, under the generation that
-//! this state raised, to let the replica go; it answers only when it has confirmed that it leads,
-//! so afterwards its membership is known not to hold the replica, and what was sent earlier to
-//! bring it in is refused by it. (Another leader, which was not told, may still obey such a
-//! command: the group then has a learner without a replica, which is removed like any that no move
-//! wants. A vote needs a move in SWAP.) Only then is the node told to destroy it: as one that never
-//! was a member, or, when its own log says that it was a learner once, on its group's proof.
+//! The order is what makes this safe (H4):
 //!
-//! A newcomer that votes is not undone: a change that was under way succeeded after all, and the
-//! move goes on from SWAP.
+//! 1. The group's leader is asked to remove the replica, under the generation that UNDO incremented. It replies only
+//!    after confirming its leadership. The replica is then known not to be a member, and that leader rejects earlier
+//!    commands to add it.
+//! 2. The node is asked to destroy the replica: by cancellation if it was never a member, or on proof from its group if
+//!    its log shows that it was a learner.
 //!
-//! Group or node may refuse for ever, or not be there. So the way back ends after [`PATIENCE_MS`] in
-//! any case. Nothing is destroyed by that: what is left of the newcomer is a learner that no move
-//! wants and a replica that its group does not have, and `strays` goes on with the same proofs.
+//! Another leader may still execute an earlier add command. The group then has a learner without a replica, which is
+//! removed like any learner without a move. Promotion requires a move in SWAP.
+//!
+//! A replica that already votes is not rolled back: its promotion succeeded after all, and the move returns to SWAP.
+//!
+//! The group or the node may be unavailable forever, so a rollback always ends after [`MOVE_TIMEOUT_MS`]. The timeout
+//! destroys nothing. `orphans` cleans up the remaining learner and replica, with the same proofs.
 
 use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
 use annulus_proto::v1::command_request::Command;
 
-use super::{Asked, Newcomer, PATIENCE_MS, RETRY_MS, Round, seat_in};
+use super::{CallStatus, MOVE_TIMEOUT_MS, RETRY_INTERVAL_MS, Round, TargetNode, reported_member};
 
-/// Where the way back leads, and why; or what it waits for.
-type Way = Result<(MoveState, &'static str), &'static str>;
+/// `Ok` holds the next state and the reason; `Err` holds what the rollback is waiting for.
+type UndoProgress = Result<(MoveState, &'static str), &'static str>;
 
 impl Round<'_> {
     pub(super) fn undo(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
-        match self.way_back(step, record) {
+        match self.undo_step(step, record) {
             Ok((next, why)) => self.advance(step, next, why),
-            Err(what) if self.in_state_ms(step) >= PATIENCE_MS => {
-                let why = format!("it has waited long enough for {what}; what is left follows");
+            Err(what) if self.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
+                let why =
+                    format!("timed out waiting for {what}; cleanup continues in the background");
                 self.advance(step, MoveState::Cancelled, &why);
             }
             Err(what) => self.wait(step, what),
         }
     }
 
-    fn way_back(&mut self, step: &v1::Move, record: &v1::GroupRecord) -> Way {
+    fn undo_step(&mut self, step: &v1::Move, record: &v1::GroupRecord) -> UndoProgress {
         let Some(to) = step.to.filter(|to| to.replica != 0) else {
-            return Ok((MoveState::Cancelled, "nothing was begun"));
+            return Ok((MoveState::Cancelled, "no replica was created"));
         };
-        let Some(leader) = self.leader(step.group) else { return Err("a leader of the group") };
+        let Some(leader) = self.leader(step.group) else { return Err("a group leader") };
         let report = &leader.report;
         if report.joint || !report.membership_committed {
             return Err("the membership to settle");
         }
-        if seat_in(report, to.replica).is_some_and(|seat| seat.voter) {
-            return Ok((MoveState::Swap, "it votes already"));
+        if reported_member(report, to.replica).is_some_and(|seat| seat.voter) {
+            return Ok((MoveState::Swap, "the new replica is already a voter"));
         }
-        if !self.is_let_go(to, record, leader) {
-            return Err("the group to let the new replica go");
+        if !self.confirm_removed(to, record, leader) {
+            return Err("the group to remove the new replica");
         }
-        if self.newcomer(step) != Newcomer::Up {
-            let why = "the new replica's node is not there; the rest follows when it comes back";
+        if self.target_node(step) != TargetNode::Up {
+            let why = "the new replica's node is not up; cleanup continues when it returns";
             return Ok((MoveState::Cancelled, why));
         }
-        let destroyed = Ok((MoveState::Cancelled, "the new replica is destroyed"));
+        let destroyed = Ok((MoveState::Cancelled, "the new replica was destroyed"));
         let waiting = Err("the new replica to be destroyed");
         let command = Command::Cancel(v1::CancelReplica { replica: to.replica });
-        let tell = self.tell(to.node, record, command);
-        match self.ask(tell, RETRY_MS) {
-            Asked::Done(_) => return destroyed,
-            Asked::Waiting => return waiting,
-            Asked::Failed | Asked::InVain => {}
+        let request = self.request(to.node, record, command);
+        match self.send_or_poll(request, RETRY_INTERVAL_MS) {
+            CallStatus::Done(_) => return destroyed,
+            CallStatus::Waiting => return waiting,
+            CallStatus::Failed | CallStatus::TimedOut => {}
         }
-        // It was a learner, or its log is lost: then the membership from which on it is none counts.
+        // The replica was a learner or has lost its log. Retire it with the index of a membership that excludes it.
         let (replica, membership_index) = (to.replica, record.membership_index);
         let command = Command::Retire(v1::RetireReplica { replica, membership_index });
-        let tell = self.tell(to.node, record, command);
-        match self.ask(tell, RETRY_MS) {
-            Asked::Done(_) => destroyed,
-            Asked::Waiting | Asked::Failed | Asked::InVain => waiting,
+        let request = self.request(to.node, record, command);
+        match self.send_or_poll(request, RETRY_INTERVAL_MS) {
+            CallStatus::Done(_) => destroyed,
+            CallStatus::Waiting | CallStatus::Failed | CallStatus::TimedOut => waiting,
         }
     }
 
-    /// Whether the group's leader just confirmed that its membership does not hold the replica; it
-    /// is told to see to that.
-    pub(super) fn is_let_go(
+    /// Asks the group's leader to remove the replica. Returns whether the leader has recently confirmed that the
+    /// replica is not a member.
+    pub(super) fn confirm_removed(
         &mut self,
         replica: v1::MemberRoute,
         record: &v1::GroupRecord,
-        leader: &crate::sight::Seen,
+        leader: &crate::observed::ReplicaObservation,
     ) -> bool {
         let seat = v1::Seat { replica: replica.replica, node: replica.node };
         let command = Command::Change(v1::ChangeMembership {
@@ -88,14 +90,16 @@ impl Round<'_> {
             remove: Some(seat),
             ..Default::default()
         });
-        let tell = self.tell(leader.node, record, command);
-        let Asked::Done(reply) = self.ask(tell, super::CONFIRMED_MS) else { return false };
+        let request = self.request(leader.node, record, command);
+        let CallStatus::Done(reply) = self.send_or_poll(request, super::CONFIRMATION_TTL_MS) else {
+            return false;
+        };
         let without = |report: &v1::GroupReport| {
             report.membership_committed
                 && !report.joint
-                && seat_in(report, replica.replica).is_none()
+                && reported_member(report, replica.replica).is_none()
         };
-        seat_in(&leader.report, replica.replica).is_none()
+        reported_member(&leader.report, replica.replica).is_none()
             && reply.report.as_ref().is_some_and(without)
     }
 }

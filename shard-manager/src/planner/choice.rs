@@ -1,36 +1,38 @@
-//! Which table to reach: members, home and lane of every group.
+//! Chooses the target table: the members, home and lane of every group.
 //!
-//! Both questions are flows of units at least cost. For **seats** a unit is a seat of a group. It
-//! enters at the group, once for every member that the group has in a zone in any case and once for
-//! every further one, passes the group's door to a zone (rule 2) and from there to one of the zone's
-//! nodes (rule 1: at most once), and leaves through the node, which has room for its target (rule 3).
-//! For **homes** a unit is a group, which passes to one of its members and leaves through that
-//! node's quota of homes. Beyond a target or a quota a node takes units too, at a cost above all
-//! others, so that a way is always found.
+//! Members and homes are both min-cost flow problems.
 //!
-//! Seats come first. A home costs no bytes beyond its seat, so the least bytes for the seats are the
-//! least of all whenever the homes can then be chosen among the members; they nearly always can.
-//! Where they cannot, some group has to take in a node for its home's sake. The price is read from
-//! the network of the seats: the new member's way there and all that has to give way, back to the
-//! group's door. Homes are chosen again with these prices, and seats once more around the homes.
-//! The total is near the least, not always the least: prices of several homes do not simply add up.
+//! - For **members**, a unit is one replica. It enters at its group, passes the group's vertex for a zone (rule 2),
+//!   goes to a node of that zone (rule 1: at most once), and leaves through the node, whose capacity is its target
+//!   (rule 3). Replicas that a zone must have enter directly at the zone's vertex.
+//! - For **homes**, a unit is one group. It goes to one of its members and leaves through that node's home quota.
 //!
-//! Lost groups take part in nothing, but the seats and homes that they keep are taken. They may
-//! keep more than their share, and homes are then chosen among the members alone, some of them
-//! beyond the quota: while data is in danger nothing is copied for the sake of a home.
+//! A node also accepts units above its quota, at a cost that dominates all others, so a path always exists.
 //!
-//! Invariants: every group that is not lost has `Cluster::size` members, all on nodes that are up,
-//! its home among them; without lost groups the targets and quotas are met to the last unit. A table
-//! that has what was chosen for it is chosen again: it costs nothing, and any other costs a move.
+//! Members are chosen first. Making a member the home copies nothing, so the result is optimal whenever the homes can
+//! be chosen among the members, which is nearly always. Otherwise some group must add a node just to get a home. The
+//! price of that comes from the member network: the edge to the new member, plus the cheapest path back to the group's
+//! zone vertex. Homes are chosen again with these prices, and then members again with the homes fixed. This result is
+//! only near-optimal, because the prices of several homes are not additive.
+//!
+//! Groups that lost their majority are not changed, but their replicas and homes count against the quotas. While such
+//! groups exist, homes are chosen only among members, even above quota: nothing is copied just for a home while data is
+//! at risk.
+//!
+//! Invariants:
+//!
+//! - Every group with a majority gets `Cluster::size` members, all on nodes that are up, including its home.
+//! - If all groups have a majority, the targets and quotas are met exactly.
+//! - The choice is stable: a table that already matches it costs nothing, and any other costs a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_types::NodeId;
 
 use super::cluster::{Cluster, GroupView};
-use super::flow::{ANY, Cost, Network, SINK};
+use super::flow::{Cost, Network, SINK, UNLIMITED};
 
-/// The next table's line for one group.
+/// One group's entry in the target table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Choice {
     pub members: BTreeSet<NodeId>,
@@ -38,26 +40,26 @@ pub(super) struct Choice {
     pub lane: u32,
 }
 
-/// By position of a group or node in the cluster.
+/// Each group's members. Groups and nodes are identified by their index in the cluster.
 type Members = Vec<BTreeSet<usize>>;
-/// Homes by position of the group; `None` where there is none, or none yet.
+/// Each group's home by group index, or `None` if it has none yet.
 type Homes = Vec<Option<usize>>;
-/// What it costs beyond the present choice that a group (first) takes a node in (second).
+/// The extra cost of adding a node to a group, keyed by `(group, node)`.
 type Prices = BTreeMap<(usize, usize), Cost>;
 
-/// By position of the group; `None` for a lost one, and for all when no node is up.
+/// Returns the choice for each group, by index. It is `None` if the group has lost its majority or no node is up.
 pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
     if cluster.up.is_empty() {
         return cluster.groups.iter().map(|_| None).collect();
     }
     let undecided: Homes = vec![None; cluster.groups.len()];
-    let mut seating = Seating::new(cluster, &undecided);
-    let mut members = seating.members(&undecided);
+    let mut assignment = Assignment::new(cluster, &undecided);
+    let mut members = assignment.members(&undecided);
     let (mut homes, beyond) = choose_homes(cluster, &members, &Prices::new());
-    if beyond > 0 && cluster.nothing_is_lost() {
-        let prices = seating.prices();
+    if beyond > 0 && cluster.all_have_majority() {
+        let prices = assignment.prices();
         (homes, _) = choose_homes(cluster, &members, &prices);
-        members = Seating::new(cluster, &homes).members(&homes);
+        members = Assignment::new(cluster, &homes).members(&homes);
     }
     let lanes = lanes(cluster, &homes);
     members
@@ -72,39 +74,38 @@ pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
         .collect()
 }
 
-/// Whether the homes are members in any case, so that the bytes are the least there are. For the test
-/// of that claim.
+/// Whether all homes can be chosen among the members, in which case the plan copies the fewest bytes possible.
 #[cfg(test)]
 pub(super) fn homes_are_members(cluster: &Cluster<'_>) -> bool {
     let undecided: Homes = vec![None; cluster.groups.len()];
-    let members = Seating::new(cluster, &undecided).members(&undecided);
+    let members = Assignment::new(cluster, &undecided).members(&undecided);
     choose_homes(cluster, &members, &Prices::new()).1 == 0
 }
 
-/// The network of seats with all seats taken.
-struct Seating {
+/// The solved flow network that assigns replicas to nodes.
+struct Assignment {
     network: Network,
-    /// By position: where the seats of a node leave.
+    /// Each node's vertex, by node index.
     nodes: Vec<usize>,
-    asks: Vec<Ask>,
+    placements: Vec<Placement>,
 }
 
-/// A group may seat a node.
-struct Ask {
+/// An edge that would place a replica of a group on a node.
+struct Placement {
     group: usize,
     node: usize,
-    /// The group's door to the node's zone.
-    door: usize,
+    /// The group's vertex for the node's zone.
+    zone_vertex: usize,
     edge: usize,
 }
 
-impl Seating {
-    /// Seats all groups that are not lost, around the homes that are known.
+impl Assignment {
+    /// Assigns members to all groups that have a majority, keeping the given homes.
     fn new(cluster: &Cluster<'_>, homes: &[Option<usize>]) -> Self {
         let mut taken = vec![0; cluster.up.len()];
         for (view, home) in cluster.groups.iter().zip(homes) {
-            if view.is_lost() {
-                for at in view.seats.keys().filter_map(|node| cluster.position(*node)) {
+            if view.has_lost_majority() {
+                for at in view.replicas.keys().filter_map(|node| cluster.position(*node)) {
                     taken[at] += 1;
                 }
             } else if let Some(home) = home {
@@ -112,23 +113,23 @@ impl Seating {
             }
         }
         let mut network = Network::new();
-        let nodes = gates(&mut network, &cluster.quotas.targets, &taken);
-        let mut seating = Self { network, nodes, asks: Vec::new() };
+        let nodes = add_sink_edges(&mut network, &cluster.quotas.targets, &taken);
+        let mut assignment = Self { network, nodes, placements: Vec::new() };
         let mut entries = Vec::new();
         for (group, view) in cluster.groups.iter().enumerate() {
-            if !view.is_lost() {
-                seating.add_group(cluster, (group, view), homes[group], &mut entries);
+            if !view.has_lost_majority() {
+                assignment.add_group(cluster, (group, view), homes[group], &mut entries);
             }
         }
         for (entry, units) in entries {
             for _ in 0..units {
-                seating.network.push(entry);
+                assignment.network.push(entry);
             }
         }
-        seating
+        assignment
     }
 
-    /// Adds the doors of a group, and to `entries` where how many of its units enter.
+    /// Adds a group's vertices and edges. Appends `(vertex, units to push)` to `entries`.
     fn add_group(
         &mut self,
         cluster: &Cluster<'_>,
@@ -139,10 +140,10 @@ impl Seating {
         let further = self.network.node();
         let mut further_units = cluster.size;
         for zone in &cluster.zones {
-            let door = self.network.node();
+            let zone_vertex = self.network.node();
             let (mut certain, mut more) = (zone.low, zone.high - zone.low);
             further_units -= certain;
-            // The home has its seat already: one of those that are certain here, or the one more.
+            // The home already fills one of the zone's mandatory slots, or its optional one.
             if home.is_some_and(|home| zone.nodes.contains(&home)) {
                 if certain > 0 {
                     certain -= 1;
@@ -152,74 +153,80 @@ impl Seating {
                 }
             }
             for node in zone.nodes.iter().copied().filter(|node| home != Some(*node)) {
-                let cost = cluster.seat_cost(view, node);
-                let edge = self.network.edge(door, self.nodes[node], 1, cost);
-                self.asks.push(Ask { group, node, door, edge });
+                let cost = cluster.replica_cost(view, node);
+                let edge = self.network.edge(zone_vertex, self.nodes[node], 1, cost);
+                self.placements.push(Placement { group, node, zone_vertex, edge });
             }
             if more > 0 {
-                self.network.edge(further, door, 1, Cost::default());
+                self.network.edge(further, zone_vertex, 1, Cost::default());
             }
-            entries.push((door, certain));
+            entries.push((zone_vertex, certain));
         }
         entries.push((further, further_units));
     }
 
-    /// Who has a seat where, the given homes included.
+    /// The members of each group, including the given homes.
     fn members(&self, homes: &[Option<usize>]) -> Members {
         let mut members: Members =
             homes.iter().map(|home| home.iter().copied().collect()).collect();
-        for ask in self.asks.iter().filter(|ask| self.network.carried(ask.edge) > 0) {
-            members[ask.group].insert(ask.node);
+        for placement in
+            self.placements.iter().filter(|placement| self.network.flow(placement.edge) > 0)
+        {
+            members[placement.group].insert(placement.node);
         }
         members
     }
 
-    /// What every seat that was not taken would cost.
+    /// The cost of each placement that was not chosen.
     fn prices(&mut self) -> Prices {
-        let Self { network, nodes, asks } = self;
+        let Self { network, nodes, placements } = self;
         let mut ways: BTreeMap<usize, Vec<Option<Cost>>> = BTreeMap::new();
         let mut prices = Prices::new();
-        for ask in asks.iter() {
-            if network.carried(ask.edge) > 0 {
+        for placement in placements.iter() {
+            if network.flow(placement.edge) > 0 {
                 continue;
             }
-            let way = ways.entry(ask.node).or_insert_with(|| network.prices(nodes[ask.node]));
-            if let Some(rest) = way[ask.door] {
-                prices.insert((ask.group, ask.node), network.cost(ask.edge) + rest);
+            let way =
+                ways.entry(placement.node).or_insert_with(|| network.prices(nodes[placement.node]));
+            if let Some(rest) = way[placement.zone_vertex] {
+                prices
+                    .insert((placement.group, placement.node), network.cost(placement.edge) + rest);
             }
         }
         prices
     }
 }
 
-/// Makes a way to the sink for every node: as wide as its target, less what is taken, and beyond
-/// that at the cost of a unit over.
-fn gates(network: &mut Network, targets: &[u64], taken: &[u64]) -> Vec<usize> {
+/// Adds a vertex per node with two edges to the sink: a free one for the rest of its target, and an unbounded one at
+/// the over-quota cost.
+fn add_sink_edges(network: &mut Network, targets: &[u64], taken: &[u64]) -> Vec<usize> {
     let nodes: Vec<usize> = targets.iter().map(|_| network.node()).collect();
     for ((node, target), taken) in nodes.iter().zip(targets).zip(taken) {
         network.edge(*node, SINK, target.saturating_sub(*taken), Cost::default());
-        network.edge(*node, SINK, ANY, Cost { over: 1, ..Cost::default() });
+        network.edge(*node, SINK, UNLIMITED, Cost { over: 1, ..Cost::default() });
     }
     nodes
 }
 
-/// The homes of all groups that are not lost, among their members or at a price elsewhere, and how
-/// many of them are beyond a quota.
+/// Chooses the home of every group that has a majority, among its members or among the nodes in `prices`. Also returns
+/// the number of homes above quota.
 fn choose_homes(
     cluster: &Cluster<'_>,
     members: &[BTreeSet<usize>],
     prices: &Prices,
 ) -> (Homes, u64) {
     let mut taken = vec![0; cluster.up.len()];
-    for view in cluster.groups.iter().filter(|view| view.is_lost()) {
+    for view in cluster.groups.iter().filter(|view| view.has_lost_majority()) {
         if let Some(at) = cluster.position(view.group.home) {
             taken[at] += 1;
         }
     }
     let mut network = Network::new();
-    let nodes = gates(&mut network, &cluster.quotas.homes, &taken);
-    let mut asks = Vec::new();
-    for (group, view) in cluster.groups.iter().enumerate().filter(|(_, view)| !view.is_lost()) {
+    let nodes = add_sink_edges(&mut network, &cluster.quotas.homes, &taken);
+    let mut placements = Vec::new();
+    for (group, view) in
+        cluster.groups.iter().enumerate().filter(|(_, view)| !view.has_lost_majority())
+    {
         let entry = network.node();
         for (node, leave) in nodes.iter().enumerate() {
             let cost = if members[group].contains(&node) {
@@ -229,14 +236,14 @@ fn choose_homes(
             } else {
                 continue;
             };
-            asks.push((group, node, network.edge(entry, *leave, 1, cost)));
+            placements.push((group, node, network.edge(entry, *leave, 1, cost)));
         }
         network.push(entry);
     }
     let mut homes: Homes = vec![None; cluster.groups.len()];
     let mut at_home = taken;
-    for (group, node, edge) in asks {
-        if network.carried(edge) > 0 {
+    for (group, node, edge) in placements {
+        if network.flow(edge) > 0 {
             homes[group] = Some(node);
             at_home[node] += 1;
         }
@@ -246,9 +253,8 @@ fn choose_homes(
     (homes, beyond.sum())
 }
 
-/// The lane of every group: its own where it keeps its home, else the lowest that no group has at
-/// the new home, neither now nor by this plan. So no two groups share a lane at any moment, in
-/// whatever order the steps are taken.
+/// Assigns lanes. A group that keeps its home keeps its lane. Any other gets the lowest lane that is unused at its new
+/// home, both now and in this plan. No two groups ever share a lane, whatever the order of the steps.
 fn lanes(cluster: &Cluster<'_>, homes: &[Option<usize>]) -> Vec<u32> {
     let mut used: BTreeMap<NodeId, BTreeSet<u32>> = BTreeMap::new();
     for view in &cluster.groups {

@@ -1,10 +1,10 @@
-//! The input of a plan in one order, with everything that follows from it before a choice is made.
+//! The planner's normalized input and the values derived from it.
 //!
-//! Nodes and groups stand by id, so that a plan cannot depend on the order in which they were
-//! listed. A node that is not listed counts as dead, a weight outside the bounds of the ring as the
-//! nearest bound, a replication of zero as one, and two seats of one node in a group as one seat.
+//! Nodes and groups are sorted by id, so a plan does not depend on the input order. An unlisted node counts as dead,
+//! weights are clamped to the ring's limits, a replication factor of zero counts as one, and two replicas of a group on
+//! one node count as one.
 //!
-//! Invariants: positions of nodes and of groups never change; only nodes that are up have one.
+//! Nodes and groups are addressed by a stable index. Only nodes that are up have one.
 
 use std::collections::BTreeMap;
 
@@ -17,47 +17,46 @@ use super::flow::Cost;
 use super::quotas::{Quotas, Zone, zones};
 use super::{NodeState, PlanGroup, PlanNode, Rules};
 
-/// See the module.
+/// The normalized nodes, groups and quotas.
 pub(super) struct Cluster<'a> {
     states: BTreeMap<NodeId, NodeState>,
     zone_names: BTreeMap<NodeId, &'a str>,
-    /// The nodes that may hold data: those that are up.
+    /// The nodes that are up and may hold data.
     pub up: Vec<PlacementNode>,
     pub zones: Vec<Zone>,
     pub quotas: Quotas,
     pub groups: Vec<GroupView<'a>>,
-    /// Members that a group should have while all nodes are there.
+    /// The target group size when there are enough nodes.
     pub replication: usize,
-    /// Members that a group can have now: no more than nodes are up.
+    /// The achievable group size: `replication`, capped by the number of nodes that are up.
     pub size: usize,
 }
 
-/// A group as the planner looks at it.
+/// A group with derived data for planning.
 pub(super) struct GroupView<'a> {
     pub group: &'a PlanGroup,
-    /// By node: whether the seat is damaged.
-    pub seats: BTreeMap<NodeId, bool>,
-    /// Seats that are not damaged, on nodes that are not dead.
+    /// Whether each member's replica is corrupt, by node.
+    pub replicas: BTreeMap<NodeId, bool>,
+    /// The number of members that are not corrupt and not on a dead node.
     pub live: usize,
-    /// By position: the place of each node in the group's walk, from 0.
+    /// Each node's position in the group's walk, from 0, by node index.
     ranks: Vec<i64>,
 }
 
 impl GroupView<'_> {
-    /// Whether no majority of the members lives. Such a group can agree on nothing, on another
-    /// membership neither, so it is left as it is.
-    pub fn is_lost(&self) -> bool {
-        2 * self.live <= self.seats.len()
+    /// Whether the group has lost its majority. It then cannot commit a membership change, so it is left alone.
+    pub fn has_lost_majority(&self) -> bool {
+        2 * self.live <= self.replicas.len()
     }
 
-    /// How many live members it could lose before it is lost.
+    /// How many more members the group can lose and still have a majority.
     pub fn margin(&self) -> usize {
-        self.live.saturating_sub(self.seats.len() / 2 + 1)
+        self.live.saturating_sub(self.replicas.len() / 2 + 1)
     }
 
-    /// Whether the node has a seat that is not damaged here.
-    pub fn has_sound(&self, node: NodeId) -> bool {
-        self.seats.get(&node) == Some(&false)
+    /// Whether the node has an intact replica of this group.
+    pub fn has_intact(&self, node: NodeId) -> bool {
+        self.replicas.get(&node) == Some(&false)
     }
 }
 
@@ -99,29 +98,28 @@ impl<'a> Cluster<'a> {
         self.zone_names.get(&node).copied()
     }
 
-    /// The position of a node that is up.
+    /// The index of a node that is up.
     pub fn position(&self, node: NodeId) -> Option<usize> {
         self.up.binary_search_by_key(&node, |known| known.id).ok()
     }
 
-    /// Whether every group can change its membership.
-    pub fn nothing_is_lost(&self) -> bool {
-        !self.groups.iter().any(GroupView::is_lost)
+    /// Whether every group has a majority.
+    pub fn all_have_majority(&self) -> bool {
+        !self.groups.iter().any(GroupView::has_lost_majority)
     }
 
-    /// The place of a node in the walk of a group, from 1; a node that is not up stands last.
+    /// A node's position in the group's walk, from 1. Nodes that are not up rank last.
     pub fn rank(&self, view: &GroupView<'_>, node: NodeId) -> i64 {
         let last = self.up.len() as i64;
         self.position(node).map_or(last, |at| view.ranks[at]) + 1
     }
 
-    /// What it costs that a node has a seat in a group. Nothing is copied to a member; among equals
-    /// the home keeps its seat before the walk decides.
-    pub fn seat_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
+    /// The cost of making a node a member. An intact member needs no copy. Ties favour the home, then the walk order.
+    pub fn replica_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
         let copied = Cost { bytes: i128::from(view.group.bytes), moves: 1, ..Cost::default() };
         let walk = self.rank(view, node);
-        match view.seats.get(&node) {
+        match view.replicas.get(&node) {
             Some(false) if node == view.group.home => Cost::default(),
             Some(false) => Cost { walk, ..Cost::default() },
             Some(true) => copied,
@@ -129,14 +127,14 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// What it costs that a member of the next table is the home of a group. One that has the data
-    /// already can lead at once and is preferred to one that must be filled first.
+    /// The cost of making a member the home. A node that already has the data is preferred, because it can lead at
+    /// once.
     pub fn home_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
         if node == view.group.home {
             return Cost::default();
         }
-        let later = if view.has_sound(node) { 0 } else { self.up.len() as i64 };
+        let later = if view.has_intact(node) { 0 } else { self.up.len() as i64 };
         Cost { moves: 1, walk: self.rank(view, node) + later, ..Cost::default() }
     }
 }
@@ -147,14 +145,14 @@ fn view<'a>(
     up: &[PlacementNode],
     ring: &Ring,
 ) -> GroupView<'a> {
-    let mut seats: BTreeMap<NodeId, bool> = BTreeMap::new();
-    for seat in &group.members {
-        *seats.entry(seat.node).or_default() |= seat.damaged;
+    let mut replicas: BTreeMap<NodeId, bool> = BTreeMap::new();
+    for member in &group.members {
+        *replicas.entry(member.node).or_default() |= member.corrupt;
     }
-    let live = seats
+    let live = replicas
         .iter()
-        .filter(|(node, damaged)| {
-            !**damaged && states.get(*node).is_some_and(|state| *state != NodeState::Dead)
+        .filter(|(node, corrupt)| {
+            !**corrupt && states.get(*node).is_some_and(|state| *state != NodeState::Dead)
         })
         .count();
     let start = Token(hash(format!("lane{}-{}", group.home, group.lane).as_bytes()));
@@ -164,5 +162,5 @@ fn view<'a>(
             ranks[at] = rank;
         }
     }
-    GroupView { group, seats, live, ranks }
+    GroupView { group, replicas, live, ranks }
 }

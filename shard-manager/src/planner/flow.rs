@@ -1,32 +1,29 @@
-//! The cheapest way to send units through a network: the arithmetic under seats and homes.
+//! A min-cost flow solver, used to assign replicas and homes.
 //!
-//! Units enter at nodes and leave at the one sink; an edge takes so many of them at such a cost. The
-//! method is that of successive shortest paths: every unit takes the cheapest way that is left,
-//! which may lead some of the earlier units another way. Potentials keep the costs of all edges from
-//! going below zero, so that each search is Dijkstra's and may end when it meets the sink.
+//! Units enter at any vertex and leave at the single sink. Each edge has a capacity and a cost per unit. The solver
+//! uses successive shortest paths: each unit takes the cheapest residual path, which may reroute earlier units.
+//! Potentials keep the reduced costs non-negative, so each search is Dijkstra's algorithm and can stop at the sink.
 //!
-//! Invariants: after every push the flow is the cheapest of all that carry the units pushed so far,
-//! and no edge with room has a cost below zero once its potentials are counted; both need that no
-//! edge is given such a cost. Equal inputs in equal order give equal flows: ties go to the node made
-//! first, then to the edge made first.
+//! Invariants, provided that no edge is given a negative cost: after every push the flow has minimum cost, and no
+//! residual edge has a negative reduced cost. The result is deterministic: ties go to the vertex created first, then
+//! the edge created first.
 //!
-//! This module does not know what a unit means. Nothing here fails but a push that finds no way,
-//! which says so and changes nothing.
+//! A push that finds no path returns `false` and changes nothing.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::{Add, Neg, Sub};
 
-/// What a choice costs, compared field by field from the first: the placement rules in their order.
+/// A cost, compared lexicographically. The fields follow the priority of the placement rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cost {
-    /// Units beyond a quota (rule 3).
+    /// Units above a quota (rule 3).
     pub over: i64,
-    /// Bytes over the network (rule 4).
+    /// Bytes copied over the network (rule 4).
     pub bytes: i128,
-    /// Copies made, or homes changed: an empty group is not moved for nothing.
+    /// Replicas copied or homes changed. This keeps empty groups from moving needlessly.
     pub moves: i64,
-    /// Places in the walks of the groups (rule 5).
+    /// The sum of the positions in the groups' walks (rule 5).
     pub walk: i64,
 }
 
@@ -59,13 +56,13 @@ impl Sub for Cost {
     }
 }
 
-/// Where all units go.
+/// The vertex at which all units leave.
 pub(super) const SINK: usize = 0;
-/// Room for as many units as there may ever be.
-pub(super) const ANY: u64 = u32::MAX as u64;
+/// An effectively unlimited capacity.
+pub(super) const UNLIMITED: u64 = u32::MAX as u64;
 
-/// One direction of an edge. The other direction stands beside it, at the number with the last bit
-/// flipped: its room is what this one carries, its cost is what taking that back gains.
+/// One direction of an edge. The reverse edge is at `index ^ 1`; its capacity is this edge's flow, and its cost is
+/// negated.
 #[derive(Clone, Copy, Debug)]
 struct Edge {
     to: usize,
@@ -73,32 +70,32 @@ struct Edge {
     cost: Cost,
 }
 
-/// What a search knows about a node that it reached.
+/// The search state of a reached vertex.
 #[derive(Clone, Copy, Debug)]
 struct Label {
-    /// Of the cheapest way found so far, potentials counted.
+    /// The reduced cost of the cheapest path found so far.
     cost: Cost,
-    /// The last edge of that way; meaningless where the search began.
+    /// The last edge of that path. Unused at the start vertex.
     via: usize,
-    /// Whether no cheaper way can be found any more.
+    /// Whether the cost is final.
     settled: bool,
 }
 
-/// See the module.
+/// A flow network with its current flow.
 #[derive(Debug)]
 pub(super) struct Network {
     edges: Vec<Edge>,
-    /// By node: the edges that leave it.
+    /// The outgoing edges of each vertex.
     out: Vec<Vec<usize>>,
     potential: Vec<Cost>,
-    /// By node: the labels of the last search.
+    /// Each vertex's label from the last search.
     labels: Vec<Option<Label>>,
-    /// The nodes with a label.
+    /// The vertices that have a label.
     reached: Vec<usize>,
 }
 
 impl Network {
-    /// A network of the sink alone.
+    /// Creates a network that contains only the sink.
     pub(super) fn new() -> Self {
         let mut network = Self {
             edges: Vec::new(),
@@ -111,7 +108,7 @@ impl Network {
         network
     }
 
-    /// Adds a node.
+    /// Adds a vertex.
     pub(super) fn node(&mut self) -> usize {
         self.out.push(Vec::new());
         self.potential.push(Cost::default());
@@ -119,9 +116,9 @@ impl Network {
         self.out.len() - 1
     }
 
-    /// Adds an edge with room for so many units, at a cost of not less than zero for each.
+    /// Adds an edge with capacity `room` and a non-negative cost per unit.
     pub(super) fn edge(&mut self, from: usize, to: usize, room: u64, cost: Cost) -> usize {
-        debug_assert!(cost >= Cost::default(), "a cost below zero: {cost:?}");
+        debug_assert!(cost >= Cost::default(), "negative edge cost: {cost:?}");
         let edge = self.edges.len();
         self.edges.push(Edge { to, room, cost });
         self.edges.push(Edge { to: from, room: 0, cost: -cost });
@@ -130,17 +127,17 @@ impl Network {
         edge
     }
 
-    /// How many units an edge carries.
-    pub(super) fn carried(&self, edge: usize) -> u64 {
+    /// The flow on an edge.
+    pub(super) fn flow(&self, edge: usize) -> u64 {
         self.edges[edge ^ 1].room
     }
 
-    /// What one unit costs on an edge.
+    /// The cost per unit of an edge.
     pub(super) fn cost(&self, edge: usize) -> Cost {
         self.edges[edge].cost
     }
 
-    /// Sends one more unit from a node to the sink; `false` when no way is left.
+    /// Sends one unit from a vertex to the sink. Returns `false` if there is no path.
     pub(super) fn push(&mut self, from: usize) -> bool {
         self.search(from, Some(SINK));
         let Some(Label { cost: whole, .. }) = self.labels[SINK] else { return false };
@@ -159,8 +156,7 @@ impl Network {
         true
     }
 
-    /// What the cheapest way from one node to every other costs now; below zero where units that
-    /// are on their way would be led a cheaper one.
+    /// The cost of the cheapest residual path to every vertex. It is negative where rerouting existing flow saves cost.
     pub(super) fn prices(&mut self, from: usize) -> Vec<Option<Cost>> {
         self.search(from, None);
         let start = self.potential[from];
@@ -171,7 +167,7 @@ impl Network {
             .collect()
     }
 
-    /// Labels every node with the cheapest way to it, or those nearer than `until`.
+    /// Runs Dijkstra's algorithm from `from`, stopping early at `until`.
     fn search(&mut self, from: usize, until: Option<usize>) {
         for node in self.reached.drain(..) {
             self.labels[node] = None;

@@ -1,64 +1,56 @@
-//! The planner: from a table, the nodes and the rules to the steps that make the table right.
+//! The planner: computes the steps that bring a table in line with the nodes and the placement rules.
 //!
-//! A cluster is never quite as its rules want it: a node joined, one is to be emptied, one is gone,
-//! somebody changed a weight. The planner looks at what is and answers with *reseats* (one member of
-//! one group in, another out), *transfers* of leadership and *rehomes* (a group is meant to be led
-//! from elsewhere). It is level-triggered: it knows no events and no earlier plan, so that a plan
-//! that was cancelled half-way, or a manager that lost its memory, needs no special care.
+//! Nodes join, drain, die and change weight. The planner responds with *replacements* (add a member to a group, remove
+//! one, or both), leadership *transfers*, and *rehomes* (change a group's preferred leader). It is level-triggered and
+//! knows no events or earlier plans, so a half-cancelled plan or an adopted cluster needs no special handling.
 //!
-//! The rules of the placement, in their order:
+//! The placement rules, by priority:
 //!
-//! 1. one replica of a group per node;
-//! 2. as many zones as are live, up to the number of members, each used as evenly as it can be;
-//! 3. homes, and seats per zone and node, by quota: to the last unit, from any table;
+//! 1. at most one replica of a group per node;
+//! 2. as many live zones as the group has members, used as evenly as possible;
+//! 3. homes, and replicas per zone and node, match their quotas exactly, starting from any table;
 //! 4. the fewest bytes over the network, then the fewest copies;
-//! 5. the order of the walk from the token of `lane{home}-{lane}`, as the group is named now.
+//! 5. the walk order from the token of `lane{home}-{lane}`, using the group's current home and lane.
 //!
-//! How it is done:
+//! The stages:
 //!
-//! - `cluster` brings the input into one order. Only nodes that are up are counted and may receive:
-//!   a draining or dead node has a quota of nothing. (A node that has been down for a short time is
-//!   up to the planner; its state is the caller's judgement.)
-//! - `quotas` says how many homes and seats every such node should have. With more than three
-//!   replicas and a small zone the quotas of the seats cannot all be met beside rules 1 and 2: they
-//!   then add up to less than all seats. The rest goes beyond quota by the rule of `ring::place`.
-//! - `choice` finds the table to reach, by flows of least cost (`flow`): rules 1 and 2 are the shape
-//!   of the network, rule 3 is the room of its edges, rules 4 and 5 are the costs. It takes every
-//!   group at once, so bytes are weighed for the cluster, not for one group after another.
-//! - `steps` turns the difference into steps and brings them into an order.
+//! - `cluster` normalizes the input. Only nodes that are up have a quota and may receive replicas. The caller passes a
+//!   node that has been down only briefly as up.
+//! - `quotas` computes each node's number of homes and replicas. With more than three replicas and a small zone, rules
+//!   1 and 2 may leave replicas unassigned. Those go above quota, as in `ring::place`.
+//! - `choice` finds the target table by min-cost flow (`flow`). Rules 1 and 2 shape the network, rule 3 sets the
+//!   capacities, and rules 4 and 5 set the costs. All groups are solved together, so bytes are minimized across the
+//!   cluster.
+//! - `steps` turns the difference into ordered steps.
 //!
-//! **Order.** Repair comes before drain, drain before rebalance. Within each, the steps that copy
-//! nothing and wait for nothing come first, then the groups that copy: those nearest to losing
-//! their majority first (for repairs), then the smallest. The steps of one group keep their order:
+//! **Order.** Repair comes before drain, and drain before rebalance. Within a priority, steps that need no copy come
+//! first. The other groups follow, those closest to losing their majority first (for repairs), then the smallest. The
+//! steps of one group keep their order:
 //!
-//! - a reseat adds `to` before it drops `from`, and the worst seats are replaced first. So after any
-//!   prefix of the steps a group has at least as many live members (not damaged, on nodes that are
-//!   up or draining) as before, unless a member is dropped because there are too many; that is the
-//!   last thing to happen, and as many live members as the group should have are left;
-//! - a home has a seat, and leadership leaves a member before the member leaves (H3): a group is
-//!   rehomed and led by its new home as soon as that has the data, and the old home loses its seat
-//!   after that. Where one is to replace the other, the new home is added first and the old one
-//!   dropped last. Only a home that is dead or damaged, and leads nothing, may be replaced before
-//!   the rehome, which then follows at once;
-//! - a transfer goes to a live member on a node that is up.
+//! - A replacement adds `to` before it removes `from`, and the least healthy replicas are replaced first. No prefix of
+//!   the steps reduces a group's live members (intact, on nodes that are up or draining). The exception is the removal
+//!   of surplus members, which comes last and keeps the target size.
+//! - A home is a member, and leadership leaves a member before it is removed (H3). A group is rehomed and led by its
+//!   new home as soon as that node has the data, and the old home is removed afterwards. If one replaces the other, the
+//!   new home is added first and the old one removed last. Only a dead or corrupt home may be replaced before the
+//!   rehome, which then follows at once.
+//! - A transfer targets a live member on a node that is up.
 //!
-//! **What is not planned** is told in [`Plan::unmet`], never passed over:
+//! **Unmet goals** are always reported in [`Plan::unmet`]:
 //!
-//! - a *lost* group, of which no majority lives, can agree on no membership. It stays as it is until
-//!   nodes come back (H8);
-//! - a seat on a dead or draining node stays while there is no node to take it. Dropping it would
-//!   make the group smaller and no safer.
+//! - A group that has lost its majority cannot change its membership. It stays as it is until nodes return (H8).
+//! - A replica on a dead or draining node stays while no other node can take it. Removing it would make the group
+//!   smaller and no safer.
 //!
-//! Invariants: the plan is a pure function of the set of nodes, the set of groups and the rules, in
-//! whole numbers; the order in which they are listed changes nothing. A second plan, made when all
-//! steps are done, is empty. Bytes cross the network only as the copy of a whole group (H1).
+//! Invariants: the plan is a pure function of the nodes, groups and rules, uses only integers, and does not depend on
+//! the input order. Planning again after all steps gives an empty plan. Data moves only as a copy of a whole group
+//! (H1).
 //!
-//! Deliberately absent: when to act, how fast, and whether a person has to agree (the
-//! executor's); who leads at this moment (a plan speaks of homes); the voters of the manager's own
-//! group (H9), which is not in the table; handing shards from one group to another.
+//! Out of scope: timing, pacing and operator approval (see the executor); the current leaders; the voters of the
+//! manager's own group (H9); moving shards between groups.
 //!
-//! Nothing here fails. Ids of nodes are distinct, and so are ids of groups; what else may be wrong
-//! with a table (a home without a seat, members on unknown nodes, too many members) is planned away.
+//! Planning cannot fail. Node ids and group ids must be distinct. The plan repairs any other defect, such as a home
+//! that is not a member, members on unknown nodes, or too many members.
 
 mod choice;
 mod cluster;
@@ -81,75 +73,73 @@ pub use rule::Rule;
 
 use cluster::Cluster;
 
-/// What may be planned for a node.
+/// A node's state for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It holds data and may receive more. Also one that went down a short time ago.
+    /// The node may receive data. This includes a node that has been down only briefly.
     Up,
-    /// It serves what it holds and is to be emptied.
+    /// The node still serves its replicas but is being emptied.
     Draining,
-    /// Down for longer than `down_after`: what it holds is made good elsewhere.
+    /// The node has been down for longer than `down_after`. Its replicas are rebuilt elsewhere.
     Dead,
 }
 
 /// A node with the storage role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
-    /// Distinct.
+    /// Must be unique.
     pub id: NodeId,
-    /// Hundredths; a weight out of the ring's bounds counts as the nearest bound.
+    /// In hundredths, clamped to the ring's limits.
     pub weight: u32,
-    /// Failure domain; unset is the zone `""`.
+    /// The failure domain. Nodes without a zone share the zone `""`.
     pub zone: String,
-    /// What may be planned for it.
     pub state: NodeState,
 }
 
-/// A seat of a group, with a voter on it.
+/// A voting member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seat {
-    /// The node; one that is not listed counts as dead.
+pub struct Member {
+    /// An unlisted node counts as dead.
     pub node: NodeId,
-    /// The replica cannot be trusted, or its node came back as a new incarnation. Where the node
-    /// keeps its seat, it is reseated in place: a fresh replica on the same node.
-    pub damaged: bool,
+    /// The replica is corrupt, or was lost with a previous incarnation. If the node stays a member, the replica is
+    /// replaced in place.
+    pub corrupt: bool,
 }
 
-/// A group as it is.
+/// A group's current placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanGroup {
-    /// Distinct; never the manager's.
+    /// Must be unique, and not the manager's group.
     pub id: GroupId,
-    /// The node that is meant to lead it.
+    /// The preferred leader.
     pub home: NodeId,
-    /// Its number among the groups of its home.
+    /// The group's index among the groups with the same home.
     pub lane: u32,
     /// The voters, in any order.
-    pub members: Vec<Seat>,
-    /// Live data: what a copy costs.
+    pub members: Vec<Member>,
+    /// The size of the live data, which is the cost of one copy.
     pub bytes: u64,
-    /// Shards that it hosts.
+    /// The number of shards hosted.
     pub shards: u32,
 }
 
-/// The settings of the cluster that a plan obeys.
+/// The cluster settings that affect planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// Members of a group, as far as there are nodes.
+    /// Members per group, capped by the number of nodes.
     pub replication: u32,
-    /// Groups per node at the birth of the cluster. A plan makes no groups and ends none, so no
-    /// quota depends on it.
+    /// Groups per node at bootstrap. Plans never create or delete groups, so no quota depends on it.
     pub lanes: u32,
 }
 
-/// How urgent a step is; the more urgent is less.
+/// A step's urgency. The most urgent sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Data have fewer copies than they could have.
+    /// Restores missing copies of data.
     Repair,
-    /// A node is to be emptied.
+    /// Empties a node.
     Drain,
-    /// Evenness, or zones.
+    /// Improves balance or zone diversity.
     Rebalance,
 }
 
@@ -163,44 +153,28 @@ impl fmt::Display for Priority {
     }
 }
 
-/// What a step does.
+/// The action of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepKind {
-    /// Changes the members of a group by one. With both nodes it replaces `from` by `to`; with the
-    /// same node twice it replaces the replica in place; without `from` it adds a member, without
-    /// `to` it drops one.
-    Reseat {
-        /// The group.
-        group: GroupId,
-        /// The member that leaves.
-        from: Option<NodeId>,
-        /// The member that comes.
-        to: Option<NodeId>,
-    },
-    /// Gives the leadership of a group to a member.
-    Transfer {
-        /// The group.
-        group: GroupId,
-        /// The member.
-        to: NodeId,
-    },
-    /// Makes another node the home of a group; nothing moves by that.
+    /// Replaces member `from` with `to`, in place if both are the same node. Without `from` it only adds a member, and
+    /// without `to` it only removes one.
+    Replace { group: GroupId, from: Option<NodeId>, to: Option<NodeId> },
+    /// Transfers a group's leadership to a member.
+    Transfer { group: GroupId, to: NodeId },
+    /// Changes a group's home. No data moves.
     Rehome {
-        /// The group.
         group: GroupId,
-        /// The new home.
         home: NodeId,
-        /// Its lane there.
+        /// The group's lane at the new home.
         lane: u32,
     },
 }
 
 impl StepKind {
-    /// The group that is changed.
     #[must_use]
     pub fn group(&self) -> GroupId {
         match self {
-            Self::Reseat { group, .. }
+            Self::Replace { group, .. }
             | Self::Transfer { group, .. }
             | Self::Rehome { group, .. } => *group,
         }
@@ -210,14 +184,14 @@ impl StepKind {
 impl fmt::Display for StepKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reseat { group, from, to } => match (from, to) {
+            Self::Replace { group, from, to } => match (from, to) {
                 (Some(from), Some(to)) if from == to => {
-                    write!(f, "reseat group {group} on node {to} in place")
+                    write!(f, "replace group {group} on node {to} in place")
                 }
-                (Some(from), Some(to)) => write!(f, "reseat group {group} from {from} to {to}"),
-                (None, Some(to)) => write!(f, "reseat group {group} to {to}"),
-                (Some(from), None) => write!(f, "reseat group {group} off {from}"),
-                (None, None) => write!(f, "reseat group {group} nowhere"),
+                (Some(from), Some(to)) => write!(f, "move group {group} from {from} to {to}"),
+                (None, Some(to)) => write!(f, "add group {group} to {to}"),
+                (Some(from), None) => write!(f, "remove group {group} from {from}"),
+                (None, None) => write!(f, "leave group {group} unchanged"),
             },
             Self::Transfer { group, to } => write!(f, "transfer group {group} to {to}"),
             Self::Rehome { group, home, lane } => {
@@ -230,13 +204,11 @@ impl fmt::Display for StepKind {
 /// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What it does.
     pub kind: StepKind,
-    /// Bytes that it sends over the network; 0 unless a member comes.
+    /// Bytes copied over the network; 0 unless the step adds a member.
     pub bytes: u64,
-    /// Why it is taken.
+    /// The reason for the step.
     pub rule: Rule,
-    /// How urgent it is.
     pub priority: Priority,
 }
 
@@ -250,60 +222,58 @@ impl fmt::Display for Step {
     }
 }
 
-/// A group as it is when all steps are done.
+/// A group's placement after all steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedGroup {
-    /// The group.
     pub id: GroupId,
-    /// The node that is meant to lead it.
+    /// The preferred leader.
     pub home: NodeId,
-    /// Its number among the groups of its home.
+    /// The group's index among the groups with the same home.
     pub lane: u32,
-    /// Home first, then by id. Seats that had to stay are among them.
+    /// The home first, then by id. Includes members that could not be replaced.
     pub members: Vec<NodeId>,
 }
 
-/// What a node gets by quota.
+/// A node's quotas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
-    /// Groups at home.
+    /// The number of groups with their home on the node.
     pub groups: u64,
-    /// Seats, homes included.
-    pub seats: u64,
+    /// The number of replicas, including home replicas.
+    pub replicas: u64,
 }
 
-/// What is to be done.
+/// The planner's result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In the order in which they are to be begun.
+    /// In execution order.
     pub steps: Vec<Step>,
-    /// The table that they lead to, by id.
+    /// The resulting table, sorted by group id.
     pub after: Vec<PlannedGroup>,
-    /// What the rules ask for and the plan does not reach, with the reason.
+    /// The goals that the plan does not reach, with reasons.
     pub unmet: Vec<String>,
-    /// What every node that is up gets by quota.
+    /// The quotas of every node that is up.
     pub shares: BTreeMap<NodeId, Share>,
 }
 
 impl Plan {
-    /// Whether there is nothing to do.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Bytes over the network, of all steps.
+    /// The total bytes that all steps copy.
     #[must_use]
     pub fn bytes(&self) -> u128 {
         self.steps.iter().map(|step| u128::from(step.bytes)).sum()
     }
 }
 
-/// Plans the way from `groups`, the table as it is, to the one that `nodes` and `rules` ask for.
+/// Plans the steps from the current table, `groups`, to the one that `nodes` and `rules` require.
 #[must_use]
 pub fn plan(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules) -> Plan {
     let cluster = Cluster::new(nodes, groups, rules);
     let choices = choice::choose(&cluster);
     let drafts = steps::draft(&cluster, &choices);
-    outcome::tell(&cluster, &choices, drafts)
+    outcome::assemble(&cluster, &choices, drafts)
 }

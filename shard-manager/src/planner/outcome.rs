@@ -1,6 +1,4 @@
-//! The result of a plan: the next table, the demands that stay unmet, and the load of every node.
-//!
-//! Nothing is decided here.
+//! Assembles a plan's result: the target table, the unmet goals, and the load of every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +7,9 @@ use annulus_types::NodeId;
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
 use super::steps::Drafts;
-use super::{NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Seat, Share, Step, StepKind};
+use super::{Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Share, Step, StepKind};
 
-/// Puts a plan together.
-pub(super) fn tell(
+pub(super) fn assemble(
     cluster: &Cluster<'_>,
     choices: &[Option<Choice>],
     Drafts { steps, stays }: Drafts,
@@ -29,7 +26,7 @@ pub(super) fn tell(
             }
             None => {
                 let PlanGroup { home, lane, .. } = view.group;
-                planned(view, *home, *lane, view.seats.keys().copied())
+                planned(view, *home, *lane, view.replicas.keys().copied())
             }
         })
         .collect();
@@ -37,8 +34,8 @@ pub(super) fn tell(
         .up
         .iter()
         .zip(&cluster.quotas.homes)
-        .zip(&cluster.quotas.seats)
-        .map(|((node, groups), seats)| (node.id, Share { groups: *groups, seats: *seats }))
+        .zip(&cluster.quotas.replicas)
+        .map(|((node, groups), replicas)| (node.id, Share { groups: *groups, replicas: *replicas }))
         .collect();
     let mut unmet = lost(cluster);
     unmet.extend(stuck(cluster, &stays));
@@ -57,92 +54,92 @@ fn planned(
     PlannedGroup { id: view.group.id, home, lane, members }
 }
 
-/// The groups that can agree on nothing.
+/// Describes the groups that have lost their majority.
 fn lost(cluster: &Cluster<'_>) -> Vec<String> {
-    let told = |view: &GroupView<'_>| {
-        let (id, live, members) = (view.group.id, view.live, view.seats.len());
+    let describe = |view: &GroupView<'_>| {
+        let (id, live, members) = (view.group.id, view.live, view.replicas.len());
         if members == 0 {
             return format!("group {id} has no members: there is nothing to copy");
         }
         let gone: Vec<String> = view
-            .seats
+            .replicas
             .iter()
-            .filter(|(node, damaged)| **damaged || cluster.state(**node) == NodeState::Dead)
+            .filter(|(node, corrupt)| **corrupt || cluster.state(**node) == NodeState::Dead)
             .map(|(node, _)| node.to_string())
             .collect();
         format!(
-            "group {id} lives on {live} of {members} members, no majority: it stays as it is until \
-             its replicas on nodes {} are back, or it is recovered by force",
+            "group {id} has no majority ({live} of {members} members live): it stays unchanged until its replicas on \
+                nodes {} return, or it is recovered by force",
             gone.join(", ")
         )
     };
-    cluster.groups.iter().filter(|view| view.is_lost()).map(told).collect()
+    cluster.groups.iter().filter(|view| view.has_lost_majority()).map(describe).collect()
 }
 
-/// The nodes that should be empty and cannot be.
+/// Describes the dead or draining nodes that cannot be emptied.
 fn stuck(cluster: &Cluster<'_>, stays: &[BTreeSet<NodeId>]) -> Vec<String> {
     if cluster.up.is_empty() {
-        return vec!["no node is up: everything stays where it is".to_owned()];
+        return vec!["no node is up: nothing can be moved".to_owned()];
     }
-    let mut seats: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut replicas: BTreeMap<NodeId, u64> = BTreeMap::new();
     for node in stays.iter().flatten() {
-        *seats.entry(*node).or_default() += 1;
+        *replicas.entry(*node).or_default() += 1;
     }
     let (up, replication) = (cluster.up.len(), cluster.replication);
-    seats
+    replicas
         .into_iter()
-        .map(|(node, seats)| {
+        .map(|(node, replicas)| {
             let state = match cluster.state(node) {
                 NodeState::Draining => "draining",
                 _ => "dead",
             };
             format!(
-                "node {node} is {state} and keeps {seats} seats: replication asks for {replication} \
-                 members, and of {up} nodes that are up none is left to take one"
+                "node {node} is {state} and keeps {replicas} replicas: the replication factor is \
+                 {replication}, and none of the {up} nodes that are up can take them"
             )
         })
         .collect()
 }
 
-/// The nodes that end with more than their share.
+/// Describes the nodes that end up above their quota.
 fn beyond(
     cluster: &Cluster<'_>,
     after: &[PlannedGroup],
     shares: &BTreeMap<NodeId, Share>,
 ) -> Vec<String> {
-    let why = if cluster.nothing_is_lost() {
-        "one replica per node and the use of the zones come first"
+    let why = if cluster.all_have_majority() {
+        "zone diversity and one replica per node take priority"
     } else {
-        "groups without a majority keep what they have"
+        "groups without a majority cannot be moved"
     };
-    let mut told = Vec::new();
+    let mut describe = Vec::new();
     for (node, share) in shares {
-        let seats = after.iter().filter(|group| group.members.contains(node)).count() as u64;
+        let replicas = after.iter().filter(|group| group.members.contains(node)).count() as u64;
         let groups = after.iter().filter(|group| group.home == *node).count() as u64;
         for (unit, has, quota) in
-            [("groups at home", groups, share.groups), ("seats", seats, share.seats)]
+            [("home groups", groups, share.groups), ("replicas", replicas, share.replicas)]
         {
             if has > quota {
-                told.push(format!(
-                    "node {node} ends with {has} {unit} where its weight gives it {quota}: {why}"
+                describe.push(format!(
+                    "node {node} ends up with {has} {unit}, above its quota of {quota}: {why}"
                 ));
             }
         }
     }
-    told
+    describe
 }
 
 impl Step {
-    /// Does the step to a table.
+    /// Applies the step to a table.
     pub fn apply(&self, groups: &mut [PlanGroup]) {
         let Some(group) = groups.iter_mut().find(|group| group.id == self.kind.group()) else {
             return;
         };
         match self.kind {
-            StepKind::Reseat { from, to, .. } => {
-                // A fresh replica stands where the old one stood, also on the same node.
-                group.members.retain(|seat| Some(seat.node) != from && Some(seat.node) != to);
-                group.members.extend(to.map(|node| Seat { node, damaged: false }));
+            StepKind::Replace { from, to, .. } => {
+                // The new replica is intact, even if it replaces a corrupt one on the same node.
+                group.members.retain(|member| Some(member.node) != from && Some(member.node) != to);
+                group.members.extend(to.map(|node| Member { node, corrupt: false }));
             }
             StepKind::Transfer { .. } => {}
             StepKind::Rehome { home, lane, .. } => {
@@ -153,32 +150,29 @@ impl Step {
     }
 }
 
-/// What a node carries.
+/// The load of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Groups at home.
+    /// The number of groups with their home on the node.
     pub groups: u64,
-    /// Seats, homes included.
-    pub seats: u64,
-    /// Copies of shards.
+    /// The number of replicas, including home replicas.
+    pub replicas: u64,
+    /// The number of shard copies.
     pub copies: u64,
 }
 
-/// A node before and after a plan.
+/// A node's load before and after a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeSummary {
-    /// The node.
     pub node: NodeId,
-    /// As it is.
     pub before: Load,
-    /// When all steps are done.
     pub after: Load,
-    /// What it gets by quota; `None` unless it is up.
+    /// The node's quotas, or `None` if it is not up.
     pub share: Option<Share>,
 }
 
 impl Plan {
-    /// The table when all steps are done to `groups`, in their order.
+    /// Returns `groups` with all steps applied.
     #[must_use]
     pub fn apply(&self, groups: &[PlanGroup]) -> Vec<PlanGroup> {
         let mut after = groups.to_vec();
@@ -188,7 +182,7 @@ impl Plan {
         after
     }
 
-    /// The load of every node, by id: the listed ones, and others that a group names.
+    /// The load of every node that is listed or named by a group, sorted by id.
     #[must_use]
     pub fn summary(&self, nodes: &[PlanNode], groups: &[PlanGroup]) -> Vec<NodeSummary> {
         let before = loads(groups);
@@ -214,9 +208,9 @@ fn loads(groups: &[PlanGroup]) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
     for group in groups {
         loads.entry(group.home).or_default().groups += 1;
-        for seat in &group.members {
-            let load = loads.entry(seat.node).or_default();
-            load.seats += 1;
+        for member in &group.members {
+            let load = loads.entry(member.node).or_default();
+            load.replicas += 1;
             load.copies += u64::from(group.shards);
         }
     }

@@ -1,38 +1,36 @@
-//! How many seats every node ends with, and how the members of a group spread over the zones.
+//! The target number of replicas per node, and the spread of a group's members over the zones.
 //!
-//! Every group spreads in the same way: its members fill the zones evenly, as far as each has nodes.
-//! That gives a zone a lowest and a highest number of members in any one group (rule 2), and the
-//! placement's own choice, "among the zones that the group uses least", ends nowhere else.
+//! Every group fills the zones evenly, as far as each zone has nodes. This gives each zone a minimum and a maximum
+//! number of members per group (rule 2). The initial placement, which always picks a least-used zone, stays within the
+//! same bounds.
 //!
-//! The quotas of `ring::seat_quota` fit between these marks for up to three replicas. With more, a
-//! small zone may leave seats unplaced, and the quotas then add up to less than all seats: that is
-//! how it shows that they cannot be met together with rules 1 and 2. The rest is handed out as
-//! `ring::place` does it, beyond the quotas: where the least used zones are, to the node with the
-//! largest signed ratio of free seats (none at first, then below zero) to the groups that are not
-//! its own. The result depends on nodes and weights alone, never on the present table; otherwise a
-//! second plan could undo the first.
+//! The quotas from `ring::replica_quota` fit these bounds for up to three replicas. With more, a small zone may make
+//! them incompatible with rules 1 and 2, and they then sum to less than the number of replicas. The rest is assigned
+//! above quota as in `ring::place`: in the least-used zones, to the node with the smallest excess per group that has
+//! another home. The result depends only on nodes and weights, never on the current table; otherwise a second plan
+//! could undo the first.
 //!
-//! Invariant: the targets add up to all seats, none is above the number of groups, and a zone's are
-//! between its marks times the groups. Such targets can always be reached: within a zone all groups
-//! ask for the same number of nodes or for one more.
+//! Invariant: the targets sum to the number of replicas, no target exceeds the number of groups, and each zone's total
+//! is within its bounds times the number of groups. Such targets are always reachable, because the groups' demands
+//! within a zone differ by at most one node.
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Candidate, PlacementNode, quota, seat_quota};
+use annulus_ring::{Candidate, PlacementNode, quota, replica_quota};
 use annulus_types::NodeId;
 
-/// One zone, as every group uses it.
+/// A zone and its bounds per group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Zone {
-    /// Its nodes, as positions in the list of all, ascending.
+    /// The indexes of the zone's nodes, ascending.
     pub nodes: Vec<usize>,
-    /// Members that every group has here.
+    /// The minimum number of members per group.
     pub low: usize,
-    /// Members that a group may have here: `low`, or one more.
+    /// The maximum number of members per group: `low` or `low + 1`.
     pub high: usize,
 }
 
-/// The zones of `nodes`, by name, for groups of `size` members.
+/// The zones of `nodes`, sorted by name, for groups of `size` members.
 pub(super) fn zones(nodes: &[PlacementNode], size: usize) -> Vec<Zone> {
     let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (at, node) in nodes.iter().enumerate() {
@@ -55,19 +53,19 @@ pub(super) fn zones(nodes: &[PlacementNode], size: usize) -> Vec<Zone> {
         .collect()
 }
 
-/// What every node is meant to have; by position in the list of nodes.
+/// The quotas of all nodes, by node index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Quotas {
-    /// Groups at home.
+    /// The number of groups with their home on the node.
     pub homes: Vec<u64>,
-    /// Seats, as the rule of evenness gives them.
-    pub seats: Vec<u64>,
-    /// Seats that the node ends with: the same, or more where the quotas leave seats unplaced.
+    /// The replica quota by weight.
+    pub replicas: Vec<u64>,
+    /// The final replica count: the quota, plus a share of any replicas that the quotas leave unassigned.
     pub targets: Vec<u64>,
 }
 
 impl Quotas {
-    /// Shares `groups` groups of `size` members out among `nodes`, which are sorted by id.
+    /// Distributes `groups` groups of `size` members among `nodes`, which must be sorted by id.
     pub(super) fn new(
         nodes: &[PlacementNode],
         zones: &[Zone],
@@ -88,16 +86,16 @@ impl Quotas {
         let homes = quota(total, &candidates);
         let at_home: BTreeMap<NodeId, u64> =
             nodes.iter().map(|node| node.id).zip(homes.iter().copied()).collect();
-        let meant = seat_quota(nodes, &at_home, replication).nodes;
-        let seats: Vec<u64> =
-            nodes.iter().map(|node| meant.get(&node.id).copied().unwrap_or(0)).collect();
-        let mut quotas = Self { homes, targets: seats.clone(), seats };
-        quotas.hand_out_the_rest(zones, total, size as u64);
+        let expected_quotas = replica_quota(nodes, &at_home, replication).nodes;
+        let replicas: Vec<u64> =
+            nodes.iter().map(|node| expected_quotas.get(&node.id).copied().unwrap_or(0)).collect();
+        let mut quotas = Self { homes, targets: replicas.clone(), replicas };
+        quotas.assign_remainder(zones, total, size as u64);
         quotas
     }
 
-    fn hand_out_the_rest(&mut self, zones: &[Zone], groups: u64, size: u64) {
-        let mut zone_of = vec![0; self.seats.len()];
+    fn assign_remainder(&mut self, zones: &[Zone], groups: u64, size: u64) {
+        let mut zone_of = vec![0; self.replicas.len()];
         for (zone, inside) in zones.iter().enumerate() {
             for at in &inside.nodes {
                 zone_of[*at] = zone;
@@ -117,7 +115,7 @@ impl Quotas {
             let next = (0..zone_of.len()).filter(has_room).min_by_key(|at| {
                 let zone = zone_of[*at];
                 let above_low = used[zone] >= groups * zones[zone].low as u64;
-                (above_low, Beyond::of(quotas, *at, groups), *at)
+                (above_low, Excess::of(quotas, *at, groups), *at)
             });
             let Some(next) = next else { break };
             self.targets[next] += 1;
@@ -126,39 +124,39 @@ impl Quotas {
     }
 }
 
-/// Seats taken beyond the quota, per group that may ask for them. The smaller takes the next.
+/// A node's replicas above quota, per group that could use the node. The smallest ratio gets the next replica.
 #[derive(Clone, Copy, Debug)]
-struct Beyond {
+struct Excess {
     taken: u128,
-    /// At least 1 for a node with room: one that is home of all groups has a seat in each.
-    askers: u128,
+    /// At least 1 for a node with room, because the home of all groups is already a member of each.
+    contenders: u128,
 }
 
-impl Beyond {
+impl Excess {
     fn of(quotas: &Quotas, at: usize, groups: u64) -> Self {
         Self {
-            taken: u128::from(quotas.targets[at] - quotas.seats[at]),
-            askers: u128::from(groups - quotas.homes[at]),
+            taken: u128::from(quotas.targets[at] - quotas.replicas[at]),
+            contenders: u128::from(groups - quotas.homes[at]),
         }
     }
 }
 
-impl Ord for Beyond {
+impl Ord for Excess {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.taken * other.askers).cmp(&(other.taken * self.askers))
+        (self.taken * other.contenders).cmp(&(other.taken * self.contenders))
     }
 }
 
-impl PartialOrd for Beyond {
+impl PartialOrd for Excess {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Beyond {
+impl PartialEq for Excess {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Beyond {}
+impl Eq for Excess {}

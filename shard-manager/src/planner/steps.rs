@@ -1,15 +1,14 @@
-//! From a choice to steps: who replaces whom, when the home changes, and in what order.
+//! Turns the target table into ordered steps: which member replaces which, and when the home changes.
 //!
-//! A group's leaving seats are sorted by how little they are worth: dead, damaged, draining, sound.
-//! The members that come replace them in that order, so that what is urgent is not kept waiting by
-//! what is not; a seat that nobody left is filled with the repairs. The home, when it must come
-//! first, takes the very first of these reseats: then every step that waits for it is later, and
-//! no less urgent. The others prefer to replace a node of their own zone.
+//! A group's outgoing members are sorted by urgency: dead, corrupt, draining, healthy. Incoming members replace them in
+//! that order, and empty slots are filled along with the repairs. An incoming home takes the first replacement, so
+//! every step that depends on it comes later and is no more urgent. Other incoming members prefer to replace a node in
+//! their own zone.
 //!
-//! A home that can lead and is replaced by the new home loses its seat in two steps, with the change
-//! of leadership between them: a reseat alone would have to lead the group from a third place first.
+//! If the new home replaces a live old home, the replacement is split in two, with the leadership transfer in between.
+//! A single step would first have to transfer leadership to a third member.
 //!
-//! Invariants: those of the order in the text of the planner. `choice` picks the table to reach.
+//! The parent module lists the ordering invariants.
 
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
@@ -20,15 +19,15 @@ use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
 use super::{NodeState, Priority, Rule, Step, StepKind};
 
-/// All steps, and what stays.
+/// The steps of all groups, and the members that cannot be replaced.
 #[derive(Debug, Default)]
 pub(super) struct Drafts {
     pub steps: Vec<Step>,
-    /// By position of the group: members that should leave, and have nobody to take their seats.
+    /// The members that should leave but have no replacement, by group index.
     pub stays: Vec<BTreeSet<NodeId>>,
 }
 
-/// The steps from the present table to the choices.
+/// Computes the steps from the current table to `choices`.
 pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts {
     let counts = Counts::of(cluster);
     let mut drafts = Drafts::default();
@@ -47,192 +46,201 @@ pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts
         }
         drafts.stays.push(stays);
     }
-    // Stable: the steps of one group keep their order.
+    // The sort is stable, so the steps of one group keep their order.
     all.sort_by_key(|(place, _)| *place);
     drafts.steps = all.into_iter().map(|(_, step)| step).collect();
     drafts
 }
 
-/// What the nodes that are up have now, by position.
+/// The current numbers of homes and replicas, by node index.
 struct Counts {
     homes: Vec<u64>,
-    seats: Vec<u64>,
+    replicas: Vec<u64>,
 }
 
 impl Counts {
     fn of(cluster: &Cluster<'_>) -> Self {
         let mut counts =
-            Self { homes: vec![0; cluster.up.len()], seats: vec![0; cluster.up.len()] };
+            Self { homes: vec![0; cluster.up.len()], replicas: vec![0; cluster.up.len()] };
         for view in &cluster.groups {
             if let Some(at) = cluster.position(view.group.home) {
                 counts.homes[at] += 1;
             }
-            for at in view.seats.keys().filter_map(|node| cluster.position(*node)) {
-                counts.seats[at] += 1;
+            for at in view.replicas.keys().filter_map(|node| cluster.position(*node)) {
+                counts.replicas[at] += 1;
             }
         }
         counts
     }
 }
 
-/// How little a leaving seat is worth; the least comes first.
+/// The condition of an outgoing member. The most urgent to replace sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Grade {
+enum Condition {
     Dead,
-    Damaged,
+    Corrupt,
     Draining,
-    Sound,
+    Healthy,
 }
 
-impl Grade {
+impl Condition {
     fn priority(self) -> Priority {
         match self {
-            Self::Dead | Self::Damaged => Priority::Repair,
+            Self::Dead | Self::Corrupt => Priority::Repair,
             Self::Draining => Priority::Drain,
-            Self::Sound => Priority::Rebalance,
+            Self::Healthy => Priority::Rebalance,
         }
     }
 
     fn is_live(self) -> bool {
-        matches!(self, Self::Draining | Self::Sound)
+        matches!(self, Self::Draining | Self::Healthy)
     }
 }
 
-/// A member that the next table does not have.
+/// A member that is not in the target table.
 #[derive(Clone, Copy, Debug)]
 struct Leaving {
     node: NodeId,
-    grade: Grade,
+    condition: Condition,
 }
 
-/// Who replaces whom.
+/// Matches a group's outgoing members with incoming ones.
 struct Pairing {
-    /// Who leaves, if somebody does, and who comes.
-    reseats: Vec<(Option<Leaving>, NodeId)>,
-    /// Members too many.
+    /// Pairs of an optional outgoing member and an incoming node.
+    replacements: Vec<(Option<Leaving>, NodeId)>,
+    /// Surplus members, which are removed without replacement.
     dropped: Vec<Leaving>,
-    /// Members that nobody can replace.
+    /// Members that stay because no node can replace them.
     stays: BTreeSet<NodeId>,
 }
 
 impl Pairing {
     fn priority((leaving, _): &(Option<Leaving>, NodeId)) -> Priority {
-        leaving.map_or(Priority::Repair, |leaving| leaving.grade.priority())
+        leaving.map_or(Priority::Repair, |leaving| leaving.condition.priority())
     }
 }
 
-/// How a group comes to be led by its home.
+/// The steps that give a group's leadership to its home.
 struct Handover {
     steps: Vec<(StepKind, Rule)>,
     priority: Priority,
-    /// Whether it follows the reseat that gives the home its copy; otherwise it waits for nothing
-    /// of its own priority.
+    /// Whether the steps must follow the replacement that copies the data to the home. Otherwise they come first within
+    /// their priority.
     follows: bool,
 }
 
-/// The steps of one group, as far as they are written.
+/// Builds the steps of one group.
 struct Draft<'a> {
     cluster: &'a Cluster<'a>,
     view: &'a GroupView<'a>,
     choice: &'a Choice,
     counts: &'a Counts,
-    /// With each, whether it stands among those that copy.
+    /// Each step has a flag for whether it sorts with the steps that copy data.
     steps: Vec<(bool, Step)>,
 }
 
 impl Draft<'_> {
-    /// Writes all steps and returns the members that stay.
+    /// Generates all steps and returns the members that cannot be replaced.
     fn write(&mut self) -> BTreeSet<NodeId> {
         let (view, choice) = (self.view, self.choice);
-        let Pairing { reseats, dropped, stays } = self.pair();
-        let handover = self.handover(&reseats);
+        let Pairing { replacements, dropped, stays } = self.pair();
+        let handover = self.handover(&replacements);
         if let Some(handover) = handover.as_ref().filter(|handover| !handover.follows) {
             self.hand_over(handover, false);
         }
         let following = handover.filter(|handover| handover.follows);
-        let damaged = view.seats.iter().filter(|(_, damaged)| **damaged).map(|(node, _)| *node);
-        for node in damaged.filter(|node| choice.members.contains(node)) {
-            self.reseat(Some(node), Some(node), Priority::Repair, Rule::Damaged { node });
+        let corrupt = view.replicas.iter().filter(|(_, corrupt)| **corrupt).map(|(node, _)| *node);
+        for node in corrupt.filter(|node| choice.members.contains(node)) {
+            self.replace(Some(node), Some(node), Priority::Repair, Rule::Corrupt { node });
             self.arrived(node, following.as_ref());
         }
-        for pair in &reseats {
+        for pair in &replacements {
             let (leaving, to) = *pair;
             let (rule, priority) = (self.reason(leaving, to), Pairing::priority(pair));
-            let old_leads =
-                leaving.is_some_and(|seat| seat.grade.is_live() && seat.node == view.group.home);
-            let from = leaving.map(|seat| seat.node);
+            let old_leads = leaving
+                .is_some_and(|member| member.condition.is_live() && member.node == view.group.home);
+            let from = leaving.map(|member| member.node);
             if old_leads && to == choice.home {
-                // In two steps: the new home leads before the old one loses its seat.
-                self.reseat(None, Some(to), priority, rule.clone());
+                // Split the replacement, so that the new home leads before the old one is removed.
+                self.replace(None, Some(to), priority, rule.clone());
                 self.arrived(to, following.as_ref());
-                self.reseat(from, None, priority, rule);
+                self.replace(from, None, priority, rule);
             } else {
-                self.reseat(from, Some(to), priority, rule);
+                self.replace(from, Some(to), priority, rule);
                 self.arrived(to, following.as_ref());
             }
         }
         let wanted = self.cluster.replication;
-        for Leaving { node, grade } in dropped {
-            let rule = Rule::Surplus { members: view.seats.len(), wanted };
-            self.reseat(Some(node), None, grade.priority(), rule);
+        for Leaving { node, condition } in dropped {
+            let rule = Rule::Surplus { members: view.replicas.len(), wanted };
+            self.replace(Some(node), None, condition.priority(), rule);
         }
         stays
     }
 
     fn pair(&self) -> Pairing {
         let (cluster, view, choice) = (self.cluster, self.view, self.choice);
-        let mut coming: Vec<NodeId> =
-            choice.members.iter().copied().filter(|node| !view.seats.contains_key(node)).collect();
+        let mut coming: Vec<NodeId> = choice
+            .members
+            .iter()
+            .copied()
+            .filter(|node| !view.replicas.contains_key(node))
+            .collect();
         coming.sort_by_key(|node| (*node != choice.home, cluster.rank(view, *node)));
         let mut leaving: Vec<Leaving> = view
-            .seats
+            .replicas
             .iter()
             .filter(|(node, _)| !choice.members.contains(*node))
-            .map(|(node, damaged)| Leaving { node: *node, grade: self.grade(*node, *damaged) })
+            .map(|(node, corrupt)| Leaving {
+                node: *node,
+                condition: self.condition(*node, *corrupt),
+            })
             .collect();
-        leaving.sort_by_key(|seat| (seat.grade, seat.node == view.group.home, seat.node));
+        leaving
+            .sort_by_key(|member| (member.condition, member.node == view.group.home, member.node));
 
-        let urgent = leaving.partition_point(|seat| seat.grade.priority() == Priority::Repair);
+        let urgent =
+            leaving.partition_point(|member| member.condition.priority() == Priority::Repair);
         let empty = coming.len().saturating_sub(leaving.len());
-        // The seats that nobody left are filled with the repairs.
+        // Empty slots are filled right after the repairs.
         let later = leaving.split_off(urgent);
         let mut slots: Vec<Option<Leaving>> = leaving.into_iter().map(Some).collect();
         slots.extend(repeat_n(None, empty));
         slots.extend(later.into_iter().map(Some));
 
         let mut rest: Vec<Leaving> = slots.split_off(coming.len()).into_iter().flatten().collect();
-        let mut reseats = Vec::new();
+        let mut replacements = Vec::new();
         for leaving in slots {
             let zone = leaving.and_then(|leaving| cluster.zone_name(leaving.node));
             let same_zone = |node: &NodeId| zone.is_some() && cluster.zone_name(*node) == zone;
-            // The home stands first as long as it is there, and waits for nobody.
+            // An incoming home always takes the first slot.
             let at = match coming.first() {
                 Some(first) if *first == choice.home => 0,
                 _ => coming.iter().position(same_zone).unwrap_or(0),
             };
-            reseats.push((leaving, coming.remove(at)));
+            replacements.push((leaving, coming.remove(at)));
         }
-        // With fewer nodes than the replication asks for, the seats of those that leave may stay.
+        // With fewer nodes than the replication factor, outgoing members may stay.
         let may_stay = cluster.replication - cluster.size;
         let stays = rest.split_off(rest.len().saturating_sub(may_stay));
-        let stays = stays.into_iter().map(|seat| seat.node).collect();
-        Pairing { reseats, dropped: rest, stays }
+        let stays = stays.into_iter().map(|member| member.node).collect();
+        Pairing { replacements, dropped: rest, stays }
     }
 
-    fn grade(&self, node: NodeId, damaged: bool) -> Grade {
+    fn condition(&self, node: NodeId, corrupt: bool) -> Condition {
         match self.cluster.state(node) {
-            NodeState::Dead => Grade::Dead,
-            _ if damaged => Grade::Damaged,
-            NodeState::Draining => Grade::Draining,
-            NodeState::Up => Grade::Sound,
+            NodeState::Dead => Condition::Dead,
+            _ if corrupt => Condition::Corrupt,
+            NodeState::Draining => Condition::Draining,
+            NodeState::Up => Condition::Healthy,
         }
     }
 
-    /// What makes the home lead; nothing when it is the home already and has its data.
-    fn handover(&self, reseats: &[(Option<Leaving>, NodeId)]) -> Option<Handover> {
+    /// The steps that make the home lead, or `None` if the home is unchanged and has the data.
+    fn handover(&self, replacements: &[(Option<Leaving>, NodeId)]) -> Option<Handover> {
         let (group, home) = (self.view.group.id, self.choice.home);
-        let ready = self.view.has_sound(home);
-        let arrives = match reseats.first() {
+        let ready = self.view.has_intact(home);
+        let arrives = match replacements.first() {
             Some(first) if first.1 == home => Pairing::priority(first),
             _ => Priority::Repair,
         };
@@ -251,11 +259,11 @@ impl Draft<'_> {
     fn why_rehomed(&self) -> (Rule, Priority) {
         let old = self.view.group.home;
         let leaves = !self.choice.members.contains(&old);
-        let damaged = self.view.seats.get(&old) == Some(&true);
-        match self.grade(old, damaged) {
-            Grade::Dead => (Rule::Dead { node: old }, Priority::Repair),
-            Grade::Damaged if leaves => (Rule::HomeLeaves { node: old }, Priority::Repair),
-            Grade::Draining => (Rule::Draining { node: old }, Priority::Drain),
+        let corrupt = self.view.replicas.get(&old) == Some(&true);
+        match self.condition(old, corrupt) {
+            Condition::Dead => (Rule::Dead { node: old }, Priority::Repair),
+            Condition::Corrupt if leaves => (Rule::HomeLeaves { node: old }, Priority::Repair),
+            Condition::Draining => (Rule::Draining { node: old }, Priority::Drain),
             _ if leaves => (Rule::HomeLeaves { node: old }, Priority::Rebalance),
             _ => {
                 let quotas = &self.cluster.quotas.homes;
@@ -270,17 +278,17 @@ impl Draft<'_> {
         }
     }
 
-    /// Why one node takes a seat, from another if one leaves.
+    /// The reason for adding `to`, in place of `leaving` if there is one.
     fn reason(&self, leaving: Option<Leaving>, to: NodeId) -> Rule {
-        let Some(Leaving { node, grade }) = leaving else {
-            let members = self.view.seats.len();
+        let Some(Leaving { node, condition }) = leaving else {
+            let members = self.view.replicas.len();
             return Rule::Undersized { members, wanted: self.cluster.size };
         };
-        match grade {
-            Grade::Dead => Rule::Dead { node },
-            Grade::Damaged => Rule::Damaged { node },
-            Grade::Draining => Rule::Draining { node },
-            Grade::Sound => self.why_moved(node, to),
+        match condition {
+            Condition::Dead => Rule::Dead { node },
+            Condition::Corrupt => Rule::Corrupt { node },
+            Condition::Draining => Rule::Draining { node },
+            Condition::Healthy => self.why_moved(node, to),
         }
     }
 
@@ -288,7 +296,7 @@ impl Draft<'_> {
         let cluster = self.cluster;
         let zones: BTreeSet<&str> = self
             .view
-            .seats
+            .replicas
             .keys()
             .filter(|node| cluster.state(**node) == NodeState::Up)
             .filter_map(|node| cluster.zone_name(*node))
@@ -298,11 +306,11 @@ impl Draft<'_> {
         if widens && zones.len() < possible {
             return Rule::Zones { used: zones.len(), possible };
         }
-        self.uneven(&self.counts.seats, &cluster.quotas.targets, from, to)
-            .map_or(Rule::Exchange, |(node, has, quota)| Rule::Seats { node, has, quota })
+        self.uneven(&self.counts.replicas, &cluster.quotas.targets, from, to)
+            .map_or(Rule::Exchange, |(node, has, quota)| Rule::Replicas { node, has, quota })
     }
 
-    /// The one of two nodes whose quota asks for a move between them, with what it has and gets.
+    /// Returns `(node, count, quota)` for `to` if it is below its quota, or else for `from` if it is above.
     fn uneven(
         &self,
         counts: &[u64],
@@ -310,15 +318,15 @@ impl Draft<'_> {
         from: NodeId,
         to: NodeId,
     ) -> Option<(NodeId, u64, u64)> {
-        let told = |node: NodeId| {
+        let describe = |node: NodeId| {
             let at = self.cluster.position(node)?;
             Some((node, counts[at], quotas[at]))
         };
-        let lacks = told(to).filter(|(_, has, quota)| has < quota);
-        lacks.or_else(|| told(from).filter(|(_, has, quota)| has > quota))
+        let lacks = describe(to).filter(|(_, has, quota)| has < quota);
+        lacks.or_else(|| describe(from).filter(|(_, has, quota)| has > quota))
     }
 
-    /// A node has its copy now; if it is the home that was waited for, it takes over.
+    /// Called once `node` has its copy. If it is the awaited home, appends the leadership steps.
     fn arrived(&mut self, node: NodeId, following: Option<&Handover>) {
         if let Some(handover) = following.filter(|_| node == self.choice.home) {
             self.hand_over(handover, true);
@@ -332,8 +340,14 @@ impl Draft<'_> {
         }
     }
 
-    fn reseat(&mut self, from: Option<NodeId>, to: Option<NodeId>, priority: Priority, rule: Rule) {
-        let kind = StepKind::Reseat { group: self.view.group.id, from, to };
+    fn replace(
+        &mut self,
+        from: Option<NodeId>,
+        to: Option<NodeId>,
+        priority: Priority,
+        rule: Rule,
+    ) {
+        let kind = StepKind::Replace { group: self.view.group.id, from, to };
         let bytes = to.map_or(0, |_| self.view.group.bytes);
         self.steps.push((true, Step { kind, bytes, rule, priority }));
     }

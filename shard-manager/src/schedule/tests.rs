@@ -1,9 +1,9 @@
-//! When plans are made, and when they wait.
+//! Tests of when automatic plans are made.
 
 use annulus_proto::v1::node_change::Change as Wanted;
 
 use super::*;
-use crate::backoff::AGAIN_MS;
+use crate::backoff::INITIAL_BACKOFF_MS;
 use crate::state::from_plan;
 use crate::testing::{node_of, plan_of, put};
 
@@ -32,7 +32,7 @@ fn wanted(state: &mut v1::ManagerState, node: u32, change: Wanted) {
     put(state, Change::ChangeNode(change), NOW).unwrap();
 }
 
-/// The moves of the one plan among the proposals.
+/// The moves of the only plan in `proposals`.
 fn moves(proposals: &[v1::ManagerCommand]) -> &[v1::Move] {
     match proposals {
         [] => &[],
@@ -41,7 +41,7 @@ fn moves(proposals: &[v1::ManagerCommand]) -> &[v1::Move] {
     }
 }
 
-/// Puts the proposals into the state.
+/// Applies the proposals to the state.
 fn take(state: &mut v1::ManagerState, proposals: Vec<v1::ManagerCommand>, now_ms: u64) {
     for proposal in proposals {
         put(state, proposal.command.unwrap(), now_ms).unwrap();
@@ -53,7 +53,7 @@ fn none() -> BTreeSet<u64> {
 }
 
 #[test]
-fn a_fresh_cluster_needs_nothing() {
+fn new_cluster_needs_no_plan() {
     for nodes in [1, 3, 5] {
         let proposals = Schedule::default().next(&cluster(nodes), &none(), NOW);
         assert!(proposals.is_empty(), "{nodes} nodes: {proposals:?}");
@@ -61,7 +61,7 @@ fn a_fresh_cluster_needs_nothing() {
 }
 
 #[test]
-fn a_join_starts_by_itself_once_and_not_while_paused() {
+fn join_is_planned_once_and_not_while_paused() {
     let mut state = cluster(3);
     let mut schedule = Schedule::default();
     assert!(schedule.next(&state, &none(), NOW).is_empty());
@@ -72,15 +72,15 @@ fn a_join_starts_by_itself_once_and_not_while_paused() {
     let proposals = schedule.next(&state, &none(), NOW);
     assert!(moves(&proposals).iter().any(|step| step.to.is_some_and(|to| to.node == 4)));
     assert!(schedule.next(&state, &none(), NOW).is_empty());
-    // One that was not stored is made again.
-    schedule.again();
+    // A plan that failed to commit is proposed again.
+    schedule.mark_due();
     assert_eq!(schedule.next(&state, &none(), NOW), proposals);
     take(&mut state, proposals, NOW);
     assert!(schedule.next(&state, &none(), NOW).is_empty());
 }
 
 #[test]
-fn with_manual_rebalancing_only_repair_and_drain_start() {
+fn manual_rebalancing_starts_only_repairs_and_drains() {
     let mut state = cluster(4);
     set(&mut state, v1::SettingsChange { rebalance_manual: Some(true), ..Default::default() });
     join(&mut state, 5);
@@ -101,7 +101,7 @@ fn weights_and_zones_wait_to_be_applied() {
     wanted(&mut state, 1, Wanted::Weight(1_000));
     assert!(schedule.next(&state, &none(), NOW).is_empty());
     assert!(!plan(&state, &none(), NOW, Figures::Wanted).steps.is_empty());
-    // A join that comes meanwhile does not drag them in.
+    // A later join does not apply the pending weight.
     join(&mut state, 5);
     let mut without = cluster(4);
     join(&mut without, 5);
@@ -110,7 +110,7 @@ fn weights_and_zones_wait_to_be_applied() {
 }
 
 #[test]
-fn an_applied_plan_is_not_given_up_for_the_weights_that_it_applies() {
+fn applied_plan_is_not_superseded_by_its_own_weights() {
     let mut state = cluster(4);
     let mut schedule = Schedule::default();
     wanted(&mut state, 1, Wanted::Weight(1_000));
@@ -124,7 +124,7 @@ fn an_applied_plan_is_not_given_up_for_the_weights_that_it_applies() {
 }
 
 #[test]
-fn a_dead_node_is_replaced_and_waiting_moves_make_way() {
+fn repair_of_a_dead_node_supersedes_waiting_moves() {
     let mut state = cluster(5);
     let mut schedule = Schedule::default();
     assert!(schedule.next(&state, &none(), NOW).is_empty());
@@ -136,11 +136,11 @@ fn a_dead_node_is_replaced_and_waiting_moves_make_way() {
     let silent = v1::NodeSilent { node: 2, incarnation: 7 };
     put(&mut state, Change::Silent(silent), NOW).unwrap();
     assert!(schedule.next(&state, &none(), NOW + 299_999).is_empty());
-    // From now on it counts as dead: what waits is given up, and then the repair is planned.
+    // The node now counts as dead. Waiting moves are cancelled, and then the repair is planned.
     let dead = NOW + 300_000;
-    let given_up = schedule.next(&state, &none(), dead);
-    assert_eq!(given_up.len(), planned);
-    take(&mut state, given_up, dead);
+    let superseded = schedule.next(&state, &none(), dead);
+    assert_eq!(superseded.len(), planned);
+    take(&mut state, superseded, dead);
     assert_eq!(state.unfinished().count(), 0);
     let repair = schedule.next(&state, &none(), dead);
     let of_dead = |step: &&v1::Move| step.from.is_some_and(|from| from.node == 2);
@@ -149,19 +149,19 @@ fn a_dead_node_is_replaced_and_waiting_moves_make_way() {
 }
 
 #[test]
-fn a_damaged_replica_is_reseated_in_place() {
+fn corrupt_replica_is_replaced_in_place() {
     let state = cluster(3);
     let bad = state.groups[2].members[1];
-    let damaged = BTreeSet::from([bad.replica]);
+    let corrupt = BTreeSet::from([bad.replica]);
     let mut schedule = Schedule::default();
     assert!(schedule.next(&state, &none(), NOW).is_empty());
-    let proposals = schedule.next(&state, &damaged, NOW);
+    let proposals = schedule.next(&state, &corrupt, NOW);
     let step = moves(&proposals).iter().find(|step| step.from == Some(bad)).unwrap();
     assert_eq!((step.to.unwrap().node, step.priority), (bad.node, 0));
 }
 
 #[test]
-fn what_failed_is_tried_again_and_what_was_cancelled_is_not() {
+fn failed_move_is_retried_but_a_cancelled_one_is_not() {
     for by_operator in [false, true] {
         let mut state = cluster(3);
         join(&mut state, 4);
@@ -169,7 +169,7 @@ fn what_failed_is_tried_again_and_what_was_cancelled_is_not() {
         let proposals = schedule.next(&state, &none(), NOW);
         take(&mut state, proposals, NOW);
         let ids: Vec<u64> = state.unfinished().map(|step| step.id).collect();
-        // The last first, so that each is still there.
+        // Go in reverse order, so that no move is cancelled as a dependent first.
         for id in ids.into_iter().rev() {
             let end = if by_operator {
                 Change::Cancel(v1::CancelMove { id })
@@ -183,42 +183,42 @@ fn what_failed_is_tried_again_and_what_was_cancelled_is_not() {
             };
             put(&mut state, end, NOW + 1).unwrap();
         }
-        assert!(schedule.next(&state, &none(), NOW + AGAIN_MS).is_empty());
-        let again = schedule.next(&state, &none(), NOW + 1 + AGAIN_MS);
-        assert_eq!(again.is_empty(), by_operator);
+        assert!(schedule.next(&state, &none(), NOW + INITIAL_BACKOFF_MS).is_empty());
+        let mark_due = schedule.next(&state, &none(), NOW + 1 + INITIAL_BACKOFF_MS);
+        assert_eq!(mark_due.is_empty(), by_operator);
     }
 }
 
 #[test]
-fn what_fails_again_and_again_waits_longer_and_longer() {
+fn repeated_failures_back_off_exponentially() {
     let mut state = cluster(3);
     join(&mut state, 4);
     let mut schedule = Schedule::default();
     let mut at_ms = NOW;
     let mut expected: Vec<v1::Move> = Vec::new();
-    for delay_ms in [AGAIN_MS, 2 * AGAIN_MS, 4 * AGAIN_MS] {
+    for delay_ms in [INITIAL_BACKOFF_MS, 2 * INITIAL_BACKOFF_MS, 4 * INITIAL_BACKOFF_MS] {
         let proposals = schedule.next(&state, &none(), at_ms);
         let planned = moves(&proposals).to_vec();
-        // The same, until it comes about.
+        // The same moves are planned until they succeed.
         assert!(!planned.is_empty() && (expected.is_empty() || planned == expected));
         take(&mut state, proposals, at_ms);
         let ids: Vec<u64> = state.unfinished().map(|step| step.id).collect();
         for id in ids {
-            // Whatever builds on it goes with it.
+            // A dependent move may already be cancelled.
             let _stale = put(&mut state, cancelled(id), at_ms);
         }
         assert_eq!(state.unfinished().count(), 0);
-        // Neither in time nor for another reason.
+        // Nothing is planned before the delay expires, even if a plan is due.
         assert!(schedule.next(&state, &none(), at_ms + delay_ms - 1).is_empty());
-        schedule.again();
+        schedule.mark_due();
         assert!(schedule.next(&state, &none(), at_ms + delay_ms - 1).is_empty());
-        // Another leader of group 0 waits as long.
+        // A new leader of group 0 waits just as long.
         assert!(Schedule::default().next(&state, &none(), at_ms + delay_ms - 1).is_empty());
         (at_ms, expected) = (at_ms + delay_ms, planned);
     }
 }
 
-/// A planned move ends by itself.
+/// A command that fails a planned move, as the executor would.
 fn cancelled(id: u64) -> Change {
     Change::Advance(v1::AdvanceMove {
         id,
@@ -229,7 +229,7 @@ fn cancelled(id: u64) -> Change {
 }
 
 #[test]
-fn a_group_that_was_left_out_is_planned_for_whatever_another_group_waits_for() {
+fn skipped_group_is_planned_while_another_is_still_blocked() {
     let mut state = cluster(5);
     let groups = [state.groups[0].clone(), state.groups[1].clone()];
     let transfer = |group: &v1::GroupRecord| v1::Move {
@@ -242,23 +242,23 @@ fn a_group_that_was_left_out_is_planned_for_whatever_another_group_waits_for() {
     let plan = groups.iter().map(transfer).collect();
     let plan = v1::AddMoves { table_version, moves: plan, ..Default::default() };
     put(&mut state, Change::AddMoves(plan), NOW).unwrap();
-    let damaged = BTreeSet::from([groups[0].members[2].replica, groups[1].members[2].replica]);
+    let corrupt = BTreeSet::from([groups[0].members[2].replica, groups[1].members[2].replica]);
     let mut schedule = Schedule::default();
-    let later = NOW + PATIENCE_MS;
-    let around = schedule.next(&state, &damaged, later);
+    let later = NOW + MOVE_TIMEOUT_MS;
+    let around = schedule.next(&state, &corrupt, later);
     assert!(moves(&around).iter().all(|step| groups.iter().all(|group| group.id != step.group)));
-    // One of the moves is over; the other one waits for ever.
+    // One move ends; the other waits forever.
     let id = state.moves[0].id;
     put(&mut state, cancelled(id), NOW).unwrap();
-    let proposals = schedule.next(&state, &damaged, later);
+    let proposals = schedule.next(&state, &corrupt, later);
     let steps = moves_of_others(&proposals, groups[1].id);
     assert!(steps.iter().any(|step| step.from == Some(groups[0].members[2])), "{steps:?}");
     take(&mut state, proposals, later);
-    assert!(schedule.next(&state, &damaged, later + PATIENCE_MS).is_empty());
+    assert!(schedule.next(&state, &corrupt, later + MOVE_TIMEOUT_MS).is_empty());
 }
 
 #[test]
-fn a_move_that_waits_for_long_blocks_plans_for_its_own_group_only() {
+fn long_blocked_move_blocks_plans_only_for_its_group() {
     for has_begun in [false, true] {
         let mut state = cluster(5);
         let group = state.groups[0].clone();
@@ -283,19 +283,19 @@ fn a_move_that_waits_for_long_blocks_plans_for_its_own_group_only() {
             put(&mut state, advance(MoveState::Planned, ""), NOW).unwrap();
         }
         let bad = state.groups[2].members[1];
-        let damaged = BTreeSet::from([bad.replica, group.members[1].replica]);
+        let corrupt = BTreeSet::from([bad.replica, group.members[1].replica]);
         let mut schedule = Schedule::default();
-        assert!(schedule.next(&state, &damaged, NOW + PATIENCE_MS - 1).is_empty());
+        assert!(schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS - 1).is_empty());
         if has_begun {
-            // It works; that takes as long as it takes.
-            assert!(schedule.next(&state, &damaged, NOW + PATIENCE_MS).is_empty());
+            // A move that is making progress blocks planning for as long as it runs.
+            assert!(schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS).is_empty());
             put(&mut state, advance(MoveState::Create, "something"), NOW).unwrap();
         }
-        let proposals = schedule.next(&state, &damaged, NOW + PATIENCE_MS);
+        let proposals = schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS);
         let steps = moves_of_others(&proposals, group.id);
         assert!(steps.iter().any(|step| step.from == Some(bad)), "{steps:?}");
-        assert!(schedule.next(&state, &damaged, NOW + PATIENCE_MS).is_empty());
-        // Its own group is planned for when it is over.
+        assert!(schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS).is_empty());
+        // The move's own group is planned once the move ends.
         let end = Change::Cancel(v1::CancelMove { id });
         put(&mut state, end, NOW).unwrap();
         if has_begun {
@@ -307,7 +307,7 @@ fn a_move_that_waits_for_long_blocks_plans_for_its_own_group_only() {
             });
             put(&mut state, undone, NOW).unwrap();
         }
-        let later = schedule.next(&state, &damaged, NOW + PATIENCE_MS);
+        let later = schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS);
         assert!(self::moves(&later).iter().any(|step| step.group == group.id));
     }
 }
@@ -319,9 +319,9 @@ fn moves_of_others(proposals: &[v1::ManagerCommand], group: u64) -> &[v1::Move] 
 }
 
 #[test]
-fn what_a_move_does_when_its_members_are_settled_is_in_nobodys_way() {
+fn moves_in_undo_or_retire_do_not_block_planning() {
     use MoveState::{Create, Lead, Planned, Retire, Swap, Undo};
-    // A newcomer that is taken back, and a member that has left.
+    // One move rolls back its new replica; the other has already removed its member.
     for (comes, way) in [
         (true, [Planned, Create, Undo].as_slice()),
         (false, [Planned, Lead, Swap, Retire].as_slice()),
@@ -337,9 +337,9 @@ fn what_a_move_does_when_its_members_are_settled_is_in_nobodys_way() {
         put(&mut state, Change::AddMoves(plan), NOW).unwrap();
         let id = state.moves[0].id;
         let bad = state.groups[2].members[1];
-        let damaged = BTreeSet::from([bad.replica]);
+        let corrupt = BTreeSet::from([bad.replica]);
         for pair in way.windows(2) {
-            assert!(Schedule::default().next(&state, &damaged, NOW).is_empty(), "{:?}", pair[0]);
+            assert!(Schedule::default().next(&state, &corrupt, NOW).is_empty(), "{:?}", pair[0]);
             let advance = v1::AdvanceMove {
                 id,
                 expected: pair[0].into(),
@@ -348,7 +348,7 @@ fn what_a_move_does_when_its_members_are_settled_is_in_nobodys_way() {
             };
             put(&mut state, Change::Advance(advance), NOW).unwrap();
         }
-        let proposals = Schedule::default().next(&state, &damaged, NOW);
+        let proposals = Schedule::default().next(&state, &corrupt, NOW);
         let steps = moves_of_others(&proposals, group.id);
         assert!(steps.iter().any(|step| step.from == Some(bad)), "{way:?}");
     }

@@ -1,4 +1,4 @@
-//! The state that a birth makes, and states that are refused.
+//! Tests of the initial state and of state validation.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::testing::plan_of;
 
 #[test]
-fn the_first_state_has_the_table_of_the_plan_to_the_last_bit() {
+fn initial_state_has_exactly_the_planned_table() {
     for nodes in [1, 3, 5, 9] {
         let plan = plan_of(nodes);
         let state = from_plan(&plan).unwrap();
@@ -18,14 +18,14 @@ fn the_first_state_has_the_table_of_the_plan_to_the_last_bit() {
 }
 
 #[test]
-fn the_counter_is_ahead_of_every_id_that_was_given() {
+fn counter_covers_every_allocated_id() {
     let state = from_plan(&plan_of(5)).unwrap();
     let mut ids = BTreeSet::new();
     for group in &state.groups {
         ids.extend(ids_of(group));
     }
     ids.extend(state.group(0).unwrap().members.iter().map(|member| member.replica));
-    // 20 groups with three members each, and three founders.
+    // 20 groups with three members each, and three manager replicas.
     assert_eq!(ids.len(), 20 * 4 + 3);
     let highest = ids.iter().copied().map(counter_of).max().unwrap();
     assert_eq!(state.counter, highest);
@@ -44,7 +44,7 @@ fn removed_nodes_are_not_in_the_table() {
 }
 
 #[test]
-fn a_state_that_readers_could_not_rely_on_is_refused() {
+fn invalid_state_is_rejected() {
     let good = from_plan(&plan_of(3)).unwrap();
     type Break = fn(&mut v1::ManagerState);
     let breaks: [(&str, Break); 6] = [

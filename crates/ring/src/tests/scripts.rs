@@ -1,8 +1,8 @@
-//! Golden scripts: `testdata/*.txt` hold commands and what they print.
+//! Golden scripts: `testdata/*.txt` hold commands and their expected output.
 //!
-//! A script is a row of blocks with an empty line between them. A block is comments (`#`), one
-//! command, a line `----`, and the output; a block without a command is prose. With `UPDATE=1` the
-//! scripts are rewritten with what the commands print now, and the diff is reviewed.
+//! A script is a sequence of blocks separated by blank lines. A block has comments (`#`), one command, a `----` line
+//! and the output. A block without a command is only commentary. Run with `UPDATE=1` to rewrite the scripts from the
+//! current output, then review the diff.
 //!
 //! - `quota total=N to=ID:WEIGHT:LOW..HIGH,…`
 //! - `walk nodes=ID:WEIGHT,… token=N`
@@ -14,27 +14,27 @@ use std::fmt::Write;
 use annulus_types::{NodeId, Token};
 
 use crate::{
-    Candidate, Placement, PlacementNode, Ring, RingNode, Settings, place, quota, seat_quota,
+    Candidate, Placement, PlacementNode, Ring, RingNode, Settings, place, quota, replica_quota,
 };
 
 #[test]
-fn quotas() {
+fn quota_script_matches() {
     check("quota.txt", include_str!("../../testdata/quota.txt"));
 }
 
 #[test]
-fn walks() {
+fn walk_script_matches() {
     check("walk.txt", include_str!("../../testdata/walk.txt"));
 }
 
 #[test]
-fn placements() {
+fn placement_script_matches() {
     check("place.txt", include_str!("../../testdata/place.txt"));
 }
 
 #[test]
-fn refusals() {
-    check("refused.txt", include_str!("../../testdata/refused.txt"));
+fn invalid_input_script_matches() {
+    check("invalid.txt", include_str!("../../testdata/invalid.txt"));
 }
 
 #[expect(clippy::disallowed_methods, reason = "UPDATE=1 rewrites a script in the source tree")]
@@ -44,11 +44,11 @@ fn check(name: &str, script: &str) {
         let path = format!("{}/testdata/{name}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, printed).unwrap();
     } else {
-        assert_eq!(printed, script, "{name}: see the head of this module for UPDATE=1");
+        assert_eq!(printed, script, "{name} differs; run with UPDATE=1 to rewrite it");
     }
 }
 
-/// The script with the output of every command replaced by what it prints now.
+/// Returns the script with each command's output regenerated.
 fn run(script: &str) -> String {
     let blocks: Vec<String> = script
         .trim_end()
@@ -69,16 +69,16 @@ fn execute(command: &str) -> String {
         Some("quota") => print_quota(command),
         Some("walk") => print_walk(command),
         Some("place") => print_place(command),
-        _ => panic!("no such command: {command:?}"),
+        _ => panic!("unknown command: {command:?}"),
     }
 }
 
 fn print_quota(command: &str) -> String {
-    let total = number(command, "total").expect("a total");
+    let total = number(command, "total").expect("missing total");
     let candidates: Vec<Candidate> = list(command, "to")
         .map(|text| {
-            let [id, weight, marks] = parts::<3>(text);
-            let (low, high) = marks.split_once("..").expect("LOW..HIGH");
+            let [id, weight, bounds] = parts::<3>(text);
+            let (low, high) = bounds.split_once("..").expect("LOW..HIGH");
             let [id, weight, low, high] =
                 [id, weight, low, high].map(|n| n.parse::<u64>().unwrap());
             Candidate { id, weight, low, high }
@@ -102,7 +102,7 @@ fn print_walk(command: &str) -> String {
         .map(|node| RingNode { id: node.id, weight: node.weight })
         .collect();
     let ring = Ring::new(&nodes);
-    let token = Token(number(command, "token").expect("a token"));
+    let token = Token(number(command, "token").expect("missing token"));
     let walk: Vec<NodeId> = ring.walk(token).collect();
     format!("{} points, walk {}", ring.points().len(), words(&walk))
 }
@@ -124,7 +124,7 @@ fn print_place(command: &str) -> String {
 fn describe(nodes: &[PlacementNode], settings: &Settings, placement: &Placement) -> String {
     let mut out = format!("homes {}\n", words(&placement.homes));
     let mut at_home: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let mut seats: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut replicas: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
     for group in &placement.groups {
         let (members, shards) = (words(&group.members), words(&group.shards));
@@ -132,24 +132,24 @@ fn describe(nodes: &[PlacementNode], settings: &Settings, placement: &Placement)
             .unwrap();
         *at_home.entry(group.home).or_default() += 1;
         for member in &group.members {
-            *seats.entry(*member).or_default() += 1;
+            *replicas.entry(*member).or_default() += 1;
             *copies.entry(*member).or_default() += group.shards.len();
         }
     }
-    let meant = seat_quota(nodes, &at_home, settings.replication);
-    let taken = |node: &PlacementNode| seats.get(&node.id).copied().unwrap_or(0);
-    for (zone, quota) in &meant.zones {
+    let quotas = replica_quota(nodes, &at_home, settings.replication);
+    let taken = |node: &PlacementNode| replicas.get(&node.id).copied().unwrap_or(0);
+    for (zone, quota) in &quotas.zones {
         let taken: u64 = nodes.iter().filter(|node| node.zone == *zone).map(taken).sum();
-        writeln!(out, "zone {zone:?}: seats {taken} of {quota}").unwrap();
+        writeln!(out, "zone {zone:?}: replicas {taken} of {quota}").unwrap();
     }
     for node in nodes {
         let homes = placement.homes.iter().filter(|home| **home == node.id).count();
         let groups = at_home.get(&node.id).copied().unwrap_or(0);
-        let (seats, quota) = (taken(node), meant.nodes[&node.id]);
+        let (replicas, quota) = (taken(node), quotas.nodes[&node.id]);
         let copies = copies.get(&node.id).copied().unwrap_or(0);
         writeln!(
             out,
-            "node {}: homes {homes}, groups {groups}, seats {seats} of {quota}, copies {copies}",
+            "node {}: homes {homes}, groups {groups}, replicas {replicas} of {quota}, copies {copies}",
             node.id
         )
         .unwrap();
@@ -165,7 +165,7 @@ fn value<'a>(command: &'a str, name: &str) -> Option<&'a str> {
 fn number<N: std::str::FromStr>(command: &str, name: &str) -> Option<N> {
     value(command, name).map(|text| match text.parse::<N>() {
         Ok(number) => number,
-        Err(_) => panic!("{name} is no number in {command:?}"),
+        Err(_) => panic!("{name} is not a number in {command:?}"),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Agreement, to the last seat, with values that an independent implementation computed.
+//! Exact comparison with test vectors from an independent implementation.
 
 use annulus_types::token::{hash, routing_key};
 use annulus_types::{NodeId, Token, token_of};
@@ -85,7 +85,7 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 #[test]
-fn hashes_and_slices() {
+fn hashes_and_slices_match_the_vectors() {
     let file: HashFile = serde_json::from_str(include_str!("../../testdata/murmur3.json")).unwrap();
     assert_eq!(file.vectors.len(), 32);
     for vector in file.vectors {
@@ -104,7 +104,7 @@ fn hashes_and_slices() {
 }
 
 #[test]
-fn ring_of_five() {
+fn five_node_ring_matches_the_vectors() {
     let nodes: Vec<RingNode> = (1..=5).map(|id| RingNode { id: NodeId(id), weight: 100 }).collect();
     let ring = Ring::new(&nodes);
     let points: Vec<(u32, u32)> =
@@ -122,7 +122,7 @@ fn ring_of_five() {
 }
 
 #[test]
-fn fresh_clusters() {
+fn initial_placements_match_the_vectors() {
     let placements = placement_file().placements;
     assert_eq!(placements.len(), 14);
     for vector in placements {

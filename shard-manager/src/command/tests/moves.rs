@@ -1,30 +1,30 @@
-//! Moves through their states.
+//! Tests of move state transitions.
 
 use super::*;
 
 #[test]
-fn a_plan_is_taken_over_only_for_the_table_that_it_was_made_from() {
+fn plan_for_an_outdated_table_is_rejected() {
     let mut state = movable();
-    let plan = add(&state, vec![reseat(&state, 0)]);
+    let plan = add(&state, vec![replacement(&state, 0)]);
     put(&mut state, admit(5, 7, false), NOW).unwrap();
     assert!(is_stale(&put(&mut state, plan, NOW)));
-    let plan = add(&state, vec![reseat(&state, 0)]);
+    let plan = add(&state, vec![replacement(&state, 0)]);
     assert_eq!(put(&mut state, plan, NOW).unwrap().id, 9);
     let step = &state.moves[0];
     assert_eq!((step.plan, step.state(), step.planned_ms), (9, MoveState::Planned, NOW));
     assert_eq!(step.id, u64::from(state.counter));
-    // Seats that are not there and nodes that nobody knows.
-    let mut gone = reseat(&state, 0);
+    // Steps with an unknown replica or node are rejected too.
+    let mut gone = replacement(&state, 0);
     gone.from = Some(v1::MemberRoute { node: 1, replica: 3, learner: false });
     let plan = add(&state, vec![gone]);
     assert!(is_stale(&put(&mut state, plan, NOW)));
-    let unknown = v1::Move { to: to(9), ..reseat(&state, 0) };
+    let unknown = v1::Move { to: to(9), ..replacement(&state, 0) };
     let plan = add(&state, vec![unknown]);
     assert!(is_stale(&put(&mut state, plan, NOW)));
 }
 
 #[test]
-fn weights_count_for_automatic_plans_once_they_are_applied() {
+fn automatic_plans_use_weights_only_after_they_are_applied() {
     let mut state = cluster(3);
     put(&mut state, change(1, Wanted::Weight(300)), NOW).unwrap();
     put(&mut state, change(1, Wanted::Zone("x".to_owned())), NOW).unwrap();
@@ -38,15 +38,17 @@ fn weights_count_for_automatic_plans_once_they_are_applied() {
 }
 
 #[test]
-fn a_reseat_takes_its_states_in_order_and_only_from_where_it_is() {
+fn replacement_passes_through_its_states_in_order() {
     use MoveState::{CatchUp, Create, Done, Lead, Planned, Retire, Seed, Swap, Verify};
     let mut state = movable();
-    let plan = add(&state, vec![reseat(&state, 0)]);
+    let plan = add(&state, vec![replacement(&state, 0)]);
     put(&mut state, plan, NOW).unwrap();
     let (id, group) = (state.moves[0].id, state.groups[0].id);
-    let way = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap, Retire, Done];
-    for pair in way.windows(2) {
-        for skipped in way.into_iter().filter(|other| *other != pair[1] && *other != pair[0]) {
+    let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap, Retire, Done];
+    for pair in states_in_order.windows(2) {
+        for skipped in
+            states_in_order.into_iter().filter(|other| *other != pair[1] && *other != pair[0])
+        {
             let result = put(&mut state, advance(id, pair[0], skipped), NOW);
             assert!(is_stale(&result), "{pair:?} {skipped:?}");
         }
@@ -61,9 +63,9 @@ fn a_reseat_takes_its_states_in_order_and_only_from_where_it_is() {
 }
 
 #[test]
-fn what_waits_is_a_figure_and_bytes_never_go_back() {
+fn progress_updates_add_no_history_and_bytes_never_decrease() {
     let mut state = movable();
-    let plan = add(&state, vec![reseat(&state, 0)]);
+    let plan = add(&state, vec![replacement(&state, 0)]);
     put(&mut state, plan, NOW).unwrap();
     let id = state.moves[0].id;
     put(&mut state, advance(id, MoveState::Planned, MoveState::Create), NOW).unwrap();
@@ -84,45 +86,45 @@ fn what_waits_is_a_figure_and_bytes_never_go_back() {
 }
 
 #[test]
-fn a_cancelled_move_is_undone_until_the_membership_changes() {
+fn cancel_rolls_a_move_back_until_the_voters_change() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Undo, Verify};
-    let way = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
-    for steps in 0..way.len() {
+    let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
+    for steps in 0..states_in_order.len() {
         let mut state = movable();
-        let plan = add(&state, vec![reseat(&state, 0)]);
+        let plan = add(&state, vec![replacement(&state, 0)]);
         put(&mut state, plan, NOW).unwrap();
         let id = state.moves[0].id;
-        for pair in way[..=steps].windows(2) {
+        for pair in states_in_order[..=steps].windows(2) {
             put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
         }
         let cancelled = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
         let generation = state.groups[0].generation;
-        match way[steps] {
+        match states_in_order[steps] {
             Planned => {
                 cancelled.unwrap();
                 assert_eq!((state.moves[0].state(), generation), (Cancelled, 0));
             }
-            Swap => assert!(wrong(cancelled).1.contains("completes")),
+            Swap => assert!(invalid(cancelled).1.contains("completes")),
             _ => {
                 cancelled.unwrap();
                 assert_eq!((state.moves[0].state(), generation), (Undo, 2));
                 assert!(state.moves[0].cancel);
                 put(&mut state, advance(id, Undo, Cancelled), NOW).unwrap();
-                let again = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
-                assert!(wrong(again).1.contains("ended"));
+                let mark_due = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
+                assert!(invalid(mark_due).1.contains("ended"));
             }
         }
     }
     let mut state = cluster(3);
     assert!(
-        wrong(put(&mut state, Command::Cancel(v1::CancelMove { id: 5 }), NOW))
+        invalid(put(&mut state, Command::Cancel(v1::CancelMove { id: 5 }), NOW))
             .1
             .contains("no move")
     );
 }
 
 #[test]
-fn a_rehome_changes_home_and_lane_when_it_is_done() {
+fn rehome_changes_home_and_lane_on_completion() {
     let mut state = cluster(3);
     let group = state.groups[0].clone();
     let other = group.members[2].node;
@@ -143,9 +145,9 @@ fn a_rehome_changes_home_and_lane_when_it_is_done() {
 }
 
 #[test]
-fn a_plan_beyond_the_limit_is_cut_off() {
+fn plan_is_truncated_at_the_move_limit() {
     let mut state = movable();
-    let step = reseat(&state, 0);
+    let step = replacement(&state, 0);
     let plan = add(&state, vec![step.clone(); 4_000]);
     put(&mut state, plan, NOW).unwrap();
     let plan = add(&state, vec![step.clone(); 97]);
@@ -157,44 +159,44 @@ fn a_plan_beyond_the_limit_is_cut_off() {
 }
 
 #[test]
-fn only_what_asked_nothing_of_its_group_or_all_of_it_ends_without_the_way_back() {
+fn only_early_states_and_swap_can_be_cancelled_without_rollback() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Verify};
-    let way = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
-    for steps in 0..way.len() {
+    let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
+    for steps in 0..states_in_order.len() {
         let mut state = movable();
-        let plan = add(&state, vec![reseat(&state, 0)]);
+        let plan = add(&state, vec![replacement(&state, 0)]);
         put(&mut state, plan, NOW).unwrap();
         let id = state.moves[0].id;
-        for pair in way[..=steps].windows(2) {
+        for pair in states_in_order[..=steps].windows(2) {
             put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
         }
         let before = state.groups[0].generation;
-        let ended = put(&mut state, advance(id, way[steps], Cancelled), NOW);
-        let may_end = matches!(way[steps], Planned | Create | Seed | Swap);
-        assert_eq!(ended.is_ok(), may_end, "{:?}", way[steps]);
-        // What may still be on its way to change the membership is fenced.
+        let ended = put(&mut state, advance(id, states_in_order[steps], Cancelled), NOW);
+        let may_end = matches!(states_in_order[steps], Planned | Create | Seed | Swap);
+        assert_eq!(ended.is_ok(), may_end, "{:?}", states_in_order[steps]);
+        // A membership change that may still be in flight is fenced off.
         let raised = state.groups[0].generation - before;
-        assert_eq!(raised, u64::from(way[steps] == Swap));
+        assert_eq!(raised, u64::from(states_in_order[steps] == Swap));
     }
 }
 
 #[test]
-fn whoever_cancels_is_told_what_becomes_of_the_move() {
+fn cancel_reports_what_happens_to_the_move() {
     use MoveState::{Cancelled, Create, Done, Lead, Planned, Retire, Swap, Undo};
     let mut state = movable();
-    let plan = add(&state, vec![v1::Move { to: None, ..reseat(&state, 0) }]);
+    let plan = add(&state, vec![v1::Move { to: None, ..replacement(&state, 0) }]);
     put(&mut state, plan, NOW).unwrap();
     let id = state.moves[0].id;
     put(&mut state, advance(id, Planned, Lead), NOW).unwrap();
     put(&mut state, advance(id, Lead, Swap), NOW).unwrap();
     let cancel = Command::Cancel(v1::CancelMove { id });
-    assert!(wrong(put(&mut state, cancel.clone(), NOW)).1.contains("ends by itself"));
+    assert!(invalid(put(&mut state, cancel.clone(), NOW)).1.contains("times out"));
     put(&mut state, advance(id, Swap, Retire), NOW).unwrap();
-    assert!(wrong(put(&mut state, cancel, NOW)).1.contains("has changed the membership"));
+    assert!(invalid(put(&mut state, cancel, NOW)).1.contains("has changed the membership"));
     put(&mut state, advance(id, Retire, Done), NOW).unwrap();
 
-    // One that is undone because it failed is not planned again once an operator gave it up.
-    let plan = add(&state, vec![reseat(&state, 0)]);
+    // If an operator cancels a move that is already rolling back, the move is not planned again.
+    let plan = add(&state, vec![replacement(&state, 0)]);
     put(&mut state, plan, NOW).unwrap();
     let id = state.moves[1].id;
     put(&mut state, advance(id, Planned, Create), NOW).unwrap();
@@ -204,25 +206,25 @@ fn whoever_cancels_is_told_what_becomes_of_the_move() {
     assert!(told.decisions[0].what.contains("being undone already"));
     let step = &state.moves[1];
     assert_eq!((step.state(), step.cancel), (Undo, true));
-    // That it was asked for does not make it younger.
+    // The cancellation does not reset the time in the state.
     assert_eq!(state.entered_ms(step), NOW);
     put(&mut state, advance(id, Undo, Cancelled), NOW).unwrap();
 }
 
 #[test]
-fn what_builds_on_a_member_that_does_not_come_is_cancelled_with_it() {
+fn cancelling_an_addition_cancels_dependent_moves() {
     use MoveState::{Cancelled, Create, Planned, Undo};
     for begun in [false, true] {
         for by_operator in [false, true] {
             let mut state = movable();
             let group = state.groups[0].clone();
-            let comes = v1::Move { from: None, ..reseat(&state, 0) };
-            let leads = v1::Move { kind: MoveKind::Rehome.into(), ..comes.clone() };
-            let goes = v1::Move { to: None, from: Some(group.members[0]), ..comes.clone() };
+            let adds = v1::Move { from: None, ..replacement(&state, 0) };
+            let leads = v1::Move { kind: MoveKind::Rehome.into(), ..adds.clone() };
+            let goes = v1::Move { to: None, from: Some(group.members[0]), ..adds.clone() };
             let of_another = v1::Move { group: state.groups[1].id, to: to(4), ..leads.clone() };
-            // A step before it, and one of another plan.
+            // Add an earlier step and a step of another plan, which must both survive.
             let before = v1::Move { to: Some(group.members[1]), ..leads.clone() };
-            let plan = add(&state, vec![before, comes, leads, goes.clone(), of_another]);
+            let plan = add(&state, vec![before, adds, leads, goes.clone(), of_another]);
             put(&mut state, plan, NOW).unwrap();
             let (plan, table_version) = (10, state.table_version);
             let other =
@@ -238,7 +240,7 @@ fn what_builds_on_a_member_that_does_not_come_is_cancelled_with_it() {
                 put(&mut state, advance(id, Create, Undo), NOW).unwrap();
             }
             if begun {
-                // It may still come.
+                // The member may still be added.
                 assert_eq!(state.moves[3].state(), Planned);
                 put(&mut state, advance(id, Undo, Cancelled), NOW + 1).unwrap();
             } else if !by_operator {

@@ -2,7 +2,7 @@
 
 use annulus_types::ids::allocated_id;
 
-use super::exits::{pass, stopped_in};
+use super::timeouts::{pass, stopped_in};
 use super::*;
 
 /// Asserts that `wait_ms` later the history holds exactly one note about the replica from `setup`, with the released
@@ -81,7 +81,7 @@ fn released_note_about_a_leaderless_group_is_not_repeated() {
 fn released_note_about_an_unfenced_voter_is_not_repeated() {
     let setup = || {
         let (mut world, group, orphan) = with_foreign_orphan();
-        world.unaware.insert(world.state.groups[0].home);
+        world.unfenced.insert(world.state.groups[0].home);
         (world, group, orphan)
     };
     let why = "its group does not have it, its node has no proof of that, and a voter may obey a former manager";
@@ -110,5 +110,5 @@ fn released_note_about_an_orphan_without_proof_is_not_repeated() {
     let what = |node: u32, replica: u64, group: u64| {
         format!("node {node} keeps replica {replica} of group {group}, which is not its member")
     };
-    assert_noted_once(setup, 5 * PATIENCE_MS, what, None);
+    assert_noted_once(setup, 5 * MOVE_TIMEOUT_MS, what, None);
 }

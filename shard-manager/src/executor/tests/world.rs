@@ -1,10 +1,9 @@
-//! A world for the executor: nodes that obey commands as real ones must, groups whose memberships
-//! change, a manager whose leader changes, and a wire on which everything can get lost, late or
-//! repeated. Time passes only when told.
+//! A simulated cluster for executor tests. Nodes execute commands, groups change their memberships, the manager changes
+//! its leader, and the network can lose, delay or duplicate messages. Time advances only on request.
 //!
-//! Forbidden effects are asserted where they would happen: see `obey`.
+//! `handler` asserts that no command has a forbidden effect.
 
-mod obey;
+mod handler;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,21 +13,21 @@ use annulus_types::Error;
 
 use super::super::{Action, Now, next};
 use crate::command::nodes::{Admission, admission};
-use crate::errand::{Act, Answer, Tell};
-use crate::sight::{FORMER_MS, SILENT_MS, Sight};
+use crate::errand::{Act, NodeCommand, Response};
+use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
 use crate::state::{StateExt, from_plan, id_of, is_up};
 use crate::testing::{node_of, plan_of, put};
 
-/// By replica: its node, and whether it votes.
+/// Maps a replica id to its node and whether it votes.
 type Members = BTreeMap<u64, (u32, bool)>;
 
 #[derive(Clone, Debug, Default)]
 pub struct Node {
     pub is_up: bool,
-    pub life: u64,
+    pub incarnation: u64,
     pub replicas: BTreeMap<u64, Replica>,
     tombstones: BTreeSet<u64>,
-    /// By group: the highest term and generation that was obeyed (H6).
+    /// The highest term and generation accepted, by group (H6).
     fences: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -37,72 +36,72 @@ pub struct Replica {
     pub group: u64,
     pub matched: u64,
     pub halted: bool,
-    /// Its log is lost: it cannot tell when it had a seat.
+    /// The log is lost, so the replica cannot tell when it was a member.
     pub is_partial: bool,
-    /// The newest membership in its log that holds it.
+    /// The index of the newest membership in its log that includes it.
     member_at: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Group {
-    /// Of the membership entry.
+    /// The index of the membership entry.
     pub index: u64,
     pub members: Members,
-    /// All settled memberships so far with their indexes, this one too: what members may tell that lag.
+    /// All settled memberships with their indexes, including the current one. A lagging member may report any of them.
     past: Vec<(u64, Members)>,
-    /// What a change under way leads to.
+    /// The target of the membership change in progress.
     pub next: Option<Members>,
-    /// The term of the leader that was asked for it. Another leader commits what was appended, and
-    /// appends nothing: a joint membership stays.
+    /// The term in which the change was requested. A later leader commits the joint entry but does not append the
+    /// uniform one.
     asked_in: u64,
-    /// A replica; 0: nobody leads.
+    /// The leader's replica id, or 0 if there is none.
     pub leader: u64,
     term: u64,
     last: u64,
 }
 
-/// A command, and what could be known when it was sent: it may arrive when all is different.
+/// A command with what the manager knew when sending it. The cluster may have changed by the time it arrives.
 #[derive(Clone, Debug)]
 pub struct Sent {
-    /// The term of the manager.
+    /// The manager's term.
     term: u64,
-    pub tell: Tell,
-    /// Replicas that were reported sound last, by nodes that count as up.
-    sound: BTreeSet<u64>,
-    /// Live members that its group should keep.
+    pub request: NodeCommand,
+    /// The replicas last reported healthy by nodes that are up.
+    healthy: BTreeSet<u64>,
+    /// The number of live members that the group should keep.
     least: usize,
 }
 
 pub struct World {
     pub state: v1::ManagerState,
-    pub sight: Sight,
+    pub observations: ObservedState,
     pub now: Now,
     pub term: u64,
     pub nodes: BTreeMap<u32, Node>,
     pub groups: BTreeMap<u64, Group>,
-    /// Commands on their way.
+    /// Commands in flight.
     pub wire: Vec<Sent>,
-    /// Commands that arrived, and may arrive again.
+    /// Delivered or lost commands, which may arrive again.
     late: Vec<Sent>,
-    /// By node: the life that was heard last, and which of its replicas were sound then.
+    /// Each node's last reported incarnation and healthy replicas.
     heard: BTreeMap<u32, (u64, BTreeSet<u64>)>,
-    /// Changes of membership take long, and their answers do not come back.
+    /// Makes membership changes slow and loses their replies.
     pub is_slow: bool,
-    /// So many comparisons of digests will fail.
+    /// The number of upcoming digest comparisons that fail.
     pub bad_digests: u32,
     verified: BTreeSet<u64>,
-    /// What nodes do not do, whoever asks and however often.
+    /// Command kinds that a node always rejects.
     pub refusals: BTreeSet<(u32, Act)>,
-    /// Nodes to which leadership cannot be handed over.
-    pub stubborn: BTreeSet<u32>,
-    /// Groups in which nobody can win an election.
+    /// Nodes that never accept a leadership transfer.
+    pub refuses_leadership: BTreeSet<u32>,
+    /// Groups that cannot elect a leader.
     pub leaderless: BTreeSet<u64>,
-    /// Nodes that never come back.
-    pub buried: BTreeSet<u32>,
-    /// So many entries a replica takes in a tick, where that is not all.
+    /// Nodes that never restart.
+    pub permanently_dead: BTreeSet<u32>,
+    /// Entries replicated per tick, for replicas that lag.
     pub slow: BTreeMap<u64, u64>,
-    /// Nodes that obey a former manager still.
-    pub unaware: BTreeSet<u32>,
+    /// Nodes that have not fenced off the previous manager yet.
+    pub unfenced: BTreeSet<u32>,
 }
 
 fn refused(reason: &str) -> Error {
@@ -110,13 +109,13 @@ fn refused(reason: &str) -> Error {
 }
 
 impl World {
-    /// Equal nodes, eight shards, and one group per node beside the manager's own. The first membership is
-    /// entry 0 in every other group, the first one among them.
+    /// Creates equal nodes, eight shards, and one data group per node. The initial membership index alternates between
+    /// 0 and 1, starting with 0.
     pub fn new(nodes: u32, replication: u32) -> Self {
         let plan = v1::Plan { shards: 8, lanes: 1, replication, ..plan_of(nodes) };
         let state = from_plan(&plan).unwrap();
         let mut world = Self {
-            sight: Sight::new(1_000),
+            observations: ObservedState::new(1_000),
             now: Now { mono_ms: 1_000, group_ms: 1_000 },
             term: 1,
             nodes: BTreeMap::new(),
@@ -128,15 +127,15 @@ impl World {
             bad_digests: 0,
             verified: BTreeSet::new(),
             refusals: BTreeSet::new(),
-            stubborn: BTreeSet::new(),
+            refuses_leadership: BTreeSet::new(),
             leaderless: BTreeSet::new(),
-            buried: BTreeSet::new(),
+            permanently_dead: BTreeSet::new(),
             slow: BTreeMap::new(),
-            unaware: BTreeSet::new(),
+            unfenced: BTreeSet::new(),
             state,
         };
         for id in 1..=nodes {
-            world.nodes.insert(id, Node { is_up: true, life: 7, ..Node::default() });
+            world.nodes.insert(id, Node { is_up: true, incarnation: 7, ..Node::default() });
         }
         for (record, index) in world.state.all_groups().zip([0, 1].into_iter().cycle()) {
             let mut members = Members::new();
@@ -170,7 +169,7 @@ impl World {
         votes.filter(|(replica, (node, _))| self.is_alive(**replica, *node)).count()
     }
 
-    /// Whether a majority of these lives.
+    /// Whether a majority of the voters is alive.
     fn can_agree(&self, members: &Members) -> bool {
         2 * self.live(members) > voters_of(members).len()
     }
@@ -180,7 +179,7 @@ impl World {
             && group.next.as_ref().is_none_or(|next| self.can_agree(next))
     }
 
-    /// The leader's node, if somebody leads with a majority.
+    /// The leader's node, if the group has a leader with a quorum.
     pub fn leader_node(&self, id: u64) -> Option<u32> {
         let group = &self.groups[&id];
         let (node, _) = group.members.get(&group.leader)?;
@@ -190,7 +189,7 @@ impl World {
         (self.is_alive(group.leader, *node) && self.has_quorum(group)).then_some(*node)
     }
 
-    /// Lets some voter lead that can; another one than now if possible.
+    /// Elects the live voter selected by `pick`, if the group can elect a leader.
     pub fn elect(&mut self, id: u64, pick: usize) {
         let group = &self.groups[&id];
         let able: Vec<u64> = group
@@ -208,7 +207,7 @@ impl World {
         group.leader = leader;
     }
 
-    /// Lets time pass: logs grow and are replicated, leaders are elected where there are none.
+    /// Advances time. Logs grow and replicate, and leaderless groups hold elections.
     pub fn tick(&mut self, ms: u64) {
         self.now.mono_ms += ms;
         self.now.group_ms += ms;
@@ -233,13 +232,13 @@ impl World {
         }
     }
 
-    /// Whether the voters are being changed.
+    /// Whether a change of voters is in progress.
     pub fn is_joint(&self, id: u64) -> bool {
         let group = &self.groups[&id];
         group.next.as_ref().is_some_and(|next| voters_of(next) != voters_of(&group.members))
     }
 
-    /// A leader dies when half of its change is done: one that takes a member's seat away.
+    /// Simulates a leader that dies halfway through removing the member `gone`.
     pub fn leave_joint(&mut self, id: u64, gone: u64) {
         let group = self.groups.get_mut(&id).unwrap();
         let mut members = group.members.clone();
@@ -254,8 +253,8 @@ impl World {
         (group.next, group.asked_in) = (Some(members), group.term);
     }
 
-    /// Ends changes of membership that are under way, where a majority lives, and with it who was
-    /// asked for them, or nobody is needed.
+    /// Commits pending membership changes in groups that have a leader. A joint change completes only in the term in
+    /// which it was requested.
     pub fn settle(&mut self) {
         let ids: Vec<u64> = self.groups.keys().copied().collect();
         for id in ids {
@@ -287,25 +286,25 @@ impl World {
     }
 
     pub fn revive(&mut self, id: u32) {
-        if self.buried.contains(&id) {
+        if self.permanently_dead.contains(&id) {
             return;
         }
         self.nodes.get_mut(&id).unwrap().is_up = true;
     }
 
-    /// The node is gone for good.
-    pub fn bury(&mut self, id: u32) {
+    /// Kills the node permanently.
+    pub fn kill_permanently(&mut self, id: u32) {
         self.kill(id);
-        self.buried.insert(id);
+        self.permanently_dead.insert(id);
     }
 
-    /// The node comes back with an empty disk.
+    /// Restarts the node with an empty disk.
     pub fn wipe(&mut self, id: u32) {
         let node = self.nodes.get_mut(&id).unwrap();
-        *node = Node { is_up: true, life: node.life + 1, ..Node::default() };
+        *node = Node { is_up: true, incarnation: node.incarnation + 1, ..Node::default() };
     }
 
-    /// A replica comes to be out of nowhere.
+    /// Creates a replica outside of any move.
     pub fn plant(&mut self, node: u32, group: u64, replica: u64) {
         let held = Replica { group, ..Replica::default() };
         self.nodes.get_mut(&node).unwrap().replicas.insert(replica, held);
@@ -313,10 +312,10 @@ impl World {
 
     pub fn change_manager(&mut self) {
         self.term += 1;
-        self.sight = Sight::new(self.now.mono_ms);
+        self.observations = ObservedState::new(self.now.mono_ms);
     }
 
-    /// A manager is made anew, and knows of no move.
+    /// Simulates an adoption: the new manager knows no moves.
     pub fn replace_manager(&mut self) {
         self.change_manager();
         self.state.era += 1;
@@ -356,52 +355,52 @@ impl World {
         }
     }
 
-    /// A node reports, and is admitted first if need be: what `Manager::heartbeat` does.
+    /// Sends a node's heartbeat and admits the node first if needed, like `Manager::heartbeat`.
     pub fn heartbeat(&mut self, id: u32) {
         let node = &self.nodes[&id];
         if !node.is_up {
             return;
         }
-        let (life, info) = (node.life, node_of(id));
+        let (incarnation, info) = (node.incarnation, node_of(id));
         let known = self.state.node(id).unwrap();
-        let former_silent = self.sight.silent_ms(known, self.now.mono_ms) >= FORMER_MS;
-        if admission(&self.state, &info, life, former_silent) == Admission::Enter {
+        let former_silent =
+            self.observations.silent_ms(known, self.now.mono_ms) >= INCARNATION_TIMEOUT_MS;
+        if admission(&self.state, &info, incarnation, former_silent) == Admission::Enter {
             let info = Some(info.clone());
-            let admit =
-                v1::AdmitNode { info, incarnation: life, former_silent, ..Default::default() };
+            let admit = v1::AdmitNode { info, incarnation, former_silent, ..Default::default() };
             self.propose(Change::Admit(admit));
         }
-        if admission(&self.state, &info, life, former_silent) == Admission::Known {
+        if admission(&self.state, &info, incarnation, former_silent) == Admission::Known {
             let replicas = &self.nodes[&id].replicas;
             let groups = replicas.iter().map(|(id, held)| self.report(*id, held)).collect();
-            let era = if self.unaware.contains(&id) { 0 } else { self.state.era };
+            let era = if self.unfenced.contains(&id) { 0 } else { self.state.era };
             let request = v1::HeartbeatRequest {
                 info: Some(info),
-                incarnation: life,
+                incarnation,
                 groups,
                 era,
                 manager_incarnation: self.state.incarnation,
                 ..Default::default()
             };
-            self.sight.hear(&request, self.now.mono_ms);
-            let sound = self.nodes[&id].replicas.iter().filter(|(_, held)| !held.halted);
-            let sound = sound.map(|(replica, _)| *replica).collect();
-            self.heard.insert(id, (life, sound));
+            self.observations.record_heartbeat(&request, self.now.mono_ms);
+            let healthy = self.nodes[&id].replicas.iter().filter(|(_, held)| !held.halted);
+            let healthy = healthy.map(|(replica, _)| *replica).collect();
+            self.heard.insert(id, (incarnation, healthy));
         }
     }
 
-    /// The replicas that somebody who listens may count on.
-    fn believed_sound(&self) -> BTreeSet<u64> {
+    /// The replicas that the manager may consider healthy, given the heartbeats so far.
+    fn believed_healthy(&self) -> BTreeSet<u64> {
         let up = self.state.nodes.iter().filter(|node| is_up(node));
         let heard = up.filter_map(|node| {
-            let (life, sound) = self.heard.get(&id_of(node))?;
-            (*life == node.incarnation).then_some(sound)
+            let (incarnation, healthy) = self.heard.get(&id_of(node))?;
+            (*incarnation == node.incarnation).then_some(healthy)
         });
         heard.flatten().copied().filter(|replica| !self.state.is_lost(*replica)).collect()
     }
 
-    /// Live members below which no plan brings a group: its replication, or as many as there are nodes that
-    /// do not drain and are not gone for long.
+    /// The minimum number of live members of a group: the replication factor, capped by the number of nodes that are
+    /// neither draining nor dead.
     fn least(&self, group: u64) -> usize {
         let down_after_ms = self.state.settings().down_after_ms;
         let is_there = |node: &&v1::NodeRecord| {
@@ -419,34 +418,34 @@ impl World {
         }
     }
 
-    /// A refused proposal is one that came too late.
+    /// Applies a proposal. A rejection only means that the proposal was stale.
     pub fn propose(&mut self, command: Change) {
         let _refused = put(&mut self.state, command, self.now.group_ms);
     }
 
-    /// One round of the driver, cut off after so many actions.
+    /// Runs one driver round, stopping after `most` actions.
     pub fn round(&mut self, most: usize) {
         let up: Vec<v1::NodeRecord> =
             self.state.nodes.iter().filter(|n| is_up(n)).cloned().collect();
         for node in up {
-            if self.sight.silent_ms(&node, self.now.mono_ms) >= SILENT_MS {
+            if self.observations.silent_ms(&node, self.now.mono_ms) >= HEARTBEAT_TIMEOUT_MS {
                 let (node, incarnation) = (id_of(&node), node.incarnation);
                 self.propose(Change::Silent(v1::NodeSilent { node, incarnation }));
             }
         }
-        for action in next(&self.state, &self.sight, self.now).into_iter().take(most) {
+        for action in next(&self.state, &self.observations, self.now).into_iter().take(most) {
             match action {
                 Action::Propose(command) => self.propose(command.command.unwrap()),
-                Action::Tell(tell) => {
-                    self.sight.sent(tell.errand(), self.now.mono_ms);
-                    let (sound, least) = (self.believed_sound(), self.least(tell.group));
-                    self.wire.push(Sent { term: self.term, tell, sound, least });
+                Action::NodeCommand(request) => {
+                    self.observations.sent(request.key(), self.now.mono_ms);
+                    let (healthy, least) = (self.believed_healthy(), self.least(request.group));
+                    self.wire.push(Sent { term: self.term, request, healthy, least });
                 }
             }
         }
     }
 
-    /// A command arrives; its answer comes back, or is lost.
+    /// Delivers a command. Its reply is lost unless `is_answered`.
     pub fn deliver(&mut self, pick: usize, is_answered: bool) {
         if self.wire.is_empty() {
             return;
@@ -458,7 +457,7 @@ impl World {
         self.late.push(sent);
     }
 
-    /// A command is lost.
+    /// Drops a command in flight.
     pub fn lose(&mut self, pick: usize) {
         if !self.wire.is_empty() {
             let sent = self.wire.remove(pick % self.wire.len());
@@ -467,7 +466,7 @@ impl World {
         }
     }
 
-    /// A command arrives that arrived before, or was thought to be lost.
+    /// Delivers a duplicate, or a command that was considered lost.
     pub fn repeat(&mut self, pick: usize) {
         if !self.late.is_empty() {
             let sent = self.late[pick % self.late.len()].clone();
@@ -477,7 +476,11 @@ impl World {
 
     fn answer(&mut self, sent: &Sent, result: Result<v1::CommandReply, Error>) {
         if sent.term == self.term {
-            self.sight.answered(sent.tell.errand(), Answer::from(&result), self.now.mono_ms);
+            self.observations.record_response(
+                sent.request.key(),
+                Response::from(&result),
+                self.now.mono_ms,
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The flows: against every assignment there is, and what their parts promise.
+//! Tests of the min-cost flow solver, including a comparison with brute force.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ fn bytes(bytes: u64) -> Cost {
     Cost { bytes: bytes.into(), ..Cost::default() }
 }
 
-/// The least sum over all ways to give every row a column of its own.
+/// The minimum cost of assigning each row a distinct column, by brute force.
 fn least(rows: &[Vec<u64>], taken: &mut Vec<usize>) -> u64 {
     let Some((row, rest)) = rows.split_first() else { return 0 };
     let mut best = u64::MAX;
@@ -23,7 +23,7 @@ fn least(rows: &[Vec<u64>], taken: &mut Vec<usize>) -> u64 {
     best
 }
 
-/// A network of rows and columns, its row nodes and its edges by row and column.
+/// Builds an assignment network. Returns it with the row vertices and the edges by row and column.
 fn assignment(rows: &[Vec<u64>], columns: usize) -> (Network, Vec<usize>, Vec<Vec<usize>>) {
     let mut network = Network::new();
     let leaves: Vec<usize> = (0..columns)
@@ -47,17 +47,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn an_assignment_costs_the_least(rows in vec(vec(0u64..20, 5), 0..=5)) {
+    fn assignment_has_minimum_cost(rows in vec(vec(0u64..20, 5), 0..=5)) {
         let (mut network, nodes, edges) = assignment(&rows, 5);
         for node in nodes {
             prop_assert!(network.push(node));
         }
         let mut whole = 0;
         for (row, edges) in rows.iter().zip(edges) {
-            let taken = edges.iter().map(|edge| network.carried(*edge));
+            let taken = edges.iter().map(|edge| network.flow(*edge));
             prop_assert_eq!(taken.sum::<u64>(), 1);
             for (cost, edge) in row.iter().zip(edges) {
-                whole += network.carried(edge) * cost;
+                whole += network.flow(edge) * cost;
             }
         }
         prop_assert_eq!(whole, least(&rows, &mut Vec::new()));
@@ -65,30 +65,30 @@ proptest! {
 }
 
 #[test]
-fn a_push_without_a_way_changes_nothing() {
+fn push_without_a_path_changes_nothing() {
     let (mut network, nodes, edges) = assignment(&[vec![3], vec![1]], 1);
     assert!(network.push(nodes[0]));
     assert!(!network.push(nodes[1]));
-    assert_eq!([network.carried(edges[0][0]), network.carried(edges[1][0])], [1, 0]);
+    assert_eq!([network.flow(edges[0][0]), network.flow(edges[1][0])], [1, 0]);
     assert_eq!(network.cost(edges[0][0]), bytes(3));
 }
 
 #[test]
-fn a_later_unit_leads_an_earlier_one_another_way() {
+fn later_unit_reroutes_an_earlier_one() {
     let (mut network, nodes, edges) = assignment(&[vec![1, 2], vec![1, 9]], 2);
     assert!(network.push(nodes[0]));
-    assert_eq!(network.carried(edges[0][0]), 1);
+    assert_eq!(network.flow(edges[0][0]), 1);
     assert!(network.push(nodes[1]));
-    let carried = [edges[0][0], edges[0][1], edges[1][0], edges[1][1]];
-    assert_eq!(carried.map(|edge| network.carried(edge)), [0, 1, 1, 0]);
+    let flow = [edges[0][0], edges[0][1], edges[1][0], edges[1][1]];
+    assert_eq!(flow.map(|edge| network.flow(edge)), [0, 1, 1, 0]);
 }
 
 #[test]
-fn prices_count_what_has_to_give_way() {
+fn prices_include_rerouting() {
     let (mut network, nodes, _) = assignment(&[vec![1, 5], vec![4, 7]], 2);
     assert!(network.push(nodes[0]) && network.push(nodes[1]));
-    // Rows 0 and 1 sit in columns 0 and 1. From column 1 the way to row 0 leads back over row 1,
-    // which gives its seat of 7 up for one of 4 in column 0, where row 0 gives up its seat of 1.
+    // Rows 0 and 1 are in columns 0 and 1. The path from column 1 to row 0 undoes row 1's edge (cost 7), takes its edge
+    // to column 0 (cost 4), and undoes row 0's edge (cost 1).
     let column = nodes[0] - 1;
     let prices = network.prices(column);
     let way = prices[nodes[0]].map(|cost| cost.bytes);
@@ -96,7 +96,7 @@ fn prices_count_what_has_to_give_way() {
 }
 
 #[test]
-fn costs_are_compared_from_the_first_field() {
+fn costs_compare_lexicographically() {
     let over = Cost { over: 1, ..Cost::default() };
     let moves = Cost { moves: 1, ..Cost::default() };
     let walk = Cost { walk: 1_000, ..Cost::default() };

@@ -1,27 +1,27 @@
-//! Tests of the planner: golden scripts, laws, the least bytes, the edges of its input, its flows.
+//! Planner tests: golden scripts, properties, optimality, edge cases and the flow solver.
 
 mod edges;
 mod flows;
-mod laws;
-mod least;
+mod optimality;
+mod properties;
 mod scripts;
 
 use annulus_ring::{PlacementNode, Settings, place};
 use annulus_types::{GroupId, NodeId};
 
-use super::{NodeState, PlanGroup, PlanNode, Seat};
+use super::{Member, NodeState, PlanGroup, PlanNode};
 
 /// A node that is up.
 fn node(id: u32, weight: u32, zone: &str) -> PlanNode {
     PlanNode { id: NodeId(id), weight, zone: zone.to_owned(), state: NodeState::Up }
 }
 
-/// Nodes `1..=many` of weight 100, in no zone.
+/// Nodes `1..=many` of weight 100, without zones.
 fn equal_nodes(many: u32) -> Vec<PlanNode> {
     (1..=many).map(|id| node(id, 100, "")).collect()
 }
 
-/// The groups of a fresh cluster, numbered from 1; `bytes` of the number of shards and the id.
+/// The groups of a new cluster, numbered from 1. `bytes` maps a group's shard count and id to its size.
 fn fresh(
     nodes: &[PlanNode],
     settings: &Settings,
@@ -45,12 +45,12 @@ fn fresh(
         .collect()
 }
 
-/// A seat that is not damaged.
-fn seat(node: NodeId) -> Seat {
-    Seat { node, damaged: false }
+/// An intact member.
+fn seat(node: NodeId) -> Member {
+    Member { node, corrupt: false }
 }
 
-/// A group with bytes, at home on its first member in lane 0.
+/// A group in lane 0 whose home is its first member.
 fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
     PlanGroup {
         id: GroupId(id),
@@ -62,7 +62,7 @@ fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
     }
 }
 
-/// The nodes of a group's members, ascending.
+/// The sorted node ids of a group's members.
 fn members(group: &PlanGroup) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = group.members.iter().map(|seat| seat.node).collect();
     nodes.sort_unstable();

@@ -1,18 +1,16 @@
-//! Golden scripts: `testdata/planner/*.txt` hold stories of clusters and the plans that they get.
+//! Golden scripts: `testdata/planner/*.txt` hold cluster scenarios and their expected plans.
 //!
-//! A script is a row of blocks with an empty line between them. A block is comments (`#`), one
-//! command, a line `----`, and the output; a block without a command is prose. With
-//! `ANNULUS_GOLDEN=update` the scripts are rewritten with what the commands print now, and the diff
-//! is reviewed. After every command all steps of its plan are done, and the next finds the table
-//! that they lead to.
+//! A script is a sequence of blocks separated by blank lines. A block has comments (`#`), one command, a `----` line
+//! and the output. A block without a command is only commentary. Each command's plan is fully applied before the next
+//! command. Run with `ANNULUS_GOLDEN=update` to rewrite the scripts from the current output, then review the diff.
 //!
-//! - `cluster nodes=ID:WEIGHT[:ZONE],… [shards=N] [lanes=N] [replication=N]`: a fresh one
+//! - `cluster nodes=ID:WEIGHT[:ZONE],… [shards=N] [lanes=N] [replication=N]` creates a cluster
 //! - `join ID:WEIGHT[:ZONE]`, `remove ID`
-//! - `drain ID`, `undrain ID`, `dead ID,…`, `back ID` (with its data), `reborn ID` (without)
+//! - `drain ID`, `undrain ID`, `dead ID,…`, `back ID` (returns with its data), `reborn ID` (returns empty)
 //! - `weight ID W`, `zone ID Z`, `replication N`
 //! - `damage GROUP NODE,… [drain=ID]`
 //!
-//! A group has 1,000 bytes for every shard, and as many more as its number.
+//! A group's size is 1,000 bytes per shard, plus its id.
 
 use std::fmt::Write;
 
@@ -38,7 +36,7 @@ macro_rules! scripts {
     };
 }
 
-scripts! { damaged dead drain grow handover join replication weight zone }
+scripts! { corrupt dead drain grow handover join replication weight zone }
 
 #[expect(clippy::disallowed_methods, reason = "a golden script is rewritten in the source tree")]
 fn check(name: &str, script: &str) {
@@ -47,11 +45,11 @@ fn check(name: &str, script: &str) {
         let path = format!("{}/testdata/planner/{name}", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(path, printed).unwrap();
     } else if printed != script {
-        panic!("{name}: `-` in the file, `+` printed now\n{}", diff(script, &printed));
+        panic!("{name} differs (`-` expected, `+` actual)\n{}", diff(script, &printed));
     }
 }
 
-/// The script with the output of every command replaced by what it prints now.
+/// Returns the script with each command's output regenerated.
 fn run(script: &str) -> String {
     let mut stage =
         Stage { nodes: Vec::new(), groups: Vec::new(), rules: Rules { replication: 3, lanes: 4 } };
@@ -69,10 +67,10 @@ fn run(script: &str) -> String {
     blocks.join("\n\n") + "\n"
 }
 
-/// The lines that differ, and the commands that they belong to.
+/// A line diff that names the command of each difference.
 fn diff(file: &str, now: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (file.lines().collect(), now.lines().collect());
-    // How many lines the rests from here on have in common, in order.
+    // The length of the longest common subsequence of each pair of suffixes.
     let mut common = vec![vec![0usize; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {
@@ -107,7 +105,7 @@ fn diff(file: &str, now: &str) -> String {
     out
 }
 
-/// The cluster of a script.
+/// The cluster that a script operates on.
 struct Stage {
     nodes: Vec<PlanNode>,
     groups: Vec<PlanGroup>,
@@ -135,8 +133,8 @@ impl Stage {
                 let node = self.node(id);
                 node.state = NodeState::Up;
                 let reborn = node.id;
-                let seats = self.groups.iter_mut().flat_map(|group| &mut group.members);
-                seats.filter(|seat| seat.node == reborn).for_each(|seat| seat.damaged = true);
+                let replicas = self.groups.iter_mut().flat_map(|group| &mut group.members);
+                replicas.filter(|seat| seat.node == reborn).for_each(|seat| seat.corrupt = true);
             }
             ["weight", id, weight] => self.node(id).weight = number(weight),
             ["zone", id, zone] => self.node(id).zone = (*zone).to_owned(),
@@ -146,20 +144,20 @@ impl Stage {
                 let group = self.groups.iter_mut().find(|group| group.id == id).unwrap();
                 for node in ids.split(',').map(|id| NodeId(number(id))) {
                     let seat = group.members.iter_mut().find(|seat| seat.node == node);
-                    seat.expect("a seat of that node").damaged = true;
+                    seat.expect("the node is not a member").corrupt = true;
                 }
                 if let Some(id) = value(command, "drain") {
                     self.node(id).state = NodeState::Draining;
                 }
             }
-            _ => panic!("no such command: {command:?}"),
+            _ => panic!("unknown command: {command:?}"),
         }
         self.settle()
     }
 
     fn node(&mut self, id: &str) -> &mut PlanNode {
         let id = NodeId(number(id));
-        self.nodes.iter_mut().find(|node| node.id == id).expect("a node of that id")
+        self.nodes.iter_mut().find(|node| node.id == id).expect("unknown node id")
     }
 
     fn create(&mut self, command: &str) -> String {
@@ -183,13 +181,13 @@ impl Stage {
         out
     }
 
-    /// Plans, prints, and does all steps.
+    /// Computes a plan, applies it, and returns its description.
     fn settle(&mut self) -> String {
         let plan = plan(&self.nodes, &self.groups, &self.rules);
         let printed = self.describe(&plan);
         self.groups = plan.apply(&self.groups);
-        let again = crate::planner::plan(&self.nodes, &self.groups, &self.rules);
-        assert!(again.is_empty(), "a second plan is not empty: {:?}", again.steps);
+        let mark_due = crate::planner::plan(&self.nodes, &self.groups, &self.rules);
+        assert!(mark_due.is_empty(), "a second plan is not empty: {:?}", mark_due.steps);
         printed
     }
 
@@ -207,14 +205,14 @@ impl Stage {
             let of = |quota: Option<u64>| quota.map(|n| format!(" of {n}")).unwrap_or_default();
             writeln!(
                 out,
-                "node {}: groups {} -> {}{}, seats {} -> {}{}, copies {} -> {}",
+                "node {}: groups {} -> {}{}, replicas {} -> {}{}, copies {} -> {}",
                 line.node,
                 before.groups,
                 after.groups,
                 of(line.share.map(|share| share.groups)),
-                before.seats,
-                after.seats,
-                of(line.share.map(|share| share.seats)),
+                before.replicas,
+                after.replicas,
+                of(line.share.map(|share| share.replicas)),
                 before.copies,
                 after.copies,
             )
@@ -232,7 +230,7 @@ fn value<'a>(command: &'a str, name: &str) -> Option<&'a str> {
 fn number<N: std::str::FromStr>(text: &str) -> N {
     match text.parse::<N>() {
         Ok(number) => number,
-        Err(_) => panic!("no number: {text:?}"),
+        Err(_) => panic!("not a number: {text:?}"),
     }
 }
 
@@ -240,14 +238,15 @@ fn nodes(list: &str) -> Vec<PlanNode> {
     list.split(',')
         .map(|text| {
             let mut parts = text.split(':');
-            let (id, weight) = (parts.next().expect("an id"), parts.next().expect("a weight"));
+            let (id, weight) =
+                (parts.next().expect("missing id"), parts.next().expect("missing weight"));
             super::node(number(id), number(weight), parts.next().unwrap_or_default())
         })
         .collect()
 }
 
 #[test]
-fn a_difference_names_its_command() {
+fn diff_names_the_command() {
     let file = "join 4\n----\nsame\nold\nend\n";
     let now = "join 4\n----\nsame\nnew\nend\n";
     assert_eq!(diff(file, now), "  join 4\n- old\n+ new\n");

@@ -1,10 +1,10 @@
-//! Carries tables and commands to nodes.
+//! Sends routing tables and commands to nodes.
 //!
-//! Each call is a task of its own with a deadline, so that a node that does not answer holds nobody
-//! up; there is one push at a time for a node and a bounded number of commands. A command's outcome
-//! goes to the desk of the term in which it was sent; a later term does not learn it.
+//! Each call runs in its own task with a deadline, so an unresponsive node blocks nothing else. At most one table push
+//! per node and a bounded number of commands are in flight. A command's result is recorded only in the term that sent
+//! it.
 //!
-//! Failure: a lost call is an error like a refusal. Every call may be repeated, so it is.
+//! A lost call is treated like a rejection. All calls are idempotent and are retried.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,52 +20,52 @@ use annulus_types::{Error, ErrorKind, NodeId};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
-use crate::errand::{Answer, Tell};
+use crate::errand::{NodeCommand, Response};
 use crate::manager::Manager;
 use crate::state::{StateExt as _, id_of, is_up};
 
-/// A node that is not connected within this, or a longer `timing.election-min`, is tried again later.
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// A node that does not answer a push for this long is tried again later.
-const PUSH_LIMIT: Duration = Duration::from_secs(5);
-/// Between two pushes of one table to a node that is up, and to one that is not, milliseconds.
+/// The connect timeout, unless `timing.election-min` is longer.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of a table push.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after a failed push: for a node that is up, and for one that is down.
 const PUSH_RETRY_MS: (u64, u64) = (500, 5_000);
-/// Commands under way at a time.
-const COMMANDS_MOST: usize = 64;
+/// Maximum number of commands in flight.
+const MAX_COMMANDS_IN_FLIGHT: usize = 64;
 
-/// Names a life of a node's folder.
-type Life = (u32, u64);
+/// A node id and its incarnation.
+type NodeIncarnation = (u32, u64);
 
 #[derive(Default)]
-struct Pushed {
-    /// The table that it said it holds.
+struct PushState {
+    /// The table version that the node last reported.
     held: u64,
-    /// When it took the last one.
+    /// When the node last accepted a push.
     taken_ms: u64,
     is_busy: bool,
-    /// When the last push ended without success, and in which term.
+    /// The time and term of the last failed push.
     failed: Option<(u64, u64)>,
 }
 
-/// In whose name a command is sent (H6).
+/// The manager that sends a command, for fencing (H6).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Speaker {
+pub(crate) struct Issuer {
     pub reign: Reign,
-    /// Of the leader of group 0.
+    /// The term of the leader of group 0.
     pub term: u64,
 }
 
-/// See the module.
+/// Cached connections and the state of the table pushes to each node.
 #[derive(Default)]
-pub(crate) struct Courier {
+pub(crate) struct Dispatcher {
     channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
-    pushed: Mutex<BTreeMap<Life, Pushed>>,
+    pushed: Mutex<BTreeMap<NodeIncarnation, PushState>>,
 }
 
 impl Manager {
-    /// A new term trusts nothing that an earlier one was told.
+    /// Resets the push state, because a new term must not trust the versions reported to an earlier one.
     pub(crate) fn forget_pushes(&self) {
-        let mut pushed = self.courier.pushed.lock();
+        let mut pushed = self.dispatcher.pushed.lock();
         pushed.retain(|_, pushed| pushed.is_busy);
         for pushed in pushed.values_mut() {
             pushed.held = 0;
@@ -75,22 +75,22 @@ impl Manager {
     async fn client(&self, node: u32) -> Result<PeerClient<Channel>, Error> {
         let id = NodeId(node);
         let Some(info) = self.host.book().find(id) else {
-            return Err(Error::not_ready(format!("no address of node {node} is known")));
+            return Err(Error::not_ready(format!("the address of node {node} is unknown")));
         };
         let addr = info.peer_addr;
-        let known = self.courier.channels.lock().get(&id).cloned();
+        let known = self.dispatcher.channels.lock().get(&id).cloned();
         let channel = match known {
             Some((at, channel)) if at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.env, &addr);
-                let limit = CONNECT_LIMIT.max(self.host.options().own.timing.election_min);
+                let limit = CONNECT_TIMEOUT.max(self.host.options().own.timing.election_min);
                 let channel = match tokio::time::timeout(limit, connecting).await {
                     Ok(Ok(channel)) => channel,
                     Ok(Err(_)) | Err(_) => {
                         return Err(Error::not_ready(format!("no node answers at {addr}")));
                     }
                 };
-                self.courier.channels.lock().insert(id, (addr, channel.clone()));
+                self.dispatcher.channels.lock().insert(id, (addr, channel.clone()));
                 channel
             }
         };
@@ -99,73 +99,79 @@ impl Manager {
             .max_decoding_message_size(DECODE_BYTES))
     }
 
-    /// The next call connects anew.
-    fn hang_up(&self, node: u32) {
-        self.courier.channels.lock().remove(&NodeId(node));
+    /// Drops the cached connection, so that the next call reconnects.
+    fn disconnect(&self, node: u32) {
+        self.dispatcher.channels.lock().remove(&NodeId(node));
     }
 
-    /// Sends a command, unless too many are under way.
-    pub(crate) fn send(self: &Arc<Self>, tell: Tell, by: Speaker) {
-        let errand = tell.errand();
+    /// Sends a command, unless too many are in flight.
+    pub(crate) fn send(self: &Arc<Self>, request: NodeCommand, by: Issuer) {
+        let key = request.key();
         {
-            let Ok((mut desk, now)) = self.desk(by.term) else { return };
-            if desk.sight.busy() >= COMMANDS_MOST {
+            let Ok((mut leader_state, now)) = self.leader_state(by.term) else { return };
+            if leader_state.observations.busy() >= MAX_COMMANDS_IN_FLIGHT {
                 return;
             }
-            desk.sight.sent(errand, now.mono_ms);
+            leader_state.observations.sent(key, now.mono_ms);
         }
         let manager = Arc::clone(self);
         self.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
-            let called = tokio::time::timeout(errand.act.limit(), manager.call(&tell, by)).await;
+            let called = tokio::time::timeout(key.kind.limit(), manager.call(&request, by)).await;
             let result = called.unwrap_or_else(|_| {
                 let stage = "waiting for the node".to_owned();
                 Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
             });
             if let Err(error) = &result {
-                manager.hang_up(tell.node);
-                let (node, group) = (tell.node, tell.group);
-                tracing::info!(node, group, act = ?errand.act, %error, "a node refused a command");
+                manager.disconnect(request.node);
+                let (node, group) = (request.node, request.group);
+                tracing::info!(node, group, act = ?key.kind, %error, "a command to a node failed");
             }
-            if let Ok((mut desk, now)) = manager.desk(by.term) {
-                desk.sight.answered(errand, Answer::from(&result), now.mono_ms);
+            if let Ok((mut leader_state, now)) = manager.leader_state(by.term) {
+                leader_state.observations.record_response(
+                    key,
+                    Response::from(&result),
+                    now.mono_ms,
+                );
             }
         });
     }
 
-    async fn call(&self, tell: &Tell, by: Speaker) -> Result<v1::CommandReply, Error> {
+    async fn call(&self, target: &NodeCommand, by: Issuer) -> Result<v1::CommandReply, Error> {
         let request = v1::CommandRequest {
             era: by.reign.era,
             term: by.term,
-            generation: tell.generation,
-            node: tell.node,
-            incarnation: tell.incarnation,
-            group: tell.group,
+            generation: target.generation,
+            node: target.node,
+            incarnation: target.incarnation,
+            group: target.group,
             manager_incarnation: by.reign.incarnation,
             knows_under_way: true,
-            command: Some(tell.command),
+            command: Some(target.command),
         };
-        let mut client = self.client(tell.node).await?;
-        let answered = client.command(request).await;
-        answered.map(tonic::Response::into_inner).map_err(|status| error_of(&status))
+        let mut client = self.client(target.node).await?;
+        let result = client.command(request).await;
+        result.map(tonic::Response::into_inner).map_err(|status| error_of(&status))
     }
 
-    /// Pushes the table to the nodes that hold an older one. `told`: versions from heartbeats, and
-    /// when they came.
+    /// Pushes the table to every node that has an older one. `reported` holds each node's table version from its last
+    /// heartbeat, and the time of that heartbeat.
     pub(crate) fn push_table(
         self: &Arc<Self>,
         state: &Arc<v1::ManagerState>,
         term: u64,
-        told: &BTreeMap<u32, (u64, u64)>,
+        reported: &BTreeMap<u32, (u64, u64)>,
         now_ms: u64,
     ) {
         let listed = |node: &&v1::NodeRecord| node.state() != v1::NodeState::Removed;
-        let lives: Vec<Life> = state.nodes.iter().map(life_of).collect();
-        let mut pushed = self.courier.pushed.lock();
-        pushed.retain(|life, pushed| pushed.is_busy || lives.contains(life));
+        let incarnations: Vec<NodeIncarnation> = state.nodes.iter().map(incarnation_of).collect();
+        let mut pushed = self.dispatcher.pushed.lock();
+        pushed.retain(|target, pushed| pushed.is_busy || incarnations.contains(target));
         for node in state.nodes.iter().filter(listed) {
-            let (id, incarnation) = life_of(node);
+            let (id, incarnation) = incarnation_of(node);
             let known = pushed.entry((id, incarnation)).or_default();
-            if let Some((version, _)) = told.get(&id).filter(|(_, at_ms)| *at_ms > known.taken_ms) {
+            if let Some((version, _)) =
+                reported.get(&id).filter(|(_, at_ms)| *at_ms > known.taken_ms)
+            {
                 known.held = *version;
             }
             let retry_ms = if is_up(node) { PUSH_RETRY_MS.0 } else { PUSH_RETRY_MS.1 };
@@ -187,7 +193,7 @@ impl Manager {
 
     async fn push(&self, request: v1::PushRequest) -> Result<u64, Error> {
         let mut client = self.client(request.node).await?;
-        match tokio::time::timeout(PUSH_LIMIT, client.push(request)).await {
+        match tokio::time::timeout(PUSH_TIMEOUT, client.push(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner().table_version),
             Ok(Err(status)) => Err(error_of(&status)),
             Err(_) => {
@@ -197,14 +203,14 @@ impl Manager {
         }
     }
 
-    fn pushed(&self, life: Life, term: u64, result: Result<u64, Error>) {
+    fn pushed(&self, target: NodeIncarnation, term: u64, result: Result<u64, Error>) {
         if let Err(error) = &result {
-            self.hang_up(life.0);
-            tracing::info!(node = life.0, %error, "a node did not take the table");
+            self.disconnect(target.0);
+            tracing::info!(node = target.0, %error, "a table push failed");
         }
         let now_ms = self.env.clock.monotonic_us() / 1_000;
-        let mut pushed = self.courier.pushed.lock();
-        let known = pushed.entry(life).or_default();
+        let mut pushed = self.dispatcher.pushed.lock();
+        let known = pushed.entry(target).or_default();
         known.is_busy = false;
         match result {
             Ok(version) => {
@@ -216,13 +222,13 @@ impl Manager {
     }
 }
 
-fn life_of(node: &v1::NodeRecord) -> Life {
+fn incarnation_of(node: &v1::NodeRecord) -> NodeIncarnation {
     (id_of(node), node.incarnation)
 }
 
-/// What a node is told: its table, and which life of every node it shall hear (N1).
+/// Builds the push for a node: its table and the admitted incarnation of every node (N1).
 fn push_of(state: &v1::ManagerState, node: &v1::NodeRecord, term: u64) -> v1::PushRequest {
-    let (id, incarnation) = life_of(node);
+    let (id, incarnation) = incarnation_of(node);
     v1::PushRequest {
         era: state.era,
         term,
@@ -242,18 +248,18 @@ mod tests {
     use crate::state::from_plan;
     use crate::testing::{node_of, plan_of, put};
 
-    fn admitted(push: &v1::PushRequest) -> Vec<Life> {
-        push.admitted.iter().map(|life| (life.node, life.incarnation)).collect()
+    fn admitted(push: &v1::PushRequest) -> Vec<NodeIncarnation> {
+        push.admitted.iter().map(|target| (target.node, target.incarnation)).collect()
     }
 
     #[test]
-    fn a_push_holds_the_admitted_lives_of_its_table() {
+    fn push_carries_the_admitted_incarnations() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         let before = push_of(&state, &state.nodes[0], 6);
         assert_eq!((before.era, before.term, before.node, before.incarnation), (1, 6, 1, 7));
         assert_eq!(admitted(&before), [(1, 7), (2, 7), (3, 7), (4, 7)]);
 
-        // Nothing else changes about the node: the same addresses, and the same table.
+        // Only the incarnation changes; the addresses and the table's contents stay the same.
         let admit = v1::AdmitNode {
             info: Some(node_of(2)),
             incarnation: 8,
@@ -265,11 +271,11 @@ mod tests {
         assert_eq!(admitted(&after), [(1, 7), (2, 8), (3, 7), (4, 7)]);
         let (before, after) = (before.table.unwrap(), after.table.unwrap());
         assert_eq!(before.nodes, after.nodes);
-        assert!(after.version > before.version, "or nodes that hold the table would not get it");
-        // The push to the new life itself is meant for it.
+        assert!(after.version > before.version, "nodes accept only a higher table version");
+        // The push to that node addresses its new incarnation.
         assert_eq!(push_of(&state, &state.nodes[1], 6).incarnation, 8);
 
-        // Nobody remembers which life it was; and one that is not in the table any more.
+        // Nodes with an unknown incarnation and removed nodes are omitted.
         state.nodes[2].incarnation = 0;
         state.nodes[3].set_state(v1::NodeState::Removed);
         assert_eq!(admitted(&push_of(&state, &state.nodes[0], 6)), [(1, 7), (2, 8)]);

@@ -1,8 +1,8 @@
-//! The fewest bytes: no other table that obeys the rules could be reached for less, as long as no group
-//! has to take a node in for its home's sake; then the plan may cost more, and never less.
+//! Checks that a plan copies the fewest bytes of any valid table. A plan may cost more only if a group must add a node
+//! just to get a home.
 //!
-//! Of clusters small enough all such tables are listed, by an enumeration that knows nothing of
-//! flows. Homes and seats are chosen together there, as they are not in the planner.
+//! For small clusters, a brute-force search enumerates all valid tables. Unlike the planner, it chooses homes and
+//! members together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::planner::{Plan, PlanGroup, PlanNode, Rules, Share, plan};
 
 const ZONES: [&str; 3] = ["", "a", "b"];
 
-/// A table under construction: what each node has, and what the choices so far cost.
+/// The state of the brute-force search.
 struct Search<'a> {
     groups: &'a [PlanGroup],
     /// The member lists that rules 1 and 2 allow.
@@ -41,12 +41,12 @@ impl Search<'_> {
             for home in &list {
                 let mut has = has.clone();
                 for member in &list {
-                    has.entry(*member).or_default().seats += 1;
+                    has.entry(*member).or_default().replicas += 1;
                 }
                 has.entry(*home).or_default().groups += 1;
                 let fits = has.iter().all(|(node, share)| {
                     let most = self.shares[node];
-                    share.groups <= most.groups && share.seats <= most.seats
+                    share.groups <= most.groups && share.replicas <= most.replicas
                 });
                 if fits {
                     self.go(at + 1, &has, cost);
@@ -56,7 +56,7 @@ impl Search<'_> {
     }
 }
 
-/// All lists of `size` nodes that use as many zones as they can.
+/// All sets of `size` nodes that span as many zones as possible.
 fn allowed(nodes: &[PlanNode], size: usize) -> Vec<Vec<NodeId>> {
     let zones: BTreeSet<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
     (0u32..1 << nodes.len())
@@ -86,7 +86,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn no_table_is_reached_for_fewer_bytes(
+    fn no_valid_table_costs_fewer_bytes(
         nodes in vec((1u32..=400, 0usize..ZONES.len()), 1..=4),
         zones in 1usize..=ZONES.len(),
         groups in vec((1u32..16, any::<prop::sample::Index>(), 0u64..1000), 1..=3),
@@ -99,12 +99,12 @@ proptest! {
         let groups: Vec<PlanGroup> = (1u64..)
             .zip(groups)
             .map(|(id, (mask, home, bytes))| {
-                let mut seated: Vec<u32> =
+                let mut member_ids: Vec<u32> =
                     (1..=nodes.len() as u32).filter(|id| (mask >> (id - 1)) & 1 == 1).collect();
-                if seated.is_empty() {
-                    seated.push(1);
+                if member_ids.is_empty() {
+                    member_ids.push(1);
                 }
-                PlanGroup { home: home.get(&nodes).id, ..group(id, &seated, bytes) }
+                PlanGroup { home: home.get(&nodes).id, ..group(id, &member_ids, bytes) }
             })
             .collect();
         let rules = Rules { replication, lanes: 1 };

@@ -1,15 +1,15 @@
-//! Moves that cannot go on: each ends by itself, leaves nothing behind, and holds up nobody.
+//! Moves that cannot finish must time out, leave nothing behind, and block no other group.
 
 use super::*;
 use crate::schedule::Schedule;
 
-/// Turns until `done`; returns how long that took. A turn is a quarter of a second.
+/// Runs turns of 250 ms until `done`, and returns the elapsed time.
 pub(super) fn until(world: &mut World, most_ms: u64, done: impl Fn(&World) -> bool) -> u64 {
     let begun_ms = world.now.mono_ms;
     while !done(world) {
         let passed_ms = world.now.mono_ms - begun_ms;
         let moves: Vec<&v1::Move> = world.state.unfinished().collect();
-        assert!(passed_ms < most_ms, "not in {most_ms} ms: {moves:?} {:?}", world.groups);
+        assert!(passed_ms < most_ms, "not done after {most_ms} ms: {moves:?} {:?}", world.groups);
         turn(world);
     }
     world.now.mono_ms - begun_ms
@@ -20,40 +20,40 @@ pub(super) fn pass(world: &mut World, ms: u64) {
     until(world, ms + 1_000, |world| world.now.mono_ms >= end_ms);
 }
 
-/// Why the move came to the state in which it is.
-pub(super) fn last_word(world: &World, id: u64) -> String {
+/// The reason for the move's latest state change.
+pub(super) fn last_reason(world: &World, id: u64) -> String {
     let told = world.state.history.iter().rfind(|decision| decision.move_id == id);
     told.map(|decision| decision.why.clone()).unwrap_or_default()
 }
 
-/// A world with one move that has come to `state`: its group, the move, its newcomer.
+/// Runs one move until it reaches `state`. Returns the world, the group id, the move id and the new replica.
 pub(super) fn stopped_in(state: MoveState, from: usize) -> (World, u64, u64, v1::MemberRoute) {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
-    let step = reseat(&world, Some(from), Some(node));
+    let step = replacement(&world, Some(from), Some(node));
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, state));
     let to = move_of(&world, id).to.unwrap();
     (world, group, id, to)
 }
 
-/// Whether every replica is a member that votes, and every member is there.
+/// Whether every replica is a voter and every member has a replica.
 pub(super) fn is_clean(world: &World) -> bool {
     let members = world.groups.values().flat_map(|group| &group.members);
-    let mut seated = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for (replica, (node, voter)) in members {
-        seated.insert((*replica, *node));
+        expected.insert((*replica, *node));
         if !voter || !world.nodes[node].replicas.contains_key(replica) {
             return false;
         }
     }
     let held =
         world.nodes.iter().flat_map(|(id, node)| node.replicas.keys().map(move |r| (*r, *id)));
-    held.collect::<BTreeSet<(u64, u32)>>() == seated
+    held.collect::<BTreeSet<(u64, u32)>>() == expected
 }
 
 #[test]
-fn every_state_ends_in_a_group_that_gets_no_leader_any_more() {
+fn every_state_times_out_in_a_leaderless_group() {
     use MoveState::{CatchUp, Create, Lead, Seed, Swap, Undo, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Undo] {
         let begun = if state == Undo { CatchUp } else { state };
@@ -64,10 +64,10 @@ fn every_state_ends_in_a_group_that_gets_no_leader_any_more() {
                 .unwrap();
         }
         world.leaderless.insert(group);
-        until(&mut world, 2 * PATIENCE_MS + 5_000, ended(id));
+        until(&mut world, 2 * MOVE_TIMEOUT_MS + 5_000, ended(id));
         assert_eq!(move_of(&world, id).state(), MoveState::Cancelled, "{state:?}");
         assert_eq!(move_of(&world, id).cancel, state == Undo);
-        // Nothing was destroyed on impatience.
+        // The timeout destroyed nothing.
         assert!(world.nodes[&to.node].replicas.contains_key(&to.replica) || state == Create);
         world.leaderless.clear();
         until(&mut world, 60_000, is_clean);
@@ -77,12 +77,12 @@ fn every_state_ends_in_a_group_that_gets_no_leader_any_more() {
 }
 
 #[test]
-fn a_move_goes_on_when_its_group_has_a_leader_again_in_time() {
+fn move_resumes_if_a_leader_is_elected_in_time() {
     use MoveState::{CatchUp, Create, Lead, Retire, Seed, Swap, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Retire] {
         let (mut world, group, id, to) = stopped_in(state, 2);
         world.leaderless.insert(group);
-        pass(&mut world, PATIENCE_MS - 5_000);
+        pass(&mut world, MOVE_TIMEOUT_MS - 5_000);
         world.leaderless.clear();
         until(&mut world, 30_000, ended(id));
         assert_eq!(move_of(&world, id).state(), MoveState::Done, "{state:?}");
@@ -92,15 +92,15 @@ fn a_move_goes_on_when_its_group_has_a_leader_again_in_time() {
 }
 
 #[test]
-fn a_change_that_succeeds_after_its_move_ended_is_taken_as_it_is() {
+fn change_that_commits_after_its_move_ended_is_accepted() {
     let (mut world, group, id, to) = stopped_in(MoveState::Swap, 2);
     let left = move_of(&world, id).from.unwrap();
-    // The change is half made when the group loses its leader.
+    // The group loses its leader while the membership is joint.
     world.is_slow = true;
     turn(&mut world);
     assert!(world.is_joint(group));
     world.leaderless.insert(group);
-    until(&mut world, 2 * PATIENCE_MS + 5_000, ended(id));
+    until(&mut world, 2 * MOVE_TIMEOUT_MS + 5_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
     world.is_slow = false;
     world.leaderless.clear();
@@ -110,9 +110,9 @@ fn a_change_that_succeeds_after_its_move_ended_is_taken_as_it_is() {
 }
 
 #[test]
-fn a_command_that_is_refused_for_ever_ends_the_move() {
+fn permanently_rejected_command_ends_the_move() {
     use MoveState::{Cancelled, Done, Planned};
-    // Of the leader, of the node that comes, of the one that goes.
+    // The rejecting node is the leader (0), the new replica's node (1) or the outgoing node (2).
     let cases = [
         (Act::Create, 1, Cancelled),
         (Act::Seed, 0, Cancelled),
@@ -120,33 +120,36 @@ fn a_command_that_is_refused_for_ever_ends_the_move() {
         (Act::Verify, 0, Cancelled),
         (Act::Retire, 2, Done),
     ];
-    for (act, party, end) in cases {
+    for (kind, party, end) in cases {
         let (mut world, group, id, to) = stopped_in(Planned, 2);
         let from = move_of(&world, id).from.unwrap();
         let node = [world.leader_node(group).unwrap(), to.node, from.node][party];
-        world.refusals.insert((node, act));
-        let took_ms = until(&mut world, 3 * PATIENCE_MS, ended(id));
-        assert!(took_ms >= PATIENCE_MS, "{act:?} after {took_ms} ms");
-        assert_eq!(move_of(&world, id).state(), end, "{act:?}");
+        world.refusals.insert((node, kind));
+        let took_ms = until(&mut world, 3 * MOVE_TIMEOUT_MS, ended(id));
+        assert!(took_ms >= MOVE_TIMEOUT_MS, "{kind:?} after {took_ms} ms");
+        assert_eq!(move_of(&world, id).state(), end, "{kind:?}");
         let stays = voters(&world, group).contains(&from.node);
-        assert_eq!(stays, end == Cancelled, "{act:?}");
+        assert_eq!(stays, end == Cancelled, "{kind:?}");
         world.refusals.clear();
         until(&mut world, 60_000, is_clean);
     }
 }
 
 #[test]
-fn the_way_back_ends_though_nobody_helps_with_it() {
-    for act in [Act::Cancel, Act::Change] {
+fn rollback_times_out_if_its_commands_are_rejected() {
+    for kind in [Act::Cancel, Act::Change] {
         let (mut world, group, id, to) = stopped_in(MoveState::Create, 2);
         let leader = world.leader_node(group).unwrap();
-        let node = if act == Act::Change { leader } else { to.node };
+        let node = if kind == Act::Change { leader } else { to.node };
         run(&mut world, id, reached(id, MoveState::Seed));
-        world.refusals.insert((node, act));
+        world.refusals.insert((node, kind));
         put(&mut world.state, Change::Cancel(v1::CancelMove { id }), world.now.group_ms).unwrap();
-        let took_ms = until(&mut world, 2 * PATIENCE_MS, ended(id));
-        assert!(took_ms >= PATIENCE_MS);
-        assert!(last_word(&world, id).contains("what is left follows"), "{act:?}");
+        let took_ms = until(&mut world, 2 * MOVE_TIMEOUT_MS, ended(id));
+        assert!(took_ms >= MOVE_TIMEOUT_MS);
+        assert!(
+            last_reason(&world, id).contains("cleanup continues in the background"),
+            "{kind:?}"
+        );
         assert!(world.nodes[&to.node].replicas.contains_key(&to.replica));
         world.refusals.clear();
         until(&mut world, 30_000, is_clean);
@@ -154,22 +157,22 @@ fn the_way_back_ends_though_nobody_helps_with_it() {
 }
 
 #[test]
-fn a_member_that_is_dropped_stays_when_the_others_are_no_majority_any_more() {
+fn removal_is_cancelled_if_the_rest_is_no_majority() {
     let mut world = World::new(5, 3);
-    // There is one too many.
+    // The group now has one member too many.
     world.state.replication = 2;
     let group = world.state.groups[0].id;
     let before = voters(&world, group);
     let (leader, other) =
         (world.leader_node(group).unwrap(), world.state.groups[0].members[1].node);
-    let step = reseat(&world, Some(2), None);
+    let step = replacement(&world, Some(2), None);
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
     world.refusals.insert((leader, Act::Change));
     world.kill(other);
     until(&mut world, 10_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
-    assert_eq!(last_word(&world, id), "the others would be no majority");
+    assert_eq!(last_reason(&world, id), "the remaining healthy voters would not be a majority");
     world.refusals.clear();
     world.revive(other);
     pass(&mut world, 10_000);
@@ -177,72 +180,72 @@ fn a_member_that_is_dropped_stays_when_the_others_are_no_majority_any_more() {
 }
 
 #[test]
-fn a_leader_that_leaves_tries_one_voter_after_another_and_stays_if_none_takes_over() {
-    for stubborn in [1, 2] {
+fn outgoing_leader_tries_each_voter_and_stays_if_none_accepts() {
+    for refuses_leadership in [1, 2] {
         let (mut world, group, id, to) = stopped_in(MoveState::Lead, 0);
         let record = world.state.groups[0].clone();
         let others: Vec<u32> =
             record.members.iter().filter(|m| !m.learner).map(|m| m.node).skip(1).collect();
         assert_eq!(others.len(), 2);
-        // The first is the one that is tried first.
-        world.stubborn.extend(&others[..stubborn]);
-        let took_ms = until(&mut world, 3 * PATIENCE_MS, ended(id));
+        // `others` is in the order in which the voters are tried.
+        world.refuses_leadership.extend(&others[..refuses_leadership]);
+        let took_ms = until(&mut world, 3 * MOVE_TIMEOUT_MS, ended(id));
         let step = move_of(&world, id);
-        if stubborn == 1 {
+        if refuses_leadership == 1 {
             assert_eq!(step.state(), MoveState::Done);
-            assert!(took_ms < PATIENCE_MS, "{took_ms} ms");
+            assert!(took_ms < MOVE_TIMEOUT_MS, "{took_ms} ms");
         } else {
             assert_eq!(step.state(), MoveState::Cancelled);
-            assert!(took_ms >= PATIENCE_MS);
+            assert!(took_ms >= MOVE_TIMEOUT_MS);
             assert_eq!(world.leader_node(group), Some(record.home));
         }
-        assert_eq!(voters(&world, group).contains(&to.node), stubborn == 1);
+        assert_eq!(voters(&world, group).contains(&to.node), refuses_leadership == 1);
         until(&mut world, 30_000, is_clean);
     }
 }
 
 #[test]
-fn a_transfer_that_never_succeeds_ends_with_its_reason() {
+fn failing_transfer_is_cancelled_with_a_reason() {
     for kind in [MoveKind::Transfer, MoveKind::Rehome] {
         for leads in [true, false] {
             let mut world = World::new(5, 3);
             let (group, home) = (world.state.groups[0].id, world.state.groups[0].home);
             let to = world.state.groups[0].members[1];
             let step = v1::Move { kind: kind.into(), group, to: Some(to), ..Default::default() };
-            world.stubborn.insert(to.node);
+            world.refuses_leadership.insert(to.node);
             turn(&mut world);
             let id = add(&mut world, vec![step])[0];
             turn(&mut world);
             if !leads {
                 world.leaderless.insert(group);
             }
-            let took_ms = until(&mut world, PATIENCE_MS + 10_000, ended(id));
-            assert!(took_ms + 3_000 >= PATIENCE_MS);
+            let took_ms = until(&mut world, MOVE_TIMEOUT_MS + 10_000, ended(id));
+            assert!(took_ms + 3_000 >= MOVE_TIMEOUT_MS);
             assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
-            let why = if leads { "take leadership over" } else { "no leader" };
-            assert!(last_word(&world, id).contains(why), "{}", last_word(&world, id));
+            let why = if leads { "did not accept leadership" } else { "no leader" };
+            assert!(last_reason(&world, id).contains(why), "{}", last_reason(&world, id));
             assert_eq!(world.state.groups[0].home, home);
         }
     }
 }
 
 #[test]
-fn a_copy_that_stands_still_is_given_up_and_one_that_goes_on_is_not() {
+fn stalled_learner_is_rolled_back_but_a_slow_one_is_not() {
     for entries in [0, 1] {
         let (mut world, group, id, to) = stopped_in(MoveState::CatchUp, 2);
         world.slow.insert(to.replica, entries);
         let held = world.nodes.get_mut(&to.node).unwrap().replicas.get_mut(&to.replica).unwrap();
         held.matched = 1;
         if entries > 0 {
-            pass(&mut world, 2 * STALL_MS);
+            pass(&mut world, 2 * STALL_TIMEOUT_MS);
             assert_eq!(move_of(&world, id).state(), MoveState::CatchUp);
             world.slow.clear();
             until(&mut world, 30_000, ended(id));
             assert_eq!(move_of(&world, id).state(), MoveState::Done);
             continue;
         }
-        let took_ms = until(&mut world, STALL_MS + 30_000, ended(id));
-        assert!(took_ms >= STALL_MS);
+        let took_ms = until(&mut world, STALL_TIMEOUT_MS + 30_000, ended(id));
+        assert!(took_ms >= STALL_TIMEOUT_MS);
         assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
         assert!(!voters(&world, group).contains(&to.node));
         until(&mut world, 30_000, is_clean);
@@ -250,16 +253,16 @@ fn a_copy_that_stands_still_is_given_up_and_one_that_goes_on_is_not() {
 }
 
 #[test]
-fn a_replica_whose_log_is_lost_is_destroyed_when_its_group_does_not_have_it() {
-    // As the newcomer of a move that is undone.
+fn non_member_with_a_lost_log_is_destroyed() {
+    // Case 1: the new replica of a move that is rolled back.
     let (mut world, _, id, to) = stopped_in(MoveState::Verify, 2);
     let held = world.nodes.get_mut(&to.node).unwrap().replicas.get_mut(&to.replica).unwrap();
     (held.halted, held.is_partial) = (true, true);
-    until(&mut world, 2 * PATIENCE_MS, ended(id));
-    assert_eq!(last_word(&world, id), "the new replica is destroyed");
+    until(&mut world, 2 * MOVE_TIMEOUT_MS, ended(id));
+    assert_eq!(last_reason(&world, id), "the new replica was destroyed");
     until(&mut world, 30_000, is_clean);
 
-    // As one that lost its seat while its node was away; and beside it one that nobody gave an id.
+    // Case 2: a replica removed while its node was down, next to one with a foreign id.
     let (mut world, group, id, _) = stopped_in(MoveState::Swap, 2);
     let left = move_of(&world, id).from.unwrap();
     world.kill(left.node);
@@ -275,11 +278,11 @@ fn a_replica_whose_log_is_lost_is_destroyed_when_its_group_does_not_have_it() {
     pass(&mut world, 30_000);
     let held = &world.nodes[&left.node].replicas;
     assert!(!held.contains_key(&left.replica));
-    assert!(held.contains_key(&foreign), "the manager does not know when it had a seat");
+    assert!(held.contains_key(&foreign), "the manager cannot tell when it was a member");
 }
 
 #[test]
-fn what_a_former_manager_has_begun_is_cleared_up() {
+fn leftovers_of_a_previous_manager_are_cleaned_up() {
     use MoveState::{CatchUp, Create, Seed, Verify};
     for state in [Create, Seed, CatchUp, Verify] {
         let (mut world, group, _, to) = stopped_in(state, 2);
@@ -292,26 +295,26 @@ fn what_a_former_manager_has_begun_is_cleared_up() {
 }
 
 #[test]
-fn what_a_former_manager_has_begun_is_cleared_up_beside_a_voter_that_is_gone() {
+fn leftovers_of_a_previous_manager_are_cleaned_up_despite_a_dead_voter() {
     let (mut world, group, _, to) = stopped_in(MoveState::Seed, 2);
     let is_there = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
     until(&mut world, 5_000, is_there);
     let gone = voters(&world, group).into_iter().find(|node| {
         world.leader_node(group) != Some(*node) && world.leader_node(0) != Some(*node)
     });
-    world.bury(gone.unwrap());
+    world.kill_permanently(gone.unwrap());
     world.replace_manager();
     pass(&mut world, 30_000);
-    assert!(is_there(&world), "the voter may come back and obey");
+    assert!(is_there(&world), "the voter may return and execute an old command");
     let limit_ms = world.state.settings().down_after_ms + 60_000;
     until(&mut world, limit_ms, |world| !is_there(world));
 }
 
 #[test]
-fn a_group_without_a_leader_holds_up_no_home_no_move_and_no_plan() {
+fn leaderless_group_blocks_no_other_transfer_move_or_plan() {
     let (mut world, group, id, _) = stopped_in(MoveState::CatchUp, 2);
     world.leaderless.insert(group);
-    // Its load counts for nothing: a node takes in as many others as ever.
+    // The blocked move does not keep other groups from returning to their homes.
     let others: Vec<v1::GroupRecord> =
         world.state.groups.iter().filter(|record| record.id != group).cloned().collect();
     for record in &others {
@@ -323,18 +326,15 @@ fn a_group_without_a_leader_holds_up_no_home_no_move_and_no_plan() {
         |world: &World, record: &v1::GroupRecord| world.leader_node(record.id) == Some(record.home);
     until(&mut world, 30_000, |world| others.iter().all(|record| is_home(world, record)));
     let step = move_of(&world, id);
-    assert_eq!(
-        (step.state(), step.waiting.as_str()),
-        (MoveState::CatchUp, "a leader of the group")
-    );
+    assert_eq!((step.state(), step.waiting.as_str()), (MoveState::CatchUp, "a group leader"));
 
-    // Another group's member is damaged: a plan is made as soon as the move has waited long enough.
+    // A replica of another group is corrupt. The repair is planned once the blocked move has waited long enough.
     let bad = others[0].members[1];
-    let damaged = BTreeSet::from([bad.replica]);
+    let corrupt = BTreeSet::from([bad.replica]);
     let mut schedule = Schedule::default();
-    pass(&mut world, PATIENCE_MS);
+    pass(&mut world, MOVE_TIMEOUT_MS);
     assert!(world.state.unfinished().any(|step| step.id == id));
-    let proposals = schedule.next(&world.state, &damaged, world.now.group_ms);
+    let proposals = schedule.next(&world.state, &corrupt, world.now.group_ms);
     let Some(v1::ManagerCommand { command: Some(Change::AddMoves(plan)) }) = proposals.first()
     else {
         panic!("{proposals:?}");
@@ -349,7 +349,7 @@ fn a_group_without_a_leader_holds_up_no_home_no_move_and_no_plan() {
 }
 
 #[test]
-fn homes_that_refuse_for_ever_do_not_stand_before_the_others() {
+fn homes_that_refuse_leadership_do_not_starve_others() {
     let mut world = World::new(6, 3);
     let records = world.state.groups.clone();
     let last = records.last().unwrap();
@@ -357,7 +357,7 @@ fn homes_that_refuse_for_ever_do_not_stand_before_the_others() {
         let place = world.groups[&record.id].members.values().position(|m| m.0 != record.home);
         world.elect(record.id, place.unwrap());
         if record.home != last.home {
-            world.stubborn.insert(record.home);
+            world.refuses_leadership.insert(record.home);
         }
     }
     until(&mut world, 30_000, |world| world.leader_node(last.id) == Some(last.home));

@@ -1,4 +1,4 @@
-//! Laws that hold for every cluster, tried on many.
+//! Property tests over random clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use crate::{
-    Candidate, Placement, PlacementNode, Ring, RingNode, Settings, place, quota, seat_quota,
+    Candidate, Placement, PlacementNode, Ring, RingNode, Settings, place, quota, replica_quota,
 };
 
 const ZONES: [&str; 4] = ["", "a", "b", "c"];
@@ -26,7 +26,7 @@ fn any_nodes() -> impl Strategy<Value = Vec<PlacementNode>> {
     })
 }
 
-/// Up to nine nodes of one weight, in no zone.
+/// Up to nine nodes of equal weight, without zones.
 fn equal_nodes() -> impl Strategy<Value = Vec<PlacementNode>> {
     any_nodes().prop_map(|mut nodes| {
         for node in &mut nodes {
@@ -60,7 +60,7 @@ fn ring_of(nodes: &[PlacementNode]) -> Ring {
     Ring::new(&nodes)
 }
 
-/// The definition, word for word: look at everybody before every unit.
+/// A naive reference implementation that scans all candidates for every unit.
 fn quota_by_definition(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     let mut shares: Vec<u64> = candidates.iter().map(|candidate| candidate.low).collect();
     while shares.iter().sum::<u64>() < total {
@@ -84,27 +84,27 @@ fn quota_by_definition(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     shares
 }
 
-/// How many groups have their home on each node, how many seats it has, and how many copies.
+/// Counts per node: home groups, replicas and shard copies.
 fn counts(placement: &Placement) -> [BTreeMap<NodeId, u64>; 3] {
     let mut at_home: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let mut seats: BTreeMap<NodeId, u64> = BTreeMap::new();
+    let mut replicas: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut copies: BTreeMap<NodeId, u64> = BTreeMap::new();
     for group in &placement.groups {
         *at_home.entry(group.home).or_default() += 1;
         for member in &group.members {
-            *seats.entry(*member).or_default() += 1;
+            *replicas.entry(*member).or_default() += 1;
             *copies.entry(*member).or_default() += group.shards.len() as u64;
         }
     }
-    [at_home, seats, copies]
+    [at_home, replicas, copies]
 }
 
-/// Whether every node's count is less than `margin` away from the mean.
+/// Whether every node's count differs from the mean by less than `margin`.
 fn even(counted: &BTreeMap<NodeId, u64>, nodes: &[PlacementNode], margin: u64) -> bool {
-    let (total, many) = (counted.values().sum::<u64>(), nodes.len() as u64);
+    let (total, node_count) = (counted.values().sum::<u64>(), nodes.len() as u64);
     nodes.iter().all(|node| {
         let count = counted.get(&node.id).copied().unwrap_or(0);
-        (count * many).abs_diff(total) < margin * many
+        (count * node_count).abs_diff(total) < margin * node_count
     })
 }
 
@@ -112,12 +112,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn quota_is_its_definition(total in 0u64..60, candidates in any_candidates()) {
+    fn quota_matches_the_reference_implementation(total in 0u64..60, candidates in any_candidates()) {
         prop_assert_eq!(quota(total, &candidates), quota_by_definition(total, &candidates));
     }
 
     #[test]
-    fn one_more_unit_takes_nothing_from_anybody(
+    fn larger_total_never_lowers_a_share(
         total in 0u64..60,
         candidates in any_candidates(),
     ) {
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn a_walk_is_a_linear_scan(
+    fn walk_matches_a_linear_scan(
         nodes in btree_map(1u32..500, 1u32..=60, 1..=8),
         anywhere in vec(any::<u32>(), 16),
         near in vec(any::<prop::sample::Index>(), 16),
@@ -137,22 +137,22 @@ proptest! {
         let ring = Ring::new(&nodes);
         let mut tokens = vec![0, u32::MAX];
         tokens.extend(anywhere);
-        // On, just before and just behind points, the outermost among them.
+        // Probe at, just before and just after some points, including the first and the last.
         let (first, last) = (ring.points()[0], ring.points()[ring.points().len() - 1]);
         for point in near.iter().map(|at| *at.get(ring.points())).chain([first, last]) {
             let token = point.token.0;
             tokens.extend([token, token.wrapping_sub(1), token.wrapping_add(1)]);
         }
         for token in tokens {
-            // The way to a node is the way to its nearest point, forwards and around the end.
+            // The distance to a node is the clockwise distance to its nearest point.
             let mut nearest: BTreeMap<NodeId, u32> = BTreeMap::new();
             for point in ring.points() {
-                let way = point.token.0.wrapping_sub(token);
-                let least = nearest.entry(point.node).or_insert(way);
-                *least = way.min(*least);
+                let distance = point.token.0.wrapping_sub(token);
+                let least = nearest.entry(point.node).or_insert(distance);
+                *least = distance.min(*least);
             }
             let mut scanned: Vec<(u32, NodeId)> =
-                nearest.into_iter().map(|(node, way)| (way, node)).collect();
+                nearest.into_iter().map(|(node, distance)| (distance, node)).collect();
             scanned.sort_unstable();
             let scanned: Vec<NodeId> = scanned.into_iter().map(|(_, node)| node).collect();
             prop_assert_eq!(ring.owner(Token(token)), scanned.first().copied());
@@ -161,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn a_node_that_leaves_changes_only_its_own_place_in_a_walk(
+    fn removing_a_node_keeps_the_walk_order_of_the_others(
         nodes in any_nodes(),
         token in any::<u32>(),
     ) {
@@ -172,7 +172,7 @@ proptest! {
     }
 
     #[test]
-    fn every_shard_is_in_one_group_of_its_home(nodes in any_nodes(), settings in any_settings()) {
+    fn every_shard_is_in_one_group_with_the_same_home(nodes in any_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
         let groups = u64::from(settings.lanes * nodes.len() as u32).min(settings.shards.into());
         prop_assert_eq!(placement.homes.len(), settings.shards as usize);
@@ -189,7 +189,7 @@ proptest! {
     }
 
     #[test]
-    fn groups_stand_by_lane_and_then_by_node(nodes in any_nodes(), settings in any_settings()) {
+    fn groups_are_sorted_by_lane_then_node(nodes in any_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
         let order: Vec<(u32, NodeId)> =
             placement.groups.iter().map(|group| (group.lane, group.home)).collect();
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn members_are_different_nodes_home_first(nodes in any_nodes(), settings in any_settings()) {
+    fn members_are_distinct_with_the_home_first(nodes in any_nodes(), settings in any_settings()) {
         for group in place(&nodes, &settings).unwrap().groups {
             let distinct: BTreeSet<NodeId> = group.members.iter().copied().collect();
             prop_assert_eq!(group.members[0], group.home);
@@ -211,7 +211,7 @@ proptest! {
     }
 
     #[test]
-    fn a_group_spreads_over_as_many_zones_as_it_can(
+    fn group_spans_as_many_zones_as_possible(
         nodes in any_nodes(),
         settings in any_settings(),
     ) {
@@ -227,31 +227,31 @@ proptest! {
     #[test]
     fn equal_nodes_differ_by_at_most_one(nodes in equal_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
-        let [at_home, seats, _] = counts(&placement);
+        let [at_home, replicas, _] = counts(&placement);
         let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
         for home in &placement.homes {
             *homes.entry(*home).or_default() += 1;
         }
         prop_assert!(even(&homes, &nodes, 1), "homes {homes:?}");
         prop_assert!(even(&at_home, &nodes, 1), "groups {at_home:?}");
-        prop_assert!(even(&seats, &nodes, 1), "seats {seats:?}");
+        prop_assert!(even(&replicas, &nodes, 1), "replicas {replicas:?}");
     }
 
     #[test]
-    fn up_to_three_replicas_fill_the_seat_quotas_exactly(
+    fn quotas_cover_all_replicas_up_to_replication_three(
         nodes in any_nodes(),
         settings in any_settings(),
     ) {
         let settings = Settings { replication: settings.replication.min(3), ..settings };
         let placement = place(&nodes, &settings).unwrap();
-        let seats: u64 = placement.groups.iter().map(|group| group.members.len() as u64).sum();
-        let meant = seat_quota(&nodes, &counts(&placement)[0], settings.replication);
-        prop_assert_eq!(meant.zones.values().sum::<u64>(), seats);
-        prop_assert_eq!(meant.nodes.values().sum::<u64>(), seats);
+        let replicas: u64 = placement.groups.iter().map(|group| group.members.len() as u64).sum();
+        let quotas = replica_quota(&nodes, &counts(&placement)[0], settings.replication);
+        prop_assert_eq!(quotas.zones.values().sum::<u64>(), replicas);
+        prop_assert_eq!(quotas.nodes.values().sum::<u64>(), replicas);
     }
 
     #[test]
-    fn the_order_of_the_nodes_does_not_matter(
+    fn node_order_does_not_matter(
         (listed, shuffled) in any_nodes()
             .prop_flat_map(|nodes| (Just(nodes.clone()), Just(nodes).prop_shuffle())),
         settings in any_settings(),
@@ -260,17 +260,17 @@ proptest! {
     }
 }
 
-/// What the architecture promises for the default settings, over the sizes where shards per node
-/// change most, and the largest.
+/// Checks the documented balance for the default settings. Covers the cluster sizes at which shards per node change
+/// most, and the largest sizes.
 #[test]
-fn copies_of_equal_nodes_are_within_two_of_the_mean() {
-    for many in (1..=24).chain([31, 32, 33, 43, 63, 64, 65, 100, 127, 128, 129, 150]) {
-        let nodes: Vec<PlacementNode> = (1..=many)
+fn shard_copies_of_equal_nodes_are_within_two_of_the_mean() {
+    for node_count in (1..=24).chain([31, 32, 33, 43, 63, 64, 65, 100, 127, 128, 129, 150]) {
+        let nodes: Vec<PlacementNode> = (1..=node_count)
             .map(|id| PlacementNode { id: NodeId(id), weight: 100, zone: String::new() })
             .collect();
         let placement = place(&nodes, &Settings::default()).unwrap();
-        let [_, seats, copies] = counts(&placement);
-        assert!(even(&seats, &nodes, 1), "{many} nodes: seats {seats:?}");
-        assert!(even(&copies, &nodes, 2), "{many} nodes: copies {copies:?}");
+        let [_, replicas, copies] = counts(&placement);
+        assert!(even(&replicas, &nodes, 1), "{node_count} nodes: replicas {replicas:?}");
+        assert!(even(&copies, &nodes, 2), "{node_count} nodes: copies {copies:?}");
     }
 }

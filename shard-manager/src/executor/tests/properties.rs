@@ -1,4 +1,4 @@
-//! Laws that hold on every way through a world of faults: of faults that pass, and of faults that stay.
+//! Property tests of the executor under transient and permanent faults.
 
 use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
@@ -8,15 +8,15 @@ use proptest::prelude::*;
 
 use super::world::World;
 use crate::errand::Act;
-use crate::state::{StateExt, seats_on};
+use crate::state::{StateExt, members_on};
 
 const NODES: u32 = 6;
 
-/// What goes wrong, or on, next.
+/// The next step or transient fault of the simulation.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Round { most: usize, heard: bool },
-    Deliver { at: usize, answered: bool },
+    Deliver { at: usize, record_response: bool },
     Lose(usize),
     Repeat(usize),
     Manager,
@@ -35,7 +35,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         8 => (prop_oneof![4 => Just(99usize), 1 => 0usize..4], any::<bool>())
             .prop_map(|(most, heard)| Event::Round { most, heard }),
         10 => (any::<usize>(), prop_oneof![4 => Just(true), 1 => Just(false)])
-            .prop_map(|(at, answered)| Event::Deliver { at, answered }),
+            .prop_map(|(at, record_response)| Event::Deliver { at, record_response }),
         1 => any::<usize>().prop_map(Event::Lose),
         2 => any::<usize>().prop_map(Event::Repeat),
         1 => Just(Event::Manager),
@@ -50,17 +50,17 @@ fn any_event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A step of some group; `kind` chooses among those that a planner could take.
+/// Builds a move for a random group. `kind` selects one of the kinds that the planner produces.
 fn step(state: &v1::ManagerState, (group, kind, pick): (usize, usize, usize)) -> v1::Move {
     let groups: Vec<&v1::GroupRecord> = state.all_groups().collect();
     let group = groups[group % groups.len()];
     let from = group.members[pick % group.members.len()];
-    let outside = (1..=NODES).filter(|node| seats_on(group, *node).next().is_none());
+    let outside = (1..=NODES).filter(|node| members_on(group, *node).next().is_none());
     let outside: Vec<u32> = outside.collect();
     let to = |node: u32| Some(v1::MemberRoute { node, replica: 0, learner: false });
     let (kind, from, to) = match kind % 6 {
         0 | 1 => (v1::MoveKind::Reseat, Some(from), to(outside[pick % outside.len()])),
-        // Leadership cannot be handed from one replica of a node to another, so not for one member.
+        // Skip single-member groups: leadership cannot be transferred between two replicas on one node.
         2 if group.members.len() > 1 => (v1::MoveKind::Reseat, Some(from), to(from.node)),
         2 | 3 => (v1::MoveKind::Reseat, None, to(outside[pick % outside.len()])),
         4 => (v1::MoveKind::Transfer, None, to(from.node)),
@@ -70,7 +70,7 @@ fn step(state: &v1::ManagerState, (group, kind, pick): (usize, usize, usize)) ->
     v1::Move { kind: kind.into(), group: group.id, from, to, priority, ..Default::default() }
 }
 
-/// A seat that is given up, as a planner does it when another one was filled before; or without that.
+/// Builds a removal, usually preceded by an addition as in a real plan.
 fn drop_steps(state: &v1::ManagerState, (group, pick): (usize, usize)) -> Vec<v1::Move> {
     let group = &state.groups[group % state.groups.len()];
     let from = Some(group.members[pick % group.members.len()]);
@@ -78,14 +78,14 @@ fn drop_steps(state: &v1::ManagerState, (group, pick): (usize, usize)) -> Vec<v1
     if pick / 7 % 4 == 0 {
         return vec![goes];
     }
-    let outside = (1..=NODES).filter(|node| seats_on(group, *node).next().is_none());
+    let outside = (1..=NODES).filter(|node| members_on(group, *node).next().is_none());
     let node =
         outside.cycle().nth(pick % 5).expect("a group has fewer members than there are nodes");
     let to = Some(v1::MemberRoute { node, replica: 0, learner: false });
     vec![v1::Move { to, from: None, ..goes.clone() }, goes]
 }
 
-fn happen(world: &mut World, event: Event, wiped: &mut Option<u32>) {
+fn apply_event(world: &mut World, event: Event, wiped: &mut Option<u32>) {
     world.tick(100);
     match event {
         Event::Round { most, heard } => {
@@ -94,7 +94,7 @@ fn happen(world: &mut World, event: Event, wiped: &mut Option<u32>) {
             }
             world.round(most);
         }
-        Event::Deliver { at, answered } => world.deliver(at, answered),
+        Event::Deliver { at, record_response } => world.deliver(at, record_response),
         Event::Lose(at) => world.lose(at),
         Event::Repeat(at) => world.repeat(at),
         Event::Manager => world.change_manager(),
@@ -106,7 +106,7 @@ fn happen(world: &mut World, event: Event, wiped: &mut Option<u32>) {
                 None => {}
             }
         }
-        // One at a time: a majority of every group lives.
+        // Fail one node at a time, so that every group keeps a majority.
         Event::Wipe(node) => {
             if wiped.is_none() && world.nodes.values().all(|node| node.is_up) {
                 world.wipe(node);
@@ -147,8 +147,8 @@ fn is_tidy(world: &World) -> bool {
     members_agree && replicas_are_members && world.state.unfinished().next().is_none()
 }
 
-/// From here on nothing goes wrong any more.
-fn calm_down(world: &mut World) {
+/// Stops all faults and runs until nothing is left to do.
+fn run_without_faults(world: &mut World) {
     let ids: Vec<u32> = world.nodes.keys().copied().collect();
     for id in ids {
         world.revive(id);
@@ -167,7 +167,7 @@ fn calm_down(world: &mut World) {
         }
     }
     let moves: Vec<&v1::Move> = world.state.unfinished().collect();
-    panic!("still to do: {moves:?} {:?} {:?}", world.groups, world.nodes);
+    panic!("work is left: {moves:?} {:?} {:?}", world.groups, world.nodes);
 }
 
 fn add(world: &mut World, moves: Vec<v1::Move>) {
@@ -176,18 +176,18 @@ fn add(world: &mut World, moves: Vec<v1::Move>) {
     crate::testing::put(&mut world.state, Change::AddMoves(plan), world.now.group_ms).unwrap();
 }
 
-/// What goes wrong for good, until something else does.
+/// A permanent fault. Only `Led` reverts one.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Leaderless(usize),
     Led(usize),
     Refuses(u32, Act),
-    Stubborn(u32),
-    Bury(u32),
+    RefusesLeadership(u32),
+    KillPermanently(u32),
 }
 
 fn any_fault() -> impl Strategy<Value = Fault> {
-    let act = prop_oneof![
+    let kind = prop_oneof![
         Just(Act::Create),
         Just(Act::Seed),
         Just(Act::Change),
@@ -199,9 +199,9 @@ fn any_fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
         3 => any::<usize>().prop_map(Fault::Leaderless),
         2 => any::<usize>().prop_map(Fault::Led),
-        3 => (1..=NODES, act).prop_map(|(node, act)| Fault::Refuses(node, act)),
-        2 => (1..=NODES).prop_map(Fault::Stubborn),
-        1 => (1..=NODES).prop_map(Fault::Bury),
+        3 => (1..=NODES, kind).prop_map(|(node, kind)| Fault::Refuses(node, kind)),
+        2 => (1..=NODES).prop_map(Fault::RefusesLeadership),
+        1 => (1..=NODES).prop_map(Fault::KillPermanently),
     ]
 }
 
@@ -212,7 +212,7 @@ fn any_turn() -> impl Strategy<Value = Result<Event, Fault>> {
     ]
 }
 
-fn go_wrong(world: &mut World, fault: Fault) {
+fn inject_fault(world: &mut World, fault: Fault) {
     let ids: Vec<u64> = world.groups.keys().copied().collect();
     match fault {
         Fault::Leaderless(pick) => {
@@ -221,23 +221,23 @@ fn go_wrong(world: &mut World, fault: Fault) {
         Fault::Led(pick) => {
             world.leaderless.remove(&ids[pick % ids.len()]);
         }
-        Fault::Refuses(node, act) => {
-            world.refusals.insert((node, act));
+        Fault::Refuses(node, kind) => {
+            world.refusals.insert((node, kind));
         }
-        Fault::Stubborn(node) => {
-            world.stubborn.insert(node);
+        Fault::RefusesLeadership(node) => {
+            world.refuses_leadership.insert(node);
         }
-        // One at a time, as with power.
-        Fault::Bury(node) => {
+        // Only one node is down at a time, as with `Event::Power`.
+        Fault::KillPermanently(node) => {
             if world.nodes.values().all(|node| node.is_up) {
-                world.bury(node);
+                world.kill_permanently(node);
             }
         }
     }
 }
 
-/// The first move that should have ended and has not. One that never began may wait for a leader, or for a
-/// change that nobody finishes.
+/// The first move that should have ended but has not. A move that never started may keep waiting for a leader or a
+/// settled membership.
 fn unended(world: &World) -> Option<String> {
     let may_wait = |step: &&v1::Move| {
         let is_settled = world.groups[&step.group].next.is_none();
@@ -247,7 +247,7 @@ fn unended(world: &World) -> Option<String> {
     world.state.unfinished().find(|step| !may_wait(step)).map(|step| format!("{step:?}"))
 }
 
-/// The first group that could be led by its home and is not.
+/// The first group whose home could lead but does not.
 fn not_at_home(world: &World) -> Option<String> {
     let away = world.state.groups.iter().find(|record| {
         let group = &world.groups[&record.id];
@@ -261,7 +261,7 @@ fn not_at_home(world: &World) -> Option<String> {
                 && !world.state.is_lost(**replica)
         });
         let is_hindered = world.refusals.contains(&(leader, Act::Transfer))
-            || world.stubborn.contains(&record.home)
+            || world.refuses_leadership.contains(&record.home)
             || group.next.is_some();
         let moves = world.state.running().any(|step| step.group == record.id);
         seat.is_some() && !is_hindered && !moves && leader != record.home
@@ -269,19 +269,19 @@ fn not_at_home(world: &World) -> Option<String> {
     away.map(|record| format!("{record:?} is led by {:?}", world.leader_node(record.id)))
 }
 
-/// The first replica or learner that is left over where somebody could clear it up.
+/// The first orphan replica or learner that could have been cleaned up.
 fn left_over(world: &World) -> Option<String> {
-    // A leader that leaves has to be able to hand over before its change can be finished.
+    // An outgoing leader must be able to transfer leadership before its change can finish.
     let hinders = |node: u32| {
-        let refuses = |act| world.refusals.contains(&(node, act));
-        refuses(Act::Change) || refuses(Act::Transfer) || world.stubborn.contains(&node)
+        let refuses = |kind| world.refusals.contains(&(node, kind));
+        refuses(Act::Change) || refuses(Act::Transfer) || world.refuses_leadership.contains(&node)
     };
     let is_led = |id: u64| {
         let mut members = world.groups[&id].members.values();
         world.leader_node(id).is_some() && members.all(|(node, _)| !hinders(*node))
     };
     let refuses = |node: u32| {
-        [Act::Retire, Act::Cancel].iter().any(|act| world.refusals.contains(&(node, *act)))
+        [Act::Retire, Act::Cancel].iter().any(|kind| world.refusals.contains(&(node, *kind)))
     };
     for (id, node) in world.nodes.iter().filter(|(id, node)| node.is_up && !refuses(**id)) {
         let stray = node.replicas.iter().find(|(replica, held)| {
@@ -298,7 +298,7 @@ fn left_over(world: &World) -> Option<String> {
     world.groups.keys().find(|id| is_led(**id) && has_learner(id)).map(|id| format!("group {id}"))
 }
 
-/// Nothing goes wrong any more, but what went wrong for good stays so.
+/// Stops transient faults, keeps permanent ones, and runs until the cluster converges.
 fn settle_with_faults(world: &mut World) {
     let ids: Vec<u32> = world.nodes.keys().copied().collect();
     for id in ids {
@@ -306,7 +306,7 @@ fn settle_with_faults(world: &mut World) {
     }
     (world.is_slow, world.bad_digests) = (false, 0);
     let mut wrong = None;
-    // Enough for five moves of one group, each given up twice.
+    // Long enough for five moves of one group to time out twice each.
     for _ in 0..1_500 {
         world.tick(1_000);
         world.settle();
@@ -320,19 +320,18 @@ fn settle_with_faults(world: &mut World) {
             return;
         }
     }
-    let faults = (&world.refusals, &world.stubborn, &world.leaderless, &world.buried);
+    let faults =
+        (&world.refusals, &world.refuses_leadership, &world.leaderless, &world.permanently_dead);
     panic!("{wrong:?} with {faults:?}, {:?} {:?}", world.groups, world.nodes);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Groups without a leader for a while or for ever, nodes that refuse commands, do not take
-    /// leadership over or are gone for good: moves end all the same, and whoever has no problem does
-    /// not feel those of others. That no live voter is lost and nothing is destroyed without proof is
-    /// asserted by the world itself.
+    /// Moves end despite leaderless groups, dead nodes, and nodes that reject commands or leadership. Healthy groups
+    /// are unaffected. `World` itself asserts that no live voter is lost and nothing is destroyed without proof.
     #[test]
-    fn every_move_ends_whatever_never_comes(
+    fn every_move_ends_despite_permanent_faults(
         steps in vec((any::<usize>(), any::<usize>(), any::<usize>()), 1..4),
         dropped in proptest::option::of((any::<usize>(), any::<usize>())),
         replication in 1u32..=3,
@@ -341,16 +340,16 @@ proptest! {
         let mut world = World::new(NODES, replication);
         let mut moves: Vec<v1::Move> =
             steps.into_iter().map(|choice| step(&world.state, choice)).collect();
-        // Whatever else is planned for the same group.
+        // The removal may conflict with other moves of the same group.
         moves.extend(dropped.into_iter().flat_map(|choice| drop_steps(&world.state, choice)));
         add(&mut world, moves);
         let mut wiped = None;
         for event in events {
             match event {
-                // A member that lost its disk can be the only one of a small group.
+                // The wiped node could be the only member of a small group.
                 Ok(Event::Wipe(_)) if replication < 3 => {}
-                Ok(event) => happen(&mut world, event, &mut wiped),
-                Err(fault) => go_wrong(&mut world, fault),
+                Ok(event) => apply_event(&mut world, event, &mut wiped),
+                Err(fault) => inject_fault(&mut world, fault),
             }
         }
         settle_with_faults(&mut world);
@@ -360,7 +359,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Destroyed members, changes without comparison and lost members panic in the world itself.
+    /// `World` itself panics if a member is destroyed or lost, or is promoted without a digest comparison.
     #[test]
     fn every_move_ends_and_leaves_nothing_behind(
         steps in vec((any::<usize>(), any::<usize>(), any::<usize>()), 1..8),
@@ -368,27 +367,27 @@ proptest! {
         replication in 1u32..=3,
         events in vec(any_event(), 0..250),
     ) {
-        // Faults take at most one member of a group, so smaller groups only see lost messages.
+        // A node failure would cost a small group its majority, so small groups skip node failures.
         let mut world = World::new(NODES, replication);
         let is_small = replication < 3;
         let mut moves: Vec<v1::Move> =
             steps.into_iter().map(|choice| step(&world.state, choice)).collect();
-        // Whatever else is planned for the same group.
+        // The removal may conflict with other moves of the same group.
         moves.extend(dropped.into_iter().flat_map(|choice| drop_steps(&world.state, choice)));
         add(&mut world, moves);
         let mut wiped = None;
         for event in events {
             let is_power = matches!(event, Event::Power(_) | Event::Wipe(_));
             if !is_small || !is_power {
-                happen(&mut world, event, &mut wiped);
+                apply_event(&mut world, event, &mut wiped);
             }
         }
-        calm_down(&mut world);
+        run_without_faults(&mut world);
         let ended = |step: &v1::Move| {
             matches!(step.state(), MoveState::Done | MoveState::Cancelled)
         };
         prop_assert!(world.state.moves.iter().all(ended));
-        // What was not cancelled came to pass, also where nobody watched.
+        // Every completed move really changed the membership.
         for step in world.state.moves.iter().filter(|step| step.state() == MoveState::Done) {
             let members = &world.groups[&step.group].members;
             let (from, to) = (step.from, step.to.filter(|to| to.replica != 0));

@@ -1,17 +1,17 @@
-//! Laws that hold for every table, tried on many, most of them bad.
+//! Property tests over random tables, most of them unbalanced or invalid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Candidate, PlacementNode, Settings, quota, seat_quota};
+use annulus_ring::{Candidate, PlacementNode, Settings, quota, replica_quota};
 use annulus_types::NodeId;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use super::{equal_nodes, fresh, group, members, node};
-use crate::planner::{NodeState, PlanGroup, PlanNode, Rules, Seat, StepKind, plan};
+use crate::planner::{Member, NodeState, PlanGroup, PlanNode, Rules, StepKind, plan};
 
 const ZONES: [&str; 4] = ["", "a", "b", "c"];
-/// Mostly up, so that most groups are not lost.
+/// Mostly up, so that most groups have a majority.
 const STATES: &[NodeState] =
     &[NodeState::Up, NodeState::Up, NodeState::Up, NodeState::Draining, NodeState::Dead];
 
@@ -22,8 +22,8 @@ struct Case {
     rules: Rules,
 }
 
-/// Up to nine nodes of any weight in up to four zones, and groups that anybody may have placed; one
-/// group in ten has a damaged seat if `damage` says so.
+/// Up to nine nodes of any weight in up to four zones, with arbitrarily placed groups. If `damage` is set, one group in
+/// ten has a corrupt replica.
 fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value = Case> {
     let nodes = btree_map(1u32..40, (1u32..=400, 0usize..ZONES.len(), 0usize..states.len()), 1..=9);
     let index = any::<prop::sample::Index>;
@@ -40,23 +40,23 @@ fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value =
             .zip(groups)
             .map(|(id, (mask, home, worst, lane, bytes))| {
                 let home = home.get(&nodes).id.0;
-                let mut seated: Vec<u32> = (0..nodes.len())
+                let mut member_ids: Vec<u32> = (0..nodes.len())
                     .filter(|at| (mask >> *at) & 1 == 1)
                     .map(|at| nodes[at].id.0)
                     .take(7)
                     .collect();
-                if seated.is_empty() {
-                    seated.push(home);
+                if member_ids.is_empty() {
+                    member_ids.push(home);
                 }
                 let mut group = PlanGroup {
                     home: NodeId(home),
                     lane,
                     shards: 1 + (bytes % 3) as u32,
-                    ..group(id, &seated, bytes)
+                    ..group(id, &member_ids, bytes)
                 };
                 if damage && bytes < 100 {
                     let at = worst.index(group.members.len());
-                    group.members[at].damaged = true;
+                    group.members[at].corrupt = true;
                 }
                 group
             })
@@ -69,8 +69,8 @@ fn state(nodes: &[PlanNode], id: NodeId) -> NodeState {
     nodes.iter().find(|node| node.id == id).map_or(NodeState::Dead, |node| node.state)
 }
 
-fn is_live(nodes: &[PlanNode], seat: &Seat) -> bool {
-    !seat.damaged && state(nodes, seat.node) != NodeState::Dead
+fn is_live(nodes: &[PlanNode], seat: &Member) -> bool {
+    !seat.corrupt && state(nodes, seat.node) != NodeState::Dead
 }
 
 fn live(nodes: &[PlanNode], group: &PlanGroup) -> usize {
@@ -89,24 +89,24 @@ fn up(nodes: &[PlanNode]) -> Vec<PlacementNode> {
         .collect()
 }
 
-/// Groups at home and seats, of each of these nodes.
+/// Counts each node's home groups and replicas.
 fn counts(nodes: &[PlacementNode], groups: &[PlanGroup]) -> [BTreeMap<NodeId, u64>; 2] {
     let none: BTreeMap<NodeId, u64> = nodes.iter().map(|node| (node.id, 0)).collect();
-    let (mut homes, mut seats) = (none.clone(), none);
+    let (mut homes, mut replicas) = (none.clone(), none);
     for group in groups {
         homes.entry(group.home).and_modify(|count| *count += 1);
         for seat in &group.members {
-            seats.entry(seat.node).and_modify(|count| *count += 1);
+            replicas.entry(seat.node).and_modify(|count| *count += 1);
         }
     }
-    [homes, seats]
+    [homes, replicas]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn every_quota_is_met_to_the_last_unit(case in any_case(&[NodeState::Up], false)) {
+    fn every_quota_is_met_exactly(case in any_case(&[NodeState::Up], false)) {
         let Case { nodes, groups, rules } = case;
         let placed = up(&nodes);
         let size = nodes.len().min(rules.replication as usize);
@@ -122,18 +122,18 @@ proptest! {
             .collect();
         let at_home: BTreeMap<NodeId, u64> =
             placed.iter().map(|node| node.id).zip(quota(total, &candidates)).collect();
-        let meant = seat_quota(&placed, &at_home, rules.replication).nodes;
+        let expected_quotas = replica_quota(&placed, &at_home, rules.replication).nodes;
 
         let plan = plan(&nodes, &groups, &rules);
         let after = plan.apply(&groups);
-        let [homes, seats] = counts(&placed, &after);
+        let [homes, replicas] = counts(&placed, &after);
         prop_assert_eq!(&homes, &at_home);
-        // With many replicas and a small zone the quotas leave seats over, and that is told.
-        if meant.values().sum::<u64>() == total * size as u64 {
-            prop_assert_eq!(&seats, &meant);
+        // With many replicas and a small zone, the quotas leave replicas unassigned and the plan reports it.
+        if expected_quotas.values().sum::<u64>() == total * size as u64 {
+            prop_assert_eq!(&replicas, &expected_quotas);
             prop_assert_eq!(&plan.unmet, &Vec::<String>::new());
         } else {
-            prop_assert!(meant.iter().all(|(node, quota)| seats[node] >= *quota));
+            prop_assert!(expected_quotas.iter().all(|(node, quota)| replicas[node] >= *quota));
             prop_assert!(!plan.unmet.is_empty());
         }
         let zones: BTreeSet<&str> = placed.iter().map(|node| node.zone.as_str()).collect();
@@ -163,38 +163,38 @@ proptest! {
                     prop_assert_eq!(was, is);
                     continue;
                 }
-                prop_assert!(has_majority(&nodes, was), "{step} asks a lost group");
-                let drops = matches!(step.kind, StepKind::Reseat { to: None, .. });
+                prop_assert!(has_majority(&nodes, was), "{step} changes a group without a majority");
+                let drops = matches!(step.kind, StepKind::Replace { to: None, .. });
                 let (lived, lives) = (live(&nodes, was), live(&nodes, is));
-                prop_assert!(lives >= lived || (drops && lives >= size), "{step} costs a copy");
+                prop_assert!(lives >= lived || (drops && lives >= size), "{step} loses a live copy");
                 let leads = |group: &PlanGroup| {
                     let home = group.members.iter().find(|seat| seat.node == group.home);
                     home.is_some_and(|seat| is_live(&nodes, seat))
                 };
-                prop_assert!(!leads(was) || leads(is), "{step} takes the home's seat");
+                prop_assert!(!leads(was) || leads(is), "{step} removes the home's replica");
                 if let StepKind::Transfer { to, .. } = step.kind {
-                    let sound = was.members.contains(&Seat { node: to, damaged: false });
-                    prop_assert!(sound && state(&nodes, to) == NodeState::Up, "{step}");
+                    let healthy = was.members.contains(&Member { node: to, corrupt: false });
+                    prop_assert!(healthy && state(&nodes, to) == NodeState::Up, "{step}");
                 }
             }
         }
     }
 
     #[test]
-    fn priorities_come_in_their_order(case in any_case(STATES, true)) {
+    fn steps_are_sorted_by_priority(case in any_case(STATES, true)) {
         let plan = plan(&case.nodes, &case.groups, &case.rules);
         prop_assert!(plan.steps.is_sorted_by_key(|step| step.priority));
     }
 
     #[test]
-    fn a_second_plan_is_empty(case in any_case(STATES, true)) {
+    fn second_plan_is_empty(case in any_case(STATES, true)) {
         let Case { nodes, groups, rules } = case;
         let first = plan(&nodes, &groups, &rules);
         let after = first.apply(&groups);
         for (planned, group) in first.after.iter().zip(&after) {
-            let mut seated = members(group);
-            seated.sort_by_key(|node| (*node != group.home, *node));
-            prop_assert_eq!(&planned.members, &seated);
+            let mut member_ids = members(group);
+            member_ids.sort_by_key(|node| (*node != group.home, *node));
+            prop_assert_eq!(&planned.members, &member_ids);
             prop_assert_eq!(
                 (planned.id, planned.home, planned.lane),
                 (group.id, group.home, group.lane)
@@ -207,7 +207,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_not_reached_is_told(case in any_case(STATES, true)) {
+    fn unmet_goals_are_reported(case in any_case(STATES, true)) {
         let Case { nodes, groups, rules } = case;
         let plan = plan(&nodes, &groups, &rules);
         let told = |start: &str| plan.unmet.iter().any(|line| line.starts_with(start));
@@ -232,15 +232,15 @@ proptest! {
             for id in stuck {
                 prop_assert!(told(&format!("node {id} is ")), "node {id} in {:?}", plan.unmet);
             }
-            let damaged = is.members.iter().filter(|seat| seat.damaged).map(|seat| seat.node);
-            for id in damaged {
-                prop_assert!(state(&nodes, id) != NodeState::Up, "node {id} stays damaged");
+            let corrupt = is.members.iter().filter(|seat| seat.corrupt).map(|seat| seat.node);
+            for id in corrupt {
+                prop_assert!(state(&nodes, id) != NodeState::Up, "the replica on node {id} stays corrupt");
             }
         }
     }
 
     #[test]
-    fn no_order_matters(
+    fn input_order_does_not_matter(
         (case, nodes, groups) in any_case(STATES, true).prop_flat_map(|case| {
             let (nodes, groups) = (case.nodes.clone(), case.groups.clone());
             (Just(case), Just(nodes).prop_shuffle(), Just(groups).prop_shuffle())
@@ -278,7 +278,7 @@ proptest! {
     }
 
     #[test]
-    fn a_node_that_joins_its_equals_is_the_only_one_that_receives(
+    fn joining_equal_node_is_the_only_receiver(
         many in 1u32..=9,
         doublings in 0u32..=7,
         lanes in 1u32..=4,
@@ -289,10 +289,10 @@ proptest! {
         let groups = fresh(&equal_nodes(many), &settings, |_, _| bytes);
         let joined = NodeId(many + 1);
         let plan = plan(&equal_nodes(many + 1), &groups, &Rules { replication, lanes });
-        let seats = plan.shares[&joined].seats;
-        prop_assert_eq!(plan.bytes(), u128::from(seats) * u128::from(bytes));
+        let replicas = plan.shares[&joined].replicas;
+        prop_assert_eq!(plan.bytes(), u128::from(replicas) * u128::from(bytes));
         for step in &plan.steps {
-            if let StepKind::Reseat { to: Some(to), .. } = step.kind {
+            if let StepKind::Replace { to: Some(to), .. } = step.kind {
                 prop_assert_eq!(to, joined);
             }
         }

@@ -1,43 +1,45 @@
-//! A node of the simulated world: how it obeys a command, and which commands must never be sent.
+//! The command handler of a simulated node, with assertions against unsafe commands.
 //!
-//! Commands are judged by what could be known when they were sent. A node itself obeys as a real one does:
-//! any membership that some member of the group once had settled may be told to it as a proof (H4), also an
-//! early one, by a member that lags; and a leader begins no change to voters of which no majority lives.
+//! A command is checked against what the manager knew when sending it. The node behaves like a real one. It may receive
+//! any past settled membership as proof (H4), even an old one from a lagging member. A leader rejects a change unless a
+//! majority of the new voters is alive.
 
 use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
 use annulus_types::Error;
 
 use super::{Members, Replica, Sent, World, refused, voters_of};
-use crate::errand::Tell;
+use crate::errand::NodeCommand;
 
 impl World {
-    /// What a node does with a command.
+    /// Executes a command on its node.
     pub(super) fn perform(&mut self, sent: &Sent) -> Result<v1::CommandReply, Error> {
-        let (term, tell) = (sent.term, &sent.tell);
-        let node = self.nodes.get_mut(&tell.node).unwrap();
-        if !node.is_up || node.life != tell.incarnation {
-            return Err(refused("nobody of that life is there"));
+        let (term, request) = (sent.term, &sent.request);
+        let node = self.nodes.get_mut(&request.node).unwrap();
+        if !node.is_up || node.incarnation != request.incarnation {
+            return Err(refused("that incarnation is not running"));
         }
-        let fence = node.fences.entry(tell.group).or_default();
-        if (term, tell.generation) < *fence {
-            return Err(refused("a later manager has spoken"));
+        let fence = node.fences.entry(request.group).or_default();
+        if (term, request.generation) < *fence {
+            return Err(refused("fenced by a later command"));
         }
-        *fence = (term, tell.generation);
-        if self.refusals.contains(&(tell.node, tell.errand().act)) {
-            return Err(refused("it never does that"));
+        *fence = (term, request.generation);
+        if self.refusals.contains(&(request.node, request.key().kind)) {
+            return Err(refused("the node always rejects this command"));
         }
-        match tell.command {
-            Command::Create(create) => self.create(tell, create.replica),
+        match request.command {
+            Command::Create(create) => self.create(request, create.replica),
             Command::Retire(retire) => {
-                self.destroy(tell, retire.replica, Some(retire.membership_index))
+                self.destroy(request, retire.replica, Some(retire.membership_index))
             }
-            Command::Cancel(cancel) => self.destroy(tell, cancel.replica, None),
-            _ if self.leader_node(tell.group) != Some(tell.node) => Err(refused("leads not")),
+            Command::Cancel(cancel) => self.destroy(request, cancel.replica, None),
+            _ if self.leader_node(request.group) != Some(request.node) => {
+                Err(refused("not the leader"))
+            }
             Command::Seed(seed) => {
                 let to = seed.to.unwrap();
                 let is_there = self.is_alive(to.replica, to.node);
-                let reply = v1::CommandReply { bytes: 100, ..self.reply(tell) };
+                let reply = v1::CommandReply { bytes: 100, ..self.reply(request) };
                 if is_there { Ok(reply) } else { Err(refused("nothing to seed")) }
             }
             Command::Verify(verify) => {
@@ -50,42 +52,42 @@ impl World {
                 if equal {
                     self.verified.insert(seat.replica);
                 }
-                Ok(v1::CommandReply { equal, ..self.reply(tell) })
+                Ok(v1::CommandReply { equal, ..self.reply(request) })
             }
-            Command::Transfer(transfer) => self.transfer(tell, transfer.to),
+            Command::Transfer(transfer) => self.transfer(request, transfer.to),
             Command::Change(change) => self.change(sent, change),
         }
     }
 
-    fn reply(&self, tell: &Tell) -> v1::CommandReply {
-        let leader = self.groups[&tell.group].leader;
-        let held = self.nodes[&tell.node].replicas.get(&leader);
+    fn reply(&self, request: &NodeCommand) -> v1::CommandReply {
+        let leader = self.groups[&request.group].leader;
+        let held = self.nodes[&request.node].replicas.get(&leader);
         let report = held.map(|held| self.report(leader, held));
         v1::CommandReply { report, ..Default::default() }
     }
 
-    fn create(&mut self, tell: &Tell, replica: u64) -> Result<v1::CommandReply, Error> {
-        let node = self.nodes.get_mut(&tell.node).unwrap();
+    fn create(&mut self, request: &NodeCommand, replica: u64) -> Result<v1::CommandReply, Error> {
+        let node = self.nodes.get_mut(&request.node).unwrap();
         if node.tombstones.contains(&replica) {
-            return Err(refused("was destroyed here"));
+            return Err(refused("the replica has a tombstone"));
         }
-        let group = tell.group;
+        let group = request.group;
         node.replicas.entry(replica).or_insert(Replica { group, ..Replica::default() });
         Ok(v1::CommandReply::default())
     }
 
-    /// With a `floor` as a member that left (H4), else as one that never was a member. The floor is the
-    /// membership from which on it had no seat, by the word of who asks; 0 for none.
+    /// With a `floor`, retires a former member (H4); without one, cancels a replica that was never a member. The floor
+    /// is the membership index from which on the manager says the replica is excluded, or 0 if unknown.
     fn destroy(
         &mut self,
-        tell: &Tell,
+        request: &NodeCommand,
         id: u64,
         floor: Option<u64>,
     ) -> Result<v1::CommandReply, Error> {
-        let group = &self.groups[&tell.group];
+        let group = &self.groups[&request.group];
         let counts = |members: &Members| members.get(&id).is_some_and(|(_, voter)| *voter);
         let votes = counts(&group.members) || group.next.as_ref().is_some_and(counts);
-        let node = self.nodes.get_mut(&tell.node).unwrap();
+        let node = self.nodes.get_mut(&request.node).unwrap();
         if let Some(held) = node.replicas.get(&id) {
             let own = held.member_at.filter(|_| !held.is_partial);
             match floor {
@@ -101,33 +103,36 @@ impl World {
                     };
                     let voted = group.past.iter().rfind(|(_, members)| counts(members));
                     let is_before = voted.is_some_and(|(index, _)| proof < index);
-                    assert!(!is_before, "{tell:?} by entry {proof}, and voted later: {group:?}");
+                    assert!(
+                        !is_before,
+                        "{request:?} used entry {proof} as proof, but the replica voted later: {group:?}"
+                    );
                 }
-                None if held.is_partial => return Err(refused("nobody knows what it was")),
-                None if own.is_some() => return Err(refused("it was a member")),
+                None if held.is_partial => return Err(refused("the replica's log is lost")),
+                None if own.is_some() => return Err(refused("the replica was a member")),
                 None => {}
             }
         }
-        // A learner that a deposed manager's command brought in meanwhile has nothing to lose.
-        assert!(!votes, "{tell:?} although its group counts it: {group:?}");
+        // Destroying a learner that a deposed manager added in the meantime is harmless.
+        assert!(!votes, "{request:?} destroys a voter: {group:?}");
         node.replicas.remove(&id);
         node.tombstones.insert(id);
         Ok(v1::CommandReply::default())
     }
 
-    fn transfer(&mut self, tell: &Tell, to: u32) -> Result<v1::CommandReply, Error> {
-        let group = &self.groups[&tell.group];
+    fn transfer(&mut self, request: &NodeCommand, to: u32) -> Result<v1::CommandReply, Error> {
+        let group = &self.groups[&request.group];
         let target = group.members.iter().find(|(replica, (node, voter))| {
             *node == to && *voter && **replica != group.leader && self.is_alive(**replica, *node)
         });
         let Some((replica, _)) = target else { return Err(refused("no such voter")) };
-        if self.stubborn.contains(&to) {
-            return Err(refused("it does not take over"));
+        if self.refuses_leadership.contains(&to) {
+            return Err(refused("the target does not accept leadership"));
         }
-        let (replica, group) = (*replica, self.groups.get_mut(&tell.group).unwrap());
+        let (replica, group) = (*replica, self.groups.get_mut(&request.group).unwrap());
         group.leader = replica;
         group.term += 1;
-        Ok(self.reply(tell))
+        Ok(self.reply(request))
     }
 
     fn change(
@@ -135,71 +140,74 @@ impl World {
         sent: &Sent,
         change: v1::ChangeMembership,
     ) -> Result<v1::CommandReply, Error> {
-        let tell = &sent.tell;
-        let is_joint = self.is_joint(tell.group);
-        let group = &self.groups[&tell.group];
+        let request = &sent.request;
+        let is_joint = self.is_joint(request.group);
+        let group = &self.groups[&request.group];
         if group.index != change.membership_index {
-            return Err(refused("the membership is another one"));
+            return Err(refused("the membership has changed"));
         }
         if let Some(next) = &group.next {
             if !is_joint || group.asked_in == group.term {
-                return Err(refused("another change is under way"));
+                return Err(refused("another change is in progress"));
             }
             if !next.get(&group.leader).is_some_and(|(_, voter)| *voter) {
-                return Err(refused("leadership must leave first"));
+                return Err(refused("leadership must be transferred first"));
             }
             let next = next.clone();
-            let group = self.groups.get_mut(&tell.group).unwrap();
+            let group = self.groups.get_mut(&request.group).unwrap();
             group.next = None;
             Self::commit(group, next);
-            return Ok(self.reply(tell));
+            return Ok(self.reply(request));
         }
         let mut members = group.members.clone();
         if let Some(seat) = change.add_learner {
             members.entry(seat.replica).or_insert((seat.node, false));
         }
         if let Some(seat) = change.promote {
-            assert!(self.verified.contains(&seat.replica), "{tell:?} without comparison");
+            assert!(
+                self.verified.contains(&seat.replica),
+                "{request:?} promotes without a digest comparison"
+            );
             let Some(member) = members.get_mut(&seat.replica) else {
-                return Err(refused("promotes a stranger"));
+                return Err(refused("cannot promote a non-member"));
             };
             member.1 = true;
         }
         if let Some(seat) = change.remove {
-            assert_ne!(group.leader, seat.replica, "{tell:?} of the leader");
+            assert_ne!(group.leader, seat.replica, "{request:?} removes the leader");
             members.remove(&seat.replica);
         }
         if members == group.members {
-            return Ok(self.reply(tell));
+            return Ok(self.reply(request));
         }
         let is_other = voters_of(&members) != voters_of(&group.members);
         if is_other && !self.can_agree(&members) {
-            return Err(refused("no majority of the voters to be answers"));
+            return Err(refused("no majority of the new voters is alive"));
         }
         self.check_change(sent, change, &members);
-        let group = self.groups.get_mut(&tell.group).unwrap();
+        let group = self.groups.get_mut(&request.group).unwrap();
         if self.is_slow {
             Self::append(group, members);
             return Err(refused("no answer"));
         }
         Self::commit(group, members);
-        Ok(self.reply(tell))
+        Ok(self.reply(request))
     }
 
-    /// By what was known when it was sent: live voters never get fewer by a change, unless one leaves for
-    /// whom another one came before, or whom the group can spare.
+    /// Asserts that a change does not reduce the live voters known at send time, unless the removed member was already
+    /// replaced or the group can afford to lose it.
     fn check_change(&self, sent: &Sent, change: v1::ChangeMembership, members: &Members) {
-        let group = &self.groups[&sent.tell.group];
-        let live = |members: &Members| voters_of(members).intersection(&sent.sound).count();
+        let group = &self.groups[&sent.request.group];
+        let live = |members: &Members| voters_of(members).intersection(&sent.healthy).count();
         let (before, after) = (live(&group.members), live(members));
         if after >= before {
             return;
         }
-        // Moves that ended too: what they asked for may arrive later.
+        // Include finished moves, because their commands may arrive late.
         let gone = change.remove.map(|seat| seat.replica);
         let leaves = |step: &&v1::Move| step.from.is_some_and(|from| Some(from.replica) == gone);
         let came = |to: v1::MemberRoute| {
-            members.get(&to.replica).is_some_and(|to| to.1) && sent.sound.contains(&to.replica)
+            members.get(&to.replica).is_some_and(|to| to.1) && sent.healthy.contains(&to.replica)
         };
         let mut moves = self.state.moves.iter().filter(leaves);
         if moves.clone().any(|step| step.to.is_some_and(came)) {
@@ -207,6 +215,9 @@ impl World {
         }
         let least = sent.least.max(voters_of(members).len() / 2 + 1);
         let is_spared = moves.any(|step| step.to.is_none()) && after >= least;
-        assert!(is_spared, "{sent:?} leaves {after} of {before} live members, {least} are to stay");
+        assert!(
+            is_spared,
+            "{sent:?} leaves {after} of {before} live members, but {least} must remain"
+        );
     }
 }

@@ -1,0 +1,222 @@
+//! Leadership changes: transfer and rehome moves, the LEAD state of a replacement (H3), and returning leadership to
+//! homes.
+//!
+//! A transfer succeeds only if its target accepts. Each eligible voter is therefore tried for [`TRANSFER_ATTEMPT_MS`],
+//! best first. After [`MOVE_TIMEOUT_MS`] the move is aborted, and is later planned again.
+//!
+//! A group works under any leader, so returning leadership to the home is not a move. One group per second is
+//! transferred, least recently tried first, and no group is retried within [`HOME_RETRY_MS`]. Groups with a running
+//! move are skipped.
+
+use std::collections::BTreeSet;
+
+use annulus_proto::v1;
+use annulus_proto::v1::MoveState;
+use annulus_proto::v1::command_request::Command;
+
+use super::health::Removable;
+use super::{MOVE_TIMEOUT_MS, Round, TargetNode, is_caught_up, reported_member};
+use crate::observed::ReplicaObservation;
+use crate::state::{StateExt, is_up, members_on};
+
+/// How long one transfer target is tried before the next.
+pub(super) const TRANSFER_ATTEMPT_MS: u64 = 20_000;
+/// Maximum time in a state if leadership keeps returning to the same member.
+const FLAPPING_TIMEOUT_MS: u64 = 10 * MOVE_TIMEOUT_MS;
+/// The delay before a move retries a transfer.
+const TRANSFER_RETRY_MS: u64 = 2_000;
+/// Minimum interval between transfers to homes, across all groups.
+const HOME_INTERVAL_MS: u64 = 1_000;
+/// Minimum interval between attempts to transfer the same group to its home.
+const HOME_RETRY_MS: u64 = 5_000;
+/// A more recent leader is left alone, because the cause of its election may still apply.
+const MIN_LEADER_AGE_MS: u64 = 3_000;
+/// Leadership returns only to a node whose last heartbeat is at most this old: just over two intervals.
+const MAX_HEARTBEAT_AGE_MS: u64 = 1_200;
+
+impl Round<'_> {
+    /// Advances a transfer or rehome move.
+    pub(super) fn transfer_or_rehome(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        let Some(to) = step.to else { return };
+        let target_node = self.target_node(step);
+        if target_node == TargetNode::Gone {
+            return self.advance(step, MoveState::Cancelled, "the target node is gone");
+        }
+        let Some(leader) = self.leader(step.group) else {
+            if self.is_unsettled(step.group) {
+                return self.advance(step, MoveState::Cancelled, "the group has no leader");
+            }
+            return self.wait(step, "a group leader");
+        };
+        if leader.node == to.node {
+            return self.advance(step, MoveState::Done, "the target node is the leader");
+        }
+        let votes = |seat: &v1::SeatReport| {
+            seat.voter && seat.node == to.node && !self.state.is_lost(seat.replica)
+        };
+        if !leader.report.joint && !leader.report.seats.iter().any(votes) {
+            return self.advance(step, MoveState::Cancelled, "the target node is not a voter");
+        }
+        if self.tried_ms(step, leader) >= MOVE_TIMEOUT_MS {
+            return self.advance(
+                step,
+                MoveState::Cancelled,
+                "the target node did not accept leadership",
+            );
+        }
+        if target_node == TargetNode::Silent {
+            return self.wait(step, "the target node to come back");
+        }
+        self.transfer(leader, record, to.node);
+        self.wait(step, "the leadership transfer");
+    }
+
+    /// How long the transfer has been tried: the shorter of the move's time in its state and the leader's tenure. After
+    /// [`FLAPPING_TIMEOUT_MS`], only the time in the state counts.
+    pub(super) fn tried_ms(&self, step: &v1::Move, leader: &ReplicaObservation) -> u64 {
+        let in_state_ms = self.in_state_ms(step);
+        if in_state_ms >= FLAPPING_TIMEOUT_MS {
+            return in_state_ms;
+        }
+        let now_ms = self.now.mono_ms;
+        let leads_ms = leader.leads_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+        in_state_ms.min(leads_ms)
+    }
+
+    /// Transfers leadership away from the outgoing member.
+    pub(super) fn transfer_off_outgoing(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        if self.target_node(step) == TargetNode::Gone {
+            return self.advance(step, MoveState::Undo, "the new replica's node is gone");
+        }
+        let Some(leader) = self.settled(step) else { return };
+        let report = &leader.report;
+        if let Some(to) = step.to
+            && reported_member(report, to.replica).is_none()
+        {
+            return self.advance(step, MoveState::Undo, "the learner is not in the group");
+        }
+        match self.can_remove(step, report) {
+            Removable::Yes => {}
+            Removable::Unknown => return self.wait(step, "heartbeats from the other voters"),
+            Removable::No(why) => return self.advance(step, MoveState::Cancelled, why),
+        }
+        let leaving = step.from.filter(|from| from.replica == report.replica);
+        let Some(from) = leaving else {
+            return self.advance(step, MoveState::Swap, "the outgoing member is not the leader");
+        };
+        if report.seats.iter().all(|seat| !seat.voter || seat.replica == from.replica) {
+            if step.to.is_none() {
+                return self.advance(
+                    step,
+                    MoveState::Cancelled,
+                    "the outgoing member is the last one",
+                );
+            }
+            return self.advance(step, MoveState::Swap, "the outgoing member is the only voter");
+        }
+        let tried_ms = self.tried_ms(step, leader);
+        if tried_ms >= MOVE_TIMEOUT_MS {
+            return self.abort(step, "no voter accepted leadership");
+        }
+        match self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS) {
+            Some(node) => {
+                self.transfer(leader, record, node);
+                self.wait(step, "the outgoing member to transfer leadership");
+            }
+            None => self.wait(step, "a voter that can lead"),
+        }
+    }
+
+    /// Asks a leader to transfer leadership. Later reports show the result.
+    pub(super) fn transfer(
+        &mut self,
+        leader: &ReplicaObservation,
+        record: &v1::GroupRecord,
+        to: u32,
+    ) {
+        let command = Command::Transfer(v1::TransferLeadership { to });
+        let request = self.request(leader.node, record, command);
+        self.send_or_poll(request, TRANSFER_RETRY_MS);
+    }
+
+    /// Picks the next leader after `passed` candidates have been tried, cycling through the eligible voters. Prefers
+    /// voters that are caught up, then those not draining, then the home, then the longest log.
+    pub(super) fn successor(
+        &self,
+        leader: &ReplicaObservation,
+        record: &v1::GroupRecord,
+        passed: u64,
+    ) -> Option<u32> {
+        let report = &leader.report;
+        let able = report.seats.iter().filter(|seat| {
+            seat.voter
+                && seat.node != leader.node
+                && !self.state.is_lost(seat.replica)
+                && self.state.node(seat.node).is_some_and(is_up)
+        });
+        let order = |seat: &&v1::SeatReport| {
+            let draining = self.state.node(seat.node).is_some_and(|node| node.draining);
+            let away = seat.node != record.home;
+            (!is_caught_up(report, **seat), draining, away, u64::MAX - seat.matched, seat.node)
+        };
+        let mut able: Vec<&v1::SeatReport> = able.collect();
+        able.sort_by_key(order);
+        let count = u64::try_from(able.len()).unwrap_or(1).max(1);
+        let place = usize::try_from(passed % count).unwrap_or(0);
+        able.get(place).map(|seat| seat.node)
+    }
+
+    /// Returns the leadership of at most one group to its home or pinned member.
+    pub(super) fn return_leadership_home(&mut self) {
+        let now_ms = self.now.mono_ms;
+        let since =
+            |at_ms: Option<u64>| at_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
+        if self.state.settings().paused {
+            return;
+        }
+        let moving: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
+        let free = self.state.groups.iter().filter(|group| !moving.contains(&group.id));
+        let mut tried: Vec<(Option<u64>, &v1::GroupRecord)> =
+            free.map(|group| (self.observations.last_transfer_ms(group.id), group)).collect();
+        if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {
+            return;
+        }
+        // Least recently tried first, so that a home that always refuses does not starve the others.
+        tried.sort_by_key(|(at_ms, _)| *at_ms);
+        for (at_ms, record) in tried {
+            if since(at_ms) < HOME_RETRY_MS {
+                continue;
+            }
+            let Some(leader) = self.leader(record.id) else { continue };
+            if since(leader.leads_since_ms) < MIN_LEADER_AGE_MS || leader.report.joint {
+                continue;
+            }
+            if let Some(to) = self.wanted(leader, record) {
+                return self.transfer(leader, record, to);
+            }
+        }
+    }
+
+    /// The pinned member or home, if it can lead and is not already the leader.
+    fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
+        let is_pinned = record.pinned != 0 && self.can_lead(leader, record, record.pinned);
+        let node = if is_pinned { record.pinned } else { record.home };
+        (node != leader.node && self.can_lead(leader, record, node)).then_some(node)
+    }
+
+    fn can_lead(&self, leader: &ReplicaObservation, record: &v1::GroupRecord, node: u32) -> bool {
+        let known = self.state.node(node).filter(|known| is_up(known) && !known.draining);
+        let heard =
+            known.and_then(|known| self.observations.heartbeat_age_ms(known, self.now.mono_ms));
+        if heard.is_none_or(|heartbeat_age_ms| heartbeat_age_ms > MAX_HEARTBEAT_AGE_MS) {
+            return false;
+        }
+        let report = &leader.report;
+        members_on(record, node).any(|member| {
+            let seat = reported_member(report, member.replica);
+            let own = self.observations.replica(node, member.replica, self.now.mono_ms);
+            let serves = own.is_some_and(|own| !own.absent && own.report.halted.is_empty());
+            serves && seat.is_some_and(|seat| seat.voter && is_caught_up(report, seat))
+        })
+    }
+}

@@ -1,0 +1,275 @@
+//! The states of a replica replacement, except LEAD and UNDO. The parent module has the overview.
+
+use annulus_proto::v1;
+use annulus_proto::v1::MoveState;
+use annulus_proto::v1::command_request::Command;
+use annulus_proto::v1::manager_command::Command as Change;
+
+use super::health::{Health, Removable};
+use super::leadership::TRANSFER_ATTEMPT_MS;
+use super::{
+    COPY_TIMEOUT_MS, CallStatus, MOVE_TIMEOUT_MS, Round, TargetNode, is_caught_up, reported_member,
+};
+use crate::observed::ReplicaObservation;
+use crate::state::{StateExt, is_up};
+
+/// Maximum time in SEED when slow copies keep failing. It allows two attempts, plus one that an earlier leader of group
+/// 0 started.
+const SEED_TIMEOUT_MS: u64 = 3 * COPY_TIMEOUT_MS;
+
+impl Round<'_> {
+    /// Whether the new replica's node is up. Rolls the move back if the node is gone.
+    fn target_is_up(&mut self, step: &v1::Move) -> bool {
+        match self.target_node(step) {
+            TargetNode::Up => true,
+            TargetNode::NotNeeded => false,
+            TargetNode::Silent => {
+                self.wait(step, "the new replica's node to come back");
+                false
+            }
+            TargetNode::Gone => {
+                self.advance(step, MoveState::Undo, "the new replica's node is gone");
+                false
+            }
+        }
+    }
+
+    /// Cancels a move whose group has been leaderless for too long. Use it only before any membership change was
+    /// requested. The new replica is cleaned up once the group has a leader to confirm that it is not a member.
+    fn cancel_if_leaderless(&mut self, step: &v1::Move) -> bool {
+        let ends = self.is_unsettled(step.group);
+        if ends {
+            self.advance(step, MoveState::Cancelled, "the group has no leader");
+        }
+        ends
+    }
+
+    pub(super) fn create(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        if self.cancel_if_leaderless(step) {
+            return;
+        }
+        let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
+        let command = Command::Create(v1::CreateReplica { replica: to.replica });
+        let request = self.request(to.node, record, command);
+        match self.attempt(request) {
+            CallStatus::Done(_) => {
+                self.advance(step, MoveState::Seed, "the empty replica was created")
+            }
+            CallStatus::Failed => self.wait(step, "the node to create the replica"),
+            CallStatus::TimedOut => self.abort(step, "the node failed to create the new replica"),
+            CallStatus::Waiting => {}
+        }
+    }
+
+    pub(super) fn seed(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        if self.cancel_if_leaderless(step) {
+            return;
+        }
+        let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
+        let Some(leader) = self.leader(step.group) else {
+            return self.wait(step, "a group leader");
+        };
+        let to = v1::Seat { replica: to.replica, node: to.node };
+        let command = Command::Seed(v1::SeedReplica { to: Some(to) });
+        let request = self.request(leader.node, record, command);
+        match self.attempt(request) {
+            CallStatus::Done(reply) => self.propose(Change::Advance(v1::AdvanceMove {
+                id: step.id,
+                expected: MoveState::Seed.into(),
+                next: MoveState::CatchUp.into(),
+                why: "the group's state was copied".to_owned(),
+                waiting: String::new(),
+                bytes_done: reply.bytes,
+            })),
+            CallStatus::Failed if self.in_state_ms(step) < SEED_TIMEOUT_MS => {
+                self.wait(step, "the leader to copy the group's state");
+            }
+            CallStatus::Failed | CallStatus::TimedOut => {
+                self.abort(step, "copying the group's state to the new replica failed");
+            }
+            CallStatus::Waiting => {}
+        }
+    }
+
+    pub(super) fn catch_up(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
+        let Some(leader) = self.settled(step) else { return };
+        let report = &leader.report;
+        let Some(seat) = reported_member(report, to.replica) else {
+            let add = v1::Seat { replica: to.replica, node: to.node };
+            let command = Command::Change(v1::ChangeMembership {
+                membership_index: report.membership_index,
+                add_learner: Some(add),
+                ..Default::default()
+            });
+            let request = self.request(leader.node, record, command);
+            return match self.attempt(request) {
+                CallStatus::Failed => self.wait(step, "the leader to add the learner"),
+                CallStatus::TimedOut => self.abort(step, "the group failed to add the learner"),
+                CallStatus::Done(_) | CallStatus::Waiting => {}
+            };
+        };
+        let mark = leader.previous_index;
+        if mark > 0 && seat.matched >= mark && is_caught_up(report, seat) {
+            self.advance(step, MoveState::Verify, "the learner has caught up");
+        } else if self.has_stalled(step.group, seat) {
+            self.abort(step, "the learner has stalled");
+        } else {
+            self.wait(step, "the learner to catch up");
+        }
+    }
+
+    pub(super) fn verify(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
+        let Some(leader) = self.settled(step) else { return };
+        if reported_member(&leader.report, to.replica).is_none() {
+            return self.advance(step, MoveState::Undo, "the learner is not in the group");
+        }
+        let seat = v1::Seat { replica: to.replica, node: to.node };
+        let command = Command::Verify(v1::VerifyReplica { seat: Some(seat) });
+        let request = self.request(leader.node, record, command);
+        match self.attempt(request) {
+            CallStatus::Done(reply) if reply.equal => {
+                self.advance(
+                    step,
+                    MoveState::Lead,
+                    "the new replica's digest matches the leader's",
+                );
+            }
+            CallStatus::Done(_) => {
+                self.advance(
+                    step,
+                    MoveState::Undo,
+                    "the new replica's digest differs from the leader's",
+                );
+            }
+            CallStatus::Failed => self.wait(step, "the digests to be compared"),
+            CallStatus::TimedOut => self.abort(step, "the digests could not be compared"),
+            CallStatus::Waiting => {}
+        }
+    }
+
+    pub(super) fn swap(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        let Some(leader) = self.settled(step) else { return };
+        let report = &leader.report;
+        let arriving = step.to.map(|to| (to, reported_member(report, to.replica)));
+        let votes = arriving.is_none_or(|(_, seat)| seat.is_some_and(|seat| seat.voter));
+        let leaving = step.from.and_then(|from| reported_member(report, from.replica));
+        if votes && leaving.is_none() {
+            let why = "the new membership is committed";
+            return self.advance(step, MoveState::Retire, why);
+        }
+        if !self.new_replica_is_ready(step, leader, votes) {
+            return;
+        }
+        // A promotion is never rolled back. Both members stay, and the next plan decides.
+        let back = if votes { MoveState::Cancelled } else { MoveState::Undo };
+        let promote = arriving
+            .filter(|_| !votes)
+            .map(|(to, _)| v1::Seat { replica: to.replica, node: to.node });
+        let leads = leaving.is_some_and(|seat| seat.replica == report.replica);
+        if leads {
+            // Leadership returned to the outgoing member, or no other voter could take it.
+            let tried_ms = self.tried_ms(step, leader);
+            let successor = self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS);
+            if tried_ms >= MOVE_TIMEOUT_MS && (successor.is_some() || promote.is_none()) {
+                return self.advance(step, back, "no voter accepted leadership");
+            }
+            if let Some(node) = successor {
+                self.transfer(leader, record, node);
+                return self.wait(step, "the outgoing member to transfer leadership");
+            }
+            if promote.is_none() {
+                return self.wait(step, "a voter that can lead");
+            }
+        }
+        match self.can_remove(step, report) {
+            Removable::Yes => {}
+            Removable::Unknown => return self.wait(step, "heartbeats from the other voters"),
+            Removable::No(why) => return self.advance(step, back, why),
+        }
+        let leaving = leaving.filter(|_| !leads);
+        let remove = leaving.map(|seat| v1::Seat { replica: seat.replica, node: seat.node });
+        let command = Command::Change(v1::ChangeMembership {
+            membership_index: report.membership_index,
+            add_learner: None,
+            promote,
+            remove,
+        });
+        let request = self.request(leader.node, record, command);
+        match self.attempt(request) {
+            CallStatus::Failed => self.wait(step, "the leader to change the membership"),
+            CallStatus::TimedOut => self.advance(step, back, "the membership change failed"),
+            CallStatus::Done(_) | CallStatus::Waiting => {}
+        }
+    }
+
+    /// Whether the new replica of a move in SWAP can be promoted, or is still healthy if it already `votes`. If not,
+    /// records what the move waits for, or aborts it. Returns `true` if the move adds no replica.
+    fn new_replica_is_ready(
+        &mut self,
+        step: &v1::Move,
+        leader: &ReplicaObservation,
+        votes: bool,
+    ) -> bool {
+        let Some(to) = step.to else { return true };
+        if votes && self.target_node(step) == TargetNode::Gone {
+            let why = "the new replica's node is gone; the outgoing member stays";
+            self.advance(step, MoveState::Cancelled, why);
+            return false;
+        }
+        // Never promote a replica whose node is down.
+        if !self.target_is_up(step) {
+            return false;
+        }
+        match self.health(to.node, to.replica) {
+            Health::Healthy => {}
+            Health::Broken if self.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
+                let why = "the new replica is halted or missing";
+                let back = if votes { MoveState::Cancelled } else { MoveState::Undo };
+                self.advance(step, back, why);
+                return false;
+            }
+            Health::Unknown | Health::Broken => {
+                self.wait(step, "the new replica to be reported healthy");
+                return false;
+            }
+        }
+        if votes {
+            return true;
+        }
+        match reported_member(&leader.report, to.replica) {
+            Some(seat) if is_caught_up(&leader.report, seat) => return true,
+            Some(seat) if self.has_stalled(step.group, seat) => {
+                self.abort(step, "the learner has stalled");
+            }
+            Some(_) => self.wait(step, "the learner to catch up"),
+            None => self.abort(step, "the learner is not in the group"),
+        }
+        false
+    }
+
+    pub(super) fn retire(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
+        let Some(from) = step.from else {
+            return self.advance(step, MoveState::Done, "there is no old replica to destroy");
+        };
+        if !self.state.node(from.node).is_some_and(is_up) {
+            // The replica is cleaned up as an orphan when its node returns.
+            return self.advance(step, MoveState::Done, "the old replica's node is not up");
+        }
+        let (replica, membership_index) = (from.replica, record.membership_index);
+        let command = Command::Retire(v1::RetireReplica { replica, membership_index });
+        let request = self.request(from.node, record, command);
+        match self.attempt(request) {
+            CallStatus::Done(_) => {
+                self.advance(step, MoveState::Done, "the old replica was destroyed")
+            }
+            CallStatus::Failed => self.wait(step, "the old replica to be destroyed"),
+            CallStatus::TimedOut => {
+                let why = "the old replica has left the group; destroying it is retried in the background";
+                self.advance(step, MoveState::Done, why);
+            }
+            CallStatus::Waiting => {}
+        }
+    }
+}
