@@ -1,10 +1,10 @@
-/* Preloaded into a node: remembers what was written to its files and not synced, so that the harness can take it back
- * as a power cut would, and lets the engine's writes hang or fail, or all writes hang, while a file says so.
+/* An LD_PRELOAD library that injects disk faults into a node. It keeps an undo log of unsynced writes, so that the
+ * harness can simulate a power cut. Marker files make engine writes hang or fail, or make all writes hang.
  *
- * For each file under DISK_DIR there is a file of records in DISK_UNSYNCED, named after its inode: what a write has
- * replaced. A sync empties it. Creating, renaming and removing files count as durable at once.
+ * Each file under DISK_DIR has an undo log in DISK_UNSYNCED, named after its inode, which holds the bytes that writes
+ * have replaced. A sync clears the undo log. Creating, renaming and removing a file count as immediately durable.
  *
- * Standard C, glibc's names: the node must be linked dynamically and write through libc.
+ * Uses glibc's symbol names, so the node must be linked dynamically and write through libc.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,9 +21,9 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define FILES_MOST 65536
+#define MAX_FILES 65536
 
-/* A file that is written. Never freed: the numbers of a short life are few. */
+/* A tracked file. Never freed, because a short-lived process touches few inodes. */
 struct written {
     ino_t inode;
     int records;
@@ -31,14 +31,14 @@ struct written {
     pthread_mutex_t lock;
 };
 
-/* The harness reads it: see unsynced.rs. */
+/* Header of an undo record. The layout must match unsynced.rs. */
 struct record {
     uint64_t offset;
     uint64_t file_bytes;
     uint64_t bytes;
 };
 
-static struct written *files[FILES_MOST];
+static struct written *files[MAX_FILES];
 static pthread_mutex_t files_lock = PTHREAD_MUTEX_INITIALIZER;
 
 static void *real(const char *name) {
@@ -71,12 +71,12 @@ static int real_ftruncate(int fd, off64_t bytes) {
     return call(fd, bytes);
 }
 
-/* The place of an inode; an empty one if it is not there. */
+/* Returns the hash table slot of an inode, or the empty slot where it belongs. */
 static struct written **place_of(ino_t inode) {
-    size_t at = inode % FILES_MOST;
-    for (size_t steps = 0; steps < FILES_MOST; steps++) {
+    size_t at = inode % MAX_FILES;
+    for (size_t steps = 0; steps < MAX_FILES; steps++) {
         if (!files[at] || files[at]->inode == inode) return &files[at];
-        at = (at + 1) % FILES_MOST;
+        at = (at + 1) % MAX_FILES;
     }
     abort();
 }
@@ -108,12 +108,12 @@ static void follow(int fd, const char *path, int is_new) {
         *place = file;
     }
     (*place)->is_engine = strstr(path, "/engine-") != NULL;
-    /* An inode that had another life. */
+    /* The inode may be reused, so discard the undo log of the previous file. */
     if (is_new) real_ftruncate((*place)->records, 0);
     pthread_mutex_unlock(&files_lock);
 }
 
-/* Keeps what bytes from offset on hold now. */
+/* Appends the current contents of the given range to the undo log. */
 static void remember(struct written *file, int fd, uint64_t offset, uint64_t bytes) {
     struct stat about;
     char path[64];
@@ -144,7 +144,7 @@ static int is_on(const char *fault) {
     return access(path, F_OK) == 0;
 }
 
-/* Whether a write is to fail; one that is to hang has hung on return. */
+/* Blocks while a hang is injected, then returns whether the write must fail. */
 static int is_faulty(const struct written *file) {
     while (is_on("stall") || (file->is_engine && is_on("hang"))) usleep(1000);
     return file->is_engine && is_on("fail");
@@ -162,7 +162,7 @@ int open64(const char *path, int flags, ...) {
     int is_ours = folder && strncmp(path, folder, strlen(folder)) == 0 && (flags & (O_WRONLY | O_RDWR));
     int is_new = is_ours && access(path, F_OK) != 0;
     if (is_ours && !is_new && (flags & O_TRUNC)) {
-        /* What goes is remembered like what is replaced. */
+        /* Save truncated data in the undo log, like overwritten data. */
         int emptied = real_open(path, O_RDWR | O_CLOEXEC, 0);
         if (emptied >= 0) {
             follow(emptied, path, 0);
@@ -200,7 +200,7 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
         REAL("writev", ssize_t (*)(int, const struct iovec *, int));
         return call(fd, parts, count);
     }
-    /* A short write: the caller goes on with the rest. */
+    /* Do a short write of the first non-empty buffer. The caller retries with the rest. */
     for (int part = 0; part < count; part++) {
         if (parts[part].iov_len) return write(fd, parts[part].iov_base, parts[part].iov_len);
     }

@@ -1,11 +1,12 @@
-//! A cluster of real processes under test: started, hurt and restarted through guards.
+//! A test cluster of real processes that can be killed, paused and restarted.
 //!
-//! Node *k* keeps its folder for the life of the [`Cluster`], unless it is exchanged while the node is
-//! down ([`Cluster::put_aside`]); its ports may change between two of its lives, all nodes' together
-//! ([`Cluster::move_ports`]), and so may its binary ([`Cluster::exchange_program`]). Nodes may be added
-//! ([`Cluster::add_node`]), and the connections between them led through a proxy (`cluster/proxied.rs`).
-//! Dropping the cluster ends every process; its folder goes too, unless the thread panics or
-//! [`Cluster::keep`] was called.
+//! Each node keeps its data directory for the lifetime of the [`Cluster`], unless the directory is swapped while the
+//! node is down ([`Cluster::put_aside`]). Between restarts, all ports can change together ([`Cluster::move_ports`]) and
+//! a node can switch binaries ([`Cluster::set_program`]). Nodes can be added ([`Cluster::add_node`]), and peer
+//! traffic can be routed through a proxy (`cluster/proxied.rs`).
+//!
+//! Dropping the cluster kills every process and removes the working directory. The directory is kept if the thread is
+//! panicking or [`Cluster::keep`] was called.
 
 mod gauges;
 mod homes;
@@ -25,30 +26,30 @@ use crate::owners::Owners;
 use crate::process::{PortBlock, Process, WorkDir, wait_until};
 use crate::proxy::Proxy;
 
-/// How long a fresh or restarted cluster gets until every group answers.
+/// Time allowed for every group of a new or restarted cluster to start serving.
 pub const READY: Duration = Duration::from_secs(60);
-/// How long a node gets to stop by itself.
-const STOP: Duration = Duration::from_secs(15);
+/// Time allowed for a graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How a cluster is made.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// Nodes at first.
+    /// Initial number of nodes.
     pub nodes: u16,
-    /// The engine of all of them.
+    /// Storage engine of all nodes.
     pub engine: String,
-    /// Groups per node; 0 stands for the default.
+    /// Groups per node, or 0 for the default.
     pub lanes: u32,
-    /// Further flags of every node.
+    /// Extra command-line flags for every node.
     pub flags: Vec<String>,
-    /// Environment variables of every node, beside those of this process.
+    /// Extra environment variables for every node.
     pub variables: Vec<(String, String)>,
-    /// What each node is for, node 1 first, as `annulus start --roles` takes it; of those beyond the
-    /// list the default.
+    /// The value of `annulus start --roles` for each node, starting with node 1. Nodes beyond the list get the default
+    /// roles.
     pub roles: Vec<String>,
-    /// Whether nodes reach each other through a proxy ([`Cluster::proxy`]).
+    /// Whether peer traffic goes through a proxy ([`Cluster::proxy`]).
     pub proxied: bool,
-    /// The data folders of nodes that have them outside of the cluster's folder.
+    /// Data directories of nodes that store their data outside the cluster's working directory.
     pub folders: BTreeMap<u16, PathBuf>,
 }
 
@@ -69,7 +70,7 @@ impl Default for Layout {
 }
 
 impl Layout {
-    /// The default, with other sizes of a log file and of the whole log.
+    /// The default layout with a custom WAL segment size and WAL budget.
     #[must_use]
     pub fn with_log(segment_mib: u64, budget_mib: u64) -> Self {
         let setting = |name: &str, mib: u64| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB"));
@@ -78,39 +79,32 @@ impl Layout {
     }
 }
 
-/// See the module.
+/// A cluster of node processes on this machine.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
-    /// Of the nodes that run another one, with flags of their own.
+    /// Per-node overrides of the binary, with extra flags.
     programs: BTreeMap<u16, (PathBuf, Vec<String>)>,
     nodes: u16,
     layout: Layout,
-    /// Of the nodes that were there when it was made.
+    /// Ports of the initial nodes.
     ports: PortBlock,
-    /// Of those that were added since, one block for each.
+    /// Ports of nodes added later, one block per node.
     added: Vec<PortBlock>,
     running: Vec<Option<Process>>,
     owners: Owners,
-    /// Between the nodes, if they have one.
     proxy: Option<Proxy>,
-    // Last: processes end before their folder goes.
-    folder: WorkDir,
+    // Declared last, so that the processes are killed before their directory is removed.
+    dir: WorkDir,
 }
 
 impl Cluster {
-    /// Starts `nodes` processes of the binary `program` and creates the cluster with them.
-    ///
-    /// # Errors
-    /// When a process does not start, or the cluster is not ready in time.
+    /// Starts `nodes` processes of `program`, initializes the cluster and waits until it is ready.
     pub async fn start(program: &Path, nodes: u16, name: &str) -> Result<Self> {
         Self::start_as(program, name, &Layout { nodes, ..Layout::default() }).await
     }
 
-    /// As [`Cluster::start`], with another number of groups per node.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
+    /// Like [`Cluster::start`], with `lanes` groups per node.
     pub async fn start_in_lanes(
         program: &Path,
         nodes: u16,
@@ -120,33 +114,27 @@ impl Cluster {
         Self::start_as(program, name, &Layout { nodes, lanes, ..Layout::default() }).await
     }
 
-    /// As [`Cluster::start`], in another layout.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`].
+    /// Like [`Cluster::start`], with a custom layout.
     pub async fn start_as(program: &Path, name: &str, layout: &Layout) -> Result<Self> {
         let mut cluster = Self::prepare(program, name, layout)?;
         if layout.proxied {
-            cluster.begin_proxy().await?;
+            cluster.start_proxy().await?;
         }
         for node in cluster.nodes() {
             cluster.start_node(node)?;
         }
         let client = cluster.client().await?;
-        let born = wait_until("the cluster is created", READY, || async {
+        let initialized = wait_until("the cluster is initialized", READY, || async {
             client.init(0, layout.lanes, 0).await.is_ok()
         });
-        cluster.judge(born.await)?;
+        cluster.keep_on_error(initialized.await)?;
         let ready = cluster.wait_ready().await;
-        cluster.judge(ready)?;
+        cluster.keep_on_error(ready)?;
         Ok(cluster)
     }
 
-    /// Folder and ports of a cluster of which nothing runs: its nodes may find data in their folders
-    /// ([`Cluster::data_dir`]).
-    ///
-    /// # Errors
-    /// When there is no place for the folder, or no ports are free.
+    /// Reserves the working directory and ports without starting any node, so that the caller can populate the data
+    /// directories first ([`Cluster::data_dir`]).
     pub fn prepare(program: &Path, name: &str, layout: &Layout) -> Result<Self> {
         let nodes = layout.nodes;
         Ok(Self {
@@ -159,43 +147,43 @@ impl Cluster {
             running: (0..nodes).map(|_| None).collect(),
             owners: Owners::default(),
             proxy: None,
-            folder: WorkDir::new(name)?,
+            dir: WorkDir::new(name)?,
         })
     }
 
-    /// Keeps the folder when a step of the start fails: its logs say why.
-    fn judge(&mut self, step: Result<()>) -> Result<()> {
+    /// Keeps the working directory if a startup step failed, so that the logs can be inspected.
+    fn keep_on_error(&mut self, step: Result<()>) -> Result<()> {
         if step.is_err() {
             self.keep();
         }
         step
     }
 
-    /// The nodes, from 1.
+    /// The node ids, starting at 1.
     #[must_use]
     pub fn nodes(&self) -> std::ops::RangeInclusive<u16> {
         1..=self.nodes
     }
 
-    /// Keeps the folder with data and logs.
+    /// Keeps the working directory, with its data and logs, after the cluster is dropped.
     pub fn keep(&mut self) {
-        self.folder.keep();
+        self.dir.keep();
     }
 
-    /// The folder of the whole cluster.
+    /// The cluster's working directory.
     #[must_use]
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
-    /// The data folder of a node.
+    /// The data directory of a node.
     #[must_use]
     pub fn data_dir(&self, node: u16) -> PathBuf {
         let elsewhere = self.layout.folders.get(&node).cloned();
-        elsewhere.unwrap_or_else(|| self.folder.path().join(format!("node-{node}")))
+        elsewhere.unwrap_or_else(|| self.dir.path().join(format!("node-{node}")))
     }
 
-    /// The block with the ports of a node, and its number in it.
+    /// Returns a node's port block and its position in that block.
     fn block(&self, node: u16) -> (&PortBlock, u16) {
         let added = node.checked_sub(self.ports.nodes() + 1).map(usize::from);
         match added.and_then(|added| self.added.get(added)) {
@@ -235,17 +223,14 @@ impl Cluster {
         self.running.get(usize::from(node) - 1)?.as_ref().map(Process::id)
     }
 
-    /// A client that knows every node's address.
-    ///
-    /// # Errors
-    /// When the client does not start.
+    /// Connects a client that has the addresses of all nodes. Retries for up to [`READY`].
     pub async fn client(&self) -> Result<Client> {
         let connecting = Client::builder().endpoints(self.endpoints()).connect();
-        // A node that is down is not an error: the client needs one that answers.
+        // Some nodes may be down. The client needs only one that responds.
         let deadline = tokio::time::Instant::now() + READY;
         let mut last = connecting.await;
         while let Err(error) = &last {
-            ensure!(tokio::time::Instant::now() < deadline, "no node answers: {error}");
+            ensure!(tokio::time::Instant::now() < deadline, "no node responds: {error}");
             last = Client::builder().endpoints(self.endpoints()).connect().await;
         }
         last.context("connecting")
@@ -257,12 +242,9 @@ impl Cluster {
             .with_context(|| format!("there is no node {node}"))
     }
 
-    /// Starts a node that does not run.
-    ///
-    /// # Errors
-    /// When it runs, or does not start.
+    /// Starts a node. Fails if it is already running.
     pub fn start_node(&mut self, node: u16) -> Result<()> {
-        let join: Vec<String> = self.nodes().map(|node| self.told_peer(node)).collect();
+        let join: Vec<String> = self.nodes().map(|node| self.advertised_peer(node)).collect();
         let mut args = vec![
             "start".to_owned(),
             "--node-id".to_owned(),
@@ -285,7 +267,7 @@ impl Cluster {
             args.extend(["--roles".to_owned(), roles.clone()]);
         }
         if self.proxy.is_some() {
-            args.extend(["--peer-advertise".to_owned(), self.told_peer(node)]);
+            args.extend(["--peer-advertise".to_owned(), self.advertised_peer(node)]);
         }
         let program = match self.programs.get(&node) {
             Some((program, flags)) => {
@@ -294,9 +276,9 @@ impl Cluster {
             }
             None => self.program.clone(),
         };
-        let (logs, variables) = (self.folder.path().to_owned(), self.layout.variables.clone());
+        let (logs, variables) = (self.dir.path().to_owned(), self.layout.variables.clone());
         let slot = self.slot(node)?;
-        ensure!(slot.is_none(), "node {node} runs already");
+        ensure!(slot.is_none(), "node {node} is already running");
         let name = format!("node-{node}");
         let process = Process::spawn_with(&name, &program, args, variables, &logs)?;
         let id = process.id();
@@ -305,48 +287,39 @@ impl Cluster {
         Ok(())
     }
 
-    /// From its next start on, a node runs another binary, with these flags beside those of all nodes.
-    pub fn exchange_program(&mut self, node: u16, program: &Path, flags: &[&str]) {
+    /// Sets the binary and extra flags that a node uses from its next start.
+    pub fn set_program(&mut self, node: u16, program: &Path, flags: &[&str]) {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         self.programs.insert(node, (program.to_owned(), flags));
     }
 
-    /// Starts a node that is new, with an empty folder and the addresses of the others; returns its
-    /// number. Whether and when the cluster lets it in is not waited for.
+    /// Starts a new node with an empty data directory and returns its id. Does not wait until the cluster admits it.
     ///
-    /// # Errors
-    /// When no ports are free, it does not start, or the nodes have a proxy between them
-    /// ([`Cluster::add_proxied_node`]).
+    /// Fails if the cluster has a proxy; use [`Cluster::add_proxied_node`] in that case.
     pub fn add_node(&mut self) -> Result<u16> {
-        ensure!(self.proxy.is_none(), "a node of this cluster needs its place at the proxy first");
-        let node = self.make_room()?;
+        ensure!(self.proxy.is_none(), "this cluster has a proxy; use `add_proxied_node`");
+        let node = self.allocate_node()?;
         self.start_node(node)?;
         Ok(node)
     }
 
-    /// Ports and a number for one more node.
-    fn make_room(&mut self) -> Result<u16> {
+    /// Allocates an id and ports for one more node.
+    fn allocate_node(&mut self) -> Result<u16> {
         self.added.push(PortBlock::reserve(1)?);
         self.running.push(None);
         self.nodes += 1;
         Ok(self.nodes)
     }
 
-    /// Kills a node with SIGKILL.
-    ///
-    /// # Errors
-    /// When it does not run.
+    /// Kills a running node with SIGKILL.
     pub fn kill(&mut self, node: u16) -> Result<()> {
         let mut process =
-            self.slot(node)?.take().with_context(|| format!("node {node} does not run"))?;
+            self.slot(node)?.take().with_context(|| format!("node {node} is not running"))?;
         process.kill9()?;
         Ok(())
     }
 
-    /// Kills every running node with SIGKILL, all before the first is waited for.
-    ///
-    /// # Errors
-    /// When one cannot be killed.
+    /// Kills all running nodes, sending every SIGKILL before waiting for any process.
     pub fn kill_all(&mut self) -> Result<()> {
         for process in self.running.iter_mut().flatten() {
             process.send_kill()?;
@@ -359,93 +332,72 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops a node with SIGTERM.
-    ///
-    /// # Errors
-    /// When it does not run, does not end in time, or ends with another code than 0.
+    /// Stops a running node with SIGTERM. Fails unless it exits in time with code 0.
     pub async fn stop(&mut self, node: u16) -> Result<()> {
         let mut process =
-            self.slot(node)?.take().with_context(|| format!("node {node} does not run"))?;
-        let status = process.stop(STOP).await?;
-        ensure!(status.success(), "node {node} ended with {status}");
+            self.slot(node)?.take().with_context(|| format!("node {node} is not running"))?;
+        let status = process.stop(STOP_TIMEOUT).await?;
+        ensure!(status.success(), "node {node} exited with {status}");
         Ok(())
     }
 
-    /// The status of a node that has ended by itself, which may then be started again; `None` while it
-    /// runs.
-    ///
-    /// # Errors
-    /// When it was not started.
-    pub fn ended(&mut self, node: u16) -> Result<Option<ExitStatus>> {
+    /// Returns the exit status of a node that has exited on its own, or `None` if it is still running. An exited node
+    /// can then be restarted. Fails if the node was not started.
+    pub fn exit_status(&mut self, node: u16) -> Result<Option<ExitStatus>> {
         let slot = self.slot(node)?;
-        let process = slot.as_mut().with_context(|| format!("node {node} does not run"))?;
+        let process = slot.as_mut().with_context(|| format!("node {node} is not running"))?;
         if process.is_running() {
             return Ok(None);
         }
-        // It has ended already, so this only says how.
+        // The process has already exited, so this only collects its status.
         let status = process.kill9()?;
         *slot = None;
         Ok(Some(status))
     }
 
-    fn aside(&self, node: u16, name: &str) -> PathBuf {
-        self.folder.path().join(format!("node-{node}-{name}"))
+    fn stash_path(&self, node: u16, name: &str) -> PathBuf {
+        self.dir.path().join(format!("node-{node}-{name}"))
     }
 
-    /// Keeps the data folder of a node that does not run under `name`; its next start finds none.
-    ///
-    /// # Errors
-    /// When it runs, or the folder cannot be renamed.
+    /// Moves the data directory of a stopped node away and saves it as `name`. The node's next start finds no data.
     pub fn put_aside(&mut self, node: u16, name: &str) -> Result<()> {
-        ensure!(self.slot(node)?.is_none(), "node {node} runs");
-        let renamed = RealDisk.rename(&self.data_dir(node), &self.aside(node, name));
-        renamed.with_context(|| format!("putting the folder of node {node} aside"))
+        ensure!(self.slot(node)?.is_none(), "node {node} is still running");
+        let renamed = RealDisk.rename(&self.data_dir(node), &self.stash_path(node, name));
+        renamed.with_context(|| format!("stashing the data directory of node {node}"))
     }
 
-    /// Gives a node that does not run, and has no data folder, the one that was put aside as `name`.
-    ///
-    /// # Errors
-    /// When it runs, or the folder cannot be renamed.
-    pub fn put_back(&mut self, node: u16, name: &str) -> Result<()> {
-        ensure!(self.slot(node)?.is_none(), "node {node} runs");
-        let renamed = RealDisk.rename(&self.aside(node, name), &self.data_dir(node));
-        renamed.with_context(|| format!("putting the folder of node {node} back"))
+    /// Restores the data directory that was saved as `name`. The node must be stopped and have no data directory.
+    pub fn restore_data_dir(&mut self, node: u16, name: &str) -> Result<()> {
+        ensure!(self.slot(node)?.is_none(), "node {node} is still running");
+        let renamed = RealDisk.rename(&self.stash_path(node, name), &self.data_dir(node));
+        renamed.with_context(|| format!("restoring the data directory of node {node}"))
     }
 
-    /// Suspends a node (SIGSTOP).
-    ///
-    /// # Errors
-    /// When it does not run.
+    /// Pauses a running node with SIGSTOP.
     pub fn pause(&mut self, node: u16) -> Result<()> {
         let slot = self.slot(node)?;
-        slot.as_mut().with_context(|| format!("node {node} does not run"))?.pause()
+        slot.as_mut().with_context(|| format!("node {node} is not running"))?.pause()
     }
 
-    /// Lets a suspended node go on.
-    ///
-    /// # Errors
-    /// When it does not run.
+    /// Resumes a paused node.
     pub fn resume(&mut self, node: u16) -> Result<()> {
         let slot = self.slot(node)?;
-        slot.as_mut().with_context(|| format!("node {node} does not run"))?.resume()
+        slot.as_mut().with_context(|| format!("node {node} is not running"))?.resume()
     }
 
-    /// Gives all nodes other ports. None may run.
-    ///
-    /// # Errors
-    /// When one runs, no ports are free, or the nodes have a proxy between them.
+    /// Assigns new ports to all nodes. Fails if a node is running or the cluster has a proxy.
     pub fn move_ports(&mut self) -> Result<()> {
-        ensure!(self.proxy.is_none(), "the proxy knows the nodes by their ports");
-        ensure!(self.running.iter().all(Option::is_none), "a node runs");
+        ensure!(self.proxy.is_none(), "cannot change the ports of a cluster with a proxy");
+        ensure!(
+            self.running.iter().all(Option::is_none),
+            "cannot change ports while a node is running"
+        );
         self.ports = PortBlock::reserve(self.nodes)?;
         self.added.clear();
         Ok(())
     }
 
-    /// Waits until every group has a leader whose gate is open and every shard exists at it.
-    ///
-    /// # Errors
-    /// When that takes longer than [`READY`].
+    /// Waits up to [`READY`] until every shard exists on a leader with a valid lease.
     pub async fn wait_ready(&self) -> Result<()> {
         let client = self.client().await?;
         wait_until("every group has a leader and every shard exists", READY, || async {
@@ -454,10 +406,7 @@ impl Cluster {
         .await
     }
 
-    /// The node that leads the group of `key` now.
-    ///
-    /// # Errors
-    /// When nobody says so in time.
+    /// Returns the current leader of the group that hosts `key`.
     pub async fn leader_of(&self, client: &Client, key: &str) -> Result<u16> {
         let found = client.get(key.to_owned()).deadline(READY).await?;
         Ok(u16::try_from(found.receipt.node.0)?)

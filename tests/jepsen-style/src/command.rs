@@ -1,6 +1,7 @@
-//! The command line of the harness: `run` (judged; `registers` is short for its first workload), `kills`,
-//! `minority`, `load` (figures, no verdict), and the scenarios, each of which prints its figures and judges
-//! them.
+//! The harness's command line.
+//!
+//! `run` checks a workload under faults, and `registers` is short for `run --workload register`. `load` only prints
+//! measurements. `kills`, `minority` and the scenarios print measurements and check them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -50,36 +51,40 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
        annulus-harness upgrade --from PATH --program PATH [--clients 8] [--seed 1]
        annulus-harness containers --from PATH [--context target/image] [--deploy deploy] [--seed 1]
 
-run        real processes under nemeses, in turns; what clients saw is judged by the workload's checker
-           nemeses: kill, kill-all, stop, pause, none; halves, isolate, one-way (all: partition);
-           drain, weight, add-node (all: moves)
-kills      kill -9 of a leader, then of all, each so many times under load; gaps, and nothing lost
-failover   a leader killed, then one stopped, each so many times, in an open loop of --rate operations a
-           second through one client: the longest wait of any key, and nothing lost
-minority   two of three killed: later writes are refused for good
-freshness  session and bounded reads under kills and moves: nothing too old, few refusals
-isolated   a replica alone: `any` answers, its bound grows with the time, other reads are refused
-deposed    reads put into the socket of a stopped leader that has a successor: nothing old
-slow-apply leaders that apply late: reads there and strict ones at followers are linearizable
-moves      3 -> 4 -> 5 -> 3 nodes under load, or replicas that move while processes are killed:
-           nothing lost or doubled, seats by quota, what it cost
-once       one reply in three is lost with its connection; increments are exact all the same, also
-           across a reseat, a kill and a change of leaders
-cuts       connections are cut inside messages; increments through one shared client are exact all the same
-managerless  all managers killed under load, then all storage nodes killed and started again
-upgrade    nodes of one binary (--from) are upgraded one by one to another (--program) under load, also of the
-           old kvctl: no operation fails, nothing is lost
-containers a cluster in containers: from the images through joins, a cut network and an update from the binary
-           --from to the last drain, under load; needs podman, podman-compose and `cargo xtask dist`
-power      all nodes killed, or without power, again and again, while logs are cut: every engine opens,
-           nothing is lost
-restarts   nodes killed and started amid puts at full speed: time to the first answer, memory, size of the log
-refill     a node is down while more is overwritten than logs hold: what its snapshots cost the other nodes
-expiry     all keys expire together after --seconds: p99 of other requests, and whether the disk space returns
-stuck      engines whose writes hang, then fail: no election; the nodes end, and serve again when started
-flips      bits flip in the files of a stopped node, 20 for each start: nothing wrong is returned, and it heals
-dead       a node killed for good is replaced; it returns with an empty folder and with its old one
-load       a closed loop on a fresh cluster; prints operations per second and what they cost";
+run          Run a workload while nemeses take turns injecting faults, then check the recorded history.
+             Nemeses: kill, kill-all, stop, pause, none; halves, isolate, one-way (alias for these three:
+             partition); drain, weight, add-node (alias for these three: moves).
+kills        Kill a leader, then all nodes, --times times each under load. Report write gaps and check for
+             lost writes.
+failover     Kill a leader, then pause one, --times times each under an open-loop load of --rate operations
+             per second. Check the longest wait of any key, and check for lost writes.
+minority     Kill two of three nodes. Later writes must be rejected and never applied.
+freshness    Check that session and bounded reads are fresh and rarely rejected during kills and moves.
+isolated     Isolate a replica. It must serve `any` reads with a growing staleness bound and reject others.
+deposed      Queue reads in the socket of a paused leader that has been replaced. None may be stale.
+slow-apply   Delay apply on leaders. Leader reads and strict follower reads must stay linearizable.
+moves        Resize 3 -> 4 -> 5 -> 3 nodes under load, or kill processes while replicas move. Check for lost
+             or duplicate writes and for exact quotas, and report the cost.
+once         Drop one reply in three with its connection. Increments must apply exactly once, also across a
+             replica replacement, a kill and a leader change.
+cuts         Cut connections mid-message. Increments through one shared client must apply exactly once.
+managerless  Kill all managers under load, then kill and restart all storage nodes.
+upgrade      Upgrade nodes one by one from --from to --program under load, including load from the old kvctl.
+             No operation may fail and no write may be lost.
+containers   Run a cluster in containers under load, through joins, a network outage, an upgrade from --from
+             and a drain. Needs podman, podman-compose and `cargo xtask dist`.
+power        Repeatedly kill all nodes or simulate power loss while logs are purged. Every engine must reopen
+             and no write may be lost.
+restarts     Kill and restart nodes under full write load. Check time to first response, memory and log size.
+refill       Keep a node down until it is behind the purged logs, then measure the cost of its catch-up.
+expiry       Expire all keys together after --seconds. Check the p99 latency of other requests and that disk
+             space is reclaimed.
+stuck        Make engine writes hang, then fail. A hang must not cause an election; on a failure the node must
+             exit, and serve again after a restart.
+flips        Flip bits in the files of a stopped node, 20 per restart. The node must never return wrong data
+             and must be repaired.
+dead         Kill a node until it is replaced, then bring it back with an empty and with its old data directory.
+load         Run a closed-loop load on a new cluster and print throughput and resource usage.";
 
 struct Arguments<'a>(&'a [String]);
 
@@ -95,135 +100,134 @@ impl Arguments<'_> {
     fn number(&self, name: &str, default: u64) -> Result<u64> {
         match self.text(name)? {
             None => Ok(default),
-            Some(text) => text.parse().with_context(|| format!("{name}: not a number: {text}")),
+            Some(text) => {
+                text.parse().with_context(|| format!("{name}: expected a number, got {text}"))
+            }
         }
     }
 
-    /// A number that is not zero.
+    /// Parses a number that must be greater than zero.
     fn count(&self, name: &str, default: u64) -> Result<u64> {
         let count = self.number(name, default)?;
-        ensure!(count >= 1, "{name}: at least 1, not 0");
+        ensure!(count >= 1, "{name} must be at least 1");
         Ok(count)
     }
 }
 
-/// Runs one command.
-///
-/// # Errors
-/// When the command line makes no sense, the run failed, or its verdict is bad.
+/// Runs one command. Fails on invalid arguments, on an error during the run, or on a failed check.
 pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let given = Arguments(arguments);
+    let args = Arguments(arguments);
     match arguments.first().map(String::as_str) {
-        Some("run" | "registers") => runtime.block_on(judged(&given, reports)),
+        Some("run" | "registers") => runtime.block_on(run_workload(&args, reports)),
         Some("kills") => {
-            let (times, seed) = (given.number("--times", 10)?, given.number("--seed", 1)?);
-            let program = program(&given)?;
+            let (times, seed) = (args.number("--times", 10)?, args.number("--seed", 1)?);
+            let program = program(&args)?;
             runtime.block_on(crate::kills::run(&program, times, seed))
         }
         Some("failover") => {
             let options = failover::Options {
-                program: program(&given)?,
-                times: given.number("--times", 20)?,
-                rate: given.number("--rate", 1000)?,
-                seed: given.number("--seed", 1)?,
+                program: program(&args)?,
+                times: args.number("--times", 20)?,
+                rate: args.number("--rate", 1000)?,
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(failover::run(&options))
         }
         Some("minority") => {
-            let (program, writes) = (program(&given)?, given.number("--writes", 1000)?);
+            let (program, writes) = (program(&args)?, args.number("--writes", 1000)?);
             runtime.block_on(crate::kills::minority(&program, writes))
         }
-        Some("freshness") => runtime.block_on(freshness::run(&fresh(&given)?)),
-        Some("isolated") => runtime.block_on(isolated::run(&program(&given)?)),
+        Some("freshness") => runtime.block_on(freshness::run(&freshness_options(&args)?)),
+        Some("isolated") => runtime.block_on(isolated::run(&program(&args)?)),
         Some("deposed") => {
-            let (times, seed) = (given.number("--times", 100)?, given.number("--seed", 1)?);
-            runtime.block_on(deposed::run(&program(&given)?, times, seed))
+            let (times, seed) = (args.number("--times", 100)?, args.number("--seed", 1)?);
+            runtime.block_on(deposed::run(&program(&args)?, times, seed))
         }
-        Some("slow-apply") => runtime.block_on(slow::run(&slowed(&given)?, reports)),
-        Some("moves") => runtime.block_on(moved(&given)),
+        Some("slow-apply") => runtime.block_on(slow::run(&slow_apply_options(&args)?, reports)),
+        Some("moves") => runtime.block_on(run_moves(&args)),
         Some("once") => {
             let options = once::Options {
-                program: program(&given)?,
-                increments: given.number("--increments", 10_000)?,
-                clients: given.number("--clients", 8)?,
-                seed: given.number("--seed", 1)?,
+                program: program(&args)?,
+                increments: args.number("--increments", 10_000)?,
+                clients: args.number("--clients", 8)?,
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(once::run(&options))
         }
         Some("cuts") => {
             let options = cuts::Options {
-                program: program(&given)?,
-                increments: given.number("--increments", 10_000)?,
-                seed: given.number("--seed", 1)?,
+                program: program(&args)?,
+                increments: args.number("--increments", 10_000)?,
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(cuts::run(&options))
         }
         Some("managerless") => {
-            let length = Duration::from_secs(given.number("--seconds", 60)?);
-            let (clients, seed) = (given.number("--clients", 16)?, given.number("--seed", 1)?);
-            runtime.block_on(managerless::run(&program(&given)?, length, clients, seed))
+            let length = Duration::from_secs(args.number("--seconds", 60)?);
+            let (clients, seed) = (args.number("--clients", 16)?, args.number("--seed", 1)?);
+            runtime.block_on(managerless::run(&program(&args)?, length, clients, seed))
         }
         Some("dead") => {
-            let (program, seed) = (program(&given)?, given.number("--seed", 1)?);
+            let (program, seed) = (program(&args)?, args.number("--seed", 1)?);
             runtime.block_on(dead::run(&program, seed))
         }
         Some("power") => {
             let options = power::Options {
-                engine: given.text("--engine")?.unwrap_or("fjall").to_owned(),
-                program: program(&given)?,
-                kills: given.number("--kills", 200)?,
-                cuts: given.number("--cuts", 100)?,
-                seed: given.number("--seed", 1)?,
+                engine: args.text("--engine")?.unwrap_or("fjall").to_owned(),
+                program: program(&args)?,
+                kills: args.number("--kills", 200)?,
+                cuts: args.number("--cuts", 100)?,
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(power::run(&options))
         }
         Some("restarts") => runtime.block_on(restarts::run(&restarts::Options {
-            engine: given.text("--engine")?.unwrap_or("fjall").to_owned(),
-            program: program(&given)?,
-            volume: volume(&given, 86_000)?,
-            kills: given.number("--kills", 6)?,
-            segment_mib: given.count("--segment-mib", 16)?,
+            engine: args.text("--engine")?.unwrap_or("fjall").to_owned(),
+            program: program(&args)?,
+            volume: volume(&args, 86_000)?,
+            kills: args.number("--kills", 6)?,
+            segment_mib: args.count("--segment-mib", 16)?,
         })),
         Some("refill") => runtime.block_on(refill::run(&refill::Options {
-            program: program(&given)?,
-            volume: volume(&given, 21_600)?,
-            rate: given.count("--rate", 500)?,
-            away_dir: given.text("--away-dir")?.map(PathBuf::from),
+            program: program(&args)?,
+            volume: volume(&args, 21_600)?,
+            rate: args.count("--rate", 500)?,
+            away_dir: args.text("--away-dir")?.map(PathBuf::from),
         })),
         Some("expiry") => runtime.block_on(expiry::run(&expiry::Options {
-            program: program(&given)?,
-            keys: given.count("--keys", 1_000_000)?,
-            ttl: Duration::from_secs(given.count("--seconds", 60)?),
-            rate: given.count("--rate", 1_000)?,
+            program: program(&args)?,
+            keys: args.count("--keys", 1_000_000)?,
+            ttl: Duration::from_secs(args.count("--seconds", 60)?),
+            rate: args.count("--rate", 1_000)?,
         })),
         Some("stuck") => {
-            let (times, seed) = (given.number("--times", 5)?, given.number("--seed", 1)?);
-            runtime.block_on(stuck::run(&program(&given)?, times, seed))
+            let (times, seed) = (args.number("--times", 5)?, args.number("--seed", 1)?);
+            runtime.block_on(stuck::run(&program(&args)?, times, seed))
         }
         Some("flips") => {
-            let (flips, seed) = (given.number("--flips", 1_000)?, given.number("--seed", 1)?);
-            runtime.block_on(flips::run(&program(&given)?, flips, seed))
+            let (flips, seed) = (args.number("--flips", 1_000)?, args.number("--seed", 1)?);
+            runtime.block_on(flips::run(&program(&args)?, flips, seed))
         }
         Some("upgrade") => {
             let options = upgrade::Options {
-                old: binary(&given, "--from")?,
-                new: program(&given)?,
-                clients: given.number("--clients", 8)?,
-                seed: given.number("--seed", 1)?,
+                old: binary(&args, "--from")?,
+                new: program(&args)?,
+                clients: args.number("--clients", 8)?,
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(upgrade::run(&options))
         }
         Some("containers") => {
             let options = containers::Options {
-                context: given.text("--context")?.unwrap_or("target/image").into(),
-                old: binary(&given, "--from")?,
-                deploy: given.text("--deploy")?.unwrap_or("deploy").into(),
-                seed: given.number("--seed", 1)?,
+                context: args.text("--context")?.unwrap_or("target/image").into(),
+                old: binary(&args, "--from")?,
+                deploy: args.text("--deploy")?.unwrap_or("deploy").into(),
+                seed: args.number("--seed", 1)?,
             };
             runtime.block_on(containers::run(&options))
         }
-        Some("load") => runtime.block_on(loaded(&given)),
+        Some("load") => runtime.block_on(run_load(&args)),
         Some("--help" | "help") => {
             println!("{USAGE}");
             Ok(())
@@ -232,69 +236,69 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
     }
 }
 
-fn program(given: &Arguments<'_>) -> Result<PathBuf> {
-    binary(given, "--program")
+fn program(args: &Arguments<'_>) -> Result<PathBuf> {
+    binary(args, "--program")
 }
 
-fn binary(given: &Arguments<'_>, name: &str) -> Result<PathBuf> {
-    let path = given.text(name)?.with_context(|| format!("{name} is missing"))?;
+fn binary(args: &Arguments<'_>, name: &str) -> Result<PathBuf> {
+    let path = args.text(name)?.with_context(|| format!("{name} is required"))?;
     let path = PathBuf::from(path);
-    path.canonicalize().with_context(|| format!("there is no binary at {}", path.display()))
+    path.canonicalize().with_context(|| format!("no binary found at {}", path.display()))
 }
 
-fn volume(given: &Arguments<'_>, puts: u64) -> Result<Volume> {
-    let value_bytes = given.count("--value-bytes", 100_000)?;
+fn volume(args: &Arguments<'_>, puts: u64) -> Result<Volume> {
+    let value_bytes = args.count("--value-bytes", 100_000)?;
     ensure!(
         value_bytes <= VALUE_BYTES as u64,
-        "--value-bytes: at most {VALUE_BYTES}, not {value_bytes}"
+        "--value-bytes must be at most {VALUE_BYTES}, got {value_bytes}"
     );
     Ok(Volume {
-        puts: given.count("--puts", puts)?,
-        keys: given.count("--keys", 5_000)?,
+        puts: args.count("--puts", puts)?,
+        keys: args.count("--keys", 5_000)?,
         value_bytes,
-        callers: given.count("--clients", 12)?,
+        callers: args.count("--clients", 12)?,
     })
 }
 
-fn fresh(given: &Arguments<'_>) -> Result<freshness::Options> {
-    let faults = given.text("--faults")?.unwrap_or("kill,moves");
+fn freshness_options(args: &Arguments<'_>) -> Result<freshness::Options> {
+    let faults = args.text("--faults")?.unwrap_or("kill,moves");
     Ok(freshness::Options {
-        program: program(given)?,
-        reads: given.number("--reads", 200_000)?,
-        clients: given.number("--clients", 16)?,
-        faults: freshness::Fault::list(faults).context("--faults: kill, moves or none")?,
-        seed: given.number("--seed", 1)?,
+        program: program(args)?,
+        reads: args.number("--reads", 200_000)?,
+        clients: args.number("--clients", 16)?,
+        faults: freshness::Fault::list(faults).context("--faults: expected kill, moves or none")?,
+        seed: args.number("--seed", 1)?,
     })
 }
 
-fn slowed(given: &Arguments<'_>) -> Result<slow::Options> {
+fn slow_apply_options(args: &Arguments<'_>) -> Result<slow::Options> {
     Ok(slow::Options {
-        program: program(given)?,
-        length: Duration::from_secs(given.number("--seconds", 30)?),
-        apply_ms_most: given.number("--apply-ms", 200)?,
-        seed: given.number("--seed", 1)?,
+        program: program(args)?,
+        length: Duration::from_secs(args.number("--seconds", 30)?),
+        max_apply_delay_ms: args.number("--apply-ms", 200)?,
+        seed: args.number("--seed", 1)?,
     })
 }
 
-async fn judged(given: &Arguments<'_>, reports: &Path) -> Result<()> {
-    let workload = given.text("--workload")?.unwrap_or("register");
-    let nemeses = Nemesis::parse_list(given.text("--nemesis")?.unwrap_or("kill"));
+async fn run_workload(args: &Arguments<'_>, reports: &Path) -> Result<()> {
+    let workload = args.text("--workload")?.unwrap_or("register");
+    let nemeses = Nemesis::parse_list(args.text("--nemesis")?.unwrap_or("kill"));
     let shape = Shape {
-        clients: given.number("--clients", 8)?,
-        keys: given.number("--keys", 16)?,
-        nodes: u32::try_from(given.number("--nodes", 3)?)?,
+        clients: args.number("--clients", 8)?,
+        keys: args.number("--keys", 16)?,
+        nodes: u32::try_from(args.number("--nodes", 3)?)?,
         deadline: Duration::from_secs(5),
     };
-    ensure!(shape.clients >= 1, "--clients: at least 1, not {}", shape.clients);
-    ensure!(shape.keys >= 2, "--keys: at least 2, not {}", shape.keys);
+    ensure!(shape.clients >= 1, "--clients must be at least 1, got {}", shape.clients);
+    ensure!(shape.keys >= 2, "--keys must be at least 2, got {}", shape.keys);
     let options = Options {
-        program: program(given)?,
+        program: program(args)?,
         workload: Kind::parse(workload)
-            .context("--workload: register, set, counter, bank or modes")?,
+            .context("--workload: expected register, set, counter, bank or modes")?,
         shape,
-        nemeses: nemeses.context("--nemesis: a name is not known, see --help")?,
-        length: Duration::from_secs(given.number("--seconds", 60)?),
-        seed: given.number("--seed", 1)?,
+        nemeses: nemeses.context("--nemesis: unknown name, see --help")?,
+        length: Duration::from_secs(args.number("--seconds", 60)?),
+        seed: args.number("--seed", 1)?,
     };
     let report = crate::run::run(&options, reports).await?;
     for step in &report.steps {
@@ -302,38 +306,38 @@ async fn judged(given: &Arguments<'_>, reports: &Path) -> Result<()> {
     }
     let counts = report.counts;
     println!(
-        "operations: {} answered, {} certainly not applied, {} unknown",
-        counts.answered, counts.failed, counts.unknown
+        "operations: {} succeeded, {} definitely not applied, {} unknown",
+        counts.succeeded, counts.failed, counts.unknown
     );
-    println!("{}; history in {}", report.verdict, report.folder.display());
+    println!("{}; history in {}", report.verdict, report.dir.display());
     Ok(())
 }
 
-async fn moved(given: &Arguments<'_>) -> Result<()> {
-    let kills = given.text("--kills")?.unwrap_or("none");
+async fn run_moves(args: &Arguments<'_>) -> Result<()> {
+    let kills = args.text("--kills")?.unwrap_or("none");
     let kills = moves::Kill::parse(kills)
-        .context("--kills: none, leaving, joining, group-leader, manager-leader or all")?;
+        .context("--kills: expected none, leaving, joining, group-leader, manager-leader or all")?;
     let options = moves::Options {
-        program: program(given)?,
-        keys: given.number("--keys", 100_000)?,
-        value_bytes: usize::try_from(given.number("--value-bytes", 100)?)?,
-        clients: given.number("--clients", 16)?,
-        seed: given.number("--seed", 1)?,
+        program: program(args)?,
+        keys: args.number("--keys", 100_000)?,
+        value_bytes: usize::try_from(args.number("--value-bytes", 100)?)?,
+        clients: args.number("--clients", 16)?,
+        seed: args.number("--seed", 1)?,
         kills,
-        times: given.number("--times", 10)?,
-        lanes: u32::try_from(given.number("--lanes", 4)?)?,
+        times: args.number("--times", 10)?,
+        lanes: u32::try_from(args.number("--lanes", 4)?)?,
     };
     Box::pin(moves::run(&options)).await
 }
 
-async fn loaded(given: &Arguments<'_>) -> Result<()> {
+async fn run_load(args: &Arguments<'_>) -> Result<()> {
     let options = load::Options {
-        program: program(given)?,
-        nodes: u16::try_from(given.number("--nodes", 3)?)?,
-        clients: given.number("--clients", 64)?,
-        reads_percent: given.number("--reads", 50)?,
-        value_bytes: usize::try_from(given.number("--value-bytes", 100)?)?,
-        length: Duration::from_secs(given.number("--seconds", 10)?),
+        program: program(args)?,
+        nodes: u16::try_from(args.number("--nodes", 3)?)?,
+        clients: args.number("--clients", 64)?,
+        reads_percent: args.number("--reads", 50)?,
+        value_bytes: usize::try_from(args.number("--value-bytes", 100)?)?,
+        length: Duration::from_secs(args.number("--seconds", 10)?),
     };
     load::run(&options).await
 }

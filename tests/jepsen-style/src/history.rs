@@ -1,19 +1,16 @@
-//! The history of a run, as its clients saw it: the one record that every checker reads.
+//! The history of register operations, as the clients observed them.
 //!
-//! A [`Recorder`] is the single writer of a run. Clients call [`Recorder::invoke`] before they send
-//! and [`Recorder::complete`] after the answer; both stamp the time themselves, under one lock, so
-//! that the stamps are strictly increasing and the order of the record is the real-time order of
-//! the events. With a sink, each event is also one line of JSON there; [`History::read`] turns the
-//! lines into the same history again.
+//! Clients call [`Recorder::invoke`] before sending and [`Recorder::complete`] after the response. Both take their
+//! timestamp under one lock, so timestamps are strictly increasing and the record is in real-time order. If the
+//! recorder has a sink, it also writes each event as one line of JSON, which [`History::read`] parses back.
 //!
 //! Invariants:
-//! - An operation is on the record before it can reach the cluster.
-//! - An operation that never completed is [`Outcome::Unknown`] (W4): it may take effect later.
-//! - An answer fits its call (a read has a value, a compare-and-swap says whether it swapped).
+//! - An operation is recorded before it can reach the cluster.
+//! - An operation that never completed is [`Outcome::Unknown`] (W4), and may still take effect.
+//! - A response matches its call: a read returns a value, and a compare-and-swap says whether it swapped.
 //!
-//! This module does not judge, and it does not decide what an error means: that is the client's
-//! part. A sink that fails does not disturb the run; [`Recorder::history`] reports it at the end,
-//! because a history with holes proves nothing.
+//! The caller maps errors to outcomes. A failing sink does not interrupt the run, but [`Recorder::history`] reports it
+//! at the end, because an incomplete history proves nothing.
 
 use std::fmt;
 use std::io::{self, BufRead, Write};
@@ -23,52 +20,46 @@ use annulus_runtime::Clock;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-/// What a client asked of one key. Values are numbers so that each write can be told apart.
+/// An operation on one key. Values are numbers, which makes it easy to keep writes unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// Sets the value.
     Write(u64),
-    /// Reads the value.
     Read,
-    /// Sets `to` if the value is `from`.
+    /// Writes `to` if the current value is `from`.
     Cas {
-        /// The value that must be there.
         from: u64,
-        /// The value that replaces it.
         to: u64,
     },
-    /// Removes the key.
     Delete,
 }
 
-/// What a completed call answered.
+/// The response to a [`Call`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Value {
     /// The write or delete took effect.
     Done,
-    /// The value read; `None` when the key is absent.
+    /// The value that was read, or `None` if the key is absent.
     Read(Option<u64>),
-    /// Whether the compare-and-swap found its `from`. A refusal for another value is an answer,
-    /// not a failure: it says something about the register.
+    /// Whether the compare-and-swap found `from`. A mismatch counts as a response rather than a failure, because it
+    /// reveals something about the register.
     Swapped(bool),
 }
 
-/// How an operation ended, over all its attempts.
+/// The outcome of an operation across all of its attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// Answered.
     Ok(Value),
-    /// Certainly not applied, now or later: every attempt said so.
+    /// Definitely not applied, now or later: every attempt reported so.
     Failed,
-    /// Anything else.
+    /// The operation may or may not take effect.
     Unknown,
 }
 
 impl Outcome {
-    /// Whether `call` can end like this.
+    /// Returns whether this is a possible outcome of `call`.
     #[must_use]
     pub fn fits(self, call: Call) -> bool {
         matches!(
@@ -84,17 +75,14 @@ impl Outcome {
 /// One operation of one client on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// The client's thread of work; for people, no checker relies on it.
+    /// Identifies the client in reports. No checker depends on it.
     pub process: u64,
-    /// The key.
     pub key: String,
-    /// What was asked.
     pub call: Call,
-    /// When, before anything was sent.
+    /// Taken before the request is sent.
     pub invoked_us: u64,
-    /// When the client knew the outcome; `None` while it does not.
+    /// When the client learned the outcome, or `None` while the operation is in flight.
     pub completed_us: Option<u64>,
-    /// How it ended.
     pub outcome: Outcome,
 }
 
@@ -113,37 +101,35 @@ impl fmt::Display for Operation {
             Outcome::Ok(Value::Read(Some(value))) => write!(f, ": {value}"),
             Outcome::Ok(Value::Read(None)) => f.write_str(": absent"),
             Outcome::Ok(Value::Swapped(true)) => f.write_str(": swapped"),
-            Outcome::Ok(Value::Swapped(false)) => f.write_str(": another value"),
+            Outcome::Ok(Value::Swapped(false)) => f.write_str(": value mismatch"),
             Outcome::Failed => f.write_str(": failed, not applied"),
             Outcome::Unknown => f.write_str(": unknown"),
         }
     }
 }
 
-/// The operations of a run, in the order in which they were invoked.
+/// The operations of a run, in invocation order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     operations: Vec<Operation>,
 }
 
 impl History {
-    /// A history of these operations.
     #[must_use]
     pub fn new(operations: Vec<Operation>) -> Self {
         Self { operations }
     }
 
-    /// The operations.
     #[must_use]
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 
-    /// The history that a recorder's sink received.
+    /// Parses the events that a [`Recorder`] wrote to its sink.
     ///
     /// # Errors
-    /// When a line is not a whole event or does not follow from the lines before it. A torn tail
-    /// is an error too: the operation that it lost may have been applied.
+    /// Fails if a line is malformed or inconsistent with earlier lines. A truncated last line is an error too, because
+    /// the missing operation may have been applied.
     pub fn read(input: impl BufRead) -> Result<Self> {
         let mut history = Self::default();
         let mut last_us = None;
@@ -158,13 +144,13 @@ impl History {
     }
 
     fn replay(&mut self, line: &str, last_us: &mut Option<u64>) -> Result<()> {
-        let event: Event = serde_json::from_str(line).context("not an event")?;
+        let event: Event = serde_json::from_str(line).context("malformed event")?;
         let (Event::Invoke { at_us, .. } | Event::Complete { at_us, .. }) = &event;
-        ensure!(last_us.is_none_or(|last| last < *at_us), "time does not increase");
+        ensure!(last_us.is_none_or(|last| last < *at_us), "timestamp does not increase");
         *last_us = Some(*at_us);
         match event {
             Event::Invoke { operation, process, key, call, at_us } => {
-                ensure!(operation == self.operations.len(), "an operation is missing before it");
+                ensure!(operation == self.operations.len(), "an earlier operation is missing");
                 self.operations.push(Operation {
                     process,
                     key,
@@ -179,7 +165,7 @@ impl History {
                     bail!("operation {operation} was never invoked");
                 };
                 ensure!(open.completed_us.is_none(), "operation {operation} completes twice");
-                ensure!(outcome.fits(open.call), "the answer does not fit the call");
+                ensure!(outcome.fits(open.call), "the response does not fit the call");
                 open.completed_us = Some(at_us);
                 open.outcome = outcome;
             }
@@ -188,8 +174,8 @@ impl History {
     }
 }
 
-/// A line of a history file. Events, not operations: a line is final when it is written, and what
-/// was in flight when the run was cut is visible as such.
+/// One line of a history file. The file stores events rather than operations, so it is append-only and shows which
+/// operations were in flight when a run was interrupted.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Event {
@@ -197,11 +183,11 @@ enum Event {
     Complete { operation: usize, outcome: Outcome, at_us: u64 },
 }
 
-/// Names an operation between its invocation and its completion.
+/// Handle to an operation between its invocation and its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId(usize);
 
-/// The single writer of a history. Cheap to clone; clones write the same history.
+/// Records a history. Clones are cheap and share the same history.
 #[derive(Clone)]
 pub struct Recorder(Arc<Mutex<Inner>>);
 
@@ -214,14 +200,14 @@ struct Inner {
 }
 
 impl Recorder {
-    /// A recorder that keeps the history in memory only.
+    /// Creates a recorder that keeps the history in memory only.
     #[must_use]
     pub fn new(clock: Clock) -> Self {
         Self::start(clock, None)
     }
 
-    /// A recorder that also writes each event to `sink` as one line. Lines are not flushed one by
-    /// one: hand in a buffered writer, or an unbuffered one if the lines must survive a crash.
+    /// Creates a recorder that also writes each event to `sink` as one line. The recorder does not flush after each
+    /// line, so pass an unbuffered writer if the lines must survive a crash.
     #[must_use]
     pub fn with_sink(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self::start(clock, Some(sink))
@@ -237,7 +223,7 @@ impl Recorder {
         })))
     }
 
-    /// Records that `process` is about to send `call`. Call it before anything leaves.
+    /// Records that `process` is about to send `call`. Must be called before the request is sent.
     #[must_use = "an operation that is never completed counts as unknown"]
     pub fn invoke(&self, process: u64, key: &str, call: Call) -> OpId {
         let mut inner = self.lock();
@@ -255,26 +241,24 @@ impl Recorder {
         OpId(operation)
     }
 
-    /// Records how the operation ended. Call it after the answer has arrived.
+    /// Records the outcome of an operation. Must be called after the response has arrived.
     ///
     /// # Panics
-    /// When `id` is of another recorder or has completed, or when `outcome` does not fit the call:
-    /// a defect of the caller that would make the history worthless.
+    /// Panics if `id` belongs to another recorder or has already completed, or if `outcome` does not fit the call. Such
+    /// a caller bug would invalidate the history.
     pub fn complete(&self, id: OpId, outcome: Outcome) {
         let mut inner = self.lock();
         let at_us = inner.stamp();
         let open = &mut inner.operations[id.0];
-        assert!(open.completed_us.is_none(), "an operation completes once: {open}");
-        assert!(outcome.fits(open.call), "{outcome:?} does not answer {:?}", open.call);
+        assert!(open.completed_us.is_none(), "operation completed twice: {open}");
+        assert!(outcome.fits(open.call), "{outcome:?} is not a valid outcome of {:?}", open.call);
         open.completed_us = Some(at_us);
         open.outcome = outcome;
         inner.write(|| Event::Complete { operation: id.0, outcome, at_us });
     }
 
-    /// The history so far; operations in flight are in it as unknown. Flushes the sink.
-    ///
-    /// # Errors
-    /// When the sink did not take every line.
+    /// Flushes the sink and returns the history so far, with in-flight operations as unknown. Fails if any write to the
+    /// sink failed.
     pub fn history(&self) -> io::Result<History> {
         let mut inner = self.lock();
         if let Some(error) = &inner.sink_error {
@@ -286,16 +270,16 @@ impl Recorder {
         Ok(History::new(inner.operations.clone()))
     }
 
-    /// A panic of another client leaves the record whole: every change of it is a single push or
-    /// comes after the assertions.
+    /// Ignores poisoning. A panic cannot leave the record inconsistent, because every change is a single push or
+    /// follows the assertions.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Inner {
-    /// The time, later than every stamp before. Two events within one microsecond would otherwise
-    /// look concurrent, and a checker would forgive what it should not.
+    /// Returns a strictly increasing timestamp. Otherwise two events in the same microsecond would look concurrent, and
+    /// a checker could miss a violation.
     fn stamp(&mut self) -> u64 {
         self.last_us = self.clock.monotonic_us().max(self.last_us + 1);
         self.last_us
@@ -319,7 +303,7 @@ impl Inner {
 mod tests {
     use super::*;
 
-    /// A file that the test can look into.
+    /// An in-memory sink that the test can inspect.
     #[derive(Clone, Default)]
     struct Shared(Arc<Mutex<Vec<u8>>>);
 
@@ -367,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn clones_write_one_history_in_strict_order() {
+    fn clones_share_one_strictly_ordered_history() {
         let recorder = Recorder::new(Clock::real());
         record_some(&recorder);
         let history = recorder.history().unwrap();
@@ -378,14 +362,17 @@ mod tests {
         }
         assert_eq!(stamps.len(), 11, "six operations, five of them completed");
         stamps.sort_unstable();
-        assert!(stamps.is_sorted_by(|earlier, later| earlier < later), "no two events are equal");
+        assert!(
+            stamps.is_sorted_by(|earlier, later| earlier < later),
+            "timestamps should be unique"
+        );
         let open = &history.operations()[3];
         assert_eq!((open.completed_us, open.outcome), (None, Outcome::Unknown));
         assert_eq!(history.operations()[0].outcome, Outcome::Ok(Value::Done));
     }
 
     #[test]
-    fn a_file_gives_the_same_history_again() {
+    fn history_round_trips_through_a_file() {
         let file = Shared::default();
         let recorder = Recorder::with_sink(Clock::real(), Box::new(file.clone()));
         record_some(&recorder);
@@ -396,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_refused() {
+    fn corrupt_file_is_rejected() {
         let invoke = |operation: usize, at_us: u64| Event::Invoke {
             operation,
             process: 1,
@@ -406,20 +393,23 @@ mod tests {
         };
         let complete =
             |operation: usize, outcome, at_us| Event::Complete { operation, outcome, at_us };
-        let answer = Outcome::Ok(Value::Read(Some(3)));
+        let response = Outcome::Ok(Value::Read(Some(3)));
         let verdict = |events: &[Event]| {
             let lines: Vec<String> =
                 events.iter().map(|event| serde_json::to_string(event).unwrap()).collect();
             History::read(lines.join("\n").as_bytes()).map_err(|error| format!("{error:#}"))
         };
-        assert_eq!(verdict(&[invoke(0, 5), complete(0, answer, 6)]).unwrap().operations().len(), 1);
+        assert_eq!(
+            verdict(&[invoke(0, 5), complete(0, response, 6)]).unwrap().operations().len(),
+            1
+        );
         for (events, complaint) in [
             (vec![invoke(1, 5)], "missing"),
-            (vec![invoke(0, 5), complete(1, answer, 6)], "never invoked"),
-            (vec![invoke(0, 5), complete(0, answer, 5)], "time"),
+            (vec![invoke(0, 5), complete(1, response, 6)], "never invoked"),
+            (vec![invoke(0, 5), complete(0, response, 5)], "time"),
             (vec![invoke(0, 5), complete(0, Outcome::Ok(Value::Done), 6)], "fit"),
             (
-                vec![invoke(0, 5), complete(0, answer, 6), complete(0, Outcome::Unknown, 7)],
+                vec![invoke(0, 5), complete(0, response, 6), complete(0, Outcome::Unknown, 7)],
                 "completes twice",
             ),
         ] {
@@ -431,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sink_that_fails_is_reported_at_the_end() {
+    fn sink_failure_is_reported_at_the_end() {
         let recorder = Recorder::with_sink(Clock::real(), Box::new(Full));
         record_some(&recorder);
         for _ in 0..2 {
@@ -440,8 +430,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "completes once")]
-    fn completing_twice_is_a_defect() {
+    #[should_panic(expected = "completed twice")]
+    fn completing_twice_panics() {
         let recorder = Recorder::new(Clock::real());
         let id = recorder.invoke(1, "k", Call::Read);
         recorder.complete(id, Outcome::Unknown);
@@ -449,8 +439,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "does not answer")]
-    fn an_answer_of_another_call_is_a_defect() {
+    #[should_panic(expected = "is not a valid outcome")]
+    fn mismatched_response_panics() {
         let recorder = Recorder::new(Clock::real());
         let id = recorder.invoke(1, "k", Call::Read);
         recorder.complete(id, Outcome::Ok(Value::Done));

@@ -1,16 +1,14 @@
-//! A record of clients whose operations are not those of a register.
+//! A generic [`history`](crate::history) for workloads other than the register.
 //!
-//! The same record as [`history`](crate::history), for any kind of call and answer: each workload has its
-//! own, defined beside the checker that reads them. A [`Journal`] is the single writer of a run; its
-//! stamps are strictly increasing, so the order of the record is the real-time order of the events. Each
-//! event is also one line of JSON in the sink.
+//! Each workload defines its own call and response types next to its checker. A [`Journal`] assigns strictly increasing
+//! timestamps, so the record is in real-time order. It also writes each event to a sink as one line of JSON.
 //!
 //! Invariants:
-//! - An operation is on the record before it can reach the cluster, and its answer only after it arrived.
-//! - An operation that never completed is [`End::Unknown`] (W4): it may take effect later.
+//! - An operation is recorded before it can reach the cluster, and its response only after it has arrived.
+//! - An operation that never completed is [`Completion::Unknown`] (W4), and may still take effect.
 //!
-//! Does not judge, and does not know what calls and answers mean. A sink that fails does not disturb the
-//! run; [`Journal::entries`] reports it at the end, because a record with holes proves nothing.
+//! A failing sink does not interrupt the run, but [`Journal::entries`] reports it at the end, because an incomplete
+//! record proves nothing.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -21,19 +19,18 @@ use serde::Serialize;
 
 use crate::history::Outcome;
 
-/// How an operation ended, over all its attempts.
+/// The outcome of an operation across all of its attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum End<A> {
-    /// Answered.
+pub enum Completion<A> {
     Ok(A),
-    /// Certainly not applied, now or later.
+    /// Definitely not applied, now or later.
     Failed,
-    /// Anything else.
+    /// The operation may or may not take effect.
     Unknown,
 }
 
-impl From<Outcome> for End<()> {
+impl From<Outcome> for Completion<()> {
     fn from(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Ok(_) => Self::Ok(()),
@@ -43,37 +40,35 @@ impl From<Outcome> for End<()> {
     }
 }
 
-/// One operation.
+/// One recorded operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<C, A> {
-    /// The client: it sends its next operation when the last one has ended.
+    /// The client. Each client has at most one operation in flight.
     pub process: u64,
-    /// What was asked.
     pub call: C,
-    /// When, before anything was sent.
+    /// Taken before the request is sent.
     pub invoked_us: u64,
-    /// When the client knew the outcome; `None` while it does not.
+    /// When the client learned the outcome, or `None` while the operation is in flight.
     pub completed_us: Option<u64>,
-    /// How it ended.
-    pub end: End<A>,
+    pub end: Completion<A>,
 }
 
 impl<C, A> Entry<C, A> {
-    /// The answer and when it was there, if there was one.
+    /// Returns the response and its arrival time, if the operation succeeded.
     #[must_use]
-    pub fn answer(&self) -> Option<(&A, u64)> {
+    pub fn response(&self) -> Option<(&A, u64)> {
         match (&self.end, self.completed_us) {
-            (End::Ok(answer), Some(at_us)) => Some((answer, at_us)),
+            (Completion::Ok(response), Some(at_us)) => Some((response, at_us)),
             _ => None,
         }
     }
 }
 
-/// Names an operation between its invocation and its completion.
+/// Handle to an operation between its invocation and its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(usize);
 
-/// The single writer of a record. Clones write the same one.
+/// Records operations. Clones share the same record.
 pub struct Journal<C, A>(Arc<Mutex<Inner<C, A>>>);
 
 impl<C, A> Clone for Journal<C, A> {
@@ -90,55 +85,52 @@ struct Inner<C, A> {
     sink_error: Option<io::Error>,
 }
 
-/// A line of the file. A line is final when it is written, so an operation has two.
+/// One line of the file. The file is append-only, so a completed operation has two lines.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Event<'a, C, A> {
     Invoke { operation: usize, process: u64, call: &'a C, at_us: u64 },
-    Complete { operation: usize, end: &'a End<A>, at_us: u64 },
+    Complete { operation: usize, end: &'a Completion<A>, at_us: u64 },
 }
 
 impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
-    /// An empty record that writes each event to `sink`, which is flushed at the end only.
+    /// Creates an empty journal that writes each event to `sink`. Only [`Journal::entries`] flushes the sink.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         let (entries, sink_error) = (Vec::new(), None);
         Self(Arc::new(Mutex::new(Inner { clock, last_us: 0, entries, sink, sink_error })))
     }
 
-    /// Records that `process` is about to send `call`. Call it before anything leaves.
+    /// Records that `process` is about to send `call`. Must be called before the request is sent.
     #[must_use = "an operation that is never completed counts as unknown"]
     pub fn invoke(&self, process: u64, call: C) -> Ticket {
         let mut inner = self.0.lock();
         let (at_us, operation) = (inner.stamp(), inner.entries.len());
         let event: Event<'_, C, A> = Event::Invoke { operation, process, call: &call, at_us };
         inner.write(&event);
-        let end = End::Unknown;
+        let end = Completion::Unknown;
         inner.entries.push(Entry { process, call, invoked_us: at_us, completed_us: None, end });
         Ticket(operation)
     }
 
-    /// Records how the operation ended. Call it after the answer has arrived.
+    /// Records the outcome of an operation. Must be called after the response has arrived.
     ///
     /// # Panics
-    /// When the ticket is of another journal or was used before: a defect of the caller that would make
-    /// the record worthless.
-    pub fn complete(&self, ticket: Ticket, end: End<A>) {
+    /// Panics if the ticket belongs to another journal or was already used. Such a caller bug would invalidate the
+    /// record.
+    pub fn complete(&self, ticket: Ticket, end: Completion<A>) {
         let mut inner = self.0.lock();
         let (at_us, operation) = (inner.stamp(), ticket.0);
         let event: Event<'_, C, A> = Event::Complete { operation, end: &end, at_us };
         inner.write(&event);
         let open = &mut inner.entries[operation];
-        assert!(open.completed_us.is_none(), "an operation completes once");
+        assert!(open.completed_us.is_none(), "operation completed twice");
         open.completed_us = Some(at_us);
         open.end = end;
     }
 
-    /// The operations so far, in the order in which they were invoked; those in flight are unknown.
-    /// Flushes the sink.
-    ///
-    /// # Errors
-    /// When the sink did not take every line.
+    /// Flushes the sink and returns the operations in invocation order, with in-flight operations as unknown. Fails if
+    /// any write to the sink failed.
     pub fn entries(&self) -> io::Result<Vec<Entry<C, A>>> {
         let mut inner = self.0.lock();
         if let Some(error) = &inner.sink_error {
@@ -150,7 +142,7 @@ impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
 }
 
 impl<C: Serialize, A: Serialize> Inner<C, A> {
-    /// The time, later than every stamp before: two events are never concurrent by rounding.
+    /// Returns a strictly increasing timestamp, so that rounding never makes two events look concurrent.
     fn stamp(&mut self) -> u64 {
         self.last_us = self.clock.monotonic_us().max(self.last_us + 1);
         self.last_us
@@ -173,7 +165,7 @@ impl<C: Serialize, A: Serialize> Inner<C, A> {
 mod tests {
     use super::*;
 
-    /// A file that the test can look into; `None` refuses every line.
+    /// An in-memory sink that the test can inspect. `None` fails every write.
     #[derive(Clone)]
     struct Shared(Option<Arc<Mutex<Vec<u8>>>>);
 
@@ -194,8 +186,8 @@ mod tests {
         let first = journal.invoke(1, "first".to_owned());
         let second = journal.clone().invoke(2, "second".to_owned());
         let _in_flight = journal.invoke(3, "third".to_owned());
-        journal.complete(second, End::Failed);
-        journal.complete(first, End::Ok(7));
+        journal.complete(second, Completion::Failed);
+        journal.complete(first, Completion::Ok(7));
     }
 
     #[test]
@@ -209,9 +201,9 @@ mod tests {
         stamps.extend(entries[0].completed_us);
         assert_eq!(stamps.len(), 5);
         assert!(stamps.is_sorted_by(|earlier, later| earlier < later), "{stamps:?}");
-        assert_eq!(entries[0].answer(), entries[0].completed_us.map(|at_us| (&7, at_us)));
-        assert_eq!((entries[1].answer(), entries[2].answer()), (None, None));
-        assert_eq!(entries[2].end, End::Unknown);
+        assert_eq!(entries[0].response(), entries[0].completed_us.map(|at_us| (&7, at_us)));
+        assert_eq!((entries[1].response(), entries[2].response()), (None, None));
+        assert_eq!(entries[2].end, Completion::Unknown);
 
         let text = String::from_utf8(file.lock().clone()).unwrap();
         let lines: Vec<serde_json::Value> =
@@ -223,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sink_that_fails_is_reported_at_the_end() {
+    fn sink_failure_is_reported_at_the_end() {
         let journal = Journal::new(Clock::real(), Box::new(Shared(None)));
         record_some(&journal);
         assert_eq!(journal.entries().unwrap_err().kind(), io::ErrorKind::StorageFull);

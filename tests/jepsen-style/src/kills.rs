@@ -1,8 +1,7 @@
-//! Kills under load with one write per key: what a kill costs, and that nothing acknowledged is lost.
+//! Kills nodes under load, measures the downtime, and checks that no acknowledged write is lost.
 //!
-//! Each writer puts fresh keys, one after the other, so that "acknowledged is there, nothing else is"
-//! can be judged key by key (`checkers::acknowledged`). The *gap* of a kill is the longest time
-//! between two acknowledged writes of the keys that the dead node led, from the kill on, measured by
+//! Every put goes to a new key, so `checkers::acknowledged` can verify each key separately. The *gap* of a kill is the
+//! longest time after the kill without an acknowledged write to any shard that the killed node led. It is measured on
 //! the clients' monotonic clock.
 
 use std::path::Path;
@@ -16,18 +15,18 @@ use anyhow::{Result, bail, ensure};
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 
+use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
-use crate::crew::Crew;
-use crate::fates::{Fates, found};
 use crate::process::wait_until;
+use crate::write_outcomes::{WriteOutcomes, read_back};
 
 #[derive(Default)]
 struct Writers {
     stop: AtomicBool,
     next: AtomicU64,
     acknowledged: AtomicU64,
-    fates: Mutex<Fates>,
-    /// When writes to a group were acknowledged: (group's shard, microseconds).
+    outcomes: Mutex<WriteOutcomes>,
+    /// The shard and time in microseconds of each acknowledged write.
     acks: Mutex<Vec<(u64, u64)>>,
 }
 
@@ -40,14 +39,12 @@ async fn write(client: Client, writers: Arc<Writers>, env: Env, deadline: Durati
             writers.acknowledged.fetch_add(1, Ordering::Relaxed);
             writers.acks.lock().push((written.receipt.shard.0, env.clock.monotonic_us()));
         }
-        writers.fates.lock().settle(key, value, &sent);
+        writers.outcomes.lock().record(key, value, &sent);
     }
 }
 
-/// Kills a leader `kills` times under load, then everybody `kills` times, on other ports each time.
-///
-/// # Errors
-/// When something acknowledged is lost, something else is found, or the run itself fails.
+/// Kills a leader under load `kills` times, then the whole cluster `kills` times, restarting the latter on new ports.
+/// Fails if an acknowledged write is lost or an unexpected one appears.
 pub async fn run(program: &Path, kills: u64, seed: u64) -> Result<()> {
     let env = Env::real()?;
     let mut cluster = Cluster::start(program, 3, "kills").await?;
@@ -62,18 +59,18 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
     let random = Random::seeded(seed);
     let writers = Arc::new(Writers::default());
     for turn in 0..kills {
-        let (victim, led) = a_leader(cluster, &random).await?;
-        let crew = start_writers(env, cluster, &writers).await?;
-        more(&writers, 300).await?;
+        let (victim, led) = pick_leader(cluster, &random).await?;
+        let client_tasks = start_writers(env, cluster, &writers).await?;
+        wait_for_acks(&writers, 300).await?;
         let killed_at = env.clock.monotonic_us();
         cluster.kill(victim)?;
-        // Writes to every shard that it led, and then some: the gap is over for all of them.
-        wait_until("every shard of the dead node takes writes again", READY, || async {
+        // The gap is over once every shard that the victim led has acknowledged a write.
+        wait_until("every shard of the killed node accepts writes again", READY, || async {
             let acks = writers.acks.lock();
             led.iter().all(|shard| acks.iter().any(|(s, at)| s == shard && *at > killed_at))
         })
         .await?;
-        stop_writers(&writers, crew).await?;
+        stop_writers(&writers, client_tasks).await?;
         let gap = longest_gap(&writers, &led, killed_at);
         println!(
             "kill {} of leader node {victim} ({} shards): gap {} ms",
@@ -85,10 +82,10 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         cluster.wait_ready().await?;
     }
     for turn in 0..kills {
-        let crew = start_writers(env, cluster, &writers).await?;
-        more(&writers, 300).await?;
+        let client_tasks = start_writers(env, cluster, &writers).await?;
+        wait_for_acks(&writers, 300).await?;
         cluster.kill_all()?;
-        stop_writers(&writers, crew).await?;
+        stop_writers(&writers, client_tasks).await?;
         cluster.move_ports()?;
         let started_at = env.clock.monotonic_us();
         for node in cluster.nodes() {
@@ -96,21 +93,24 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         }
         cluster.wait_ready().await?;
         let serving_ms = (env.clock.monotonic_us() - started_at) / 1000;
-        println!("kill {} of all: every shard served {serving_ms} ms after the start", turn + 1);
+        println!(
+            "kill {} of all nodes: every shard was serving {serving_ms} ms after the restart",
+            turn + 1
+        );
     }
     let client = cluster.client().await?;
-    let keys = writers.fates.lock().keys();
-    let found = found(&client, keys).await?;
-    let fates = writers.fates.lock();
+    let keys = writers.outcomes.lock().keys();
+    let found = read_back(&client, keys).await?;
+    let outcomes = writers.outcomes.lock();
     println!(
-        "keys: {} acknowledged, {} unknown, {} certainly not applied; {} found",
-        fates.acknowledged.len(),
-        fates.unknown.len(),
-        fates.refused.len(),
+        "keys: {} acknowledged, {} unknown, {} definitely not applied; {} found",
+        outcomes.acknowledged.len(),
+        outcomes.unknown.len(),
+        outcomes.refused.len(),
         found.len()
     );
-    fates.check(&found)?;
-    println!("nothing acknowledged is lost, nothing else is there");
+    outcomes.check(&found)?;
+    println!("no acknowledged write was lost, and no unexpected write appeared");
     Ok(())
 }
 
@@ -127,8 +127,8 @@ async fn led_by(cluster: &Cluster, node: u16) -> Result<Vec<u64>> {
     Ok(table.shards.iter().filter(|s| groups.contains(&s.group)).map(|s| s.id).collect())
 }
 
-/// A node that leads something, and the shards that it leads.
-pub(crate) async fn a_leader(cluster: &Cluster, random: &Random) -> Result<(u16, Vec<u64>)> {
+/// Picks a node that leads at least one shard, and returns it with those shards.
+pub(crate) async fn pick_leader(cluster: &Cluster, random: &Random) -> Result<(u16, Vec<u64>)> {
     let first = random.below(3);
     for step in 0..3 {
         let node = u16::try_from((first + step) % 3 + 1)?;
@@ -137,34 +137,38 @@ pub(crate) async fn a_leader(cluster: &Cluster, random: &Random) -> Result<(u16,
             return Ok((node, led));
         }
     }
-    bail!("nobody leads anything")
+    bail!("no node leads any shard")
 }
 
-async fn start_writers(env: &Env, cluster: &Cluster, writers: &Arc<Writers>) -> Result<Crew> {
+async fn start_writers(
+    env: &Env,
+    cluster: &Cluster,
+    writers: &Arc<Writers>,
+) -> Result<ClientTasks> {
     writers.stop.store(false, Ordering::Relaxed);
-    let mut crew = Crew::new(&env.tasks);
+    let mut client_tasks = ClientTasks::new(&env.tasks);
     for _ in 0..16 {
         let client = cluster.client().await?;
         let deadline = Duration::from_secs(5);
-        crew.add(write(client, Arc::clone(writers), env.clone(), deadline));
+        client_tasks.add(write(client, Arc::clone(writers), env.clone(), deadline));
     }
-    Ok(crew)
+    Ok(client_tasks)
 }
 
-async fn stop_writers(writers: &Writers, crew: Crew) -> Result<()> {
+async fn stop_writers(writers: &Writers, client_tasks: ClientTasks) -> Result<()> {
     writers.stop.store(true, Ordering::Relaxed);
-    crew.ended().await
+    client_tasks.join().await
 }
 
-async fn more(writers: &Writers, count: u64) -> Result<()> {
+async fn wait_for_acks(writers: &Writers, count: u64) -> Result<()> {
     let before = writers.acknowledged.load(Ordering::Relaxed);
-    wait_until("writers are acknowledged", READY, || async {
+    wait_until("more writes are acknowledged", READY, || async {
         writers.acknowledged.load(Ordering::Relaxed) >= before + count
     })
     .await
 }
 
-/// The longest time after the kill without an acknowledged write to any of these shards, microseconds.
+/// Returns the longest time after the kill, in microseconds, without an acknowledged write to any shard in `led`.
 fn longest_gap(writers: &Writers, led: &[u64], killed_at: u64) -> u64 {
     let mut acks = std::mem::take(&mut *writers.acks.lock());
     acks.retain(|(shard, at)| led.contains(shard) && *at > killed_at);
@@ -179,20 +183,17 @@ fn longest_gap(writers: &Writers, led: &[u64], killed_at: u64) -> u64 {
     longest
 }
 
-/// Kills two of three for good: what is sent a second or more later must be refused for good, and
-/// an `any` read must answer.
-///
-/// # Errors
-/// When a refused write is found later, fewer than 99 of 100 are refused, or the run fails.
+/// Kills two of three nodes and checks the survivor. At least 99% of the writes sent a second or more later must be
+/// rejected as definitely not applied, and none of those may appear after a restart. An `any` read must still succeed.
 pub async fn minority(program: &Path, writes: u64) -> Result<()> {
     let env = Env::real()?;
     let mut cluster = Cluster::start(program, 3, "minority").await?;
     let client = cluster.client().await?;
     let deadline = Duration::from_secs(2);
     client.put("seen", "before").deadline(READY).await?;
-    // A replica answers by itself only after a leader has told it how far the log goes.
+    // A replica serves reads locally only after it has learned the commit index from a leader.
     let alone = NodeId(3);
-    wait_until("the node that will be left answers by itself", READY, || async {
+    wait_until("the node that will survive serves local reads", READY, || async {
         let read = client.get("seen").consistency(Consistency::Any).from_node(alone).await;
         read.is_ok_and(|found| found.value.is_some())
     })
@@ -200,21 +201,21 @@ pub async fn minority(program: &Path, writes: u64) -> Result<()> {
     cluster.kill(1)?;
     cluster.kill(2)?;
     let killed_at = env.clock.monotonic_us();
-    let fates = Arc::new(Mutex::new(Fates::default()));
+    let outcomes = Arc::new(Mutex::new(WriteOutcomes::default()));
     wait_until("a second has passed", READY, || async {
         env.clock.monotonic_us() >= killed_at + 1_000_000
     })
     .await?;
     let mut longest = 0;
-    // Few enough at a time that the client's own work does not eat their deadlines.
+    // Limit concurrency, so that client-side overhead does not use up the deadlines.
     let sent = futures_util::stream::iter(0..writes).map(|number| {
-        let (client, fates, env) = (client.clone(), Arc::clone(&fates), &env);
+        let (client, outcomes, env) = (client.clone(), Arc::clone(&outcomes), &env);
         async move {
             let (key, value) = (format!("kill-{number}"), format!("value-{number}"));
             let began = env.clock.monotonic_us();
             let sent = client.put(key.clone(), value.clone()).deadline(deadline).await;
             let took = env.clock.monotonic_us() - began;
-            fates.lock().settle(key, value, &sent);
+            outcomes.lock().record(key, value, &sent);
             took
         }
     });
@@ -223,22 +224,26 @@ pub async fn minority(program: &Path, writes: u64) -> Result<()> {
         longest = longest.max(took);
     }
     let any = client.get("seen").consistency(Consistency::Any).await?;
-    println!("an any read answers from node {}", any.receipt.node);
+    println!("node {} served an `any` read", any.receipt.node);
     cluster.start_node(1)?;
     cluster.start_node(2)?;
     cluster.wait_ready().await?;
-    let keys = fates.lock().keys();
-    let found = found(&cluster.client().await?, keys).await?;
-    let fates = fates.lock();
+    let keys = outcomes.lock().keys();
+    let found = read_back(&cluster.client().await?, keys).await?;
+    let outcomes = outcomes.lock();
     println!(
-        "{writes} writes sent a second after the kill: {} refused for good, {} unknown, {} acknowledged; longest answer {} ms",
-        fates.refused.len(),
-        fates.unknown.len(),
-        fates.acknowledged.len(),
+        "{writes} writes sent a second after the kill: {} definitely not applied, {} unknown, {} acknowledged; \
+            slowest response {} ms",
+        outcomes.refused.len(),
+        outcomes.unknown.len(),
+        outcomes.acknowledged.len(),
         longest / 1000
     );
-    fates.check(&found)?;
-    ensure!(fates.refused.len() as u64 * 100 >= writes * 99, "fewer than 99 % were refused");
-    println!("none of the refused is found after the restart");
+    outcomes.check(&found)?;
+    ensure!(
+        outcomes.refused.len() as u64 * 100 >= writes * 99,
+        "fewer than 99% of the writes were rejected"
+    );
+    println!("no rejected write appeared after the restart");
     Ok(())
 }

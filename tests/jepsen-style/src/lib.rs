@@ -1,29 +1,26 @@
-//! Fault injection on real processes: run the binary, hurt it, and judge what clients saw.
+//! Jepsen-style testing: runs real node processes, injects faults, and checks what the clients observed.
 //!
-//! A run has parts that know nothing of each other. *Processes* are real children, started, paused and
-//! killed through guards ([`process`]), cut from each other at a [`proxy`]; when, and whom, says a
-//! [`nemesis`]. *Clients* send operations ([`workloads`]) and write down, before sending and after the
-//! answer, what they did ([`history`], [`journal`]). *Checkers* are pure functions over what was written
-//! down ([`checkers`]): they need no cluster, and are tested against histories with known verdicts.
+//! A run has independent parts. *Nodes* are child processes that can be paused and killed ([`process`]), or partitioned
+//! at a [`proxy`]. A [`nemesis`] decides which fault hits which node, and when. *Clients* send operations
+//! ([`workloads`]) and record each invocation and response ([`history`], [`journal`]). *Checkers* are pure functions
+//! over that record ([`checkers`]), and are themselves tested against histories with known verdicts.
 //!
-//! # What a verdict is worth
-//! - An operation *failed* only if it is certain that it was not and will not be applied (W4).
-//!   Everything else that is not an answer is *unknown*: it may take effect at any later time, or
-//!   never. A client that guesses here makes every checker blind.
-//! - A check passes only on a proof. A search that gave up, a process that did not end, a history
-//!   that could not be written in full: each is an error of the run, never a pass.
-//! - Nothing is waited for by sleeping: [`process::wait_until`] waits for a condition, with a
-//!   deadline, and says what it waited for.
-//! - A failed run keeps its files (data, logs, history) and prints their path.
+//! # Rules that make a verdict trustworthy
+//! - An operation counts as *failed* only if it definitely was not and will not be applied (W4). After any other error
+//!   the outcome is *unknown*: the operation may take effect at any later time, or never. A client that guesses here
+//!   invalidates every checker.
+//! - A check passes only with proof. An abandoned search, a process that did not exit or an incomplete history fails
+//!   the run.
+//! - Tests wait for conditions instead of sleeping. [`process::wait_until`] takes a deadline and a description of the
+//!   condition.
+//! - A failed run keeps its data, logs and history, and prints their path.
 //!
-//! Checkers do not talk to a cluster, and nothing here reaches into the product: what can be
-//! observed through the client library, the command line and signals is all there is.
+//! The harness treats nodes as black boxes. It uses only the client library, the command line and the operating system.
 
 pub mod checkers;
+mod client_tasks;
 pub mod cluster;
 pub mod command;
-mod crew;
-mod fates;
 pub mod history;
 pub mod journal;
 pub mod kills;
@@ -37,3 +34,4 @@ pub mod scenarios;
 pub mod tapped;
 pub mod unsynced;
 pub mod workloads;
+mod write_outcomes;

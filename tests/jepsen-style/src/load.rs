@@ -1,10 +1,9 @@
-//! A closed loop on a fresh cluster of this machine, and what it costs: figures, no verdict.
+//! Runs a closed-loop load on a new local cluster and prints throughput, latency and resource usage.
 //!
-//! All operations go through one shared client that is warmed up, as in a service: see [`Cluster::warm_client`].
+//! All operations go through one shared, warmed-up client, as they would in a service ([`Cluster::warm_client`]).
 //!
-//! Counters come from the nodes' own `/metrics` and from the kernel (`/proc`), times from the
-//! monotonic clock. Cluster and clients share the machine, so the figures are for comparing within
-//! one run, not for quoting.
+//! Counters come from each node's `/metrics` and from `/proc`, and times from the monotonic clock. The cluster and the
+//! clients share the machine, so compare the results only within one run, and do not quote them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,23 +15,20 @@ use annulus_runtime::{Env, Random};
 use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
-use crate::crew::Crew;
 
-/// How the loop looks.
+/// Parameters of the load.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary.
+    /// Path of the `annulus` binary.
     pub program: PathBuf,
-    /// Nodes.
     pub nodes: u16,
-    /// Callers of the shared client, each a closed loop.
+    /// Number of concurrent callers of the shared client, each running a closed loop.
     pub clients: u64,
-    /// Linearizable gets among the operations, percent; the rest are puts.
+    /// Percentage of operations that are linearizable gets. The rest are puts.
     pub reads_percent: u64,
-    /// Bytes of a value.
     pub value_bytes: usize,
-    /// How long.
     pub length: Duration,
 }
 
@@ -44,7 +40,7 @@ struct Totals {
     errors: AtomicU64,
 }
 
-/// What a node's counters say.
+/// A sample of one node's counters.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cost {
     cpu_us: u64,
@@ -54,13 +50,10 @@ struct Cost {
     terms: u64,
 }
 
-/// Keys that the loop goes over.
+/// Size of the key space.
 const KEYS: u64 = 100_000;
 
-/// Runs the loop and prints the figures.
-///
-/// # Errors
-/// When the cluster does not start, a node dies, or its counters cannot be read.
+/// Runs the load and prints the measurements.
 pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     let cluster = Cluster::start(&options.program, options.nodes, "load").await?;
@@ -71,12 +64,12 @@ pub async fn run(options: &Options) -> Result<()> {
     idle(&cluster).await?;
     let client = cluster.warm_client().await?;
     let totals = Arc::new(Totals::default());
-    let mut crew = Crew::new(&env.tasks);
+    let mut client_tasks = ClientTasks::new(&env.tasks);
     let mut latencies = Vec::new();
     for number in 0..options.clients {
         let samples = Arc::new(parking_lot::Mutex::new(Vec::new()));
         latencies.push(Arc::clone(&samples));
-        crew.add(client_loop(
+        client_tasks.add(client_loop(
             client.clone(),
             Random::seeded(number + 1),
             options.clone(),
@@ -89,13 +82,13 @@ pub async fn run(options: &Options) -> Result<()> {
     let started = env.clock.monotonic_us();
     tokio::time::sleep(options.length).await;
     totals.stop.store(true, Ordering::Relaxed);
-    crew.ended().await?;
+    client_tasks.join().await?;
     let seconds = (env.clock.monotonic_us() - started) as f64 / 1e6;
     let after = costs(&cluster).await?;
     let mut samples: Vec<u64> =
         latencies.iter().flat_map(|samples| std::mem::take(&mut *samples.lock())).collect();
     print_figures(&totals, seconds, &before, &after, &mut samples);
-    ensure!(totals.errors.load(Ordering::Relaxed) == 0, "operations failed");
+    ensure!(totals.errors.load(Ordering::Relaxed) == 0, "some operations failed");
     Ok(())
 }
 
@@ -158,7 +151,7 @@ fn print_figures(
     println!("errors: {}", totals.errors.load(Ordering::Relaxed));
 }
 
-/// What an idle cluster costs, over five seconds.
+/// Prints the CPU and memory usage of the idle cluster, measured over five seconds.
 async fn idle(cluster: &Cluster) -> Result<()> {
     const SPAN: Duration = Duration::from_secs(5);
     let before = costs(cluster).await?;
@@ -175,7 +168,7 @@ async fn idle(cluster: &Cluster) -> Result<()> {
 async fn costs(cluster: &Cluster) -> Result<Vec<Cost>> {
     let mut costs = Vec::new();
     for node in cluster.nodes() {
-        let id = cluster.process_id(node).with_context(|| format!("node {node} does not run"))?;
+        let id = cluster.process_id(node).with_context(|| format!("node {node} is not running"))?;
         let metrics = metrics(&cluster.http(node)).await?;
         let (cpu_us, resident_bytes) = of_process(id)?;
         costs.push(Cost {
@@ -189,36 +182,36 @@ async fn costs(cluster: &Cluster) -> Result<Vec<Cost>> {
     Ok(costs)
 }
 
-/// CPU time and resident memory of a process, from the kernel.
+/// Reads a process's CPU time in microseconds and its resident memory in bytes from `/proc`.
 fn of_process(id: u32) -> Result<(u64, u64)> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).context("reading /proc")?;
-    // The name may hold blanks; fields are counted after its closing parenthesis.
+    // The process name may contain spaces, so count fields from its closing parenthesis.
     let fields: Vec<&str> =
         stat.rsplit_once(')').context("/proc/stat")?.1.split_whitespace().collect();
     let number = |place: usize| -> Result<u64> {
-        Ok(fields.get(place).context("/proc/stat is short")?.parse()?)
+        Ok(fields.get(place).context("/proc/stat has too few fields")?.parse()?)
     };
-    // Ticks of 10 ms on every Linux that Rust runs on; pages of 4 KiB.
+    // A tick is 10 ms on every Linux that Rust supports. Assumes 4 KiB pages.
     Ok(((number(11)? + number(12)?) * 10_000, number(21)? * 4096))
 }
 
-/// The raw response to an HTTP GET.
-#[expect(clippy::disallowed_methods, reason = "the harness looks at the nodes from outside")]
+/// Sends an HTTP GET and returns the raw response.
+#[expect(clippy::disallowed_methods, reason = "the harness observes nodes over real sockets")]
 pub(crate) async fn http_get(addr: &str, path: &str) -> Result<String> {
     let mut stream = tokio::net::TcpStream::connect(addr).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
-/// The metrics page of a node.
+/// Fetches a node's metrics page.
 pub(crate) async fn metrics(addr: &str) -> Result<String> {
     http_get(addr, "/metrics").await
 }
 
-/// The values of a metric, whatever its labels.
+/// Returns the values of a metric across all label sets.
 pub(crate) fn values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = u64> + 'a {
     metrics
         .lines()
@@ -228,7 +221,7 @@ pub(crate) fn values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item 
         .filter_map(|(_, value)| value.trim().parse().ok())
 }
 
-/// Their sum.
+/// Sums a metric across all label sets.
 pub(crate) fn sum(metrics: &str, name: &str) -> u64 {
     values(metrics, name).sum()
 }
@@ -238,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_summed_over_their_labels_only() {
+    fn sum_covers_all_labels_of_exactly_one_metric() {
         let text = "# HELP a x\na{g=\"1\"} 3\na{g=\"2\"} 4\na_b 9\na 1\n";
         assert_eq!((sum(text, "a"), sum(text, "a_b"), sum(text, "c")), (8, 9, 0));
     }

@@ -1,4 +1,4 @@
-//! `annulus-harness`: one run from the command line. See `--help`.
+//! The `annulus-harness` binary. Run it with `--help` for usage.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

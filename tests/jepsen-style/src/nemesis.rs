@@ -1,17 +1,19 @@
-//! Nemeses, the faults of a run: one step, its heal, and the wait until everything serves again.
+//! Nemeses inject faults. Each step injects one fault, heals it, and waits for the cluster to recover.
 //!
-//! - Processes: SIGKILL of one node or of all, SIGTERM, SIGSTOP.
-//! - `nemesis/partition.rs`: nodes are cut from each other at the proxy between them.
-//! - `nemesis/moves.rs`: replicas and leaderships move, as an operator asks.
+//! - This file: SIGKILL of one node or all nodes, SIGTERM and SIGSTOP.
+//! - `nemesis/partition.rs`: network partitions at the proxy.
+//! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
 //!
 //! Invariants:
-//! - A step says *installed* only when it was seen to be in effect: the process has ended or was signalled,
-//!   the cut is set and nothing goes round it, the manager says so and the first effect shows.
-//! - A step that makes no sense on this cluster says *skipped*, and why; it is no pass ([`Step`]).
-//! - After each step the fault is healed, every group has a leader and every shard exists at it. If that
-//!   takes too long, the run fails: recovery is part of what is tested.
+//! - A step reports *installed* only after it has confirmed the fault: the process exited or was signalled, the
+//!   partition is set and no connection bypasses it, or the manager accepted the command and its first effect is
+//!   visible.
+//! - A step that does not apply to this cluster reports *skipped* with a reason, and does not count as a pass
+//!   ([`Step`]).
+//! - After each step the fault is healed and every shard exists on a leader. Recovery is under test too, so the run
+//!   fails if it takes too long.
 //!
-//! Clients work on meanwhile; that they are answered again is waited for, not assumed.
+//! Clients keep running throughout, and each step first waits for their operations to succeed again.
 
 mod moves;
 mod partition;
@@ -25,35 +27,35 @@ use crate::cluster::Cluster;
 use crate::process::wait_until;
 use crate::workloads::Run;
 
-/// What hurts the cluster.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Nemesis {
-    /// Nothing.
+    /// No fault.
     None,
-    /// SIGKILL of one node, restarted a little later.
+    /// SIGKILL of one node, which restarts shortly afterwards.
     Kill,
-    /// SIGKILL of all nodes at once, restarted at once.
+    /// SIGKILL of all nodes, which restart immediately.
     KillAll,
-    /// SIGTERM of one node, restarted a little later.
+    /// SIGTERM of one node, which restarts shortly afterwards.
     Stop,
     /// SIGSTOP of one node for a few seconds.
     Pause,
-    /// The nodes fall into two halves that do not reach each other.
+    /// Partitions the nodes into two halves.
     Halves,
-    /// One node reaches no other and is reached by none.
+    /// Partitions one node from all others in both directions.
     Isolate,
-    /// What one node sends does not arrive, or nothing arrives at it.
+    /// Blocks either all outgoing or all incoming peer traffic of one node.
     OneWay,
-    /// A node is drained, and again not.
+    /// Drains a node, then undoes the drain.
     Drain,
-    /// A node is added.
+    /// Adds a node.
     AddNode,
-    /// A node's weight is changed, a rebalance applied, and both undone.
+    /// Changes a node's weight and rebalances, then reverts both.
     Weight,
 }
 
 impl Nemesis {
-    /// All of them, by the names of the command line.
+    /// Every nemesis with its command-line name.
     pub const NAMES: [(&'static str, Self); 11] = [
         ("none", Self::None),
         ("kill", Self::Kill),
@@ -68,13 +70,13 @@ impl Nemesis {
         ("weight", Self::Weight),
     ];
 
-    /// The names that stand for several.
+    /// Command-line aliases for several nemeses.
     const GROUPS: [(&'static str, [Self; 3]); 2] = [
         ("partition", [Self::Halves, Self::Isolate, Self::OneWay]),
         ("moves", [Self::Drain, Self::Weight, Self::AddNode]),
     ];
 
-    /// Those that a list names, in its order: names, `partition` and `moves`, between commas.
+    /// Parses a comma-separated list of names and aliases, preserving its order.
     #[must_use]
     pub fn parse_list(list: &str) -> Option<Vec<Self>> {
         let mut all = Vec::new();
@@ -87,112 +89,108 @@ impl Nemesis {
         Some(all)
     }
 
-    /// Its name.
+    /// The command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, known)| *known == self).map_or("?", |(name, _)| name)
     }
 
-    /// Whether the nodes must have a proxy between them.
+    /// Returns whether this nemesis needs a proxy between the nodes.
     #[must_use]
     pub fn needs_proxy(self) -> bool {
         matches!(self, Self::Halves | Self::Isolate | Self::OneWay)
     }
 }
 
-/// What became of a step, in words.
+/// The result of a nemesis step, with a description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It was seen to be in effect.
+    /// The fault was confirmed to be in effect.
     Installed(String),
-    /// It makes no sense here.
+    /// The fault does not apply to this cluster.
     Skipped(String),
 }
 
-/// What a step acts on.
-pub struct Stage<'a> {
-    /// The cluster.
+/// The context of a nemesis step.
+pub struct StepContext<'a> {
     pub cluster: &'a mut Cluster,
-    /// Tells whether clients are answered.
+    /// The running workload, used to check that clients make progress.
     pub run: &'a Run,
-    /// Decides whom it hits, and for how long.
+    /// Chooses victims and fault durations.
     pub random: &'a Random,
-    /// How long clients may go without the answers that a step waits for.
-    pub patience: Duration,
+    /// Timeout for the client progress that a step waits for.
+    pub progress_timeout: Duration,
 }
 
-impl Stage<'_> {
-    /// Waits until clients got `more` answers: proof that the cluster serves, not a guess at how long
-    /// that takes.
-    async fn served(&self, more: u64) -> Result<()> {
-        let wanted = self.run.counts().answered + more;
-        wait_until("clients are answered", self.patience, || async {
-            self.run.counts().answered >= wanted
+impl StepContext<'_> {
+    /// Waits until `more` additional operations have succeeded, which proves that the cluster is serving.
+    async fn wait_for_ops(&self, more: u64) -> Result<()> {
+        let wanted = self.run.counts().succeeded + more;
+        wait_until("client operations succeed", self.progress_timeout, || async {
+            self.run.counts().succeeded >= wanted
         })
         .await
     }
 
-    /// Some answers.
-    fn some(&self) -> u64 {
+    /// A random number of operations to wait for.
+    fn random_op_count(&self) -> u64 {
         200 + self.random.below(300)
     }
 
-    /// Some time.
-    fn a_while(&self) -> Duration {
+    /// A random fault duration.
+    fn random_duration(&self) -> Duration {
         Duration::from_millis(500 + self.random.below(2500))
     }
 
-    /// One of the nodes.
+    /// Picks a random node.
     fn victim(&self) -> Result<u16> {
         let nodes = u64::from(*self.cluster.nodes().end());
-        u16::try_from(self.random.below(nodes) + 1).context("a node number")
+        u16::try_from(self.random.below(nodes) + 1).context("node id out of range")
     }
 }
 
-/// One step of a nemesis, from a quiet cluster to a quiet cluster.
-///
-/// # Errors
-/// When the fault cannot be injected or seen, or the cluster does not recover.
-pub async fn hurt(nemesis: Nemesis, stage: &mut Stage<'_>) -> Result<Step> {
-    stage.served(stage.some()).await?;
+/// Runs one nemesis step, starting and ending with a healthy cluster. Fails if the fault cannot be injected or
+/// confirmed, or if the cluster does not recover.
+pub async fn run_step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
+    context.wait_for_ops(context.random_op_count()).await?;
     let step = match nemesis {
         Nemesis::None => return Ok(Step::Installed("nothing".to_owned())),
-        Nemesis::Kill | Nemesis::Stop => end_one(nemesis, stage).await?,
+        Nemesis::Kill | Nemesis::Stop => restart_one(nemesis, context).await?,
         Nemesis::KillAll => {
-            stage.cluster.kill_all()?;
-            // Clients keep the addresses that they were made with, so the ports stay.
-            for node in stage.cluster.nodes() {
-                stage.cluster.start_node(node)?;
+            context.cluster.kill_all()?;
+            // Keep the ports, because clients only know the addresses that they were created with.
+            for node in context.cluster.nodes() {
+                context.cluster.start_node(node)?;
             }
             Step::Installed("all nodes".to_owned())
         }
         Nemesis::Pause => {
-            let (victim, away) = (stage.victim()?, stage.a_while());
-            stage.cluster.pause(victim)?;
+            let (victim, away) = (context.victim()?, context.random_duration());
+            context.cluster.pause(victim)?;
             tokio::time::sleep(away).await;
-            stage.cluster.resume(victim)?;
+            context.cluster.resume(victim)?;
             Step::Installed(format!("node {victim} for {away:?}"))
         }
         Nemesis::Halves | Nemesis::Isolate | Nemesis::OneWay => {
-            Box::pin(partition::step(nemesis, stage)).await?
+            Box::pin(partition::step(nemesis, context)).await?
         }
-        Nemesis::Drain => Box::pin(moves::drain(stage)).await?,
-        Nemesis::AddNode => Box::pin(moves::add_node(stage)).await?,
-        Nemesis::Weight => Box::pin(moves::weight(stage)).await?,
+        Nemesis::Drain => Box::pin(moves::drain(context)).await?,
+        Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
+        Nemesis::Weight => Box::pin(moves::weight(context)).await?,
     };
-    stage.cluster.wait_ready().await.with_context(|| format!("after {}", nemesis.name()))?;
+    context.cluster.wait_ready().await.with_context(|| format!("after {}", nemesis.name()))?;
     Ok(step)
 }
 
-async fn end_one(nemesis: Nemesis, stage: &mut Stage<'_>) -> Result<Step> {
-    let victim = stage.victim()?;
+async fn restart_one(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
+    let victim = context.victim()?;
     if nemesis == Nemesis::Kill {
-        stage.cluster.kill(victim)?;
+        context.cluster.kill(victim)?;
     } else {
-        stage.cluster.stop(victim).await?;
+        context.cluster.stop(victim).await?;
     }
-    stage.served(stage.some()).await?;
-    stage.cluster.start_node(victim)?;
+    context.wait_for_ops(context.random_op_count()).await?;
+    context.cluster.start_node(victim)?;
     Ok(Step::Installed(format!("node {victim}")))
 }
 
@@ -201,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_names_are_understood() {
+    fn parses_lists_of_names() {
         let all = Nemesis::parse_list("kill,partition,pause").unwrap();
         let expected =
             [Nemesis::Kill, Nemesis::Halves, Nemesis::Isolate, Nemesis::OneWay, Nemesis::Pause];

@@ -1,11 +1,10 @@
-//! Which node a TCP connection belongs to, from what Linux tells of sockets and processes.
+//! Maps TCP connections to the nodes that own them, using Linux's `/proc`.
 //!
-//! `/proc/net/tcp` names the inode of each socket by its two addresses; the descriptors of a process
-//! (`/proc/PID/fd`) name the inodes of its sockets. Both are only read, and only of processes that the
-//! harness has started.
+//! `/proc/net/tcp` maps a socket's two addresses to its inode, and `/proc/PID/fd` lists the socket inodes of a process.
+//! Only processes that the harness started are inspected.
 //!
-//! Invariant: a node is named only if its process holds the very socket. A connection that cannot be
-//! traced (it is gone, its process has ended, the system is not Linux) has no owner.
+//! Invariant: a node is reported only if its process holds that exact socket. A connection has no owner if it is
+//! closed, its process has exited, or the system is not Linux.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,21 +13,20 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The state of an established connection in `/proc/net/tcp`.
+/// The state code of an established connection in `/proc/net/tcp`.
 const ESTABLISHED: &str = "01";
 
-/// The processes of the nodes. Clones share them.
+/// The process id of each node. Clones share the same map.
 #[derive(Clone, Debug, Default)]
 pub struct Owners(Arc<Mutex<BTreeMap<u16, u32>>>);
 
 impl Owners {
-    /// The process of a node from now on.
+    /// Records a node's current process id.
     pub fn set(&self, node: u16, process: u32) {
         self.0.lock().insert(node, process);
     }
 
-    /// The node that has the socket at `local` which is connected to `remote`. Reads files of the
-    /// kernel, which takes some milliseconds.
+    /// Returns the node that owns the socket from `local` to `remote`. Blocks for a few milliseconds to read `/proc`.
     #[must_use]
     pub fn of(&self, local: SocketAddr, remote: SocketAddr) -> Option<u16> {
         let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
@@ -39,10 +37,7 @@ impl Owners {
         nodes.into_iter().find(|(_, process)| inodes(*process).contains(&own.inode)).map(|it| it.0)
     }
 
-    /// The nodes that have an established connection to `remote`.
-    ///
-    /// # Errors
-    /// When the kernel does not tell.
+    /// Returns the nodes that have an established connection to `remote`.
     pub fn connected_to(&self, remote: SocketAddr) -> io::Result<Vec<u16>> {
         let table = std::fs::read_to_string("/proc/net/tcp")?;
         let those: BTreeSet<u64> = sockets(&table)
@@ -62,7 +57,7 @@ struct Socket {
     local: SocketAddr,
     remote: SocketAddr,
     is_established: bool,
-    /// 0: no process has it any more.
+    /// 0 if no process owns the socket any more.
     inode: u64,
 }
 
@@ -78,7 +73,7 @@ fn sockets(table: &str) -> impl Iterator<Item = Socket> {
     })
 }
 
-/// `0100007F:1CE8`: the address as the machine's own word, the port as a number.
+/// Parses an address such as `0100007F:1CE8`: an IPv4 address in native byte order and a port, both in hex.
 fn address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let host = u32::from_str_radix(host, 16).ok()?;
@@ -86,7 +81,7 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::from((Ipv4Addr::from(host.to_ne_bytes()), port)))
 }
 
-/// The sockets of a process; none when it cannot be looked at.
+/// Returns the socket inodes of a process, or an empty set if it cannot be inspected.
 fn inodes(process: u32) -> BTreeSet<u64> {
     let Ok(listing) = std::fs::read_dir(format!("/proc/{process}/fd")) else {
         return BTreeSet::new();
@@ -108,7 +103,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn the_table_of_the_kernel_is_understood() {
+    fn parses_proc_net_tcp() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
             0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 111 1 0 100 0 0 10 0\n   \
             1: 0100007F:C350 0100007F:1CE9 01 00000000:00000000 00:00000000 00000000     0        0 222 1 0 20 4 30 10 -1\n";
@@ -126,16 +121,16 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_belongs_to_the_process_that_made_it() {
+    fn connection_is_attributed_to_its_process() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let remote = listener.local_addr().unwrap();
         let stream = TcpStream::connect(remote).unwrap();
         let local = stream.local_addr().unwrap();
         let owners = Owners::default();
-        assert_eq!(owners.of(local, remote), None, "no node is known yet");
-        // No process has this id on any Linux.
+        assert_eq!(owners.of(local, remote), None, "no node is registered yet");
+        // Not a valid process id on Linux.
         owners.set(1, u32::MAX);
-        assert_eq!(owners.of(local, remote), None, "another process");
+        assert_eq!(owners.of(local, remote), None, "node 1 is a different process");
         owners.set(2, std::process::id());
         assert_eq!(owners.of(local, remote), Some(2));
         assert_eq!(owners.connected_to(remote).unwrap(), [2]);

@@ -1,17 +1,15 @@
-//! Real processes and what they need: a folder, ports, and patience with a limit.
+//! Guards for child processes, temporary directories and ports, and polling with a timeout.
 //!
-//! Everything here is a guard: a [`Process`] is killed and reaped, a [`WorkDir`] removed and a
-//! [`PortBlock`] given back when its value goes, also in a panic. Hold the folder longer than the
-//! processes that write to it: declare it first.
+//! On drop, including during a panic, a [`Process`] is killed and reaped, a [`WorkDir`] is removed and a [`PortBlock`]
+//! is released. Declare the directory before the processes that write to it, so that it outlives them.
 //!
 //! Invariants:
-//! - A signal goes only to a child that this guard started and has not reaped. Until then the
-//!   kernel keeps the id for it, so that no other process can be hit.
-//! - No waiting without a limit, except for the end of a process that was killed.
-//! - After [`Process::kill9`] and [`Process::stop`] the process has ended and its ports are free.
+//! - A guard signals only its own child, and only before reaping it. The kernel does not reuse the process id until
+//!   then, so no other process can be hit.
+//! - Every wait has a timeout, except for the exit of a killed process.
+//! - After [`Process::kill9`] or [`Process::stop`], the process has exited and its ports are free.
 //!
-//! A harness that is itself killed with SIGKILL runs no guard: its children stay. This module
-//! knows nothing of clusters; which binary runs with which flags is the caller's part.
+//! If the harness itself gets SIGKILL, no guard runs and its children survive.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -25,56 +23,50 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-/// Pause between two looks at a condition: short against what is waited for (a start, an election),
-/// long against a look.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+/// Interval between two checks of a condition. It is short compared with a startup or an election, and long compared
+/// with a check.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A running child process.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     child: Child,
-    /// Set when the child was reaped: its id means nothing from then on.
+    /// Set once the child has been reaped. Its process id is invalid from then on.
     status: Option<ExitStatus>,
     log: PathBuf,
 }
 
 impl Process {
-    /// Starts `program`. What it prints goes to `<name>.log` in `log_folder`, which must exist,
-    /// behind what an earlier process of that name printed; it has no input.
-    ///
-    /// # Errors
-    /// When the log cannot be opened or the program cannot be started.
-    pub fn spawn<I, A>(name: &str, program: &Path, args: I, log_folder: &Path) -> Result<Self>
+    /// Starts `program` without stdin, and appends its stdout and stderr to `<name>.log` in `log_dir`, which must
+    /// exist.
+    pub fn spawn<I, A>(name: &str, program: &Path, args: I, log_dir: &Path) -> Result<Self>
     where
         I: IntoIterator<Item = A>,
         A: AsRef<OsStr>,
     {
-        Self::spawn_with(name, program, args, Vec::new(), log_folder)
+        Self::spawn_with(name, program, args, Vec::new(), log_dir)
     }
 
-    /// As [`Process::spawn`], with further environment variables.
-    ///
-    /// # Errors
-    /// As [`Process::spawn`].
+    /// Like [`Process::spawn`], with extra environment variables.
     pub fn spawn_with<I, A>(
         name: &str,
         program: &Path,
         args: I,
         variables: Vec<(String, String)>,
-        log_folder: &Path,
+        log_dir: &Path,
     ) -> Result<Self>
     where
         I: IntoIterator<Item = A>,
         A: AsRef<OsStr>,
     {
-        let log = log_folder.join(format!("{name}.log"));
+        let log = log_dir.join(format!("{name}.log"));
         let output = OpenOptions::new()
             .create(true)
             .append(true)
             .open(&log)
             .with_context(|| format!("opening {}", log.display()))?;
-        let errors = output.try_clone().context("sharing the log")?;
+        let errors = output.try_clone().context("duplicating the log file handle")?;
         let child = Command::new(program)
             .args(args)
             .envs(variables)
@@ -86,34 +78,30 @@ impl Process {
         Ok(Self { name: name.to_owned(), child, status: None, log })
     }
 
-    /// The name given at the start.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The process id. Only for display and for reading `/proc` while the process runs.
+    /// The process id. Use it only for display, and for reading `/proc` while the process is running.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Where its output goes.
+    /// The path of the process's log file.
     #[must_use]
     pub fn log(&self) -> &Path {
         &self.log
     }
 
-    /// Whether it has not ended. A paused process runs.
+    /// Returns `true` until the process exits, including while it is paused.
     pub fn is_running(&mut self) -> bool {
         matches!(self.reap(), Ok(None))
     }
 
-    /// Kills it with SIGKILL and waits for its end, which a kernel that works does not delay. Blocks
-    /// the thread for that moment. A process that has ended already keeps its status.
-    ///
-    /// # Errors
-    /// When the operating system refuses.
+    /// Kills the process with SIGKILL and briefly blocks the thread until it exits. If it has already exited, returns
+    /// the existing status.
     pub fn kill9(&mut self) -> Result<ExitStatus> {
         if let Some(status) = self.reap()? {
             return Ok(status);
@@ -124,22 +112,17 @@ impl Process {
         Ok(status)
     }
 
-    /// Sends SIGKILL and does not wait; [`Process::kill9`] does afterwards. For killing several at
-    /// once.
-    ///
-    /// # Errors
-    /// When it has ended, or the operating system refuses.
+    /// Sends SIGKILL without waiting, so that several processes can be killed at once. Call [`Process::kill9`]
+    /// afterwards to reap it. Fails if the process has exited.
     pub fn send_kill(&mut self) -> Result<()> {
         self.ensure_running()?;
         self.send(Signal::KILL)
     }
 
-    /// Asks it to end with SIGTERM, waits up to `limit`, then kills it: a status with signal 9 says
-    /// that it came to that. A paused process is resumed, or it could not hear. If the future is
-    /// dropped, the process was asked and still has its guard.
+    /// Sends SIGTERM, waits up to `limit`, then falls back to SIGKILL, which shows as signal 9 in the status.
     ///
-    /// # Errors
-    /// When the operating system refuses.
+    /// A paused process is resumed so that it can handle the signal. If the future is dropped, SIGTERM has been sent
+    /// and the guard still owns the process.
     pub async fn stop(&mut self, limit: Duration) -> Result<ExitStatus> {
         if let Some(status) = self.reap()? {
             return Ok(status);
@@ -155,24 +138,18 @@ impl Process {
             if now >= deadline {
                 return self.kill9();
             }
-            tokio::time::sleep_until(deadline.min(now + LOOK_PAUSE)).await;
+            tokio::time::sleep_until(deadline.min(now + POLL_INTERVAL)).await;
         }
     }
 
-    /// Freezes it with SIGSTOP: it holds its ports and connections and does nothing. The kernel
-    /// may take a moment.
-    ///
-    /// # Errors
-    /// When it has ended, or the operating system refuses.
+    /// Pauses the process with SIGSTOP, which may take a moment. Its ports and connections stay open. Fails if the
+    /// process has exited.
     pub fn pause(&mut self) -> Result<()> {
         self.ensure_running()?;
         self.send(Signal::STOP)
     }
 
-    /// Lets it go on after [`Process::pause`].
-    ///
-    /// # Errors
-    /// When it has ended, or the operating system refuses.
+    /// Resumes the process after [`Process::pause`]. Fails if it has exited.
     pub fn resume(&mut self) -> Result<()> {
         self.ensure_running()?;
         self.send(Signal::CONT)
@@ -181,22 +158,24 @@ impl Process {
     fn ensure_running(&mut self) -> Result<()> {
         match self.reap()? {
             None => Ok(()),
-            Some(status) => bail!("{} (process {}) has ended: {status}", self.name, self.id()),
+            Some(status) => bail!("{} (process {}) has exited: {status}", self.name, self.id()),
         }
     }
 
-    /// Call only after [`Self::reap`] has said that the child is not reaped, with nothing between
-    /// that could reap it. It may have ended meanwhile; the signal then has no effect.
+    /// Call this only directly after [`Self::reap`] has returned `None`. If the child has exited since, the signal has
+    /// no effect.
     fn send(&self, signal: Signal) -> Result<()> {
         kill_process(Pid::from_child(&self.child), signal)
             .with_context(|| format!("signalling {} (process {})", self.name, self.id()))
     }
 
-    /// The status if it has ended.
+    /// Returns the exit status if the process has exited.
     fn reap(&mut self) -> Result<Option<ExitStatus>> {
         if self.status.is_none() {
-            self.status =
-                self.child.try_wait().with_context(|| format!("asking for {}", self.name))?;
+            self.status = self
+                .child
+                .try_wait()
+                .with_context(|| format!("checking the status of {}", self.name))?;
         }
         Ok(self.status)
     }
@@ -210,42 +189,35 @@ impl Drop for Process {
     }
 }
 
-/// A temporary folder, removed when the guard goes, unless the thread is panicking or
-/// [`WorkDir::keep`] was called; then its path is printed.
+/// A temporary directory that is removed on drop. If the thread is panicking or [`WorkDir::keep`] was called, the
+/// directory is kept and its path is printed.
 #[derive(Debug)]
 pub struct WorkDir {
-    folder: TempDir,
+    dir: TempDir,
     is_kept: bool,
 }
 
 impl WorkDir {
-    /// A new folder among the system's temporary ones, with `name` in its name.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Creates a directory in the system's temporary directory, with `name` as part of its name.
     pub fn new(name: &str) -> Result<Self> {
         Self::new_in(&std::env::temp_dir(), name)
     }
 
-    /// A new folder in `parent`.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Like [`WorkDir::new`], but inside `parent`.
     pub fn new_in(parent: &Path, name: &str) -> Result<Self> {
-        let folder = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix(&format!("annulus-{name}-"))
             .tempdir_in(parent)
-            .with_context(|| format!("making a folder in {}", parent.display()))?;
-        Ok(Self { folder, is_kept: false })
+            .with_context(|| format!("creating a directory in {}", parent.display()))?;
+        Ok(Self { dir, is_kept: false })
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
-    /// Keeps the folder: something went wrong that is not a panic.
+    /// Keeps the directory after drop. Use it for failures that are not panics.
     pub fn keep(&mut self) {
         self.is_kept = true;
     }
@@ -254,17 +226,16 @@ impl WorkDir {
 impl Drop for WorkDir {
     fn drop(&mut self) {
         if self.is_kept || std::thread::panicking() {
-            self.folder.disable_cleanup(true);
+            self.dir.disable_cleanup(true);
             eprintln!("kept: {}", self.path().display());
         }
     }
 }
 
-/// Waits until `condition` holds, looking again and again. A look that hangs is dropped at the
-/// deadline, so it must be cancel-safe.
+/// Polls `condition` until it holds. The future is dropped at the deadline, so it must be cancel-safe.
 ///
 /// # Errors
-/// After `limit`; the text says what was waited for.
+/// Fails after `limit`, with `what` as the description of the condition.
 pub async fn wait_until<F, L>(what: &str, limit: Duration, mut condition: F) -> Result<()>
 where
     F: FnMut() -> L,
@@ -277,40 +248,36 @@ where
         }
         let now = Instant::now();
         if now >= deadline {
-            bail!("waited {limit:?} in vain until {what}");
+            bail!("timed out after {limit:?} waiting until {what}");
         }
-        tokio::time::sleep_until(deadline.min(now + LOOK_PAUSE)).await;
+        tokio::time::sleep_until(deadline.min(now + POLL_INTERVAL)).await;
     }
 }
 
-/// Ports per node, as in a development cluster: client, peer, HTTP and one for a proxy, the rest unused.
+/// Ports per node, as in a development cluster: client, peer, HTTP and proxy. The rest are unused.
 const PORTS_PER_NODE: u16 = 10;
-/// Blocks lie below the range from which systems take the ports of outgoing connections: one of
-/// those could hold a node's port while the node is down.
+/// Stays below the ephemeral port range, because an outgoing connection could otherwise take a node's port while the
+/// node is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
-/// More than one machine runs.
-const NODES_MOST: u16 = 50;
+/// More nodes than one machine can run.
+const MAX_NODES: u16 = 50;
 
-/// A block of ports for the nodes of one cluster, all free on the loopback address when it was
-/// made. Node *k* (from 1) has `base + 10 (k - 1)` for clients, the next for peers, the next for
-/// HTTP.
+/// A block of loopback ports for the nodes of one cluster, all free at the time of reservation. Node *k* (starting at
+/// 1) has the client port `base + 10 (k - 1)`, followed by its peer and HTTP ports.
 ///
-/// The guard keeps the last, unused port of each ten bound. Blocks begin at multiples of ten, so
-/// two blocks that live at the same time never overlap, also of different harness processes.
+/// The guard keeps the last, unused port of every ten bound. Blocks start at multiples of ten, so live blocks never
+/// overlap, even across harness processes.
 #[derive(Debug)]
 pub struct PortBlock {
     base: u16,
-    /// The sockets on the unused ports, one per node.
+    /// Listeners that hold the reservation, one per node.
     claims: Vec<TcpListener>,
 }
 
 impl PortBlock {
-    /// Finds a free block, beginning at a random place.
-    ///
-    /// # Errors
-    /// When none is free, or for no nodes or more than 50.
+    /// Reserves a free block for 1 to 50 nodes, starting the search at a random port.
     pub fn reserve(nodes: u16) -> Result<Self> {
-        ensure!((1..=NODES_MOST).contains(&nodes), "a block is for 1 to {NODES_MOST} nodes");
+        ensure!((1..=MAX_NODES).contains(&nodes), "a port block must have 1 to {MAX_NODES} nodes");
         let length = nodes * PORTS_PER_NODE;
         let places = (PORTS.end - PORTS.start - length) / PORTS_PER_NODE + 1;
         let first = fastrand::u16(..places);
@@ -323,13 +290,13 @@ impl PortBlock {
         bail!("no {length} consecutive ports are free on {}", Ipv4Addr::LOCALHOST)
     }
 
-    /// The first port.
+    /// The first port of the block.
     #[must_use]
     pub fn base(&self) -> u16 {
         self.base
     }
 
-    /// How many nodes it is for.
+    /// The number of nodes in the block.
     #[must_use]
     pub fn nodes(&self) -> u16 {
         u16::try_from(self.claims.len()).unwrap_or(u16::MAX)
@@ -338,7 +305,7 @@ impl PortBlock {
     /// The client port of a node.
     ///
     /// # Panics
-    /// When the block has no such node; nodes count from 1.
+    /// Panics if the block has no such node, as do the other port accessors. Nodes are numbered from 1.
     #[must_use]
     pub fn client(&self, node: u16) -> u16 {
         let nodes = self.nodes();
@@ -347,35 +314,26 @@ impl PortBlock {
     }
 
     /// The peer port of a node.
-    ///
-    /// # Panics
-    /// As [`PortBlock::client`].
     #[must_use]
     pub fn peer(&self, node: u16) -> u16 {
         self.client(node) + 1
     }
 
     /// The HTTP port of a node.
-    ///
-    /// # Panics
-    /// As [`PortBlock::client`].
     #[must_use]
     pub fn http(&self, node: u16) -> u16 {
         self.client(node) + 2
     }
 
-    /// The port on which a proxy stands for the node's peer port.
-    ///
-    /// # Panics
-    /// As [`PortBlock::client`].
+    /// The port on which the proxy listens on behalf of the node's peer port.
     #[must_use]
     pub fn proxy(&self, node: u16) -> u16 {
         self.client(node) + 3
     }
 }
 
-/// Binds the unused ports of a block if all its ports are free. They come first: where another
-/// block is, it fails on those and never touches a port that a node is about to bind.
+/// Binds the reservation ports of a block if all of its ports are free. It binds those first, so that an overlap with
+/// another block is detected without touching a port that a node is about to bind.
 fn claim(base: u16, length: u16) -> Option<Vec<TcpListener>> {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let is_unused = |port: &u16| port % PORTS_PER_NODE == PORTS_PER_NODE - 1;

@@ -1,29 +1,26 @@
-//! A TCP proxy between the nodes, so that pairs of them can be cut from each other.
+//! A TCP proxy between the nodes, used to inject network partitions.
 //!
-//! Each node has a listener here whose address it advertises to its peers; what connects there is carried
-//! on to the node's true address. The function given to [`Proxy::new`] identifies the caller of each
-//! connection, once. So a connection belongs to a pair of nodes, and each of its two directions to a
-//! *way*, from one node to the other.
+//! Each node advertises the address of its listener on the proxy, which forwards connections to the node's real
+//! address. The function passed to [`Proxy::new`] identifies the calling node once per connection. Every connection
+//! therefore belongs to a pair of nodes, and each of its two directions is a [`Way`].
 //!
-//! # What a cut does
+//! # Cuts
 //!
-//! - [`Cut::Hold`]: no byte passes on the way, nor the end of a connection. Connections stay open; what is
-//!   sent is kept, at most [`BUFFER_BYTES`] per direction and what the kernel's buffers take, and goes on
-//!   after the heal: frames that arrive late are part of the test.
+//! - [`Cut::Hold`]: neither data nor EOF passes in that direction, but connections stay open. Up to [`BUFFER_BYTES`]
+//!   per direction, plus the kernel's buffers, are delivered after the heal, which also tests late frames.
 //! - [`Cut::Reset`]: established connections of the pair are closed on both sides.
 //!
-//! New connections of a pair are not served while either of its ways is cut. One that meets a hold is
-//! kept open without an answer, as one into a network that swallows everything, and closed at the heal;
-//! one that meets a reset is closed at once.
+//! New connections of a pair are not forwarded while either direction is cut. During a hold, a new connection stays
+//! open and silent, like a black hole, and is closed at the heal. During a reset, it is closed immediately.
 //!
 //! # Invariants
 //!
-//! - When [`Proxy::cut`] has returned, no byte passes: each write is made under a borrow of the cuts,
-//!   and setting them waits for those borrows. Nobody sleeps or hopes.
-//! - A connection whose maker is not known is not served: it might be one of a pair that is cut.
-//! - Buffers are bounded, and so are the connections that wait behind a hold, [`WAITING_MOST`] per node.
+//! - No byte passes after [`Proxy::cut`] returns. Every write holds a read lock on the cuts, and changing them waits
+//!   for those locks.
+//! - A connection from an unidentified caller is not forwarded, because it might belong to a partitioned pair.
+//! - Buffers are bounded, and at most [`MAX_WAITING`] connections per node wait behind a hold.
 //!
-//! Failure: an error on either side of a connection ends it on both. Dropping the proxy ends everything.
+//! An error on either side of a connection closes both sides. Dropping the proxy closes all connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,32 +39,33 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, watch};
 
-/// What one direction of a connection keeps while it is held.
+/// Buffer size for one direction of a connection.
 pub const BUFFER_BYTES: usize = 64 * 1024;
-/// Connections to one node that are kept open unanswered; more are closed at once. Each is a descriptor.
-pub const WAITING_MOST: usize = 64;
+/// Maximum number of new connections to one node that wait behind a hold. Further ones are closed immediately, to save
+/// file descriptors.
+pub const MAX_WAITING: usize = 64;
 
-/// Tells the node that has connected, from its own address of the connection and that of the listener.
-/// It may block for some milliseconds.
+/// Identifies the calling node from the connection's source address and the listener's address. May block for a few
+/// milliseconds.
 pub type Identify = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<u16> + Send + Sync>;
 
-/// A direction: from one node to another.
+/// A directed link between two nodes: `(from, to)`.
 pub type Way = (u16, u16);
 
-/// What a cut does to the connections that are there.
+/// The effect of a cut on established connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Nothing passes any more on the way.
+    /// Traffic in the cut direction is held until the heal.
     Hold,
     /// Connections of the pair are closed.
     Reset,
 }
 
-/// What is cut now.
+/// The currently active cuts.
 #[derive(Clone, Debug, Default)]
 struct Cuts {
     held: BTreeSet<Way>,
-    /// Pairs, in both orders.
+    /// Contains both directions of each pair.
     reset: BTreeSet<Way>,
 }
 
@@ -81,15 +79,15 @@ impl Cuts {
     }
 
     fn serves(&self, way: Way) -> bool {
-        self.passes(way) && self.passes(back(way))
+        self.passes(way) && self.passes(reverse(way))
     }
 }
 
-fn back((from, to): Way) -> Way {
+fn reverse((from, to): Way) -> Way {
     (to, from)
 }
 
-/// See the module.
+/// A TCP proxy that can partition pairs of nodes.
 pub struct Proxy {
     env: Env,
     shared: Arc<Shared>,
@@ -105,12 +103,12 @@ struct Shared {
     network: Arc<dyn Network>,
     identify: Identify,
     cuts: watch::Sender<Cuts>,
-    /// Connections by the way from who made them.
-    carried: Mutex<BTreeMap<Way, usize>>,
+    /// Number of open connections, keyed by `(caller, callee)`.
+    open_connections: Mutex<BTreeMap<Way, usize>>,
 }
 
-/// Where a node is reached.
-struct Place {
+/// A node's listener on the proxy, and the real address behind it.
+struct Route {
     node: u16,
     addr: SocketAddr,
     target: String,
@@ -118,22 +116,19 @@ struct Place {
 }
 
 impl Proxy {
-    /// A proxy without nodes and without cuts.
+    /// Creates a proxy with no nodes and no cuts.
     #[must_use]
     pub fn new(env: Env, identify: Identify) -> Self {
         let shared = Shared {
             network: Arc::clone(&env.network),
             identify,
             cuts: watch::Sender::new(Cuts::default()),
-            carried: Mutex::default(),
+            open_connections: Mutex::default(),
         };
         Self { env, shared: Arc::new(shared) }
     }
 
-    /// Listens on `listen` for `node`, whose true address is `target`; returns the address listened on.
-    ///
-    /// # Errors
-    /// When the address cannot be listened on.
+    /// Listens on `listen` and forwards connections to `target`, the real address of `node`. Returns the bound address.
     pub async fn add(
         &self,
         node: u16,
@@ -142,44 +137,44 @@ impl Proxy {
     ) -> io::Result<SocketAddr> {
         let listener = self.env.network.listen(listen).await?;
         let addr = listener.local_addr();
-        let place = Arc::new(Place { node, addr, target, waiting: Semaphore::new(WAITING_MOST) });
-        let serving = serve(listener, place, Arc::clone(&self.shared));
+        let route = Arc::new(Route { node, addr, target, waiting: Semaphore::new(MAX_WAITING) });
+        let serving = serve(listener, route, Arc::clone(&self.shared));
         self.env.tasks.spawn("proxy", OnEnd::Ignore, serving);
         Ok(addr)
     }
 
-    /// Cuts these ways, besides those that are cut; a reset concerns both ways of each pair. From the
-    /// return on no byte passes; the closing of connections takes a moment ([`Proxy::connections`]).
+    /// Adds `ways` to the active cuts. A reset applies to both directions of each pair. No byte passes once this
+    /// returns, but closing the connections takes a moment ([`Proxy::connections`]).
     pub fn cut(&self, ways: &[Way], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
             Cut::Hold => cuts.held.extend(ways.iter().copied()),
-            Cut::Reset => cuts.reset.extend(ways.iter().flat_map(|way| [*way, back(*way)])),
+            Cut::Reset => cuts.reset.extend(ways.iter().flat_map(|way| [*way, reverse(*way)])),
         });
     }
 
-    /// Ends every cut.
+    /// Removes all cuts.
     pub fn heal(&self) {
         self.shared.cuts.send_replace(Cuts::default());
     }
 
-    /// The connections that are carried between two nodes, whoever made them.
+    /// Returns the number of open connections between two nodes, in either direction.
     #[must_use]
     pub fn connections(&self, one: u16, other: u16) -> usize {
-        let carried = self.shared.carried.lock();
-        [(one, other), (other, one)].iter().filter_map(|way| carried.get(way)).sum()
+        let open_connections = self.shared.open_connections.lock();
+        [(one, other), (other, one)].iter().filter_map(|way| open_connections.get(way)).sum()
     }
 }
 
-/// All connections of a listener, in one task: they end with it.
-async fn serve(listener: Arc<dyn Listener>, place: Arc<Place>, shared: Arc<Shared>) {
+/// Serves all connections of a listener in one task, so that they close when the task ends.
+async fn serve(listener: Arc<dyn Listener>, route: Arc<Route>, shared: Arc<Shared>) {
     let mut open = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, caller)) => {
-                    open.push(carry(Arc::clone(&shared), Arc::clone(&place), stream, caller));
+                    open.push(forward(Arc::clone(&shared), Arc::clone(&route), stream, caller));
                 }
-                // Out of file descriptors, most likely: let some close.
+                // Most likely out of file descriptors. Wait for some to be closed.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             },
             Some(()) = open.next() => {}
@@ -187,57 +182,57 @@ async fn serve(listener: Arc<dyn Listener>, place: Arc<Place>, shared: Arc<Share
     }
 }
 
-/// One connection, from its acceptance to its end.
-async fn carry(shared: Arc<Shared>, place: Arc<Place>, stream: Stream, caller: SocketAddr) {
-    let (identify, addr) = (Arc::clone(&shared.identify), place.addr);
-    let told = tokio::task::spawn_blocking(move || identify(caller, addr)).await;
-    let Ok(Some(from)) = told else { return };
-    let way = (from, place.node);
+/// Handles one accepted connection until it closes.
+async fn forward(shared: Arc<Shared>, route: Arc<Route>, stream: Stream, caller: SocketAddr) {
+    let (identify, addr) = (Arc::clone(&shared.identify), route.addr);
+    let identified = tokio::task::spawn_blocking(move || identify(caller, addr)).await;
+    let Ok(Some(from)) = identified else { return };
+    let way = (from, route.node);
     let mut cuts = shared.cuts.subscribe();
     let (is_served, is_reset) = {
         let now = cuts.borrow();
         (now.serves(way), now.resets(way))
     };
     if !is_served {
-        if let Ok(_waiting) = place.waiting.try_acquire()
+        if let Ok(_waiting) = route.waiting.try_acquire()
             && !is_reset
         {
             until(&mut cuts, |cuts| cuts.serves(way) || cuts.resets(way)).await;
         }
         return;
     }
-    let Ok(callee) = shared.network.connect(&place.target).await else { return };
-    let _carried = Carried::new(&shared, way);
+    let Ok(callee) = shared.network.connect(&route.target).await else { return };
+    let _carried = ConnectionGuard::new(&shared, way);
     tokio::select! {
-        // Its errors are those of the two sides, which notice by themselves.
+        // Errors can be ignored: both sides see the connection close.
         _ = relay(stream, callee, way, &shared) => {}
         () = until(&mut cuts, |cuts| cuts.resets(way)) => {}
     }
 }
 
-/// Counts a connection as long as it lives.
-struct Carried<'a>(&'a Shared, Way);
+/// A guard that counts an open connection.
+struct ConnectionGuard<'a>(&'a Shared, Way);
 
-impl<'a> Carried<'a> {
+impl<'a> ConnectionGuard<'a> {
     fn new(shared: &'a Shared, way: Way) -> Self {
-        *shared.carried.lock().entry(way).or_default() += 1;
+        *shared.open_connections.lock().entry(way).or_default() += 1;
         Self(shared, way)
     }
 }
 
-impl Drop for Carried<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        if let Some(count) = self.0.carried.lock().get_mut(&self.1) {
+        if let Some(count) = self.0.open_connections.lock().get_mut(&self.1) {
             *count -= 1;
         }
     }
 }
 
-/// Waits until the cuts are so.
-async fn until(cuts: &mut watch::Receiver<Cuts>, are_so: impl Fn(&Cuts) -> bool) {
-    let is_over = cuts.wait_for(are_so).await.is_err();
+/// Waits until the active cuts satisfy the predicate.
+async fn until(cuts: &mut watch::Receiver<Cuts>, predicate: impl Fn(&Cuts) -> bool) {
+    let is_over = cuts.wait_for(predicate).await.is_err();
     if is_over {
-        // The proxy goes, and with it whoever waits here.
+        // The proxy is being dropped, which cancels this task.
         std::future::pending::<()>().await;
     }
 }
@@ -246,11 +241,11 @@ async fn relay(caller: Stream, callee: Stream, way: Way, shared: &Shared) -> io:
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_callee, to_callee) = tokio::io::split(callee);
     let there = pump(from_caller, to_callee, way, shared.cuts.subscribe());
-    let here = pump(from_callee, to_caller, back(way), shared.cuts.subscribe());
+    let here = pump(from_callee, to_caller, reverse(way), shared.cuts.subscribe());
     tokio::try_join!(there, here).map(|_| ())
 }
 
-/// Carries the bytes of one direction, and its end.
+/// Copies one direction of a connection, including EOF.
 async fn pump<R, W>(
     mut from: R,
     mut to: W,
@@ -275,7 +270,7 @@ where
                 if !now.passes(way) {
                     return Poll::Ready(Ok(None));
                 }
-                // Under the borrow, which whoever sets a cut waits for. It does not block.
+                // Write while holding the borrow, so that `Proxy::cut` waits for this non-blocking write.
                 Pin::new(&mut to).poll_write(cx, &buffer[sent..length]).map_ok(Some)
             });
             match wrote.await? {

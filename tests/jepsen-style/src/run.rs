@@ -1,8 +1,8 @@
-//! One run: a cluster, a workload, nemeses in turns, and the verdict.
+//! Runs a workload on a cluster while nemeses take turns, then checks the history.
 //!
-//! The report folder holds the history (one JSON line per event); the cluster's data and logs are kept
-//! when the run fails. A run passes only if every nemesis that was asked for was *installed* at least
-//! once, every client came to its end, and the checker of the workload found nothing wrong.
+//! The history goes to the report directory as one JSON line per event. The cluster's data and logs are kept if the run
+//! fails. A run passes only if every requested nemesis was *installed* at least once, every client ran to completion,
+//! and the workload's checker found no violation.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,51 +14,47 @@ use std::time::Duration;
 use annulus_runtime::{Clock, Env, Random};
 use anyhow::{Context, Result, ensure};
 
+use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
-use crate::crew::Crew;
-use crate::nemesis::{Nemesis, Stage, Step, hurt};
-use crate::workloads::{Counts, Kind, Run, Seat, Shape, Workload};
+use crate::nemesis::{Nemesis, Step, StepContext, run_step};
+use crate::workloads::{ClientContext, Counts, Kind, Run, Shape, Workload};
 
-/// Beyond the length of the run, how long clients may go without the answers that a step waits for.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A nemesis step waits for client progress for at most the length of the run plus this margin.
+const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
 
-/// How a run looks.
+/// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// What clients do.
     pub workload: Kind,
-    /// Nodes, clients and keys.
+    /// The numbers of nodes, clients and keys.
     pub shape: Shape,
-    /// What hurts it, in turns; each has its turn at least once.
+    /// Applied in rotation, each at least once.
     pub nemeses: Vec<Nemesis>,
-    /// How long clients work at least.
+    /// Minimum duration of the workload.
     pub length: Duration,
-    /// Decides keys, operations, and whom the nemesis hits; not what the machine does.
+    /// Seeds the choice of keys, operations and victims. Timing is not reproducible.
     pub seed: u64,
 }
 
-/// What a run showed.
+/// The result of a successful run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Where the history lies.
-    pub folder: PathBuf,
-    /// What clients counted.
+    /// The directory that holds the history.
+    pub dir: PathBuf,
+    /// Operation counts by outcome.
     pub counts: Counts,
-    /// Nemesis steps, in words.
+    /// A description of each nemesis step.
     pub steps: Vec<String>,
-    /// What holds, in words.
+    /// A summary of what the checker verified.
     pub verdict: String,
 }
 
-/// Runs a workload under the nemeses and judges what its clients saw.
-///
-/// # Errors
-/// When that is wrong, or the run itself failed; the folder is then kept.
+/// Runs a workload under the nemeses and checks the history. On failure, the cluster's directory is kept.
 pub async fn run(options: &Options, reports: &Path) -> Result<Report> {
-    let folder = reports.join(format!("{}-{}", options.workload.name(), options.seed));
-    let sink = Box::new(BufWriter::new(history_file(&folder)?));
+    let dir = reports.join(format!("{}-{}", options.workload.name(), options.seed));
+    let sink = Box::new(BufWriter::new(history_file(&dir)?));
     let workload = options.workload.begin(options.shape, Clock::real(), sink);
     let nodes = u16::try_from(options.shape.nodes)?;
     let mut cluster = if options.nemeses.iter().any(|nemesis| nemesis.needs_proxy()) {
@@ -66,31 +62,31 @@ pub async fn run(options: &Options, reports: &Path) -> Result<Report> {
     } else {
         Cluster::start(&options.program, nodes, "jepsen").await?
     };
-    let report = Box::pin(judged(options, &mut cluster, workload.as_ref(), folder)).await;
+    let report = Box::pin(run_and_check(options, &mut cluster, workload.as_ref(), dir)).await;
     if report.is_err() {
         cluster.keep();
     }
     report
 }
 
-#[expect(clippy::disallowed_methods, reason = "a report for people, outside the system under test")]
-pub(crate) fn history_file(folder: &Path) -> Result<File> {
-    std::fs::create_dir_all(folder).context("making the report folder")?;
-    File::create(folder.join("history.jsonl")).context("making the history file")
+#[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
+pub(crate) fn history_file(dir: &Path) -> Result<File> {
+    std::fs::create_dir_all(dir).context("creating the report directory")?;
+    File::create(dir.join("history.jsonl")).context("creating the history file")
 }
 
-async fn judged(
+async fn run_and_check(
     options: &Options,
     cluster: &mut Cluster,
     workload: &dyn Workload,
-    folder: PathBuf,
+    dir: PathBuf,
 ) -> Result<Report> {
     let run = Arc::new(Run::new());
     let steps = Box::pin(drive(options, cluster, workload, &run)).await?;
     let counts = run.counts();
-    ensure!(counts.answered > 0, "no operation was answered");
-    let verdict = workload.judge()?;
-    Ok(Report { folder, counts, steps, verdict })
+    ensure!(counts.succeeded > 0, "no operation succeeded");
+    let verdict = workload.check()?;
+    Ok(Report { dir, counts, steps, verdict })
 }
 
 async fn drive(
@@ -101,39 +97,39 @@ async fn drive(
 ) -> Result<Vec<String>> {
     let env = Env::real()?;
     let shape = options.shape;
-    // The seat behind the last client's: it opens and closes the workload.
-    let own = Seat {
+    // An extra client that sets up the workload and reads its final state.
+    let own = ClientContext {
         process: shape.clients,
         client: cluster.client().await?,
         random: Random::seeded(options.seed),
         shape,
         run: Arc::clone(run),
     };
-    workload.open(own.clone()).await.context("opening the workload")?;
-    let mut crew = Crew::new(&env.tasks);
+    workload.open(own.clone()).await.context("setting up the workload")?;
+    let mut client_tasks = ClientTasks::new(&env.tasks);
     for process in 0..shape.clients {
         let client = cluster.client().await?;
         let random = Random::seeded(options.seed.wrapping_add(process + 1));
-        crew.add(workload.client(Seat { process, client, random, ..own.clone() }));
+        client_tasks.add(workload.client(ClientContext { process, client, random, ..own.clone() }));
     }
-    let steps = Box::pin(torment(options, cluster, run, &own.random)).await?;
+    let steps = Box::pin(run_nemeses(options, cluster, run, &own.random)).await?;
     run.stop();
-    crew.ended().await?;
-    // What was added or moved meanwhile is found by a client that knows every node.
-    let last = Seat { client: cluster.client().await?, ..own };
-    workload.close(last).await.context("reading what is there in the end")?;
+    client_tasks.join().await?;
+    // Use a new client, which knows about any nodes that were added during the run.
+    let last = ClientContext { client: cluster.client().await?, ..own };
+    workload.close(last).await.context("reading the final state")?;
     Ok(steps)
 }
 
-/// Hurts the cluster until the time is over and every nemesis had its turn.
-async fn torment(
+/// Injects faults until the time is up and every nemesis has had a turn.
+async fn run_nemeses(
     options: &Options,
     cluster: &mut Cluster,
     run: &Run,
     random: &Random,
 ) -> Result<Vec<String>> {
-    let patience = options.length + PATIENCE;
-    let mut stage = Stage { cluster, run, random, patience };
+    let progress_timeout = options.length + PROGRESS_MARGIN;
+    let mut context = StepContext { cluster, run, random, progress_timeout };
     let deadline = tokio::time::Instant::now() + options.length;
     let mut steps = Vec::new();
     let mut missing: BTreeSet<Nemesis> = options.nemeses.iter().copied().collect();
@@ -144,7 +140,7 @@ async fn torment(
             count => options.nemeses[turn % count],
         };
         turn += 1;
-        let step = Box::pin(hurt(nemesis, &mut stage)).await;
+        let step = Box::pin(run_step(nemesis, &mut context)).await;
         match step.with_context(|| format!("nemesis {}", nemesis.name()))? {
             Step::Installed(_) if nemesis == Nemesis::None => {
                 missing.remove(&nemesis);
@@ -157,6 +153,11 @@ async fn torment(
         }
     }
     let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();
-    ensure!(missing.is_empty(), "never installed: {}; {}", missing.join(", "), steps.join("; "));
+    ensure!(
+        missing.is_empty(),
+        "nemeses that were never installed: {}; steps: {}",
+        missing.join(", "),
+        steps.join("; ")
+    );
     Ok(steps)
 }

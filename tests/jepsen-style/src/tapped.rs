@@ -1,4 +1,4 @@
-//! A connection of which somebody hears every byte, both ways. Nothing is delayed, lost or changed.
+//! A stream wrapper that reports all bytes in both directions to a callback, without altering them.
 
 use std::io;
 use std::pin::Pin;
@@ -7,16 +7,16 @@ use std::task::{Context, Poll, ready};
 use annulus_runtime::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// See the module.
+/// A [`Stream`] with an observer.
 pub struct Tapped<F> {
     stream: Stream,
-    hear: F,
+    observer: F,
 }
 
 impl<F: FnMut(bool, &[u8])> Tapped<F> {
-    /// `hear` is told what is written and, with `false`, what is read.
-    pub fn new(stream: Stream, hear: F) -> Self {
-        Self { stream, hear }
+    /// Calls `observer` with `true` for bytes written and with `false` for bytes read.
+    pub fn new(stream: Stream, observer: F) -> Self {
+        Self { stream, observer }
     }
 }
 
@@ -28,7 +28,7 @@ impl<F: FnMut(bool, &[u8]) + Unpin> AsyncRead for Tapped<F> {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-        (self.hear)(false, &buf.filled()[before..]);
+        (self.observer)(false, &buf.filled()[before..]);
         Poll::Ready(Ok(()))
     }
 }
@@ -40,7 +40,7 @@ impl<F: FnMut(bool, &[u8]) + Unpin> AsyncWrite for Tapped<F> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let count = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        (self.hear)(true, &bytes[..count]);
+        (self.observer)(true, &bytes[..count]);
         Poll::Ready(Ok(count))
     }
 

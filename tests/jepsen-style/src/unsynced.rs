@@ -1,10 +1,9 @@
-//! Power cuts for real processes: what they wrote and did not sync is taken back after they were killed.
+//! Simulates power cuts for real processes by undoing their unsynced writes after they are killed.
 //!
-//! A small library that is preloaded into every node remembers what each unsynced write has replaced
-//! (`preload/disk.c`, which has the format). It is compiled here, by the C compiler of the machine; without one there
-//! are no power cuts.
+//! A small library preloaded into every node keeps an undo log of the bytes that each unsynced write replaced
+//! (`preload/disk.c` defines the format). The library is compiled at run time, so a C compiler is required.
 //!
-//! The same library lets the engine's writes hang or fail, or all writes hang, while a file says so.
+//! While a marker file exists, the library can also make engine writes hang or fail, or all writes hang.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -16,32 +15,29 @@ use annulus_runtime::{Disk as _, Random, RealDisk};
 use anyhow::{Context, Result, ensure};
 
 const SOURCE: &str = include_str!("../preload/disk.c");
-/// Three numbers of eight bytes before the bytes that were replaced.
+/// Size of an undo record's header: three 8-byte integers.
 const HEADER: usize = 24;
-/// A disk gets pages in any order.
+/// The unit in which writes reach the disk, in any order.
 const PAGE: usize = 4_096;
 
-/// The library, and what it remembers of the files in a folder.
+/// The compiled preload library and the directory with its undo logs.
 #[derive(Debug)]
 pub struct Unsynced {
-    folder: PathBuf,
+    dir: PathBuf,
     library: PathBuf,
 }
 
-/// What a write has replaced.
-struct Replaced<'a> {
+/// An undo record: the file's length and the overwritten bytes before one write.
+struct UndoRecord<'a> {
     offset: u64,
     file_bytes: u64,
     bytes: &'a [u8],
 }
 
 impl Unsynced {
-    /// Compiles the library into `folder`, which holds its records, too.
-    ///
-    /// # Errors
-    /// When there is no C compiler.
-    pub fn begin(folder: &Path) -> Result<Self> {
-        let (source, library) = (folder.join("disk.c"), folder.join("disk.so"));
+    /// Compiles the library into `dir`, which also holds the undo logs. Fails if there is no C compiler.
+    pub fn begin(dir: &Path) -> Result<Self> {
+        let (source, library) = (dir.join("disk.c"), dir.join("disk.so"));
         write(&source, SOURCE.as_bytes())?;
         let compiled = Command::new("cc")
             .args(["-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Werror", "-o"])
@@ -49,40 +45,34 @@ impl Unsynced {
             .args(["-ldl", "-lpthread"])
             .status()
             .context("skipped: power cuts need the C compiler `cc`")?;
-        ensure!(compiled.success(), "cc ended with {compiled}");
-        Ok(Self { folder: folder.to_owned(), library })
+        ensure!(compiled.success(), "cc exited with {compiled}");
+        Ok(Self { dir: dir.to_owned(), library })
     }
 
-    /// The variables of a process whose files in `data` are followed.
+    /// Returns the environment variables that make a process track its files under `data`.
     #[must_use]
     pub fn variables(&self, data: &Path) -> Vec<(String, String)> {
         let variable = |name: &str, path: &Path| (name.to_owned(), path.display().to_string());
         vec![
             variable("LD_PRELOAD", &self.library),
             variable("DISK_DIR", data),
-            variable("DISK_UNSYNCED", &self.folder),
+            variable("DISK_UNSYNCED", &self.dir),
         ]
     }
 
-    /// From now on writes of engines hang (`hang`) or fail (`fail`), or all writes hang (`stall`), or they do no more.
-    ///
-    /// # Errors
-    /// When the file that says so cannot be changed.
+    /// Turns a fault on or off: `hang` blocks engine writes, `fail` fails engine writes, and `stall` blocks all writes.
     pub fn set_fault(&self, fault: &str, is_on: bool) -> Result<()> {
-        let path = self.folder.join(fault);
+        let path = self.dir.join(fault);
         if is_on { write(&path, b"") } else { Ok(RealDisk.remove_file(&path)?) }
     }
 
-    /// Takes back what was not synced in the files under `data`: of each file all, the newest writes, or any pages. Its
-    /// processes have ended. Returns how many bytes were replaced again.
-    ///
-    /// # Errors
-    /// When a file cannot be changed.
+    /// Undoes unsynced writes to the files under `data`, whose processes must have exited. Each file loses all of them,
+    /// the newest ones, or random pages. Returns the number of bytes undone.
     pub fn cut_power(&self, data: &Path, random: &Random) -> Result<u64> {
         let mut paths = BTreeMap::new();
         find_files(data, &mut paths)?;
         let mut lost = 0;
-        for record in fs::read_dir(&self.folder)? {
+        for record in fs::read_dir(&self.dir)? {
             let record = record?;
             let Some(inode) = record.file_name().to_str().and_then(|name| name.parse::<u64>().ok())
             else {
@@ -90,10 +80,10 @@ impl Unsynced {
             };
             if let Some(path) = paths.get(&inode) {
                 let all = read(&record.path())?;
-                let writes = replaced(&all);
+                let writes = parse_undo_log(&all);
                 let kept = Kept::draw(writes.len(), random);
-                lost += take_back(path, &writes, kept, random)
-                    .with_context(|| format!("taking back writes to {}", path.display()))?;
+                lost += undo_writes(path, &writes, kept, random)
+                    .with_context(|| format!("undoing writes to {}", path.display()))?;
             }
             RealDisk.remove_file(&record.path())?;
         }
@@ -101,18 +91,18 @@ impl Unsynced {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the files of nodes under test, not of a node")]
+#[expect(clippy::disallowed_methods, reason = "the harness edits the nodes' real files")]
 fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     Ok(fs::write(path, bytes)?)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the files of nodes under test, not of a node")]
+#[expect(clippy::disallowed_methods, reason = "the harness edits the nodes' real files")]
 fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(path)?)
 }
 
-fn find_files(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn find_files(dir: &Path, paths: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let about = entry.metadata()?;
         if about.is_dir() {
@@ -124,8 +114,8 @@ fn find_files(folder: &Path, paths: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// The records, the oldest first. A last one that is not whole was never followed by its write.
-fn replaced(mut all: &[u8]) -> Vec<Replaced<'_>> {
+/// Parses undo records, oldest first. A truncated last record is ignored, because its write never happened.
+fn parse_undo_log(mut all: &[u8]) -> Vec<UndoRecord<'_>> {
     let number = |at: usize, all: &[u8]| {
         all.get(at..at + 8).and_then(|bytes| Some(u64::from_ne_bytes(bytes.try_into().ok()?)))
     };
@@ -135,19 +125,19 @@ fn replaced(mut all: &[u8]) -> Vec<Replaced<'_>> {
     {
         let end = HEADER.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
         let Some(bytes) = all.get(HEADER..end) else { break };
-        records.push(Replaced { offset, file_bytes, bytes });
+        records.push(UndoRecord { offset, file_bytes, bytes });
         all = &all[end..];
     }
     records
 }
 
-/// Which of the unsynced writes to a file have reached the disk.
+/// The unsynced writes to a file that survive the power cut.
 #[derive(Clone, Copy, Debug)]
 enum Kept {
     Nothing,
-    /// So many, the oldest.
+    /// The oldest *n* writes.
     Oldest(usize),
-    /// Any pages of any of them.
+    /// Random pages.
     Pages,
 }
 
@@ -161,12 +151,17 @@ impl Kept {
     }
 }
 
-fn take_back(path: &Path, records: &[Replaced<'_>], kept: Kept, random: &Random) -> Result<u64> {
+fn undo_writes(
+    path: &Path,
+    records: &[UndoRecord<'_>],
+    kept: Kept,
+    random: &Random,
+) -> Result<u64> {
     let file = OpenOptions::new().write(true).open(path)?;
     let written = if matches!(kept, Kept::Pages) { read(path)? } else { Vec::new() };
     let oldest = if let Kept::Oldest(oldest) = kept { oldest } else { 0 };
     let mut lost = 0;
-    for Replaced { offset, file_bytes, bytes } in records.iter().skip(oldest).rev() {
+    for UndoRecord { offset, file_bytes, bytes } in records.iter().skip(oldest).rev() {
         lost += file.metadata()?.len().saturating_sub(*file_bytes) + bytes.len() as u64;
         file.write_all_at(bytes, *offset)?;
         file.set_len(*file_bytes)?;
@@ -195,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_taken_back_from_the_newest_to_the_oldest() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
-        // "abc", then "X" at 1, then "Y" at 1, then "long" behind it.
+    fn writes_are_undone_from_newest_to_oldest() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        // Start with "abc", write "X" at 1, write "Y" at 1, then append "long".
         write(&path, b"aYclong").unwrap();
         let mut all = record(1, 3, b"b");
         all.extend(record(1, 3, b"X"));
         all.extend(record(3, 3, b""));
         all.extend(&record(9, 9, b"cut short")[..30]);
-        let records = replaced(&all);
+        let records = parse_undo_log(&all);
         assert_eq!(records.len(), 3);
         let mut found = Vec::new();
         let all = [Kept::Nothing, Kept::Oldest(1), Kept::Oldest(2), Kept::Oldest(3)];
         for kept in all {
             write(&path, b"aYclong").unwrap();
-            take_back(&path, &records, kept, &Random::seeded(1)).unwrap();
+            undo_writes(&path, &records, kept, &Random::seeded(1)).unwrap();
             found.push(read(&path).unwrap());
         }
         assert_eq!(found, [&b"abc"[..], b"aXc", b"aYc", b"aYclong"]);
@@ -218,14 +213,15 @@ mod tests {
 
     #[test]
     fn pages_reach_the_disk_in_any_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         let (former, latter) = ([b'a'; 3 * PAGE], [b'b'; 5 * PAGE]);
         let record = record(0, former.len() as u64, &former);
         let mut found = std::collections::BTreeSet::new();
         for seed in 0..40 {
             write(&path, &latter).unwrap();
-            take_back(&path, &replaced(&record), Kept::Pages, &Random::seeded(seed)).unwrap();
+            undo_writes(&path, &parse_undo_log(&record), Kept::Pages, &Random::seeded(seed))
+                .unwrap();
             let pages: Vec<u8> = read(&path).unwrap().chunks(PAGE).map(|page| page[7]).collect();
             assert!(pages[..3].iter().all(|page| b"ab".contains(page)), "{pages:?}");
             assert!(pages[3..].iter().all(|page| b"b\0".contains(page)), "{pages:?}");

@@ -1,103 +1,59 @@
-//! Nothing acknowledged is lost, nothing else appears: the check for writes under kills.
+//! Durability checker: every acknowledged write survives the faults, and nothing else appears.
 //!
-//! It needs a workload in which each write can be told apart: every key is written once
-//! ([`check`]), or every key is a sequence to which one client appends elements, each once, one
-//! after the other ([`check_sequences`]). The state after the faults is then compared with the
-//! writes sent, without any search.
+//! The workload must make each write unique. Either every key is written once ([`check`]), or every key is a sequence
+//! to which one client appends distinct elements, one at a time ([`check_sequences`]). The final state can then be
+//! compared with the writes directly, without a search.
 //!
-//! - Acknowledged: there, with its value; in a sequence once, and before everything that was sent
-//!   after it was acknowledged.
-//! - Unknown (W4): there or not; it may have taken effect late, so its place in a sequence says
-//!   nothing except that it is behind what was acknowledged before it was sent.
-//! - Refused (certainly not applied): not there.
-//! - Everything else: not there.
+//! - An acknowledged write must be present with its value. In a sequence it must appear once, before every element that
+//!   was sent after the acknowledgement.
+//! - A write with an unknown outcome (W4) may be present or absent. It may have been applied late, so it only has to
+//!   follow the elements that were acknowledged before it was sent.
+//! - A rejected write (definitely not applied) must be absent, and so must any value that was never sent.
 //!
-//! All findings are reported, not only the first: how much is lost, and which, tells where to
-//! look. A workload that contradicts itself is a finding too, not a pass.
+//! The checker reports all findings, because the pattern of losses helps to locate the bug. A workload that sends the
+//! same write twice fails the check too.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Most findings that the text of [`Findings`] spells out.
-const SHOWN_MOST: usize = 20;
+/// Maximum number of findings that [`Findings`] displays.
+const MAX_SHOWN: usize = 20;
 
-/// What the client knows of one write.
+/// The outcome of a write, as the client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// The cluster said that it is done.
+pub enum WriteOutcome {
     Acknowledged,
-    /// Nobody can tell.
+    /// The write may or may not have been applied.
     Unknown,
-    /// It was certainly not applied.
-    Refused,
+    /// The write was definitely not applied.
+    Rejected,
 }
 
-/// One element that was sent to a sequence.
+/// An append of one element to a sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    /// The element, unique in its sequence.
+    /// Unique within its sequence.
     pub element: String,
-    /// How the append ended.
-    pub fate: Fate,
+    pub outcome: WriteOutcome,
 }
 
-/// One difference between what was sent and what is there. `value` is an element when the key is
-/// a sequence.
+/// A difference between the writes and the final state. For a sequence, `value` is an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// Acknowledged and not there.
-    Lost {
-        /// Where it should be.
-        key: String,
-        /// What should be there.
-        value: String,
-    },
-    /// The key has another value than the one that was sent.
-    Altered {
-        /// Where.
-        key: String,
-        /// What was sent.
-        sent: String,
-        /// What is there.
-        found: String,
-    },
-    /// There, although the client was told that it was not applied.
-    Resurrected {
-        /// Where.
-        key: String,
-        /// What is there.
-        value: String,
-    },
-    /// There, although nobody sent it.
-    NeverSent {
-        /// Where.
-        key: String,
-        /// What is there.
-        value: String,
-    },
-    /// An element is there more than once.
-    Repeated {
-        /// Where.
-        key: String,
-        /// The element.
-        value: String,
-    },
-    /// An element was acknowledged before another was sent, and stands behind it.
-    Overtaken {
-        /// Where.
-        key: String,
-        /// The element that was acknowledged.
-        value: String,
-        /// The element before it that was sent later.
-        by: String,
-    },
-    /// Defect of the workload: the same write has two fates.
-    Ambiguous {
-        /// Where.
-        key: String,
-        /// What was sent twice.
-        value: String,
-    },
+    /// An acknowledged write is missing.
+    Lost { key: String, value: String },
+    /// The key holds a different value than was written.
+    Altered { key: String, sent: String, found: String },
+    /// A write is present although it was reported as not applied.
+    Resurrected { key: String, value: String },
+    /// A value is present that no client sent.
+    NeverSent { key: String, value: String },
+    /// An element appears more than once.
+    Repeated { key: String, value: String },
+    /// Element `value` appears after `by`, although it was acknowledged before `by` was sent.
+    Overtaken { key: String, value: String, by: String },
+    /// The workload sent the same write twice, which is a bug in the workload.
+    Ambiguous { key: String, value: String },
 }
 
 impl fmt::Display for Finding {
@@ -105,36 +61,36 @@ impl fmt::Display for Finding {
         match self {
             Self::Lost { key, value } => write!(f, "{key:?}: acknowledged {value:?} is lost"),
             Self::Altered { key, sent, found } => {
-                write!(f, "{key:?}: {sent:?} was sent, {found:?} is there")
+                write!(f, "{key:?}: wrote {sent:?} but found {found:?}")
             }
             Self::Resurrected { key, value } => {
-                write!(f, "{key:?}: {value:?} is there and was reported as not applied")
+                write!(f, "{key:?}: {value:?} is present but was reported as not applied")
             }
             Self::NeverSent { key, value } => {
-                write!(f, "{key:?}: {value:?} is there and was never sent")
+                write!(f, "{key:?}: {value:?} is present but was never sent")
             }
-            Self::Repeated { key, value } => write!(f, "{key:?}: {value:?} is there twice"),
+            Self::Repeated { key, value } => write!(f, "{key:?}: {value:?} appears twice"),
             Self::Overtaken { key, value, by } => {
-                write!(f, "{key:?}: acknowledged {value:?} stands behind the later {by:?}")
+                write!(f, "{key:?}: acknowledged {value:?} appears after the later {by:?}")
             }
             Self::Ambiguous { key, value } => {
-                write!(f, "{key:?}: the workload sent {value:?} twice, the check means nothing")
+                write!(f, "{key:?}: the workload sent {value:?} twice, so the check is invalid")
             }
         }
     }
 }
 
-/// Everything that is wrong; never empty.
+/// All findings of a failed check. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Findings(pub Vec<Finding>);
 
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} differences between what was sent and what is there", self.0.len())?;
-        for finding in self.0.iter().take(SHOWN_MOST) {
+        write!(f, "{} differences between the writes and the final state", self.0.len())?;
+        for finding in self.0.iter().take(MAX_SHOWN) {
             write!(f, "\n  {finding}")?;
         }
-        match self.0.len().saturating_sub(SHOWN_MOST) {
+        match self.0.len().saturating_sub(MAX_SHOWN) {
             0 => Ok(()),
             hidden => write!(f, "\n  and {hidden} more"),
         }
@@ -149,38 +105,37 @@ impl Findings {
     }
 }
 
-/// Compares what is `found` with the writes that were sent, each to a key of its own.
-///
-/// # Errors
-/// All differences, in order of the keys.
+/// Compares the final state `found` with writes that each went to a distinct key.
 pub fn check(
     acknowledged: &BTreeMap<String, String>,
     unknown: &BTreeMap<String, String>,
-    refused: &BTreeMap<String, String>,
+    rejected: &BTreeMap<String, String>,
     found: &BTreeMap<String, String>,
 ) -> Result<(), Findings> {
-    let mut sent: BTreeMap<&str, (&str, Fate)> = BTreeMap::new();
+    let mut sent: BTreeMap<&str, (&str, WriteOutcome)> = BTreeMap::new();
     let mut findings = Vec::new();
-    for (writes, fate) in
-        [(acknowledged, Fate::Acknowledged), (unknown, Fate::Unknown), (refused, Fate::Refused)]
-    {
+    for (writes, outcome) in [
+        (acknowledged, WriteOutcome::Acknowledged),
+        (unknown, WriteOutcome::Unknown),
+        (rejected, WriteOutcome::Rejected),
+    ] {
         for (key, value) in writes {
-            if sent.insert(key.as_str(), (value.as_str(), fate)).is_some() {
+            if sent.insert(key.as_str(), (value.as_str(), outcome)).is_some() {
                 findings.push(Finding::Ambiguous { key: key.clone(), value: value.clone() });
             }
         }
     }
-    for (key, (value, fate)) in &sent {
+    for (key, (value, outcome)) in &sent {
         let (key, value) = ((*key).to_owned(), (*value).to_owned());
-        match (found.get(&key), fate) {
-            (None, Fate::Acknowledged) => findings.push(Finding::Lost { key, value }),
-            (None, Fate::Unknown | Fate::Refused) => {}
-            (Some(there), Fate::Refused) => {
-                findings.push(Finding::Resurrected { key, value: there.clone() });
+        match (found.get(&key), outcome) {
+            (None, WriteOutcome::Acknowledged) => findings.push(Finding::Lost { key, value }),
+            (None, WriteOutcome::Unknown | WriteOutcome::Rejected) => {}
+            (Some(actual), WriteOutcome::Rejected) => {
+                findings.push(Finding::Resurrected { key, value: actual.clone() });
             }
-            (Some(there), Fate::Acknowledged | Fate::Unknown) => {
-                if *there != value {
-                    findings.push(Finding::Altered { key, sent: value, found: there.clone() });
+            (Some(actual), WriteOutcome::Acknowledged | WriteOutcome::Unknown) => {
+                if *actual != value {
+                    findings.push(Finding::Altered { key, sent: value, found: actual.clone() });
                 }
             }
         }
@@ -193,12 +148,10 @@ pub fn check(
     Findings::verdict(findings)
 }
 
-/// Compares the sequences that are `found` with the elements that were sent to them. `sent` has, for
-/// each key, the appends in the order in which its one client sent them, each after the one before
-/// had ended. A key that is not found is an empty sequence.
+/// Compares the sequences in `found` with the elements that were appended.
 ///
-/// # Errors
-/// All differences, in order of the keys.
+/// `sent` lists each key's appends in the order in which its single client sent them, one at a time. A missing key
+/// counts as an empty sequence.
 pub fn check_sequences(
     sent: &BTreeMap<String, Vec<Append>>,
     found: &BTreeMap<String, Vec<String>>,
@@ -224,8 +177,8 @@ fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut V
             findings.push(Finding::Ambiguous { key: key(), value: append.element.clone() });
         }
     }
-    let mut is_there = vec![false; sent.len()];
-    // The element sent last among those seen so far.
+    let mut is_present = vec![false; sent.len()];
+    // Position in `sent` of the most recently sent element seen so far.
     let mut newest: Option<usize> = None;
     for element in found {
         let value = element.clone();
@@ -233,22 +186,24 @@ fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut V
             findings.push(Finding::NeverSent { key: key(), value });
             continue;
         };
-        if std::mem::replace(&mut is_there[place], true) {
+        if std::mem::replace(&mut is_present[place], true) {
             findings.push(Finding::Repeated { key: key(), value });
             continue;
         }
-        match (sent[place].fate, newest) {
-            (Fate::Refused, _) => findings.push(Finding::Resurrected { key: key(), value }),
-            (Fate::Acknowledged, Some(before)) if before > place => {
+        match (sent[place].outcome, newest) {
+            (WriteOutcome::Rejected, _) => {
+                findings.push(Finding::Resurrected { key: key(), value })
+            }
+            (WriteOutcome::Acknowledged, Some(before)) if before > place => {
                 let by = sent[before].element.clone();
                 findings.push(Finding::Overtaken { key: key(), value, by });
             }
-            (Fate::Acknowledged | Fate::Unknown, _) => {}
+            (WriteOutcome::Acknowledged | WriteOutcome::Unknown, _) => {}
         }
         newest = newest.max(Some(place));
     }
-    for (append, is_there) in sent.iter().zip(is_there) {
-        if append.fate == Fate::Acknowledged && !is_there {
+    for (append, is_present) in sent.iter().zip(is_present) {
+        if append.outcome == WriteOutcome::Acknowledged && !is_present {
             findings.push(Finding::Lost { key: key(), value: append.element.clone() });
         }
     }
@@ -256,7 +211,7 @@ fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut V
 
 #[cfg(test)]
 mod tests {
-    use super::Fate::{Acknowledged, Refused, Unknown};
+    use super::WriteOutcome::{Acknowledged, Rejected, Unknown};
     use super::*;
 
     const NOTHING: [Finding; 0] = [];
@@ -265,7 +220,7 @@ mod tests {
         pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 
-    /// The findings after `a` was acknowledged, `b` is unknown and `c` was refused.
+    /// Checks `found` against three writes: `a` acknowledged, `b` unknown and `c` rejected.
     fn after_kills(found: &[(&str, &str)]) -> Vec<Finding> {
         let sent = [map(&[("a", "1")]), map(&[("b", "2")]), map(&[("c", "3")])];
         match check(&sent[0], &sent[1], &sent[2], &map(found)) {
@@ -275,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn the_unknown_may_be_there_or_not() {
+    fn unknown_write_may_be_present_or_absent() {
         assert_eq!(after_kills(&[("a", "1")]), NOTHING);
         assert_eq!(after_kills(&[("a", "1"), ("b", "2")]), NOTHING);
     }
 
     #[test]
-    fn every_difference_between_keys_is_found() {
+    fn detects_lost_altered_and_unexpected_keys() {
         let (key, value) = ("a".to_owned(), "1".to_owned());
         assert_eq!(after_kills(&[]), [Finding::Lost { key, value }]);
         let altered = |key: &str, sent: &str| Finding::Altered {
@@ -303,18 +258,18 @@ mod tests {
     }
 
     #[test]
-    fn a_key_with_two_fates_is_no_pass() {
+    fn key_with_two_outcomes_fails_the_check() {
         let one = map(&[("a", "1")]);
         let verdict = check(&one, &one, &BTreeMap::new(), &one);
         let ambiguous = Finding::Ambiguous { key: "a".to_owned(), value: "1".to_owned() };
         assert_eq!(verdict, Err(Findings(vec![ambiguous])));
     }
 
-    /// The findings for one sequence, as text without the key.
-    fn sequence(sent: &[(&str, Fate)], found: &[&str]) -> Vec<String> {
+    /// Returns the findings for one sequence, formatted without the key.
+    fn sequence(sent: &[(&str, WriteOutcome)], found: &[&str]) -> Vec<String> {
         let appends: Vec<Append> = sent
             .iter()
-            .map(|&(element, fate)| Append { element: element.to_owned(), fate })
+            .map(|&(element, outcome)| Append { element: element.to_owned(), outcome })
             .collect();
         let elements: Vec<String> = found.iter().map(|&element| element.to_owned()).collect();
         let sent = BTreeMap::from([("s".to_owned(), appends)]);
@@ -328,19 +283,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_holds_the_acknowledged_once_and_in_order() {
-        let sent = [("1", Acknowledged), ("2", Unknown), ("3", Acknowledged), ("4", Refused)];
+    fn sequence_holds_acknowledged_elements_once_and_in_order() {
+        let sent = [("1", Acknowledged), ("2", Unknown), ("3", Acknowledged), ("4", Rejected)];
         for good in [vec!["1", "3"], vec!["1", "2", "3"], vec!["1", "3", "2"]] {
             assert_eq!(sequence(&sent, &good), [""; 0], "{good:?}");
         }
         for (bad, expected) in [
             (vec!["1"], "acknowledged \"3\" is lost"),
-            (vec!["1", "3", "3"], "\"3\" is there twice"),
-            (vec!["1", "2", "3", "2"], "\"2\" is there twice"),
-            (vec!["3", "1"], "acknowledged \"1\" stands behind the later \"3\""),
-            (vec!["2", "1", "3"], "acknowledged \"1\" stands behind the later \"2\""),
-            (vec!["1", "3", "4"], "\"4\" is there and was reported as not applied"),
-            (vec!["1", "3", "5"], "\"5\" is there and was never sent"),
+            (vec!["1", "3", "3"], "\"3\" appears twice"),
+            (vec!["1", "2", "3", "2"], "\"2\" appears twice"),
+            (vec!["3", "1"], "acknowledged \"1\" appears after the later \"3\""),
+            (vec!["2", "1", "3"], "acknowledged \"1\" appears after the later \"2\""),
+            (vec!["1", "3", "4"], "\"4\" is present but was reported as not applied"),
+            (vec!["1", "3", "5"], "\"5\" is present but was never sent"),
         ] {
             assert_eq!(sequence(&sent, &bad), [expected], "{bad:?}");
         }
@@ -349,8 +304,8 @@ mod tests {
     }
 
     #[test]
-    fn sequences_that_are_missing_or_strange_are_found() {
-        let append = Append { element: "1".to_owned(), fate: Acknowledged };
+    fn detects_missing_and_unexpected_sequences() {
+        let append = Append { element: "1".to_owned(), outcome: Acknowledged };
         let sent = BTreeMap::from([("s".to_owned(), vec![append])]);
         let found = BTreeMap::from([("t".to_owned(), vec!["2".to_owned()])]);
         let lost = Finding::Lost { key: "s".to_owned(), value: "1".to_owned() };
@@ -359,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_report_is_cut_with_a_count() {
+    fn long_report_is_truncated_with_a_count() {
         let found: BTreeMap<String, String> =
             (0..25).map(|number| (format!("{number:02}"), "x".to_owned())).collect();
         let none = BTreeMap::new();

@@ -1,135 +1,132 @@
-//! A bank: transfers between accounts that are changed together, and what reads of all accounts see.
+//! Bank checker: atomic transfers between accounts must conserve the total balance.
 //!
-//! All accounts have one routing key, so they are in one shard and change by atomic batches. A read of
-//! all of them is *whole* if every account was read at the same revision of the shard: then it shows a
-//! state that the shard had.
+//! All accounts share a routing key, so they live in one shard and transfers are atomic batches. A read of all accounts
+//! is a *snapshot read* if every account was read at the same shard revision.
 //!
-//! - A whole read has the money that was paid in at the opening, neither more nor less, also where the
-//!   read was allowed to be old.
-//! - Two whole reads at one revision are equal, whichever replicas answered.
-//! - No account is ever below zero, in whole reads or others.
-//! - The revision of a linearizable read is not below that of anything that had ended before it began.
-//! - In the end each account has what was paid in and what acknowledged transfers made of it, give or
-//!   take unknown ones (W4).
+//! - Every snapshot read sums to the opening total, even if the read was allowed to be stale.
+//! - Snapshot reads at the same revision are equal, whichever replicas served them.
+//! - No read shows a negative balance.
+//! - A linearizable read sees at least the revision of every transfer and linearizable read that completed before it
+//!   began.
+//! - Each final balance equals the opening balance plus the acknowledged transfers, give or take transfers with an
+//!   unknown outcome (W4).
 //!
-//! A history without a whole linearizable read proves nothing and does not pass.
+//! A history without a linearizable snapshot read proves nothing and fails the check.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use super::Violations;
-use crate::journal::{End, Entry};
+use crate::journal::{Completion, Entry};
 
-/// What a client asks of the bank.
+/// A bank operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// Moves money, all or nothing.
-    Transfer {
-        /// The account that it is taken from.
-        from: usize,
-        /// The account that gets it.
-        to: usize,
-        /// How much; positive.
-        amount: i64,
-    },
+    /// Atomically moves a positive `amount` between two accounts.
+    Transfer { from: usize, to: usize, amount: i64 },
     /// Reads all accounts.
-    Read {
-        /// Whether the newest state was asked for.
-        is_linearizable: bool,
-    },
+    Read { is_linearizable: bool },
 }
 
-/// What was answered.
+/// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
-    /// The transfer was made.
+pub enum Response {
+    /// The transfer was applied.
     Moved {
-        /// The shard's revision after it.
+        /// The shard's revision after the transfer.
         revision: u64,
     },
-    /// The accounts, in their order.
+    /// The result of a read, indexed by account.
     Balances {
-        /// The revision at which each was read.
+        /// The revision at which each account was read.
         revisions: Vec<u64>,
-        /// What it holds; `None` when it is absent, or holds no number.
+        /// `None` if the account is absent or does not hold a number.
         balances: Vec<Option<i64>>,
     },
 }
 
-/// How the bank was opened, and how it was found in the end.
+/// The opening and final balances.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Books {
-    /// Paid in to each account.
+pub struct AccountBalances {
+    /// The initial balance of every account.
     pub opening: i64,
-    /// The accounts after all clients had ended.
+    /// The balances after all clients have finished.
     pub last: Vec<i64>,
 }
 
-/// Judges the bank; returns how many reads were whole.
-///
-/// # Errors
-/// Everything that is wrong.
-pub fn check(entries: &[Entry<Call, Answer>], books: &Books) -> Result<usize, Violations> {
-    let mut judge =
-        Judge { books, states: BTreeMap::new(), whole: 0, strict: 0, wrong: Vec::new() };
+/// Checks a bank history and returns the number of snapshot reads in it.
+pub fn check(
+    entries: &[Entry<Call, Response>],
+    expected: &AccountBalances,
+) -> Result<usize, Violations> {
+    let mut checker = Checker {
+        expected,
+        states: BTreeMap::new(),
+        snapshot_reads: 0,
+        linearizable_reads: 0,
+        violations: Vec::new(),
+    };
     for entry in entries {
-        judge.read(entry);
+        checker.check_read(entry);
     }
-    judge.order(entries);
-    judge.last(entries);
-    if judge.strict == 0 {
-        judge.wrong.push("no linearizable read saw all accounts at one revision".to_owned());
+    checker.check_order(entries);
+    checker.check_final_balances(entries);
+    if checker.linearizable_reads == 0 {
+        checker.violations.push("no linearizable read saw all accounts at one revision".to_owned());
     }
-    let whole = judge.whole;
-    Violations::verdict(judge.wrong).map(|()| whole)
+    let snapshot_reads = checker.snapshot_reads;
+    Violations::verdict(checker.violations).map(|()| snapshot_reads)
 }
 
-struct Judge<'a> {
-    books: &'a Books,
-    /// What whole reads saw at each revision.
+struct Checker<'a> {
+    expected: &'a AccountBalances,
+    /// The balances that snapshot reads saw at each revision.
     states: BTreeMap<u64, Vec<Option<i64>>>,
-    whole: usize,
-    /// Whole and linearizable.
-    strict: usize,
-    wrong: Vec<String>,
+    snapshot_reads: usize,
+    /// Number of linearizable snapshot reads.
+    linearizable_reads: usize,
+    violations: Vec<String>,
 }
 
-impl Judge<'_> {
-    /// What a read shows by itself, and beside another of the same revision.
-    fn read(&mut self, entry: &Entry<Call, Answer>) {
-        let Some((Answer::Balances { revisions, balances }, _)) = entry.answer() else { return };
+impl Checker<'_> {
+    /// Checks one read on its own, and against earlier reads of the same revision.
+    fn check_read(&mut self, entry: &Entry<Call, Response>) {
+        let Some((Response::Balances { revisions, balances }, _)) = entry.response() else {
+            return;
+        };
         let shown = format!("{balances:?} at revisions {revisions:?}");
-        let accounts = self.books.last.len();
+        let accounts = self.expected.last.len();
         if balances.len() != accounts || revisions.len() != accounts {
-            self.wrong.push(format!("{shown}: there are {accounts} accounts"));
+            self.violations.push(format!("{shown}: expected {accounts} accounts"));
             return;
         }
         if balances.iter().flatten().any(|balance| *balance < 0) {
-            self.wrong.push(format!("{shown}: an account is below zero"));
+            self.violations.push(format!("{shown}: an account is below zero"));
         }
         let is_linearizable = entry.call == Call::Read { is_linearizable: true };
         let Some(revision) = revisions.first() else { return };
-        let is_whole = revisions.iter().all(|other| other == revision);
+        let is_snapshot = revisions.iter().all(|other| other == revision);
         let is_before_opening = balances.iter().all(Option::is_none) && !is_linearizable;
-        if balances.contains(&None) && (is_linearizable || is_whole) && !is_before_opening {
-            self.wrong.push(format!("{shown}: an account is missing"));
+        if balances.contains(&None) && (is_linearizable || is_snapshot) && !is_before_opening {
+            self.violations.push(format!("{shown}: an account is missing"));
             return;
         }
-        if !is_whole {
+        if !is_snapshot {
             return;
         }
-        self.whole += 1;
-        self.strict += usize::from(is_linearizable);
+        self.snapshot_reads += 1;
+        self.linearizable_reads += usize::from(is_linearizable);
         let (sum, total) = (balances.iter().flatten().sum::<i64>(), self.total());
         if sum != total && !is_before_opening {
-            self.wrong.push(format!("{shown}: {sum} in all, {total} were paid in"));
+            self.violations.push(format!("{shown}: total is {sum}, expected {total}"));
         }
         match self.states.get(revision) {
             Some(other) if other != balances => {
-                self.wrong.push(format!("{shown}: another read of that revision saw {other:?}"));
+                self.violations
+                    .push(format!("{shown}: another read of that revision saw {other:?}"));
             }
             Some(_) => {}
             None => drop(self.states.insert(*revision, balances.clone())),
@@ -137,56 +134,56 @@ impl Judge<'_> {
     }
 
     fn total(&self) -> i64 {
-        self.books.opening * i64::try_from(self.books.last.len()).unwrap_or(i64::MAX)
+        self.expected.opening * i64::try_from(self.expected.last.len()).unwrap_or(i64::MAX)
     }
 
-    /// A linearizable read comes after what had ended before it began.
-    fn order(&mut self, entries: &[Entry<Call, Answer>]) {
-        let mut ended: Vec<(u64, u64)> = entries
+    /// Checks that linearizable reads respect real-time order.
+    fn check_order(&mut self, entries: &[Entry<Call, Response>]) {
+        let mut completed: Vec<(u64, u64)> = entries
             .iter()
-            .filter_map(|entry| match (entry.call, entry.answer()?) {
-                (_, (Answer::Moved { revision }, at_us)) => Some((at_us, *revision)),
+            .filter_map(|entry| match (entry.call, entry.response()?) {
+                (_, (Response::Moved { revision }, at_us)) => Some((at_us, *revision)),
                 (
                     Call::Read { is_linearizable: true },
-                    (Answer::Balances { revisions, .. }, at_us),
+                    (Response::Balances { revisions, .. }, at_us),
                 ) => Some((at_us, *revisions.iter().min()?)),
                 _ => None,
             })
             .collect();
-        ended.sort_unstable();
+        completed.sort_unstable();
         let mut highest = 0;
-        for (_, revision) in &mut ended {
+        for (_, revision) in &mut completed {
             highest = highest.max(*revision);
             *revision = highest;
         }
         for entry in entries {
             let (
                 Call::Read { is_linearizable: true },
-                Some((Answer::Balances { revisions, .. }, _)),
-            ) = (entry.call, entry.answer())
+                Some((Response::Balances { revisions, .. }, _)),
+            ) = (entry.call, entry.response())
             else {
                 continue;
             };
-            let count = ended.partition_point(|(at_us, _)| *at_us < entry.invoked_us);
-            let floor = count.checked_sub(1).map_or(0, |last| ended[last].1);
+            let count = completed.partition_point(|(at_us, _)| *at_us < entry.invoked_us);
+            let floor = count.checked_sub(1).map_or(0, |last| completed[last].1);
             if revisions.iter().any(|revision| *revision < floor) {
-                self.wrong.push(format!(
-                    "a linearizable read begun at {} us saw revisions {revisions:?}, {floor} was seen before",
+                self.violations.push(format!(
+                    "a linearizable read invoked at {} us saw revisions {revisions:?}, but {floor} was seen before",
                     entry.invoked_us
                 ));
             }
         }
     }
 
-    /// What transfers made of the accounts in the end.
-    fn last(&mut self, entries: &[Entry<Call, Answer>]) {
+    /// Checks that the transfers explain the final balances.
+    fn check_final_balances(&mut self, entries: &[Entry<Call, Response>]) {
         let total = self.total();
-        let sum: i64 = self.books.last.iter().sum();
+        let sum: i64 = self.expected.last.iter().sum();
         if sum != total {
-            self.wrong.push(format!("{sum} in all in the end, {total} were paid in"));
+            self.violations.push(format!("final total is {sum}, expected {total}"));
         }
-        for (account, last) in self.books.last.iter().enumerate() {
-            let (mut least, mut most) = (self.books.opening, self.books.opening);
+        for (account, last) in self.expected.last.iter().enumerate() {
+            let (mut min, mut max) = (self.expected.opening, self.expected.opening);
             for entry in entries {
                 let Call::Transfer { from, to, amount } = entry.call else { continue };
                 let change = if from == account {
@@ -197,14 +194,14 @@ impl Judge<'_> {
                     0
                 };
                 match &entry.end {
-                    End::Ok(_) => (least, most) = (least + change, most + change),
-                    End::Unknown => (least, most) = (least + change.min(0), most + change.max(0)),
-                    End::Failed => {}
+                    Completion::Ok(_) => (min, max) = (min + change, max + change),
+                    Completion::Unknown => (min, max) = (min + change.min(0), max + change.max(0)),
+                    Completion::Failed => {}
                 }
             }
-            if !(least..=most).contains(last) {
-                self.wrong.push(format!(
-                    "account {account} ends at {last}; by its transfers it has {least} to {most}"
+            if !(min..=max).contains(last) {
+                self.violations.push(format!(
+                    "account {account} ends at {last}, but its transfers allow only {min} to {max}"
                 ));
             }
         }
@@ -219,16 +216,16 @@ mod tests {
 
     fn transfer(
         amount: i64,
-        end: End<Answer>,
+        end: Completion<Response>,
         invoked_us: u64,
         completed_us: u64,
-    ) -> Entry<Call, Answer> {
+    ) -> Entry<Call, Response> {
         let call = Call::Transfer { from: 0, to: 1, amount };
         Entry { process: 1, call, invoked_us, completed_us: Some(completed_us), end }
     }
 
-    fn moved(revision: u64) -> End<Answer> {
-        End::Ok(Answer::Moved { revision })
+    fn moved(revision: u64) -> Completion<Response> {
+        Completion::Ok(Response::Moved { revision })
     }
 
     fn read(
@@ -236,54 +233,60 @@ mod tests {
         revisions: [u64; 2],
         balances: [Option<i64>; 2],
         invoked_us: u64,
-    ) -> Entry<Call, Answer> {
+    ) -> Entry<Call, Response> {
         let (revisions, balances) = (revisions.to_vec(), balances.to_vec());
-        let end = End::Ok(Answer::Balances { revisions, balances });
+        let end = Completion::Ok(Response::Balances { revisions, balances });
         let call = Call::Read { is_linearizable };
         Entry { process: 2, call, invoked_us, completed_us: Some(invoked_us + 5), end }
     }
 
-    /// 30 were moved, at revision 4; 20 perhaps, 10 certainly not.
-    fn history() -> Vec<Entry<Call, Answer>> {
+    /// Three transfers: 30 is applied at revision 4, 20 has an unknown outcome, and 10 failed.
+    fn history() -> Vec<Entry<Call, Response>> {
         vec![
             read(true, [3, 3], [Some(100), Some(100)], 0),
             transfer(30, moved(4), 10, 20),
-            transfer(20, End::Unknown, 11, 21),
-            transfer(10, End::Failed, 12, 22),
+            transfer(20, Completion::Unknown, 11, 21),
+            transfer(10, Completion::Failed, 12, 22),
         ]
     }
 
-    fn judge(more: Vec<Entry<Call, Answer>>, last: [i64; 2]) -> Result<usize, Violations> {
+    fn run_checker(more: Vec<Entry<Call, Response>>, last: [i64; 2]) -> Result<usize, Violations> {
         let mut entries = history();
         entries.extend(more);
-        check(&entries, &Books { opening: 100, last: last.to_vec() })
+        check(&entries, &AccountBalances { opening: 100, last: last.to_vec() })
     }
 
     #[track_caller]
-    fn assert_bad(more: Vec<Entry<Call, Answer>>, last: [i64; 2], what: &str) {
-        let Err(Violations(found)) = judge(more, last) else { panic!("{what}: passed") };
+    fn assert_bad(more: Vec<Entry<Call, Response>>, last: [i64; 2], what: &str) {
+        let Err(Violations(found)) = run_checker(more, last) else {
+            panic!("expected a violation: {what}")
+        };
         assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:#?}");
     }
 
     #[test]
-    fn what_may_be_is_accepted() {
-        assert_eq!(judge(vec![], BOOKS), Ok(1));
-        assert_eq!(judge(vec![], [50, 150]), Ok(1), "the unknown one was made");
+    fn accepts_valid_histories() {
+        assert_eq!(run_checker(vec![], BOOKS), Ok(1));
+        assert_eq!(
+            run_checker(vec![], [50, 150]),
+            Ok(1),
+            "the unknown transfer may have been applied"
+        );
         let more = vec![
             read(false, [1, 1], [None, None], 30),
             read(false, [3, 3], [Some(100), Some(100)], 30),
-            // Not whole: between the two the transfer was made.
+            // Not a snapshot read: a transfer was applied between the reads of the two accounts.
             read(true, [4, 5], [Some(100), Some(130)], 12),
             read(true, [4, 4], [Some(70), Some(130)], 30),
         ];
-        assert_eq!(judge(more, BOOKS), Ok(4));
+        assert_eq!(run_checker(more, BOOKS), Ok(4));
     }
 
     #[test]
-    fn money_that_is_made_or_lost_is_found() {
+    fn detects_wrong_totals_and_invalid_accounts() {
         let torn = [Some(70), Some(100)];
-        assert_bad(vec![read(false, [4, 4], torn, 30)], BOOKS, "170 in all, 200 were paid in");
-        assert_bad(vec![read(true, [4, 4], torn, 30)], BOOKS, "170 in all, 200 were paid in");
+        assert_bad(vec![read(false, [4, 4], torn, 30)], BOOKS, "total is 170, expected 200");
+        assert_bad(vec![read(true, [4, 4], torn, 30)], BOOKS, "total is 170, expected 200");
         let below = [Some(-1), Some(201)];
         assert_bad(vec![read(true, [5, 5], below, 30)], BOOKS, "below zero");
         let half = [Some(100), None];
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_differ_and_reads_that_go_back_are_found() {
+    fn detects_diverged_replicas_and_stale_reads() {
         let other = [Some(90), Some(110)];
         assert_bad(vec![read(false, [3, 3], other, 30)], BOOKS, "another read of that revision");
         let old = [Some(100), Some(100)];
@@ -300,19 +303,21 @@ mod tests {
     }
 
     #[test]
-    fn the_end_must_follow_from_the_transfers() {
+    fn final_balances_must_match_the_transfers() {
         let mut one = history();
         one.truncate(1);
-        let books = |last: [i64; 2]| Books { opening: 100, last: last.to_vec() };
-        assert_eq!(check(&one, &books([100, 100])), Ok(1));
+        let expected = |last: [i64; 2]| AccountBalances { opening: 100, last: last.to_vec() };
+        assert_eq!(check(&one, &expected([100, 100])), Ok(1));
         for (last, what) in [([100, 100], "account 0 ends at 100"), ([40, 160], "ends at 40")] {
-            let Err(found) = judge(vec![], last) else { panic!("{last:?} passed") };
+            let Err(found) = run_checker(vec![], last) else {
+                panic!("expected a violation for {last:?}")
+            };
             assert!(found.to_string().contains(what), "{found}");
         }
         assert!(
-            judge(vec![], [70, 120]).unwrap_err().to_string().contains("190 in all in the end")
+            run_checker(vec![], [70, 120]).unwrap_err().to_string().contains("final total is 190")
         );
-        let nothing = check(&[], &books([100, 100])).unwrap_err().to_string();
+        let nothing = check(&[], &expected([100, 100])).unwrap_err().to_string();
         assert!(nothing.contains("no linearizable read"), "{nothing}");
     }
 }

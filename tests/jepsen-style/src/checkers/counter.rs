@@ -1,39 +1,30 @@
-//! Counters: numbers that several clients add to, and what they may be at each moment.
+//! Counter checker: bounds the values of counters that several clients increment.
 //!
-//! Only positive amounts are added, so a counter never falls. Each value that anybody sees, in a read or
-//! as the sum that an addition answers with, is judged by itself:
+//! All amounts are positive, so a counter never decreases. Every value returned by a read or an increment must be:
 //!
-//! - at least what was acknowledged before the operation began, its own amount included;
-//! - at most what was begun before it ended; what certainly failed does not count;
-//! - at least every value that was seen before it began, plus its own amount.
+//! - at least the sum of the increments acknowledged before the operation began, plus its own amount;
+//! - at most the sum of the increments invoked before it completed, excluding those that definitely failed;
+//! - at least every value observed before it began, plus its own amount.
 //!
-//! Two additions never answer with the same sum. In the end the value is the acknowledged amounts plus
-//! those of some of the unknown ones (W4), each taken whole: an addition that was applied twice, or in
-//! part, shows here if the unknown ones cannot explain it.
+//! No two increments return the same value. The final value must equal the acknowledged amounts plus some subset of the
+//! amounts with an unknown outcome (W4). This catches an increment that was applied twice or partially, unless unknown
+//! increments can explain the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use super::Violations;
-use crate::journal::{End, Entry};
+use crate::journal::{Completion, Entry};
 
-/// What a client asks of a counter.
+/// A counter operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
     /// Adds a positive amount.
-    Add {
-        /// The counter.
-        key: String,
-        /// The amount.
-        amount: i64,
-    },
-    /// Reads it; absent is 0.
-    Read {
-        /// The counter.
-        key: String,
-    },
+    Add { key: String, amount: i64 },
+    /// Reads a counter. An absent key counts as 0.
+    Read { key: String },
 }
 
 impl Call {
@@ -51,18 +42,15 @@ impl Call {
     }
 }
 
-/// The value answered; `None` when it was no number, or the addition was refused.
-pub type Answer = Option<i64>;
+/// The returned value, or `None` if it was not a number or the increment was rejected.
+pub type Response = Option<i64>;
 
-/// Judges the counters, which end with the values `last`.
-///
-/// # Errors
-/// Everything that is wrong.
+/// Checks a counter history against the final values in `last`.
 pub fn check(
-    entries: &[Entry<Call, Answer>],
+    entries: &[Entry<Call, Response>],
     last: &BTreeMap<String, i64>,
 ) -> Result<(), Violations> {
-    let mut by_key: BTreeMap<&str, Vec<&Entry<Call, Answer>>> = BTreeMap::new();
+    let mut by_key: BTreeMap<&str, Vec<&Entry<Call, Response>>> = BTreeMap::new();
     for entry in entries {
         by_key.entry(entry.call.key()).or_default().push(entry);
     }
@@ -70,18 +58,18 @@ pub fn check(
     for (key, entries) in &by_key {
         match last.get(*key) {
             Some(last) => {
-                let mut wrong = |what: String| violations.push(format!("{key}: {what}"));
-                check_key(entries, *last, &mut wrong);
+                let mut report = |what: String| violations.push(format!("{key}: {what}"));
+                check_key(entries, *last, &mut report);
             }
-            None => violations.push(format!("{key}: was not read in the end")),
+            None => violations.push(format!("{key}: the final value was not read")),
         }
     }
     Violations::verdict(violations)
 }
 
-/// Amounts, or values, by time.
+/// A running sum or maximum over time.
 struct Timeline {
-    /// Times, each with the amount (or the value) up to it.
+    /// Sorted timestamps, each with the aggregate up to and including it.
     points: Vec<(u64, i64)>,
 }
 
@@ -96,22 +84,22 @@ impl Timeline {
         Self { points }
     }
 
-    /// What was there before a time.
+    /// Returns the aggregate of all points strictly before `at_us`.
     fn before(&self, at_us: u64) -> i64 {
         let count = self.points.partition_point(|(time, _)| *time < at_us);
         count.checked_sub(1).map_or(0, |last| self.points[last].1)
     }
 }
 
-fn check_key(entries: &[&Entry<Call, Answer>], last: i64, wrong: &mut dyn FnMut(String)) {
+fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnMut(String)) {
     let adds = || entries.iter().filter(|entry| entry.call.amount() > 0);
     let acknowledged = Timeline::new(
-        adds().filter_map(|add| Some((add.answer()?.1, add.call.amount()))).collect(),
+        adds().filter_map(|add| Some((add.response()?.1, add.call.amount()))).collect(),
         |sum, amount| sum + amount,
     );
     let begun = Timeline::new(
         adds()
-            .filter(|add| add.end != End::Failed)
+            .filter(|add| add.end != Completion::Failed)
             .map(|add| (add.invoked_us, add.call.amount()))
             .collect(),
         |sum, amount| sum + amount,
@@ -120,7 +108,7 @@ fn check_key(entries: &[&Entry<Call, Answer>], last: i64, wrong: &mut dyn FnMut(
         entries
             .iter()
             .filter_map(|entry| {
-                let (value, at_us) = entry.answer()?;
+                let (value, at_us) = entry.response()?;
                 Some((at_us, (*value)?))
             })
             .collect(),
@@ -128,41 +116,41 @@ fn check_key(entries: &[&Entry<Call, Answer>], last: i64, wrong: &mut dyn FnMut(
     );
     let mut sums = BTreeSet::new();
     for entry in entries {
-        let Some((value, ended_us)) = entry.answer() else { continue };
+        let Some((value, ended_us)) = entry.response() else { continue };
         let own = entry.call.amount();
         let Some(value) = *value else {
-            wrong(format!("{:?} at {} us was not done as asked", entry.call, entry.invoked_us));
+            report(format!("{:?} at {} us did not return a number", entry.call, entry.invoked_us));
             continue;
         };
         let shown = format!("{value} was seen between {} and {ended_us} us", entry.invoked_us);
-        let least = acknowledged.before(entry.invoked_us) + own;
-        if value < least {
-            wrong(format!("{shown}, and {least} was acknowledged before"));
+        let min = acknowledged.before(entry.invoked_us) + own;
+        if value < min {
+            report(format!("{shown}, but {min} was acknowledged before"));
         }
-        let most = begun.before(ended_us);
-        if value > most {
-            wrong(format!("{shown}, and only {most} was ever added by then"));
+        let max = begun.before(ended_us);
+        if value > max {
+            report(format!("{shown}, but only {max} had been added by then"));
         }
         let floor = seen.before(entry.invoked_us) + own;
         if value < floor {
-            wrong(format!("{shown}, and {floor} is the least after what was seen before"));
+            report(format!("{shown}, but earlier results imply at least {floor}"));
         }
         if own > 0 && !sums.insert(value) {
-            wrong(format!("{shown} as the sum of two additions"));
+            report(format!("{shown} as the sum of two additions"));
         }
     }
     let sure = acknowledged.before(u64::MAX);
     let unknown: Vec<i64> =
-        adds().filter(|add| add.end == End::Unknown).map(|add| add.call.amount()).collect();
+        adds().filter(|add| add.end == Completion::Unknown).map(|add| add.call.amount()).collect();
     if !is_sum_of_some(last - sure, &unknown) {
-        wrong(format!(
-            "ends at {last}; {sure} was acknowledged, and no part of the unknown {unknown:?} makes up \
-             the difference"
+        report(format!(
+            "ends at {last}; {sure} was acknowledged, and no subset of the unknown increments {unknown:?} explains \
+                the difference"
         ));
     }
 }
 
-/// Whether some of the amounts, which are positive, have this sum.
+/// Returns whether a subset of the positive `amounts` adds up to `sum`.
 fn is_sum_of_some(sum: i64, amounts: &[i64]) -> bool {
     let Ok(sum) = usize::try_from(sum) else { return false };
     let amounts: Vec<usize> =
@@ -186,82 +174,86 @@ mod tests {
 
     fn add(
         amount: i64,
-        end: End<Answer>,
+        end: Completion<Response>,
         invoked_us: u64,
         completed_us: u64,
-    ) -> Entry<Call, Answer> {
+    ) -> Entry<Call, Response> {
         let call = Call::Add { key: "c".to_owned(), amount };
         Entry { process: 1, call, invoked_us, completed_us: Some(completed_us), end }
     }
 
-    fn read(value: i64, invoked_us: u64, completed_us: u64) -> Entry<Call, Answer> {
-        let (call, end) = (Call::Read { key: "c".to_owned() }, End::Ok(Some(value)));
+    fn read(value: i64, invoked_us: u64, completed_us: u64) -> Entry<Call, Response> {
+        let (call, end) = (Call::Read { key: "c".to_owned() }, Completion::Ok(Some(value)));
         Entry { process: 2, call, invoked_us, completed_us: Some(completed_us), end }
     }
 
-    fn judge(entries: &[Entry<Call, Answer>], last: i64) -> Vec<String> {
+    fn run_checker(entries: &[Entry<Call, Response>], last: i64) -> Vec<String> {
         match check(entries, &BTreeMap::from([("c".to_owned(), last)])) {
             Ok(()) => Vec::new(),
             Err(Violations(violations)) => violations,
         }
     }
 
-    /// 3 is acknowledged, 5 unknown, 7 failed.
-    fn begun() -> Vec<Entry<Call, Answer>> {
+    /// Three increments: 3 is acknowledged, 5 has an unknown outcome, and 7 failed.
+    fn begun() -> Vec<Entry<Call, Response>> {
         vec![
-            add(3, End::Ok(Some(3)), 0, 10),
-            add(5, End::Unknown, 20, 30),
-            add(7, End::Failed, 21, 31),
+            add(3, Completion::Ok(Some(3)), 0, 10),
+            add(5, Completion::Unknown, 20, 30),
+            add(7, Completion::Failed, 21, 31),
         ]
     }
 
-    /// A violation says this.
+    /// Asserts that some violation contains the text `what`.
     #[track_caller]
-    fn assert_bad(more: Vec<Entry<Call, Answer>>, last: i64, what: &str) {
+    fn assert_bad(more: Vec<Entry<Call, Response>>, last: i64, what: &str) {
         let mut entries = begun();
         entries.extend(more);
-        let found = judge(&entries, last);
+        let found = run_checker(&entries, last);
         assert!(found.iter().any(|found| found.contains(what)), "{what}: {found:#?}");
     }
 
     #[test]
-    fn what_may_be_is_accepted() {
-        assert_eq!(judge(&begun(), 3), [""; 0]);
-        assert_eq!(judge(&begun(), 8), [""; 0], "the unknown one came after all");
+    fn accepts_valid_histories() {
+        assert_eq!(run_checker(&begun(), 3), [""; 0]);
+        assert_eq!(
+            run_checker(&begun(), 8),
+            [""; 0],
+            "the unknown increment may have been applied"
+        );
         let mut entries = begun();
         entries.extend([
             read(0, 1, 2),
             read(3, 3, 4),
             read(3, 40, 50),
             read(8, 45, 55),
-            add(2, End::Ok(Some(10)), 60, 70),
+            add(2, Completion::Ok(Some(10)), 60, 70),
             read(10, 65, 75),
         ]);
-        assert_eq!(judge(&entries, 10), [""; 0]);
+        assert_eq!(run_checker(&entries, 10), [""; 0]);
         assert_eq!(check(&[], &BTreeMap::new()), Ok(()));
     }
 
     #[test]
-    fn each_bound_is_kept() {
+    fn detects_values_outside_each_bound() {
         assert_bad(vec![read(0, 11, 12)], 3, "3 was acknowledged before");
-        assert_bad(vec![read(15, 40, 50)], 3, "only 8 was ever added");
-        assert_bad(vec![read(8, 40, 50), read(3, 51, 60)], 8, "8 is the least");
-        assert_bad(vec![add(2, End::Ok(Some(3)), 2, 12)], 5, "the sum of two additions");
-        assert_bad(vec![add(1, End::Ok(None), 40, 50)], 4, "not done as asked");
+        assert_bad(vec![read(15, 40, 50)], 3, "only 8 had been added");
+        assert_bad(vec![read(8, 40, 50), read(3, 51, 60)], 8, "imply at least 8");
+        assert_bad(vec![add(2, Completion::Ok(Some(3)), 2, 12)], 5, "the sum of two additions");
+        assert_bad(vec![add(1, Completion::Ok(None), 40, 50)], 4, "did not return a number");
     }
 
     #[test]
-    fn a_lost_and_a_doubled_addition_show_in_the_end() {
+    fn final_value_reveals_lost_and_duplicate_increments() {
         assert_bad(vec![], 0, "ends at 0");
         assert_bad(vec![], 6, "ends at 6");
         assert_bad(vec![], 10, "ends at 10");
         assert_bad(vec![], 13, "ends at 13");
         let unread = check(&begun(), &BTreeMap::new()).unwrap_err().to_string();
-        assert!(unread.contains("not read in the end"), "{unread}");
+        assert!(unread.contains("final value was not read"), "{unread}");
     }
 
     #[test]
-    fn sums_of_some_amounts_are_known() {
+    fn finds_subset_sums() {
         for (sum, expected) in [(0, true), (2, true), (7, true), (9, true), (14, true)] {
             assert_eq!(is_sum_of_some(sum, &[2, 5, 7]), expected, "{sum}");
         }

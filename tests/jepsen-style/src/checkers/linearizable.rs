@@ -1,75 +1,67 @@
-//! Linearizability of one register per key.
+//! Linearizability checker for one register per key.
 //!
-//! A history is linearizable if each operation can be given one moment between its call and its
-//! answer such that, in the order of these moments, every answer is right. Keys are independent of
-//! each other, so each is judged alone; every key is absent at the start. The search itself, with
-//! the reasons why it may skip what it skips, is in `linearizable/search.rs`.
+//! A history is linearizable if every operation can be assigned a point between its invocation and its response so that
+//! all responses are correct in that order. Keys are independent and are checked separately. Every key starts absent.
+//! `linearizable/search.rs` contains the search and justifies its pruning.
 //!
-//! Meaning of each outcome (W4):
-//! - answered: it took effect between call and answer;
-//! - failed: it has no effect, ever; if its value shows up somewhere, that is a violation;
-//! - unknown, or never completed: a mutation may take effect at any time after its call, or never;
-//!   a read says nothing.
+//! Outcomes are interpreted as follows (W4):
+//! - Ok: the operation took effect between invocation and response.
+//! - Failed: the operation never takes effect. Observing its value is a violation.
+//! - Unknown or never completed: a mutation may take effect at any time after its invocation, or never. A read is
+//!   ignored.
 //!
-//! An order is quickly found where there is one. That there is none needs a proof that visits every
-//! configuration, which for long histories is out of reach; but the reason is mostly local, and a
-//! history may be *weakened* without making a good one bad: drop what a read saw, treat a write as
-//! unknown. So when the search does not come through, a small set of operations around the place
-//! where it got stuck is looked for which has no order although all others are weakened. That set
-//! is the proof, and the counterexample to show.
+//! If a linearization exists, the search finds it quickly. Proving that none exists means visiting every configuration,
+//! which is infeasible for long histories. However, violations are usually local, and *weakening* an operation
+//! (dropping a read, or treating a write as unknown) never makes a valid history invalid. So when the search fails, the
+//! checker looks near the point where it got stuck for a small set of operations that cannot be linearized even with
+//! all others weakened. That set is both the proof and the counterexample.
 //!
-//! Failure: what neither search decides within the step limit is [`Verdict::Indeterminate`], which
-//! a harness must treat as an error.
+//! If neither search reaches a result within the step limit, the verdict is [`Verdict::Indeterminate`]. Callers must
+//! treat it as an error.
 
 mod bits;
-mod ledger;
 mod search;
 #[cfg(test)]
 mod tests;
+mod value_counts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::{Result, bail};
 
-use self::search::{Answer, Move, Step, search};
+use self::search::{Feasibility, SearchOp, Step, search};
 use crate::history::{Call, History, Operation, Outcome, Value};
 
-/// Enough steps for a hundred thousand operations on one key, which take ten to thirty each. At the
-/// limit a search has run for some seconds and holds up to some hundred megabytes.
+/// Enough steps for 100,000 operations on one key, at 10 to 30 steps each. A search that reaches the limit has run for
+/// a few seconds and uses up to a few hundred megabytes.
 pub const STEP_LIMIT: u64 = 10_000_000;
 
-/// Steps of the first search: this many, and for each operation [`STEPS_PER_OPERATION`] more. A
-/// good history rarely needs a tenth; a bad one is better shown bad by a small set.
+/// Base step budget of the first search, which also gets [`STEPS_PER_OPERATION`] per operation. A valid history rarely
+/// needs a tenth of that, and an invalid one is refuted faster by a small counterexample.
 const STEPS_FIRST: u64 = 200_000;
 const STEPS_PER_OPERATION: u64 = 64;
 
-/// Steps for each set that is tried. A set that needs more is not small.
+/// Step budget for each candidate counterexample. A candidate that needs more is too large to be useful.
 const STEPS_PER_SET: u64 = 300_000;
 
-/// Most operations shown beside the counterexample, per counterexample.
-const RELATED_MOST: usize = 8;
+/// Maximum length of [`Counterexample::related`].
+const MAX_RELATED: usize = 8;
 
-/// What became of a history.
+/// The result of checking a history.
 #[derive(Clone, Debug)]
 #[must_use]
 pub enum Verdict {
-    /// Every key has an order.
+    /// Every key is linearizable.
     Linearizable,
-    /// A key has none.
+    /// At least one key is not linearizable.
     Violation(Box<Counterexample>),
-    /// No key is known to be bad, but these could not be decided within the step limit.
-    Indeterminate {
-        /// The keys.
-        keys: Vec<String>,
-    },
+    /// No violation was found, but these keys could not be decided within the step limit.
+    Indeterminate { keys: Vec<String> },
 }
 
 impl Verdict {
-    /// `Ok` only for [`Verdict::Linearizable`].
-    ///
-    /// # Errors
-    /// The counterexample, or the keys without verdict.
+    /// Converts the verdict to a result, which is `Ok` only for [`Verdict::Linearizable`].
     pub fn into_result(self) -> Result<()> {
         match self {
             Self::Linearizable => Ok(()),
@@ -81,18 +73,17 @@ impl Verdict {
     }
 }
 
-/// Why a key has no order.
+/// Evidence that a key is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
-    /// The key.
     pub key: String,
-    /// No order of these explains their answers, whatever the others of the key did; of a smaller
-    /// part of them that could not be said. In order of invocation.
+    /// A set of operations that cannot be linearized, whatever the key's other operations did. No smaller subset was
+    /// found to have that property. Sorted by invocation time.
     pub operations: Vec<Operation>,
-    /// Some of the others: those that could have written what `operations` saw, as far as their
-    /// call says. They show where a strange value comes from.
+    /// Other operations that could have written the values observed in `operations`. They show where an unexpected
+    /// value came from.
     pub related: Vec<Operation>,
-    /// How many operations the key has in all.
+    /// Total number of operations on the key.
     pub total: usize,
 }
 
@@ -108,7 +99,7 @@ impl fmt::Display for Counterexample {
             write!(f, "\n  {operation}")?;
         }
         if !related.is_empty() {
-            f.write_str("\nthe values seen there also occur in")?;
+            f.write_str("\nrelated writes of the observed values:")?;
         }
         for operation in related {
             write!(f, "\n  {operation}")?;
@@ -117,8 +108,7 @@ impl fmt::Display for Counterexample {
     }
 }
 
-/// Judges every key of `history`, with at most about `step_limit` steps for each search.
-/// [`STEP_LIMIT`] is a good value.
+/// Checks every key of `history`. Each search takes at most about `step_limit` steps; [`STEP_LIMIT`] is a good default.
 pub fn check(history: &History, step_limit: u64) -> Verdict {
     let mut by_key: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in history.operations() {
@@ -143,46 +133,45 @@ pub fn check(history: &History, step_limit: u64) -> Verdict {
 
 enum KeyVerdict {
     Linearizable,
-    /// Positions in the key's operations.
+    /// The counterexample, as indices into the key's operations.
     Violation(BTreeSet<usize>),
     Indeterminate,
 }
 
 fn check_key(operations: &[&Operation], step_limit: u64) -> KeyVerdict {
-    let suspects = Suspects {
-        moves: operations
+    let candidates = CounterexampleSearch {
+        ops: operations
             .iter()
             .enumerate()
-            .filter_map(|(position, operation)| Some((position, as_move(operation)?)))
+            .filter_map(|(position, operation)| Some((position, as_search_op(operation)?)))
             .collect(),
         step_limit: step_limit.min(STEPS_PER_SET),
     };
-    let moves: Vec<Move> = suspects.moves.iter().map(|(_, one)| *one).collect();
-    let first_limit = STEPS_FIRST + STEPS_PER_OPERATION * moves.len() as u64;
-    let first = search(&moves, step_limit.min(first_limit));
-    if first.answer == Answer::Possible {
+    let ops: Vec<SearchOp> = candidates.ops.iter().map(|(_, op)| *op).collect();
+    let first_limit = STEPS_FIRST + STEPS_PER_OPERATION * ops.len() as u64;
+    let first = search(&ops, step_limit.min(first_limit));
+    if first.feasibility == Feasibility::Possible {
         return KeyVerdict::Linearizable;
     }
-    if let Some(core) = suspects.core(first.stuck_us) {
+    if let Some(core) = candidates.core(first.stuck_us) {
         return KeyVerdict::Violation(core);
     }
-    let last = match first.answer {
-        Answer::GaveUp => search(&moves, step_limit).answer,
-        answer => answer,
+    let last = match first.feasibility {
+        Feasibility::GaveUp => search(&ops, step_limit).feasibility,
+        feasibility => feasibility,
     };
     match last {
-        Answer::Possible => KeyVerdict::Linearizable,
-        // True, but of no part of it within the limit.
-        Answer::Impossible => KeyVerdict::Violation(
-            suspects.definite().map(|index| suspects.moves[index].0).collect(),
+        Feasibility::Possible => KeyVerdict::Linearizable,
+        // The history is invalid, but no smaller counterexample was found within the limit.
+        Feasibility::Impossible => KeyVerdict::Violation(
+            candidates.definite().map(|index| candidates.ops[index].0).collect(),
         ),
-        Answer::GaveUp => KeyVerdict::Indeterminate,
+        Feasibility::GaveUp => KeyVerdict::Indeterminate,
     }
 }
 
-/// What the search needs to know of an operation; `None` if it can have had no effect and says
-/// nothing.
-fn as_move(operation: &Operation) -> Option<Move> {
+/// Converts an operation for the search. Returns `None` if it had no effect and observed nothing.
+fn as_search_op(operation: &Operation) -> Option<SearchOp> {
     let invoked_us = operation.invoked_us;
     let (step, returned_us) = match operation.outcome {
         Outcome::Failed => return None,
@@ -195,8 +184,8 @@ fn as_move(operation: &Operation) -> Option<Move> {
             };
             (step, None)
         }
-        Outcome::Ok(answer) => {
-            let step = match (operation.call, answer) {
+        Outcome::Ok(feasibility) => {
+            let step = match (operation.call, feasibility) {
                 (Call::Write(value), Value::Done) => Step::Set(Some(value)),
                 (Call::Delete, Value::Done) => Step::Set(None),
                 (Call::Read, Value::Read(value)) => Step::Expect(value),
@@ -206,67 +195,65 @@ fn as_move(operation: &Operation) -> Option<Move> {
                 (Call::Cas { from, .. }, Value::Swapped(false)) => Step::Differ(Some(from)),
                 _ => Step::Never,
             };
-            // Histories may come from a file: an answer without a time came at some time.
+            // A history loaded from a file may lack the completion time. Assume the latest possible time.
             let completed_us = operation.completed_us.unwrap_or(u64::MAX);
             (step, Some(completed_us.max(invoked_us)))
         }
     };
-    Some(Move { step, invoked_us, returned_us })
+    Some(SearchOp { step, invoked_us, returned_us })
 }
 
-/// The most that can be said without what the operation's answer tells: it may have happened, at
-/// any time after its call.
-fn weakened(one: Move) -> Option<Move> {
-    one.step.yields().map(|_| Move { returned_us: None, ..one })
+/// Discards an operation's response. A write becomes optional, and a read-only operation is dropped.
+fn weakened(op: SearchOp) -> Option<SearchOp> {
+    op.step.writes().map(|_| SearchOp { returned_us: None, ..op })
 }
 
-/// The operations of a key that is probably bad.
-struct Suspects {
-    /// With their positions in the key's operations.
-    moves: Vec<(usize, Move)>,
+/// Searches for a minimal counterexample among the operations of a key that is probably not linearizable.
+struct CounterexampleSearch {
+    /// Each operation with its index in the key's operations.
+    ops: Vec<(usize, SearchOp)>,
     step_limit: u64,
 }
 
-impl Suspects {
-    /// A set of operations that has no order even if all others are weakened, and of which no part
-    /// is known to be such a set. The search for it grows outwards from the operations that ended
-    /// near `stuck_us`, first without the refused compare-and-swaps: they make every write
-    /// interesting and the search long.
+impl CounterexampleSearch {
+    /// Finds a minimal set of operations that cannot be linearized even with all others weakened.
     ///
-    /// A set that is bad stays bad when it grows. So the smallest bad beginning of a sequence ends
-    /// with an operation that is needed; and then the same with that one fixed, until the fixed
-    /// ones are bad by themselves.
+    /// Candidates grow outwards from the operations that completed near `stuck_us`. The first attempt excludes
+    /// mismatched compare-and-swaps, because they make every write relevant and the search slow.
+    ///
+    /// Every superset of an invalid set is invalid, so the last operation of the shortest invalid prefix is required.
+    /// The loop pins that operation and repeats, until the pinned operations are invalid on their own.
     fn core(&self, stuck_us: u64) -> Option<BTreeSet<usize>> {
         let mut nearest: Vec<usize> = self.definite().collect();
         nearest.sort_by_key(|&index| {
-            self.moves[index].1.returned_us.map(|returned_us| returned_us.abs_diff(stuck_us))
+            self.ops[index].1.returned_us.map(|returned_us| returned_us.abs_diff(stuck_us))
         });
-        let mut calm = nearest.clone();
-        calm.retain(|&index| !matches!(self.moves[index].1.step, Step::Differ(_)));
-        let mut rest = match self.smallest_bad(&calm, &[]) {
-            Some(size) => calm[..size].to_vec(),
-            None => nearest[..self.smallest_bad(&nearest, &[])?].to_vec(),
+        let mut without_mismatches = nearest.clone();
+        without_mismatches.retain(|&index| !matches!(self.ops[index].1.step, Step::Differ(_)));
+        let mut rest = match self.shortest_invalid_prefix(&without_mismatches, &[]) {
+            Some(size) => without_mismatches[..size].to_vec(),
+            None => nearest[..self.shortest_invalid_prefix(&nearest, &[])?].to_vec(),
         };
         let mut needed = Vec::new();
         while let Some(last) = rest.pop() {
             needed.push(last);
-            match self.smallest_bad(&rest, &needed) {
+            match self.shortest_invalid_prefix(&rest, &needed) {
                 Some(size) => rest.truncate(size),
                 None => needed.append(&mut rest),
             }
         }
-        Some(needed.into_iter().map(|index| self.moves[index].0).collect())
+        Some(needed.into_iter().map(|index| self.ops[index].0).collect())
     }
 
     fn definite(&self) -> impl Iterator<Item = usize> {
-        (0..self.moves.len()).filter(move |&index| self.moves[index].1.returned_us.is_some())
+        (0..self.ops.len()).filter(move |&index| self.ops[index].1.returned_us.is_some())
     }
 
-    /// The size of the smallest beginning of `sequence` that is bad together with `fixed`. Doubles
-    /// the size first, so that the cost is that of the answer and not of the whole.
-    fn smallest_bad(&self, sequence: &[usize], fixed: &[usize]) -> Option<usize> {
+    /// Returns the length of the shortest prefix of `sequence` that is invalid together with `fixed`. Uses an
+    /// exponential search, so the cost depends on the result rather than on the length of `sequence`.
+    fn shortest_invalid_prefix(&self, sequence: &[usize], fixed: &[usize]) -> Option<usize> {
         let (mut good, mut bad): (usize, usize) = (0, 0);
-        while !self.is_bad(&sequence[..bad], fixed) {
+        while !self.is_invalid(&sequence[..bad], fixed) {
             if bad == sequence.len() {
                 return None;
             }
@@ -275,7 +262,7 @@ impl Suspects {
         }
         while good < bad {
             let middle = good.midpoint(bad);
-            if self.is_bad(&sequence[..middle], fixed) {
+            if self.is_invalid(&sequence[..middle], fixed) {
                 bad = middle;
             } else {
                 good = middle + 1;
@@ -284,27 +271,29 @@ impl Suspects {
         Some(bad)
     }
 
-    /// Whether these have certainly no order when all others are weakened.
-    fn is_bad(&self, some: &[usize], more: &[usize]) -> bool {
-        let mut is_kept = vec![false; self.moves.len()];
+    /// Returns whether the given operations provably cannot be linearized when all others are weakened.
+    fn is_invalid(&self, some: &[usize], more: &[usize]) -> bool {
+        let mut is_kept = vec![false; self.ops.len()];
         for &index in some.iter().chain(more) {
             is_kept[index] = true;
         }
-        let moves: Vec<Move> = self
-            .moves
+        let ops: Vec<SearchOp> = self
+            .ops
             .iter()
             .zip(is_kept)
-            .filter_map(|(&(_, one), is_kept)| if is_kept { Some(one) } else { weakened(one) })
+            .filter_map(|(&(_, op), is_kept)| if is_kept { Some(op) } else { weakened(op) })
             .collect();
-        search(&moves, self.step_limit).answer == Answer::Impossible
+        search(&ops, self.step_limit).feasibility == Feasibility::Impossible
     }
 }
 
 fn describe(key: &str, operations: &[&Operation], core: &BTreeSet<usize>) -> Counterexample {
     let mut shown: Vec<Operation> = core.iter().map(|&at| operations[at].clone()).collect();
     shown.sort_by_key(|operation| operation.invoked_us);
-    let seen: BTreeSet<u64> =
-        shown.iter().filter_map(|operation| as_move(operation)?.step.demands().flatten()).collect();
+    let seen: BTreeSet<u64> = shown
+        .iter()
+        .filter_map(|operation| as_search_op(operation)?.step.expects().flatten())
+        .collect();
     let is_related = |operation: &Operation| {
         let refused = Outcome::Ok(Value::Swapped(false));
         match operation.call {
@@ -318,7 +307,7 @@ fn describe(key: &str, operations: &[&Operation], core: &BTreeSet<usize>) -> Cou
         .enumerate()
         .filter(|(at, operation)| !core.contains(at) && is_related(operation))
         .map(|(_, operation)| (*operation).clone())
-        .take(RELATED_MOST)
+        .take(MAX_RELATED)
         .collect();
     Counterexample { key: key.to_owned(), operations: shown, related, total: operations.len() }
 }

@@ -1,17 +1,15 @@
-//! Judges of what clients saw: pure functions, no cluster, no clock, no files.
+//! Checkers for recorded histories. They are pure functions that use no cluster, clock or files.
 //!
-//! - [`linearizable`]: one register per key, every operation takes effect at one moment between
-//!   its call and its answer; for linearizable reads and writes, with concurrent clients.
-//! - [`acknowledged`]: what was acknowledged is there after the faults, and nothing else is; for
-//!   durability under kills, where each key or element is written once.
-//! - [`set`]: elements that several clients add, to keys of their own and to shared lists.
-//! - [`counter`]: sums that several clients add to; every value lies between what was acknowledged
-//!   before and what was started before.
-//! - [`bank`]: transfers between accounts of one shard; money is neither made nor lost.
-//! - [`modes`]: reads that need no leader, `session`, `bounded` and `any`.
+//! - [`linearizable`]: concurrent reads and writes of one register per key are linearizable.
+//! - [`acknowledged`]: acknowledged writes survive the faults, and nothing else appears. Each key or element is written
+//!   once.
+//! - [`set`]: elements that several clients add to separate keys or shared lists are neither lost nor duplicated.
+//! - [`counter`]: every counter value lies between the acknowledged and the invoked increments.
+//! - [`bank`]: transfers between accounts in one shard conserve the total balance.
+//! - [`modes`]: `session`, `bounded` and `any` reads keep their guarantees.
 //!
-//! All take operations of unknown outcome as "may be there, may be missing" (W4) and refuse to pass
-//! what they could not decide, or what was never observed.
+//! An operation with an unknown outcome may or may not have been applied (W4). A check fails if it is undecided or if
+//! the history lacks the observations that it needs.
 
 pub mod acknowledged;
 pub mod bank;
@@ -22,18 +20,15 @@ pub mod set;
 
 use std::fmt;
 
-/// Most violations that the text of [`Violations`] spells out.
-const SHOWN_MOST: usize = 20;
+/// Maximum number of violations that [`Violations`] displays.
+const MAX_SHOWN: usize = 20;
 
-/// Everything that is wrong, in words; never empty.
+/// Descriptions of all violations of a failed check. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violations(pub Vec<String>);
 
 impl Violations {
-    /// `Ok` only without any.
-    ///
-    /// # Errors
-    /// The violations.
+    /// Returns `Ok` if `violations` is empty.
     fn verdict(violations: Vec<String>) -> Result<(), Self> {
         if violations.is_empty() { Ok(()) } else { Err(Self(violations)) }
     }
@@ -42,10 +37,10 @@ impl Violations {
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} violations", self.0.len())?;
-        for violation in self.0.iter().take(SHOWN_MOST) {
+        for violation in self.0.iter().take(MAX_SHOWN) {
             write!(f, "\n  {violation}")?;
         }
-        match self.0.len().saturating_sub(SHOWN_MOST) {
+        match self.0.len().saturating_sub(MAX_SHOWN) {
             0 => Ok(()),
             hidden => write!(f, "\n  and {hidden} more"),
         }

@@ -1,101 +1,84 @@
-//! Reads that need no leader: `session`, `bounded` and `any` (R4, R5).
+//! Checker for the read modes that need no leader: `session`, `bounded` and `any` (R4, R5).
 //!
-//! Each key has one writer, which writes 1, 2, 3 …, the next when the last has ended, and leaves the key
-//! for good after a write of unknown outcome: so the key's writes have one order, that of their numbers,
-//! and at most the last of them is in doubt. A client is one session. Keys with the same text before
-//! their colon are in one shard.
+//! Each key has a single writer, which writes 1, 2, 3, ... one at a time and abandons the key after a write with an
+//! unknown outcome. A key's writes are therefore ordered by their numbers, and only the last can be in doubt. Each
+//! client is one session. Keys with the same prefix before the colon are in the same shard.
 //!
-//! - *any*: the value was written, before the read ended, and not by a write that certainly failed.
-//! - *bounded*: as above, and no write that was acknowledged longer ago than the bound, by the clock of
-//!   the clients' one process, is missing.
-//! - *session*: as above without a bound, and the value is not below the session's *floor* for the key.
-//!   The floor is what the session has written or seen of the key (read your writes, monotonic reads).
-//!   Seeing a write also brings the floors that its writer's session had when it was sent, for keys of
-//!   that shard (monotonic writes, writes follow reads): what came before is there too. A session's history is
-//!   never lost (R5): nothing here restores a shard or forces its recovery.
+//! - *any*: the value comes from a write that began before the read completed and did not definitely fail.
+//! - *bounded*: like `any`, and the read reflects every write acknowledged more than the bound ago. All clients run in
+//!   one process and share a clock.
+//! - *session*: like `any`, and the value is at least the session's *floor* for the key, the highest value that the
+//!   session has written or read (read your writes, monotonic reads). Reading a write also inherits the floors that the
+//!   writing session had in that shard when it sent the write (monotonic writes, writes follow reads). `HistoryLost` is
+//!   a violation (R5), because no test here restores a shard or forces its recovery.
 //!
-//! A history without an answered read of each mode proves nothing and does not pass.
+//! A history without a successful read in each mode proves nothing and fails the check.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use super::Violations;
-use crate::journal::{End, Entry};
+use crate::journal::{Completion, Entry};
 
-/// How a read was asked for.
+/// The consistency mode of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Whatever a replica has.
+    /// Any state of any replica.
     Any,
-    /// Not older than this.
-    Bounded {
-        /// Milliseconds.
-        limit_ms: u64,
-    },
-    /// At least what the session has seen.
+    /// At most `limit_ms` stale.
+    Bounded { limit_ms: u64 },
+    /// At least as new as everything the session has seen.
     Session,
 }
 
-/// What a client asks.
+/// An operation of the workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
-    /// The next write of a key.
+    /// Writes the key's next sequence number, starting at 1.
     Write {
-        /// The key.
         key: String,
-        /// Its number, from 1.
         sequence: u64,
     },
-    /// A read.
     Read {
-        /// The key.
         key: String,
-        /// How.
         mode: Mode,
     },
 }
 
-/// What was answered.
+/// The response to a [`Call`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
-    /// The write is done.
+pub enum Response {
     Written,
-    /// The number that was read; 0 when the key is absent.
+    /// The sequence number that was read, or 0 if the key is absent.
     Saw(u64),
-    /// What the session has seen is said not to exist any more.
+    /// The server reported that the state the session has seen no longer exists.
     HistoryLost,
 }
 
-/// Answered reads, by mode.
+/// Number of successful reads in each mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Of the consistency `any`.
     pub any: u64,
-    /// Of `bounded`.
     pub bounded: u64,
-    /// Of `session`.
     pub session: u64,
 }
 
-/// By key, the number below which a session must not read.
+/// For each key, the lowest sequence number that a session may read.
 type Floors<'a> = BTreeMap<&'a str, u64>;
 
-/// What keys of one shard have in common.
-fn group(key: &str) -> &str {
+/// Returns the prefix that keys of the same shard share.
+fn shard_prefix(key: &str) -> &str {
     key.split(':').next().unwrap_or(key)
 }
 
-/// Judges the reads.
-///
-/// # Errors
-/// Everything that is wrong.
-pub fn check(entries: &[Entry<Call, Answer>]) -> Result<Counts, Violations> {
-    let mut judge = Judge::default();
-    // Every event in its place in time: an invocation, or the arrival of an answer.
+/// Checks every read against the guarantees of its mode.
+pub fn check(entries: &[Entry<Call, Response>]) -> Result<Counts, Violations> {
+    let mut checker = Checker::default();
+    // Replay all invocations and completions in time order.
     let mut events: Vec<(u64, usize, bool)> = Vec::new();
     for (at, entry) in entries.iter().enumerate() {
         events.push((entry.invoked_us, at, false));
@@ -105,80 +88,86 @@ pub fn check(entries: &[Entry<Call, Answer>]) -> Result<Counts, Violations> {
     for (_, at, is_end) in events {
         let entry = &entries[at];
         match &entry.call {
-            Call::Write { key, sequence } if is_end => judge.write_ended(entry, key, *sequence),
-            Call::Write { key, sequence } => judge.write_begun(entry, key, *sequence),
-            Call::Read { key, mode } if is_end => judge.read_ended(at, entry, key, *mode),
-            Call::Read { key, .. } => judge.read_begun(at, entry, key),
+            Call::Write { key, sequence } if is_end => checker.write_ended(entry, key, *sequence),
+            Call::Write { key, sequence } => checker.write_begun(entry, key, *sequence),
+            Call::Read { key, mode } if is_end => checker.read_ended(at, entry, key, *mode),
+            Call::Read { key, .. } => checker.read_begun(at, entry, key),
         }
     }
-    let Counts { any, bounded, session } = judge.counts;
+    let Counts { any, bounded, session } = checker.counts;
     for (count, mode) in [(any, "any"), (bounded, "bounded"), (session, "session")] {
         if count == 0 {
-            judge.wrong.push(format!("no read of the consistency {mode} was answered"));
+            checker.violations.push(format!("no `{mode}` read succeeded"));
         }
     }
-    Violations::verdict(judge.wrong).map(|()| judge.counts)
+    Violations::verdict(checker.violations).map(|()| checker.counts)
 }
 
 #[derive(Default)]
-struct Judge<'a> {
-    /// Writes that were begun.
-    writes: BTreeMap<(&'a str, u64), Written<'a>>,
-    /// Acknowledged writes of each key, by time, which is also the order of their numbers.
+struct Checker<'a> {
+    /// All writes invoked so far.
+    writes: BTreeMap<(&'a str, u64), WriteInfo<'a>>,
+    /// Each key's acknowledged writes, sorted by time and therefore by sequence number.
     acknowledged: BTreeMap<&'a str, Vec<(u64, u64)>>,
-    /// By session.
+    /// The floors of each session.
     floors: BTreeMap<u64, Floors<'a>>,
-    /// Of each read under way, the floor when it began.
-    asked: BTreeMap<usize, u64>,
+    /// For each read in flight, the session's floor when the read was invoked.
+    floor_at_invoke: BTreeMap<usize, u64>,
     counts: Counts,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
-struct Written<'a> {
+struct WriteInfo<'a> {
     is_failed: bool,
-    /// What its writer had seen of the shard.
-    brings: Floors<'a>,
+    /// The writing session's floors in this shard, which readers of the write inherit.
+    inherited_floors: Floors<'a>,
 }
 
-impl<'a> Judge<'a> {
-    fn write_begun(&mut self, entry: &'a Entry<Call, Answer>, key: &'a str, sequence: u64) {
+impl<'a> Checker<'a> {
+    fn write_begun(&mut self, entry: &'a Entry<Call, Response>, key: &'a str, sequence: u64) {
         let floors = self.floors.entry(entry.process).or_default();
-        let brings = floors
+        let inherited_floors = floors
             .iter()
-            .filter(|(other, _)| group(other) == group(key))
+            .filter(|(other, _)| shard_prefix(other) == shard_prefix(key))
             .map(|(other, floor)| (*other, *floor))
             .collect();
-        let written = Written { is_failed: entry.end == End::Failed, brings };
+        let written = WriteInfo { is_failed: entry.end == Completion::Failed, inherited_floors };
         if self.writes.insert((key, sequence), written).is_some() {
-            self.wrong.push(format!("{key}: the workload wrote {sequence} twice"));
+            self.violations.push(format!("{key}: the workload wrote {sequence} twice"));
         }
     }
 
-    fn write_ended(&mut self, entry: &'a Entry<Call, Answer>, key: &'a str, sequence: u64) {
-        if let Some((Answer::Written, ended_us)) = entry.answer() {
+    fn write_ended(&mut self, entry: &'a Entry<Call, Response>, key: &'a str, sequence: u64) {
+        if let Some((Response::Written, ended_us)) = entry.response() {
             self.acknowledged.entry(key).or_default().push((ended_us, sequence));
-            raise(self.floors.entry(entry.process).or_default(), key, sequence);
+            raise_floor(self.floors.entry(entry.process).or_default(), key, sequence);
         }
     }
 
-    fn read_begun(&mut self, at: usize, entry: &'a Entry<Call, Answer>, key: &'a str) {
+    fn read_begun(&mut self, at: usize, entry: &'a Entry<Call, Response>, key: &'a str) {
         let floors = self.floors.entry(entry.process).or_default();
-        self.asked.insert(at, floors.get(key).copied().unwrap_or(0));
+        self.floor_at_invoke.insert(at, floors.get(key).copied().unwrap_or(0));
     }
 
-    fn read_ended(&mut self, at: usize, entry: &'a Entry<Call, Answer>, key: &'a str, mode: Mode) {
-        let asked = self.asked.remove(&at).unwrap_or(0);
-        let Some((answer, ended_us)) = entry.answer() else { return };
-        let saw = match answer {
-            Answer::Saw(saw) => *saw,
-            Answer::HistoryLost => {
+    fn read_ended(
+        &mut self,
+        at: usize,
+        entry: &'a Entry<Call, Response>,
+        key: &'a str,
+        mode: Mode,
+    ) {
+        let floor_at_invoke = self.floor_at_invoke.remove(&at).unwrap_or(0);
+        let Some((response, ended_us)) = entry.response() else { return };
+        let saw = match response {
+            Response::Saw(saw) => *saw,
+            Response::HistoryLost => {
                 let process = entry.process;
-                self.wrong.push(format!(
-                    "{key}: process {process} was told that its history is lost, until {ended_us} us, {mode:?}"
+                self.violations.push(format!(
+                    "{key}: process {process} got HistoryLost at {ended_us} us, {mode:?}"
                 ));
                 return;
             }
-            Answer::Written => return,
+            Response::Written => return,
         };
         let shown = format!(
             "{key}: process {} saw {saw} between {} and {ended_us} us, {mode:?}",
@@ -186,9 +175,9 @@ impl<'a> Judge<'a> {
         );
         match self.writes.get(&(key, saw)) {
             None if saw == 0 => {}
-            None => self.wrong.push(format!("{shown}: nobody had written that")),
+            None => self.violations.push(format!("{shown}: that value had not been written")),
             Some(written) if written.is_failed => {
-                self.wrong.push(format!("{shown}: that was reported as not applied"));
+                self.violations.push(format!("{shown}: that write was reported as not applied"));
             }
             Some(_) => {}
         }
@@ -200,29 +189,31 @@ impl<'a> Judge<'a> {
                     self.acknowledged.get(key).map(Vec::as_slice).unwrap_or_default();
                 let count = acknowledged
                     .partition_point(|(at_us, _)| at_us + limit_ms * 1000 < entry.invoked_us);
-                let least = count.checked_sub(1).map_or(0, |last| acknowledged[last].1);
-                if saw < least {
-                    self.wrong.push(format!("{shown}: {least} was acknowledged longer ago"));
+                let min = count.checked_sub(1).map_or(0, |last| acknowledged[last].1);
+                if saw < min {
+                    self.violations
+                        .push(format!("{shown}: {min} was acknowledged more than the bound ago"));
                 }
             }
             Mode::Session => {
                 self.counts.session += 1;
-                if saw < asked {
-                    self.wrong.push(format!("{shown}: the session knew of {asked}"));
+                if saw < floor_at_invoke {
+                    self.violations
+                        .push(format!("{shown}: the session had already seen {floor_at_invoke}"));
                 }
             }
         }
         let floors = self.floors.entry(entry.process).or_default();
-        raise(floors, key, saw);
+        raise_floor(floors, key, saw);
         if let Some(written) = self.writes.get(&(key, saw)) {
-            for (&other, &floor) in &written.brings {
-                raise(floors, other, floor);
+            for (&other, &floor) in &written.inherited_floors {
+                raise_floor(floors, other, floor);
             }
         }
     }
 }
 
-fn raise<'a>(floors: &mut Floors<'a>, key: &'a str, to: u64) {
+fn raise_floor<'a>(floors: &mut Floors<'a>, key: &'a str, to: u64) {
     let floor = floors.entry(key).or_default();
     *floor = to.max(*floor);
 }

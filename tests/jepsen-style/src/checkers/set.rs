@@ -1,47 +1,39 @@
-//! Sets: elements that several clients add, each once, and what is there in the end.
+//! Set checker: several clients add unique elements, and the final contents must match.
 //!
-//! A *collection* is whatever the workload can list in the end: a shared list to which clients append by
-//! compare-and-swap, or all keys that hold one element each. Compared with
-//! [`acknowledged`](super::acknowledged), which this shares its findings with, a list has many writers, so
-//! its order is judged by time: an element stands before every one that was sent after it was
-//! acknowledged.
+//! A *collection* is either a shared list that clients append to by compare-and-swap, or all the keys that hold one
+//! element each. Unlike the sequences of [`acknowledged`](super::acknowledged), whose findings this module reuses, a
+//! list has many writers. Its order is therefore checked against real time: an element must precede every element that
+//! was sent after its acknowledgement.
 //!
-//! - Acknowledged: there, once.
-//! - Unknown (W4): there once or not at all; it may have come late, so its place says nothing except that
-//!   what was acknowledged before it was sent stands before it.
-//! - Failed, and never sent: not there.
+//! - An acknowledged element must appear exactly once.
+//! - An element with an unknown outcome (W4) may appear at most once. It may have been applied late, so it only has to
+//!   follow the elements that were acknowledged before it was sent.
+//! - An element that failed or was never sent must be absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
 use super::acknowledged::{Finding, Findings};
-use crate::journal::{End, Entry};
+use crate::journal::{Completion, Entry};
 
-/// Adds an element to a collection. Every element is added once in a run.
+/// Adds an element to a collection. Each element is added only once per run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Add {
-    /// The collection.
     pub collection: String,
-    /// The element.
     pub element: u64,
 }
 
-/// What is there in the end.
+/// The final contents of a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The collection.
     pub collection: String,
-    /// Its elements.
     pub elements: Vec<u64>,
-    /// Whether they stand in the order in which they were added.
+    /// Whether `elements` is in insertion order.
     pub is_ordered: bool,
 }
 
-/// Compares what is `found` with what was added.
-///
-/// # Errors
-/// All differences.
+/// Compares the final contents `found` with the recorded `adds`.
 pub fn check(adds: &[Entry<Add, ()>], found: &[Found]) -> Result<(), Findings> {
     let mut findings = Vec::new();
     let mut sent: BTreeMap<(&str, u64), &Entry<Add, ()>> = BTreeMap::new();
@@ -57,7 +49,7 @@ pub fn check(adds: &[Entry<Add, ()>], found: &[Found]) -> Result<(), Findings> {
         check_one(collection, &sent, &mut seen, &mut findings);
     }
     for (place, add) in &sent {
-        if add.answer().is_some() && !seen.contains(place) {
+        if add.response().is_some() && !seen.contains(place) {
             let (key, value) = (place.0.to_owned(), place.1.to_string());
             findings.push(Finding::Lost { key, value });
         }
@@ -71,7 +63,7 @@ fn check_one<'a>(
     seen: &mut BTreeSet<(&'a str, u64)>,
     findings: &mut Vec<Finding>,
 ) {
-    // The element sent last among those passed so far.
+    // The most recently sent element seen so far.
     let mut newest: Option<&Entry<Add, ()>> = None;
     for &element in &found.elements {
         let place = (found.collection.as_str(), element);
@@ -84,9 +76,9 @@ fn check_one<'a>(
             findings.push(Finding::Repeated { key, value });
             continue;
         }
-        if add.end == End::Failed {
+        if add.end == Completion::Failed {
             findings.push(Finding::Resurrected { key, value });
-        } else if let (Some(newest), Some((_, done_us))) = (newest, add.answer())
+        } else if let (Some(newest), Some((_, done_us))) = (newest, add.response())
             && found.is_ordered
             && newest.invoked_us > done_us
         {
@@ -103,23 +95,28 @@ fn check_one<'a>(
 mod tests {
     use super::*;
 
-    fn add(element: u64, end: End<()>, invoked_us: u64, completed_us: u64) -> Entry<Add, ()> {
+    fn add(
+        element: u64,
+        end: Completion<()>,
+        invoked_us: u64,
+        completed_us: u64,
+    ) -> Entry<Add, ()> {
         let call = Add { collection: "list".to_owned(), element };
         Entry { process: 1, call, invoked_us, completed_us: Some(completed_us), end }
     }
 
-    /// 1 and 2 were added at the same time, 3 is unknown, 4 failed, 5 came after all of them.
+    /// 1 and 2 are concurrent, 3 has an unknown outcome, 4 failed, and 5 follows all of them.
     fn sent() -> Vec<Entry<Add, ()>> {
         vec![
-            add(1, End::Ok(()), 0, 10),
-            add(2, End::Ok(()), 5, 15),
-            add(3, End::Unknown, 16, 20),
-            add(4, End::Failed, 17, 21),
-            add(5, End::Ok(()), 30, 40),
+            add(1, Completion::Ok(()), 0, 10),
+            add(2, Completion::Ok(()), 5, 15),
+            add(3, Completion::Unknown, 16, 20),
+            add(4, Completion::Failed, 17, 21),
+            add(5, Completion::Ok(()), 30, 40),
         ]
     }
 
-    fn judge(elements: &[u64], is_ordered: bool) -> Vec<String> {
+    fn run_checker(elements: &[u64], is_ordered: bool) -> Vec<String> {
         let elements = elements.to_vec();
         let found = Found { collection: "list".to_owned(), elements, is_ordered };
         match check(&sent(), &[found]) {
@@ -132,42 +129,50 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_is_accepted() {
+    fn accepts_valid_contents() {
         for good in [vec![1, 2, 5], vec![2, 1, 5], vec![1, 2, 3, 5], vec![1, 2, 5, 3]] {
-            assert_eq!(judge(&good, true), [""; 0], "{good:?}");
+            assert_eq!(run_checker(&good, true), [""; 0], "{good:?}");
         }
-        assert_eq!(judge(&[5, 2, 1], false), [""; 0], "without an order any will do");
+        assert_eq!(
+            run_checker(&[5, 2, 1], false),
+            [""; 0],
+            "an unordered collection accepts any order"
+        );
     }
 
     #[test]
-    fn what_may_not_be_is_found() {
+    fn detects_each_kind_of_violation() {
         for (bad, expected) in [
             (vec![1, 5], "acknowledged \"2\" is lost"),
-            (vec![1, 2, 2, 5], "\"2\" is there twice"),
-            (vec![1, 2, 3, 3, 5], "\"3\" is there twice"),
-            (vec![1, 2, 4, 5], "\"4\" is there and was reported as not applied"),
-            (vec![1, 2, 5, 9], "\"9\" is there and was never sent"),
-            (vec![1, 5, 2], "acknowledged \"2\" stands behind the later \"5\""),
-            (vec![1, 3, 2, 5], "acknowledged \"2\" stands behind the later \"3\""),
+            (vec![1, 2, 2, 5], "\"2\" appears twice"),
+            (vec![1, 2, 3, 3, 5], "\"3\" appears twice"),
+            (vec![1, 2, 4, 5], "\"4\" is present but was reported as not applied"),
+            (vec![1, 2, 5, 9], "\"9\" is present but was never sent"),
+            (vec![1, 5, 2], "acknowledged \"2\" appears after the later \"5\""),
+            (vec![1, 3, 2, 5], "acknowledged \"2\" appears after the later \"3\""),
         ] {
-            assert_eq!(judge(&bad, true), [expected], "{bad:?}");
+            assert_eq!(run_checker(&bad, true), [expected], "{bad:?}");
         }
     }
 
     #[test]
-    fn a_collection_that_is_missing_is_lost_and_another_one_never_sent() {
-        let Err(Findings(findings)) = check(&sent(), &[]) else { panic!("all is lost") };
+    fn detects_missing_and_unexpected_collections() {
+        let Err(Findings(findings)) = check(&sent(), &[]) else { panic!("expected lost elements") };
         assert_eq!(findings.len(), 3);
         let other = Found { collection: "other".to_owned(), elements: vec![1], is_ordered: true };
-        let Err(Findings(findings)) = check(&[], &[other]) else { panic!("nobody sent it") };
+        let Err(Findings(findings)) = check(&[], &[other]) else {
+            panic!("expected an element that was never sent")
+        };
         assert!(matches!(findings[..], [Finding::NeverSent { .. }]), "{findings:?}");
     }
 
     #[test]
-    fn an_element_that_is_added_twice_makes_the_check_worthless() {
-        let twice = [add(1, End::Ok(()), 0, 1), add(1, End::Ok(()), 2, 3)];
+    fn element_added_twice_fails_the_check() {
+        let twice = [add(1, Completion::Ok(()), 0, 1), add(1, Completion::Ok(()), 2, 3)];
         let found = Found { collection: "list".to_owned(), elements: vec![1], is_ordered: true };
-        let Err(Findings(findings)) = check(&twice, &[found]) else { panic!("a defect") };
+        let Err(Findings(findings)) = check(&twice, &[found]) else {
+            panic!("expected a finding for the duplicate add")
+        };
         assert!(matches!(findings[..], [Finding::Ambiguous { .. }]), "{findings:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! When leaderships rest: homes take their groups back one after another, for some seconds after a start.
+//! Waits for leadership to settle. For a few seconds after a start, groups transfer leadership back to their home nodes
+//! one by one.
 
 use annulus_client::{Client, StatusReply};
 use anyhow::Result;
@@ -7,10 +8,7 @@ use super::{Cluster, READY};
 use crate::process::wait_until;
 
 impl Cluster {
-    /// Waits until every group is led by its home.
-    ///
-    /// # Errors
-    /// When that takes longer than [`READY`].
+    /// Waits up to [`READY`] until every group is led by its home node.
     pub async fn wait_homes(&self, watcher: &Client) -> Result<()> {
         wait_until("every group is led by its home", READY, || async {
             watcher.status(false).await.is_ok_and(|status| is_settled(&status))

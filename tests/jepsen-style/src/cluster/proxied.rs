@@ -1,11 +1,10 @@
-//! Clusters whose nodes reach each other through a proxy: see [`crate::proxy`].
+//! Clusters whose peer traffic goes through a [`crate::proxy`].
 //!
-//! Every node listens for peers on its own port and advertises the proxy's; join lists have the proxy's
-//! addresses too, so that nobody is told the others. Only what peers say to each other goes through the
-//! proxy. Clients, and nodes that pass an operator's question on, use the client ports, which nothing cuts:
-//! a node that is cut off is still asked, which is what a stale answer needs.
+//! Every node listens on its own peer port but advertises the proxy's address. Join lists also contain only proxy
+//! addresses, so no node learns a real peer port. Clients and forwarded admin requests use the client ports, which are
+//! never partitioned. An isolated node therefore still receives requests, which is necessary to detect stale reads.
 //!
-//! Invariant: a cut is believed only while no node has a connection to another one's true port
+//! Invariant: a partition counts as installed only if no node is connected to another node's real peer port
 //! ([`Cluster::ensure_no_bypass`]).
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,10 +18,7 @@ use super::{Cluster, Layout};
 use crate::proxy::{Identify, Proxy};
 
 impl Cluster {
-    /// As [`Cluster::start`], with a proxy between the nodes.
-    ///
-    /// # Errors
-    /// As [`Cluster::start`]; when an address of the proxy cannot be listened on.
+    /// Like [`Cluster::start`], with a proxy between the nodes.
     pub async fn start_proxied(program: &Path, nodes: u16, name: &str) -> Result<Self> {
         let layout = Layout { nodes, proxied: true, ..Layout::default() };
         Self::start_as(program, name, &layout).await
@@ -34,12 +30,9 @@ impl Cluster {
         self.proxy.as_ref()
     }
 
-    /// As [`Cluster::add_node`], for a cluster with or without proxy.
-    ///
-    /// # Errors
-    /// When no ports are free, or it does not start.
+    /// Like [`Cluster::add_node`], but also works for a cluster with a proxy.
     pub async fn add_proxied_node(&mut self) -> Result<u16> {
-        let node = self.make_room()?;
+        let node = self.allocate_node()?;
         if self.proxy.is_some() {
             self.open_proxy(node).await?;
         }
@@ -47,21 +40,21 @@ impl Cluster {
         Ok(node)
     }
 
-    /// Proves that the nodes reach each other through the proxy only.
-    ///
-    /// # Errors
-    /// When one has a connection past it, or the kernel does not tell.
+    /// Verifies that no node has a peer connection that bypasses the proxy.
     pub fn ensure_no_bypass(&self) -> Result<()> {
         for node in self.nodes() {
             let addr: SocketAddr = self.peer(node).parse()?;
             let others = self.owners.connected_to(addr).context("reading /proc/net/tcp")?;
-            ensure!(others.is_empty(), "nodes {others:?} reach node {node} past the proxy");
+            ensure!(
+                others.is_empty(),
+                "nodes {others:?} are connected to node {node} directly, bypassing the proxy"
+            );
         }
         Ok(())
     }
 
-    /// Makes the proxy, with a place for each node.
-    pub(super) async fn begin_proxy(&mut self) -> Result<()> {
+    /// Creates the proxy, with a listener for each node.
+    pub(super) async fn start_proxy(&mut self) -> Result<()> {
         let owners = self.owners.clone();
         let identify: Identify =
             Arc::new(move |caller: SocketAddr, at: SocketAddr| owners.of(caller, at));
@@ -80,8 +73,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The peer address of a node as others are told it.
-    pub(super) fn told_peer(&self, node: u16) -> String {
+    /// The peer address that a node advertises.
+    pub(super) fn advertised_peer(&self, node: u16) -> String {
         match self.proxy {
             Some(_) => format!("{}:{}", Ipv4Addr::LOCALHOST, self.proxy_port(node)),
             None => self.peer(node),

@@ -1,4 +1,4 @@
-//! A client that has nothing left to set up: what is measured with it is operations only.
+//! A warmed-up client, so that measurements exclude connection and writer setup.
 
 use annulus_client::Client;
 use anyhow::{Context, Result, ensure};
@@ -7,11 +7,8 @@ use futures_util::future::try_join_all;
 use super::{Cluster, READY};
 
 impl Cluster {
-    /// As [`Cluster::client`], with a connection to every leader and an open writer in every shard. For that
-    /// it has put one key, `warm-N`, into each.
-    ///
-    /// # Errors
-    /// When the client does not start, or a shard takes no write.
+    /// Like [`Cluster::client`], but the client is already connected to every leader and has an open writer in every
+    /// shard. Warming up puts one key, `warm-N`, into each shard.
     pub async fn warm_client(&self) -> Result<Client> {
         let client = self.client().await?;
         let table = client.routes().await?;

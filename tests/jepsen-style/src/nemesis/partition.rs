@@ -1,28 +1,27 @@
-//! Partitions: some ways between nodes are cut at the proxy for a while.
+//! Network partition nemeses, which temporarily cut links between nodes at the proxy.
 //!
-//! Two nodes that are cut from each other are silent in both directions, or their connections are closed
-//! and refused; which is drawn for each step. A cut of one way always holds: bytes go there and no answer
-//! comes back.
+//! A two-way partition either holds all traffic or resets and refuses connections, chosen at random for each step. A
+//! one-way partition always holds traffic, so bytes flow in one direction only.
 //!
-//! In effect means: connections that the cut concerns were there before, so the proxy knows who they
-//! belong to; the proxy lets no byte pass from the return of the cut on (its invariant); and no node has a
-//! connection past the proxy. Nodes are cut off at random, so leaders are among them.
+//! A partition counts as installed if the affected nodes were connected through the proxy beforehand and no connection
+//! bypasses the proxy. The proxy itself guarantees that no byte passes after the cut. Victims are random, so leaders
+//! are hit too.
 
 use std::time::Duration;
 
 use annulus_runtime::Random;
 use anyhow::{Context, Result};
 
-use super::{Nemesis, Stage, Step};
+use super::{Nemesis, Step, StepContext};
 use crate::process::wait_until;
 use crate::proxy::{Cut, Way};
 
-/// Peers link themselves anew within a second or two after a heal.
-const LINKED: Duration = Duration::from_secs(30);
-/// Connections of a pair are closed within milliseconds.
-const CLOSED: Duration = Duration::from_secs(10);
+/// Time allowed for peers to reconnect after a heal. It normally takes a second or two.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for reset connections to close. It normally takes milliseconds.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a step cuts.
+/// The links that a step cuts, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
     ways: Vec<Way>,
@@ -30,44 +29,49 @@ struct Plan {
     about: String,
 }
 
-/// Cuts, lets clients work on, and heals.
-pub(super) async fn step(nemesis: Nemesis, stage: &mut Stage<'_>) -> Result<Step> {
-    let plan = draw(nemesis, *stage.cluster.nodes().end(), stage.random);
+/// Installs a partition, keeps it while the clients run, and heals it.
+pub(super) async fn step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
+    let plan = random_plan(nemesis, *context.cluster.nodes().end(), context.random);
     if plan.ways.is_empty() {
-        return Ok(Step::Skipped("there is one node only".to_owned()));
+        return Ok(Step::Skipped("the cluster has only one node".to_owned()));
     }
-    let proxy = stage.cluster.proxy().context("the nodes have no proxy between them")?;
+    let proxy = context.cluster.proxy().context("the cluster has no proxy")?;
     let connections = || -> usize {
         let pairs = plan.ways.iter().map(|(from, to)| proxy.connections(*from, *to));
         pairs.sum()
     };
-    wait_until("nodes that are to be cut off are connected", LINKED, || async {
+    wait_until("the nodes to be partitioned are connected", RECONNECT_TIMEOUT, || async {
         connections() > 0
     })
     .await?;
     proxy.cut(&plan.ways, plan.cut);
-    let kept = hold(&plan, stage, connections).await;
+    let kept = hold(&plan, context, connections).await;
     proxy.heal();
     kept?;
     Ok(Step::Installed(plan.about))
 }
 
-/// Sees that the cut is in effect and keeps it for a while.
-async fn hold(plan: &Plan, stage: &Stage<'_>, connections: impl Fn() -> usize) -> Result<()> {
+/// Confirms that the partition is in effect and keeps it for a random duration.
+async fn hold(
+    plan: &Plan,
+    context: &StepContext<'_>,
+    connections: impl Fn() -> usize,
+) -> Result<()> {
     if plan.cut == Cut::Reset {
-        wait_until("the connections are closed", CLOSED, || async { connections() == 0 }).await?;
+        wait_until("the connections are closed", CLOSE_TIMEOUT, || async { connections() == 0 })
+            .await?;
     }
-    stage.cluster.ensure_no_bypass()?;
-    let away = tokio::time::sleep(stage.a_while());
-    stage.served(stage.some()).await?;
+    context.cluster.ensure_no_bypass()?;
+    let away = tokio::time::sleep(context.random_duration());
+    context.wait_for_ops(context.random_op_count()).await?;
     away.await;
-    stage.cluster.ensure_no_bypass()
+    context.cluster.ensure_no_bypass()
 }
 
-/// What is cut between the nodes 1 to `nodes`.
-fn draw(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
+/// Chooses a random partition of the nodes 1 to `nodes`.
+fn random_plan(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
     let mut all: Vec<u16> = (1..=nodes).collect();
-    // The first of a random order are cut from the rest.
+    // Shuffle the nodes, then cut the first ones off from the rest.
     for place in (1..all.len()).rev() {
         let other = usize::try_from(random.below(place as u64 + 1)).unwrap_or(place);
         all.swap(place, other);
@@ -79,7 +83,7 @@ fn draw(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
     let back = out.iter().map(|(one, other)| (*other, *one));
     if nemesis == Nemesis::OneWay {
         let is_mute = random.below(2) == 0;
-        let what = if is_mute { "nothing from" } else { "nothing to" };
+        let what = if is_mute { "no traffic from" } else { "no traffic to" };
         let ways = if is_mute { out.clone() } else { back.collect() };
         return Plan { ways, cut: Cut::Hold, about: format!("{what} nodes {some:?}") };
     }
@@ -95,7 +99,7 @@ mod tests {
     use super::*;
 
     fn plans(nemesis: Nemesis, nodes: u16) -> Vec<Plan> {
-        (0..50).map(|seed| draw(nemesis, nodes, &Random::seeded(seed))).collect()
+        (0..50).map(|seed| random_plan(nemesis, nodes, &Random::seeded(seed))).collect()
     }
 
     #[test]
@@ -110,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_node_reaches_nobody() {
+    fn isolated_node_is_cut_from_all_others() {
         let mut victims = BTreeSet::new();
         for plan in plans(Nemesis::Isolate, 3) {
             let victim = (1..=3).find(|node| plan.ways.iter().all(|(a, b)| a == node || b == node));
@@ -118,7 +122,7 @@ mod tests {
             assert_eq!(plan.ways.len(), 4);
             victims.insert(victim);
         }
-        assert_eq!(victims, BTreeSet::from([1, 2, 3]), "each gets its turn");
+        assert_eq!(victims, BTreeSet::from([1, 2, 3]), "every node should be chosen at least once");
     }
 
     #[test]
@@ -134,7 +138,7 @@ mod tests {
             }
             assert!(plan.ways.iter().all(|(from, to)| !plan.ways.contains(&(*to, *from))));
         }
-        assert!(mute > 0 && deaf > 0, "{mute} mute, {deaf} deaf");
-        assert!(draw(Nemesis::Isolate, 1, &Random::seeded(1)).ways.is_empty());
+        assert!(mute > 0 && deaf > 0, "{mute} outgoing and {deaf} incoming partitions");
+        assert!(random_plan(Nemesis::Isolate, 1, &Random::seeded(1)).ways.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! With plain sockets: who connects is known by the port that it was bound to before.
+//! Tests with plain sockets. Callers are identified by their source port.
 
 use std::net::Ipv4Addr;
 
@@ -7,15 +7,15 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::*;
 use crate::process::wait_until;
 
-const PATIENCE: Duration = Duration::from_secs(20);
-/// For showing that nothing comes: long against the microseconds that a byte takes here.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait before concluding that nothing arrives. A byte takes microseconds on loopback.
 const SILENCE: Duration = Duration::from_millis(100);
 
 fn any_port() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// A proxy in front of node 2, which is the test itself.
+/// A proxy in front of node 2, whose role the test plays.
 struct Front {
     proxy: Proxy,
     addr: SocketAddr,
@@ -37,20 +37,20 @@ impl Front {
         Self { proxy, addr, node, callers }
     }
 
-    /// A connection to the proxy; the proxy knows its maker if there is one.
-    async fn connect(&self, maker: Option<u16>) -> TcpStream {
+    /// Connects to the proxy as the given node, or as an unidentified caller.
+    async fn connect(&self, from_node: Option<u16>) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(any_port()).unwrap();
-        if let Some(maker) = maker {
-            self.callers.lock().insert(socket.local_addr().unwrap().port(), maker);
+        if let Some(from_node) = from_node {
+            self.callers.lock().insert(socket.local_addr().unwrap().port(), from_node);
         }
         socket.connect(self.addr).await.unwrap()
     }
 
-    /// Both ends of a connection of `maker` to node 2, through the proxy.
-    async fn pair(&self, maker: u16) -> (TcpStream, Stream) {
-        let caller = self.connect(Some(maker)).await;
-        let accepted = tokio::time::timeout(PATIENCE, self.node.accept());
+    /// Connects to node 2 through the proxy and returns both ends.
+    async fn pair(&self, from_node: u16) -> (TcpStream, Stream) {
+        let caller = self.connect(Some(from_node)).await;
+        let accepted = tokio::time::timeout(TIMEOUT, self.node.accept());
         (caller, accepted.await.unwrap().unwrap().0)
     }
 }
@@ -59,10 +59,10 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), text: &str) {
     stream.write_all(text.as_bytes()).await.unwrap();
 }
 
-/// The next bytes, as many as `text` has, are these.
+/// Asserts that the next bytes on the stream are `text`.
 async fn expect(stream: &mut (impl AsyncRead + Unpin), text: &str) {
     let mut bytes = vec![0; text.len()];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut bytes)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut bytes)).await.unwrap().unwrap();
     assert_eq!(bytes, text.as_bytes());
 }
 
@@ -70,15 +70,18 @@ async fn is_silent(stream: &mut (impl AsyncRead + Unpin)) -> bool {
     tokio::time::timeout(SILENCE, stream.read_u8()).await.is_err()
 }
 
-/// The connection ends, in whatever way, without another byte.
+/// Asserts that the connection closes or fails without delivering more data.
 async fn expect_end(stream: &mut (impl AsyncRead + Unpin)) {
     let mut bytes = [0; 1];
-    let read = tokio::time::timeout(PATIENCE, stream.read(&mut bytes)).await.unwrap();
-    assert!(read.is_err() || read.is_ok_and(|length| length == 0), "a byte arrived");
+    let read = tokio::time::timeout(TIMEOUT, stream.read(&mut bytes)).await.unwrap();
+    assert!(
+        read.is_err() || read.is_ok_and(|length| length == 0),
+        "unexpected data instead of EOF"
+    );
 }
 
 #[tokio::test]
-async fn bytes_and_ends_pass_in_both_directions() {
+async fn forwards_data_and_eof_in_both_directions() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     send(&mut caller, "question").await;
@@ -90,13 +93,15 @@ async fn bytes_and_ends_pass_in_both_directions() {
     drop(caller);
     expect_end(&mut callee).await;
     drop(callee);
-    wait_until("nothing is carried", PATIENCE, || async { front.proxy.connections(1, 2) == 0 })
-        .await
-        .unwrap();
+    wait_until("all connections are closed", TIMEOUT, || async {
+        front.proxy.connections(1, 2) == 0
+    })
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
-async fn a_held_pair_is_silent_and_goes_on_after_the_heal() {
+async fn held_traffic_is_delivered_after_the_heal() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     let (mut third, mut for_third) = front.pair(3).await;
@@ -106,14 +111,14 @@ async fn a_held_pair_is_silent_and_goes_on_after_the_heal() {
     send(&mut third, "through").await;
     expect(&mut for_third, "through").await;
     assert!(is_silent(&mut callee).await && is_silent(&mut caller).await);
-    assert_eq!(front.proxy.connections(1, 2), 1, "it stays open");
+    assert_eq!(front.proxy.connections(1, 2), 1, "the connection should stay open");
     front.proxy.heal();
     expect(&mut callee, "there").await;
     expect(&mut caller, "back").await;
 }
 
 #[tokio::test]
-async fn a_cut_of_one_way_leaves_the_other() {
+async fn one_way_cut_leaves_the_other_direction_open() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     front.proxy.cut(&[(2, 1)], Cut::Hold);
@@ -121,7 +126,7 @@ async fn a_cut_of_one_way_leaves_the_other() {
     expect(&mut callee, "question").await;
     send(&mut callee, "answer").await;
     assert!(is_silent(&mut caller).await);
-    // The end of a connection passes no more than its bytes do.
+    // EOF is held just like data.
     drop(callee);
     assert!(is_silent(&mut caller).await);
     front.proxy.heal();
@@ -130,37 +135,42 @@ async fn a_cut_of_one_way_leaves_the_other() {
 }
 
 #[tokio::test]
-async fn more_than_the_buffers_take_waits_with_its_sender() {
+async fn hold_applies_backpressure_to_the_sender() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     front.proxy.cut(&[(1, 2)], Cut::Hold);
-    // The kernel's buffers of two sockets are far smaller.
+    // Far more than the kernel buffers of two sockets.
     let much = vec![7_u8; 64 << 20];
     let sending = async {
         caller.write_all(&much).await.unwrap();
     };
     let mut sending = std::pin::pin!(sending);
-    assert!(tokio::time::timeout(SILENCE, sending.as_mut()).await.is_err(), "it is taken in");
+    assert!(
+        tokio::time::timeout(SILENCE, sending.as_mut()).await.is_err(),
+        "the write should block"
+    );
     front.proxy.heal();
     let mut arrived = vec![0; much.len()];
     let receiving = callee.read_exact(&mut arrived);
     let (read, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(receiving, sending) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(receiving, sending) }).await.unwrap();
     read.unwrap();
-    assert!(arrived == much, "nothing is lost");
+    assert!(arrived == much, "all data should arrive intact");
 }
 
 #[tokio::test]
-async fn a_reset_closes_and_refuses() {
+async fn reset_closes_and_refuses_connections() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     let (mut third, mut for_third) = front.pair(3).await;
     front.proxy.cut(&[(2, 1)], Cut::Reset);
     expect_end(&mut caller).await;
     expect_end(&mut callee).await;
-    wait_until("nothing is carried", PATIENCE, || async { front.proxy.connections(1, 2) == 0 })
-        .await
-        .unwrap();
+    wait_until("all connections are closed", TIMEOUT, || async {
+        front.proxy.connections(1, 2) == 0
+    })
+    .await
+    .unwrap();
     let mut refused = front.connect(Some(1)).await;
     expect_end(&mut refused).await;
     send(&mut third, "through").await;
@@ -172,13 +182,13 @@ async fn a_reset_closes_and_refuses() {
 }
 
 #[tokio::test]
-async fn a_new_connection_behind_a_hold_is_never_served() {
+async fn connection_opened_during_a_hold_is_never_forwarded() {
     let front = Front::new().await;
-    // One way is enough: a connection needs both.
+    // Cutting one direction is enough, because a new connection needs both.
     front.proxy.cut(&[(2, 1)], Cut::Hold);
     let mut late = front.connect(Some(1)).await;
     send(&mut late, "hello").await;
-    assert!(is_silent(&mut late).await, "it is open");
+    assert!(is_silent(&mut late).await, "the connection should stay open");
     front.proxy.heal();
     expect_end(&mut late).await;
     let (mut caller, mut callee) = front.pair(1).await;
@@ -187,7 +197,7 @@ async fn a_new_connection_behind_a_hold_is_never_served() {
 }
 
 #[tokio::test]
-async fn a_stranger_is_not_served() {
+async fn unidentified_caller_is_not_forwarded() {
     let front = Front::new().await;
     let mut stranger = front.connect(None).await;
     expect_end(&mut stranger).await;

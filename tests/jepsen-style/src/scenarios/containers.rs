@@ -1,18 +1,18 @@
-//! A cluster in containers, by the files in `deploy/`, from the first image to the last drain, under load.
+//! Runs the life cycle of a containerized cluster under load, using the files in `deploy/`.
 //!
-//! 1. Two images are built: one of an old binary, one of the static binary of `cargo xtask dist`.
-//! 2. Three nodes start with the old one. The clock stops at the first write.
-//! 3. Two more join, and groups move to them.
-//! 4. One loses its network for a while.
-//! 5. One after the other gets the new image.
-//! 6. The two that joined are drained and removed.
+//! 1. Build two images: one from an old binary, and one from the static binary of `cargo xtask dist`.
+//! 2. Start three nodes with the old image, and measure the time to the first write.
+//! 3. Add two nodes and wait for groups to move to them.
+//! 4. Disconnect one node from the network for a while.
+//! 5. Upgrade the nodes to the new image one by one.
+//! 6. Drain and remove the two added nodes.
 //!
-//! The load runs on the host. It reaches nodes at the ports that the compose files publish. During the last step one more
-//! client knows only these ports, not what is behind them: nodes have to pass its calls on.
+//! The load runs on the host and reaches the nodes through the ports that the compose files publish. In the last step,
+//! an extra client knows only those ports and not the nodes' own addresses, so the nodes must forward its calls.
 //!
-//! # Bounds
+//! # Pass criteria
 //!
-//! No operation fails; nothing acknowledged is lost.
+//! No operation fails, and no acknowledged write is lost.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use crate::cluster::READY;
 use crate::process::{WorkDir, wait_until};
 
 const PROJECT: &str = "annulus";
-/// The node that loses its network, until the manager calls it down.
+/// The node that is disconnected until the manager marks it as down.
 const CUT: u32 = 2;
 const LOAD: Shape = Shape {
     clients: 8,
@@ -41,29 +41,29 @@ const LOAD: Shape = Shape {
     pace: Some(Duration::from_millis(10)),
     seed: 0,
 };
-/// Increments of the client that nodes pass calls on for.
-const FROM_OUTSIDE: i64 = 1_000;
-/// Operations that are answered between two steps.
-const MORE: u64 = 500;
+/// Number of increments sent by the client whose calls are forwarded.
+const FORWARDED_INCREMENTS: i64 = 1_000;
+/// Number of successful operations to wait for between two steps.
+const OPS_PER_STEP: u64 = 500;
 
-/// See the module.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// What `cargo xtask dist` has made.
+    /// The image build context that `cargo xtask dist` produced.
     pub context: PathBuf,
-    /// The old binary, with or without shared libraries.
+    /// The old binary, which may be linked statically or dynamically.
     pub old: PathBuf,
-    /// The folder with the container files.
+    /// The directory with the Containerfile and the compose files.
     pub deploy: PathBuf,
-    /// Decides keys and kinds of operations.
+    /// Seeds the choice of keys and operations.
     pub seed: u64,
 }
 
-/// Connects to the ports on this host behind which the nodes of the compose files are.
+/// A network that maps the nodes' container addresses to their published ports on the host.
 #[derive(Debug)]
 struct Published(Arc<dyn Network>);
 
-/// Where `node3:7400` is on the host.
+/// Maps an address such as `node3:7400` to its published address on the host.
 fn published(addr: &str) -> Option<String> {
     let node = addr.strip_prefix("node")?.strip_suffix(":7400")?.parse::<u16>().ok()?;
     Some(format!("127.0.0.1:{}", 7390 + 10 * node))
@@ -82,11 +82,11 @@ impl Network for Published {
     }
 }
 
-/// Runs a program to its end.
+/// Runs a program to completion and fails unless it succeeds.
 async fn run_program(program: &str, words: &[&str], image: &str) -> Result<()> {
     let mut command = Command::new(program);
     let ended = command.args(words).env("ANNULUS_IMAGE", image).kill_on_drop(true).output().await;
-    let output = ended.with_context(|| format!("{program} could not be started"))?;
+    let output = ended.with_context(|| format!("failed to start {program}"))?;
     ensure!(
         output.status.success(),
         "{program} {}: {}: {}",
@@ -101,7 +101,7 @@ async fn podman(words: &[&str]) -> Result<()> {
     run_program("podman", words, "").await
 }
 
-/// The compose files.
+/// Paths of the compose files for three and five nodes.
 struct Compose {
     three: String,
     five: String,
@@ -130,30 +130,33 @@ async fn build(options: &Options) -> Result<()> {
     let context = options.context.display().to_string();
     podman(&["build", "-t", "annulus:new", "-f", &file, &context]).await?;
 
-    let folder = WorkDir::new("old-image")?;
-    let told = Command::new("ldd").arg(&options.old).output().await.context("ldd")?;
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    let libraries = told.split_whitespace().filter(|word| word.starts_with('/'));
-    let file = lay_out(folder.path(), &options.old, libraries, &containerfile)?;
-    let (file, context) = (file.display().to_string(), folder.path().display().to_string());
+    let dir = WorkDir::new("old-image")?;
+    let ldd = Command::new("ldd").arg(&options.old).output().await.context("ldd")?;
+    let ldd = String::from_utf8_lossy(&ldd.stdout).into_owned();
+    let libraries = ldd.split_whitespace().filter(|word| word.starts_with('/'));
+    let file = prepare_image_context(dir.path(), &options.old, libraries, &containerfile)?;
+    let (file, context) = (file.display().to_string(), dir.path().display().to_string());
     podman(&["build", "-t", "annulus:old", "-f", &file, &context]).await
 }
 
-/// Fills the folder for the image of a binary that needs shared libraries. Returns its Containerfile.
-#[expect(clippy::disallowed_methods, reason = "files for podman, which no Disk stands for")]
-fn lay_out<'a>(
-    folder: &Path,
+/// Prepares the image build context for a dynamically linked binary, and returns the path of its Containerfile.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "podman needs real files, so the Disk abstraction does not apply"
+)]
+fn prepare_image_context<'a>(
+    dir: &Path,
     binary: &Path,
     libraries: impl Iterator<Item = &'a str>,
     containerfile: &Path,
 ) -> Result<PathBuf> {
-    let (root, file) = (folder.join("root"), folder.join("Containerfile"));
-    std::fs::create_dir_all(folder.join("data"))?;
+    let (root, file) = (dir.join("root"), dir.join("Containerfile"));
+    std::fs::create_dir_all(dir.join("data"))?;
     std::fs::create_dir_all(&root)?;
-    std::fs::copy(binary, folder.join("annulus"))?;
+    std::fs::copy(binary, dir.join("annulus"))?;
     for library in libraries {
         let to = root.join(library.trim_start_matches('/'));
-        std::fs::create_dir_all(to.parent().context("a library has a folder")?)?;
+        std::fs::create_dir_all(to.parent().context("library path has no parent directory")?)?;
         std::fs::copy(library, to)?;
     }
     let text = std::fs::read_to_string(containerfile)?;
@@ -161,7 +164,7 @@ fn lay_out<'a>(
     Ok(file)
 }
 
-/// Connects as soon as a node answers.
+/// Connects a client as soon as a node responds.
 async fn connect(env: &Env) -> Result<Client> {
     let network = Arc::new(Published(Arc::clone(&env.network)));
     let endpoints = (1..=5).map(|node| format!("node{node}:7400"));
@@ -169,13 +172,13 @@ async fn connect(env: &Env) -> Result<Client> {
     builder.deadline(READY).connect().await.context("connecting")
 }
 
-/// Prints how long a step took.
-struct Watch {
+/// Prints the duration of each step.
+struct Stopwatch {
     env: Env,
     since_us: u64,
 }
 
-impl Watch {
+impl Stopwatch {
     fn step(&mut self, what: &str) {
         let now_us = self.env.clock.monotonic_us();
         println!("{what}: {:.1} s", (now_us - self.since_us) as f64 / 1e6);
@@ -183,15 +186,12 @@ impl Watch {
     }
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When an operation failed, something acknowledged is lost, or the run itself fails. The containers stay then.
+/// Runs the scenario. On failure, the containers are left running for inspection.
 pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     let compose = Compose::new(&options.deploy);
     compose.run("annulus:old", true, &["down", "-v"]).await?;
-    let mut watch = Watch { since_us: env.clock.monotonic_us(), env: env.clone() };
+    let mut watch = Stopwatch { since_us: env.clock.monotonic_us(), env: env.clone() };
     build(options).await?;
     watch.step("images built");
 
@@ -209,46 +209,51 @@ pub async fn run(options: &Options) -> Result<()> {
     }
     let shape = Shape { seed: options.seed, ..LOAD };
     let mut load = Steady::with_clients(&env, clients, shape);
-    load.more(MORE).await?;
-    watch.step("load begun");
+    load.wait_for_ops(OPS_PER_STEP).await?;
+    watch.step("load started");
     drive(&compose, &client, &load, &mut watch).await?;
 
     load.stop().await?;
-    load.none_failed()?;
+    load.ensure_no_failures()?;
     let keys = load.check(&client).await?;
     println!(
-        "puts and gets: {}, 0 failed; {keys} keys read back, nothing acknowledged is lost",
-        load.answered()
+        "puts and gets: {}, 0 failed; {keys} keys read back, no acknowledged write lost",
+        load.succeeded()
     );
     compose.run("annulus:new", true, &["down", "-v"]).await
 }
 
-/// The steps that the load must not notice.
-async fn drive(compose: &Compose, client: &Client, load: &Steady, watch: &mut Watch) -> Result<()> {
+/// Runs steps 3 to 6, during which no operation of the load may fail.
+async fn drive(
+    compose: &Compose,
+    client: &Client,
+    load: &Steady,
+    watch: &mut Stopwatch,
+) -> Result<()> {
     compose.run("annulus:old", true, &["up", "-d"]).await?;
     placement::wait_even(client, &[1, 2, 3, 4, 5]).await?;
-    go_on(load).await?;
+    wait_for_progress(load).await?;
     watch.step("two nodes added, groups moved");
 
     let (network, cut) = (format!("{PROJECT}_default"), container(CUT));
     podman(&["network", "disconnect", &network, &cut]).await?;
     placement::wait_down(client, CUT).await?;
-    go_on(load).await?;
+    wait_for_progress(load).await?;
     let alias = format!("node{CUT}");
     podman(&["network", "connect", "--alias", &alias, &network, &cut]).await?;
     placement::wait_back(client, CUT).await?;
     placement::wait_even(client, &[1, 2, 3, 4, 5]).await?;
-    go_on(load).await?;
-    watch.step("one node without network until it was down, and back");
+    wait_for_progress(load).await?;
+    watch.step("one node disconnected until marked down, then reconnected");
 
     for node in 1..=5 {
         podman(&["stop", "-t", "30", &container(node)]).await?;
         podman(&["rm", &container(node)]).await?;
         compose.run("annulus:new", true, &["up", "-d", &format!("node{node}")]).await?;
         placement::wait_back(client, node).await?;
-        go_on(load).await?;
+        wait_for_progress(load).await?;
     }
-    watch.step("five nodes updated, one by one");
+    watch.step("five nodes upgraded one by one");
 
     let drained = async {
         for node in [4, 5] {
@@ -256,25 +261,25 @@ async fn drive(compose: &Compose, client: &Client, load: &Steady, watch: &mut Wa
         }
         placement::wait_even(client, &[1, 2, 3]).await
     };
-    let (drained, counted) = tokio::join!(drained, count_from_outside());
+    let (drained, counted) = tokio::join!(drained, increment_via_forwarding());
     drained.and(counted)?;
     for node in [4, 5] {
         placement::remove(client, node).await?;
         podman(&["stop", "-t", "30", &container(node)]).await?;
     }
-    go_on(load).await?;
+    wait_for_progress(load).await?;
     watch.step("two nodes drained and removed");
     Ok(())
 }
 
-/// Adds to a counter through the published ports of three nodes. Each sum is known before it is told.
-async fn count_from_outside() -> Result<()> {
+/// Increments a counter through the published ports of three nodes, and verifies every result.
+async fn increment_via_forwarding() -> Result<()> {
     let client = Client::connect(["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"]).await?;
-    for sum in 1..=FROM_OUTSIDE {
+    for sum in 1..=FORWARDED_INCREMENTS {
         let counted = client.incr("from outside", 1).deadline(LOAD.deadline).await?;
-        ensure!(counted.value == sum, "{} was told, not {sum}", counted.value);
+        ensure!(counted.value == sum, "increment returned {}, expected {sum}", counted.value);
     }
-    println!("{FROM_OUTSIDE} increments from outside meanwhile: exact");
+    println!("{FORWARDED_INCREMENTS} forwarded increments were each applied exactly once");
     Ok(())
 }
 
@@ -282,9 +287,9 @@ fn container(node: u32) -> String {
     format!("{PROJECT}_node{node}_1")
 }
 
-async fn go_on(load: &Steady) -> Result<()> {
-    load.more(MORE).await?;
-    load.none_failed()
+async fn wait_for_progress(load: &Steady) -> Result<()> {
+    load.wait_for_ops(OPS_PER_STEP).await?;
+    load.ensure_no_failures()
 }
 
 #[cfg(test)]
@@ -292,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_found_at_the_ports_that_the_files_publish() {
+    fn published_ports_match_the_compose_files() {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
         let read = |name| std::fs::read_to_string(deploy.join(name)).unwrap();
         let files = [read("compose.yaml"), read("compose.five.yaml")].concat();

@@ -1,7 +1,7 @@
-//! Counters that clients add 1 to, and the proof that every increment took effect once.
+//! Counters that clients increment by 1, with a check that every increment was applied exactly once.
 //!
-//! An increment is told the sum. So each is told another one, and in the end a counter is as high as the number
-//! of increments that were sent to it. No increment may fail or stay unknown.
+//! An increment returns the new value, so all increments of a counter must return distinct values, and the final value
+//! must equal the number of increments sent. No increment may fail or have an unknown outcome.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,24 +13,24 @@ use annulus_types::{GroupId, token_of};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 
-/// How many there are.
+/// Number of counters.
 pub(super) const COUNTERS: u64 = 32;
-/// Of an increment, and of a read.
+/// Deadline of each increment and read.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// One of them.
+/// One counter and the results of its increments.
 #[derive(Debug)]
 pub(super) struct Counter {
     pub(super) key: String,
     pub(super) group: GroupId,
     sent: AtomicU64,
-    /// What increments were told.
+    /// The values that increments returned.
     sums: Mutex<BTreeSet<i64>>,
-    /// Of the leaders that answered.
+    /// The terms of the leaders that responded.
     terms: Mutex<BTreeSet<u64>>,
 }
 
-/// See the module.
+/// A set of counters with statistics about their increments.
 #[derive(Debug)]
 pub(super) struct Counters {
     counters: Vec<Counter>,
@@ -56,13 +56,13 @@ impl Counters {
         })
     }
 
-    /// One of them, by chance.
+    /// Picks a random counter.
     pub(super) fn any(&self, random: &Random) -> Result<&Counter> {
         let place = usize::try_from(random.below(COUNTERS))?;
-        self.counters.get(place).context("there is no such counter")
+        self.counters.get(place).context("counter index out of range")
     }
 
-    /// Adds 1 to one of them.
+    /// Increments a random counter and records the result.
     pub(super) async fn add(&self, client: &Client, random: &Random) {
         let Ok(counter) = self.any(random) else { return };
         counter.sent.fetch_add(1, Ordering::Relaxed);
@@ -78,7 +78,7 @@ impl Counters {
         let is_new = counted.sum().map(|sum| counter.sums.lock().insert(sum));
         match is_new {
             Some(true) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
-            Some(false) => self.fail(format!("{}: {counted:?} was answered twice", counter.key)),
+            Some(false) => self.fail(format!("{}: {counted:?} was returned twice", counter.key)),
             None => self.fail(format!("{}: {counted:?}", counter.key)),
         }
     }
@@ -87,22 +87,22 @@ impl Counters {
         self.failures.lock().push(failure);
     }
 
-    /// Increments that were told their sum.
+    /// Number of successful increments.
     pub(super) fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Attempts that those took.
+    /// Total attempts of the successful increments.
     pub(super) fn attempts(&self) -> u64 {
         self.attempts.load(Ordering::Relaxed)
     }
 
-    /// The groups that they lie in.
+    /// The groups that host the counters.
     pub(super) fn groups(&self) -> BTreeSet<GroupId> {
         self.counters.iter().map(|counter| counter.group).collect()
     }
 
-    /// Leaders of these groups that answered after the first one of each.
+    /// Number of leader changes that increments observed in those groups.
     pub(super) fn leader_changes(&self) -> usize {
         let led = self.counters.iter().flat_map(|counter| {
             let (group, terms) = (counter.group, counter.terms.lock().clone());
@@ -116,8 +116,8 @@ impl Counters {
         !self.failures.lock().is_empty()
     }
 
-    /// Fails if an increment has.
-    pub(super) fn none_failed(&self) -> Result<()> {
+    /// Returns an error if any increment failed.
+    pub(super) fn ensure_no_failures(&self) -> Result<()> {
         let failures = self.failures.lock();
         ensure!(
             failures.is_empty(),
@@ -128,17 +128,17 @@ impl Counters {
         Ok(())
     }
 
-    /// Compares what is there with what was sent, once all increments have ended.
-    pub(super) async fn exact(&self, client: &Client) -> Result<()> {
+    /// Verifies the final values. Call it after all increments have completed.
+    pub(super) async fn verify(&self, client: &Client) -> Result<()> {
         for counter in &self.counters {
             let found = client.get(counter.key.clone()).deadline(DEADLINE).await?;
             let text = found.value.map(|value| String::from_utf8(value.to_vec())).transpose()?;
             let value = text.map_or(Ok(0), |text| text.parse::<u64>())?;
             let sent = counter.sent.load(Ordering::Relaxed);
-            let told = counter.sums.lock().len();
+            let returned = counter.sums.lock().len();
             ensure!(
-                value == sent && told as u64 == sent,
-                "{}: {sent} increments were sent, {told} were told a sum, {value} is there",
+                value == sent && returned as u64 == sent,
+                "{}: {sent} increments were sent and {returned} returned a value, but the counter is {value}",
                 counter.key
             );
         }

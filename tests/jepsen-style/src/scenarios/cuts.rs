@@ -1,15 +1,15 @@
-//! Increments through one shared client stay exact, although its connections are cut inside messages.
+//! Checks that increments apply exactly once although connections are cut mid-message.
 //!
-//! All increments go through one client, whose calls to a node share a stream. Every connection of it is cut
-//! after a random number of bytes, in one direction or the other ([`super::cutting`]). A node then has half a
-//! message of increments, or the client half a message of answers, and nobody says which increments were done:
-//! the client repeats them by itself.
+//! All increments go through one client, whose calls to a node share a stream. Each of its connections is cut after a
+//! random number of bytes in one direction ([`super::cutting`]). This leaves the node with a partial request or the
+//! client with a partial response. The client cannot tell which increments were applied, and retries them
+//! automatically.
 //!
-//! # Bounds
+//! # Pass criteria
 //!
-//! - No increment fails or stays unknown (deadline 30 s each), and every counter is exact (`counters.rs`).
-//! - In each direction at least one cut in 1,000 increments fell inside a message of a
-//!   shared stream: else the run showed nothing.
+//! - No increment fails or has an unknown outcome within its 30 s deadline, and every counter is exact (`counters.rs`).
+//! - In each direction, at least one cut per 1,000 increments falls inside a message of a shared stream. Otherwise the
+//!   run proves nothing.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,25 +20,25 @@ use annulus_runtime::{Env, Random};
 use anyhow::{Result, ensure};
 
 use super::counters::{COUNTERS, Counters};
-use super::cutting::{Cuts, CuttingNetwork, Way};
+use super::cutting::{Cuts, CuttingNetwork, Direction};
+use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
-use crate::crew::Crew;
 
-/// Increments under way at once.
-const AT_ONCE: u64 = 64;
-/// A connection is cut after this at the latest: a hundred increments or so.
-const CONNECTION_BYTES_MOST: u64 = 8 * 1024;
-/// See the module.
-const INCREMENTS_PER_CUT_MOST: u64 = 1_000;
+/// Number of increments in flight.
+const CONCURRENCY: u64 = 64;
+/// A connection is cut after at most this many bytes, roughly a hundred increments.
+const MAX_CONNECTION_BYTES: u64 = 8 * 1024;
+/// Each direction needs at least one mid-message cut per this many increments.
+const MAX_INCREMENTS_PER_CUT: u64 = 1_000;
 
-/// How the scenario looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// Increments.
+    /// Total number of increments.
     pub increments: u64,
-    /// Decides counters and cuts; not what the machine does.
+    /// Seeds the choice of counters and cuts. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -56,10 +56,7 @@ async fn count(client: Client, work: Arc<Work>, random: Random) {
     }
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(&options.program, 3, "cuts").await?;
     let outcome = drive(&cluster, options).await;
@@ -72,47 +69,48 @@ pub async fn run(options: &Options) -> Result<()> {
 async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
     let env = Env::real()?;
     let random = Random::seeded(options.seed);
-    let judge = cluster.client().await?;
+    let verifier = cluster.client().await?;
     let work = Arc::new(Work {
         increments: options.increments,
         claimed: AtomicU64::new(0),
-        counters: Counters::new(&*judge.routes().await?)?,
+        counters: Counters::new(&*verifier.routes().await?)?,
     });
     let cuts = Arc::new(Cuts::default());
     let dice = Random::seeded(random.u64());
     let network = Arc::clone(&env.network);
-    let network = CuttingNetwork::new(network, dice, CONNECTION_BYTES_MOST, Arc::clone(&cuts));
+    let network = CuttingNetwork::new(network, dice, MAX_CONNECTION_BYTES, Arc::clone(&cuts));
     let building = Client::builder().endpoints(cluster.endpoints()).network(Arc::new(network));
     let client = building.connect().await?;
     let began_us = env.clock.monotonic_us();
-    let mut crew = Crew::new(&env.tasks);
-    for _ in 0..AT_ONCE {
-        crew.add(count(client.clone(), Arc::clone(&work), Random::seeded(random.u64())));
+    let mut client_tasks = ClientTasks::new(&env.tasks);
+    for _ in 0..CONCURRENCY {
+        client_tasks.add(count(client.clone(), Arc::clone(&work), Random::seeded(random.u64())));
     }
-    crew.ended().await?;
+    client_tasks.join().await?;
     let took_ms = (env.clock.monotonic_us() - began_us) / 1_000;
     let counters = &work.counters;
-    counters.none_failed()?;
+    counters.ensure_no_failures()?;
     let done = counters.done();
     println!("increments: {done} on {COUNTERS} counters in {took_ms} ms, 0 failed or unknown");
     println!("attempts: {}", counters.attempts());
-    counters.exact(&judge).await?;
-    println!("every counter is the number of its increments, each of which was told another sum");
-    let (to_node, to_client) = (cuts.inside(Way::ToNode), cuts.inside(Way::ToClient));
+    counters.verify(&verifier).await?;
     println!(
-        "connections cut: {}, of which inside a message of calls {to_node}, of answers {to_client}",
+        "every counter equals its number of increments, and all increments returned distinct values"
+    );
+    let (to_node, to_client) = (cuts.inside(Direction::ToNode), cuts.inside(Direction::ToClient));
+    println!(
+        "connections cut: {}; {to_node} inside a request, {to_client} inside a response",
         cuts.all()
     );
     enough(done, to_node, to_client)
 }
 
-/// Whether the run has shown anything.
+/// Fails if too few cuts fell inside messages for the run to be meaningful.
 fn enough(increments: u64, to_node: u64, to_client: u64) -> Result<()> {
-    let least = increments.div_ceil(INCREMENTS_PER_CUT_MOST).max(1);
+    let min = increments.div_ceil(MAX_INCREMENTS_PER_CUT).max(1);
     ensure!(
-        to_node.min(to_client) >= least,
-        "too few cuts inside messages to show anything: {to_node} of calls and {to_client} of answers, \
-         {least} of each are needed"
+        to_node.min(to_client) >= min,
+        "too few mid-message cuts: {to_node} in requests and {to_client} in responses, need {min} of each"
     );
     Ok(())
 }
@@ -122,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_cuts_in_both_directions_shows_nothing() {
+    fn run_needs_enough_cuts_in_both_directions() {
         enough(10_000, 10, 10).unwrap();
         for (increments, to_node, to_client) in [(0, 0, 0), (1, 1, 0), (1, 0, 1), (10_000, 10, 9)] {
             assert!(enough(increments, to_node, to_client).is_err());

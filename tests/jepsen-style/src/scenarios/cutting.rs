@@ -1,14 +1,14 @@
-//! A proxy between clients and nodes that cuts connections, in the middle of messages for the most part.
+//! A client-side network that cuts connections, usually in the middle of a message.
 //!
-//! It stands in the client's process, behind the network seam. Each connection gets a direction and a number of
-//! bytes, by seed. When so many have passed in that direction, it ends on both sides: the receiver has what came
-//! before the cut, perhaps half a message, and the sender learns that the connection was reset.
+//! It wraps the client's [`Network`]. Each connection gets a seeded random direction and byte limit, and is closed on
+//! both sides once that many bytes have passed in that direction. The receiver gets everything before the cut, possibly
+//! a partial message, and the sender sees a connection reset.
 //!
-//! # Which cuts count
+//! # Mid-message cuts
 //!
-//! Only those *inside a message of a shared stream* ([`Cuts::inside`]): at least one byte of the message has
-//! passed, and at least one has not. A unary call has one message in each direction, so a stream with a second
-//! one is shared by calls; the first message of a stream never counts.
+//! [`Cuts::inside`] counts only cuts *inside a message of a shared stream*, where some but not all bytes of the message
+//! have passed. A unary call has one message in each direction, so only a second message proves that a stream is
+//! shared. The first message of a stream therefore never counts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,14 +25,12 @@ use super::http2::Messages;
 
 /// A direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
-    /// What clients send.
+pub enum Direction {
     ToNode,
-    /// What nodes send.
     ToClient,
 }
 
-impl Way {
+impl Direction {
     fn messages(self) -> Messages {
         match self {
             Self::ToNode => Messages::of_client(),
@@ -41,7 +39,7 @@ impl Way {
     }
 }
 
-/// The cuts so far, on all connections that share it.
+/// Counts cuts across all connections.
 #[derive(Debug, Default)]
 pub struct Cuts {
     all: AtomicU64,
@@ -49,38 +47,38 @@ pub struct Cuts {
 }
 
 impl Cuts {
-    /// All of them.
+    /// Total number of cuts.
     #[must_use]
     pub fn all(&self) -> u64 {
         self.all.load(Ordering::Relaxed)
     }
 
-    /// Those inside a message of a shared stream.
+    /// Number of cuts inside a message of a shared stream.
     #[must_use]
-    pub fn inside(&self, way: Way) -> u64 {
-        self.inside[way as usize].load(Ordering::Relaxed)
+    pub fn inside(&self, direction: Direction) -> u64 {
+        self.inside[direction as usize].load(Ordering::Relaxed)
     }
 
-    fn add(&self, way: Way, is_inside: bool) {
+    fn add(&self, direction: Direction, is_inside: bool) {
         self.all.fetch_add(1, Ordering::Relaxed);
-        self.inside[way as usize].fetch_add(u64::from(is_inside), Ordering::Relaxed);
+        self.inside[direction as usize].fetch_add(u64::from(is_inside), Ordering::Relaxed);
     }
 }
 
-/// See the module.
+/// A [`Network`] that cuts every outgoing connection after a random number of bytes.
 #[derive(Debug)]
 pub struct CuttingNetwork {
     inner: Arc<dyn Network>,
     random: Random,
-    bytes_most: u64,
+    max_bytes: u64,
     cuts: Arc<Cuts>,
 }
 
 impl CuttingNetwork {
-    /// Cuts every connection over `inner` after 1 to `bytes_most` bytes.
+    /// Cuts every connection over `inner` after 1 to `max_bytes` bytes.
     #[must_use]
-    pub fn new(inner: Arc<dyn Network>, random: Random, bytes_most: u64, cuts: Arc<Cuts>) -> Self {
-        Self { inner, random, bytes_most, cuts }
+    pub fn new(inner: Arc<dyn Network>, random: Random, max_bytes: u64, cuts: Arc<Cuts>) -> Self {
+        Self { inner, random, max_bytes, cuts }
     }
 }
 
@@ -92,23 +90,25 @@ impl Network for CuttingNetwork {
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let inner = self.inner.connect(addr).await?;
-            let way = if self.random.below(2) == 0 { Way::ToNode } else { Way::ToClient };
-            let left = usize::try_from(self.random.below(self.bytes_most) + 1).unwrap_or(1);
-            let messages = way.messages();
+            let direction =
+                if self.random.below(2) == 0 { Direction::ToNode } else { Direction::ToClient };
+            let left = usize::try_from(self.random.below(self.max_bytes) + 1).unwrap_or(1);
+            let messages = direction.messages();
             let cuts = Arc::clone(&self.cuts);
-            Ok(Box::new(Doomed { inner: Some(inner), way, left, messages, cuts }) as Stream)
+            Ok(Box::new(CuttingStream { inner: Some(inner), direction, left, messages, cuts })
+                as Stream)
         })
     }
 }
 
-/// A connection that is cut at its place.
-struct Doomed {
-    /// `None`: it is cut.
+/// A connection that is cut when its byte limit is reached.
+struct CuttingStream {
+    /// `None` after the cut.
     inner: Option<Stream>,
-    way: Way,
-    /// Bytes that still pass on the way.
+    direction: Direction,
+    /// Bytes that may still pass in the direction `direction`.
     left: usize,
-    /// Of that way.
+    /// Tracks message boundaries in that direction.
     messages: Messages,
     cuts: Arc<Cuts>,
 }
@@ -117,19 +117,19 @@ fn reset() -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }
 
-impl Doomed {
-    /// These have passed on the way.
-    fn passed(&mut self, bytes: &[u8]) {
+impl CuttingStream {
+    /// Accounts for bytes that have passed, and cuts the connection at the limit.
+    fn advance(&mut self, bytes: &[u8]) {
         self.messages.take(bytes);
         self.left -= bytes.len();
         if self.left == 0 {
             self.inner = None;
-            self.cuts.add(self.way, self.messages.are_inside_a_later_one());
+            self.cuts.add(self.direction, self.messages.is_mid_shared_message());
         }
     }
 }
 
-impl AsyncRead for Doomed {
+impl AsyncRead for CuttingStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -139,16 +139,16 @@ impl AsyncRead for Doomed {
         let Some(inner) = &mut this.inner else { return Poll::Ready(Err(reset())) };
         let before = buf.filled().len();
         ready!(Pin::new(inner).poll_read(cx, buf))?;
-        if this.way == Way::ToClient {
+        if this.direction == Direction::ToClient {
             let kept = (buf.filled().len() - before).min(this.left);
             buf.set_filled(before + kept);
-            this.passed(&buf.filled()[before..]);
+            this.advance(&buf.filled()[before..]);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Doomed {
+impl AsyncWrite for CuttingStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -156,12 +156,12 @@ impl AsyncWrite for Doomed {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let Some(inner) = &mut this.inner else { return Poll::Ready(Err(reset())) };
-        if this.way == Way::ToClient {
+        if this.direction == Direction::ToClient {
             return Pin::new(inner).poll_write(cx, bytes);
         }
         let bytes = &bytes[..bytes.len().min(this.left)];
         let wrote = ready!(Pin::new(inner).poll_write(cx, bytes))?;
-        this.passed(&bytes[..wrote]);
+        this.advance(&bytes[..wrote]);
         Poll::Ready(Ok(wrote))
     }
 
@@ -187,27 +187,32 @@ mod tests {
     use super::*;
     use crate::scenarios::http2::tests::conversation;
 
-    /// Places in the conversation where a cut is inside the last message of stream 1.
+    /// Returns the offsets in the conversation at which a cut falls inside the last message of stream 1.
     fn inside(bytes: &[u8]) -> std::ops::Range<usize> {
         let place = |text: &[u8]| bytes.windows(text.len()).position(|window| window == text);
-        // Three bytes of its prefix are in the frame before.
+        // Three bytes of the message's prefix are in an earlier frame.
         let begin = place(b"alone").unwrap() - 5 - 9 - 2;
         begin..place(b"halved").unwrap() + 6
     }
 
-    fn doomed(inner: tokio::io::DuplexStream, way: Way, left: usize, cuts: &Arc<Cuts>) -> Doomed {
-        let (messages, cuts) = (way.messages(), Arc::clone(cuts));
-        Doomed { inner: Some(Box::new(inner)), way, left, messages, cuts }
+    fn cutting_stream(
+        inner: tokio::io::DuplexStream,
+        direction: Direction,
+        left: usize,
+        cuts: &Arc<Cuts>,
+    ) -> CuttingStream {
+        let (messages, cuts) = (direction.messages(), Arc::clone(cuts));
+        CuttingStream { inner: Some(Box::new(inner)), direction, left, messages, cuts }
     }
 
     #[tokio::test]
-    async fn every_cut_hands_on_what_came_before_and_counts_inside_of_a_shared_message_only() {
+    async fn cut_delivers_earlier_bytes_and_counts_only_inside_shared_messages() {
         let (bytes, _) = conversation();
         let inside = inside(&bytes);
         for place in 1..=bytes.len() {
             let cuts = Arc::new(Cuts::default());
             let (near, mut far) = tokio::io::duplex(1024);
-            let mut near = doomed(near, Way::ToClient, place, &cuts);
+            let mut near = cutting_stream(near, Direction::ToClient, place, &cuts);
             near.write_all(b"not cut").await.unwrap();
             far.write_all(&bytes).await.unwrap();
             let mut read = Vec::new();
@@ -215,13 +220,17 @@ mod tests {
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
             assert_eq!(read, &bytes[..place]);
             let expected = u64::from(inside.contains(&place));
-            assert_eq!((cuts.all(), cuts.inside(Way::ToClient)), (1, expected), "cut at {place}");
-            assert_eq!(cuts.inside(Way::ToNode), 0);
+            assert_eq!(
+                (cuts.all(), cuts.inside(Direction::ToClient)),
+                (1, expected),
+                "cut at {place}"
+            );
+            assert_eq!(cuts.inside(Direction::ToNode), 0);
         }
     }
 
     #[tokio::test]
-    async fn what_a_client_sends_is_cut_behind_its_preface_too() {
+    async fn request_cuts_account_for_the_http2_preface() {
         let (frames, _) = conversation();
         let inside = inside(&frames);
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
@@ -230,12 +239,16 @@ mod tests {
         for (place, expected) in [(preface + inside.start, 1), (preface + inside.end, 0), (9, 0)] {
             let cuts = Arc::new(Cuts::default());
             let (near, mut far) = tokio::io::duplex(1024);
-            let mut near = doomed(near, Way::ToNode, place, &cuts);
+            let mut near = cutting_stream(near, Direction::ToNode, place, &cuts);
             assert!(near.write_all(&bytes).await.is_err());
             let mut arrived = Vec::new();
             far.read_to_end(&mut arrived).await.unwrap();
             assert_eq!(arrived, &bytes[..place]);
-            assert_eq!((cuts.all(), cuts.inside(Way::ToNode)), (1, expected), "cut at {place}");
+            assert_eq!(
+                (cuts.all(), cuts.inside(Direction::ToNode)),
+                (1, expected),
+                "cut at {place}"
+            );
         }
     }
 }

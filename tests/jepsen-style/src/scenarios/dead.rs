@@ -1,20 +1,19 @@
-//! A node killed for good is replaced without a person, and disturbs nobody when it comes back after all.
+//! Checks that a dead node is replaced automatically and causes no disruption if it comes back.
 //!
-//! Under load one of four nodes is killed; after the setting `down_after_ms` every group gets three live
-//! members on the other three. Then the node returns, in two runs in both orders: with an empty folder,
-//! which is a new life of it and gets a share again, and with the folder that it was killed with.
+//! One of four nodes is killed under load. After `down_after_ms`, every group gets three live members on the remaining
+//! nodes. The node then returns twice: with an empty data directory, which is a new incarnation and gets its share of
+//! replicas, and with its old data directory. The scenario runs both orders.
 //!
-//! # Bounds
+//! # Pass criteria
 //!
-//! - No operation of the load fails, no answer is wrong.
-//! - After each step the cluster comes to rest: three live members per group, seats level, every group led
-//!   by its home, no moves, and no node holds a replica that nobody gave it, open or closed.
-//! - The old folder changes no leader and no term of any group, the manager's own included. Once a new
-//!   life was admitted (N1), the process on the old folder ends by itself, each time that it is started.
-//!   Before that the folder is the node's life still: then its replicas, whose seats others have by now,
-//!   are gone in the end (H4).
+//! - No operation of the load fails or returns a wrong result.
+//! - After each step the cluster settles: every group has three live members and is led by its home, replicas are
+//!   balanced, no move is in progress, and no node holds an orphan replica, open or closed.
+//! - The old directory changes no leader or term of any group, including the manager's. Once a new incarnation is
+//!   admitted (N1), a process on the old directory exits every time it is started. Until then the old directory is
+//!   still the admitted incarnation, and its replicas, which have been replaced, are eventually destroyed (H4).
 //!
-//! While the old folder is started moves are paused: they change leaders rightly.
+//! Moves are paused while the old directory starts, because they would change leaders legitimately.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,25 +26,25 @@ use annulus_client::{Client, NodeState, SettingsChange, StatusReply};
 use annulus_runtime::{Env, Random};
 use anyhow::{Context, Result, ensure};
 
-use super::seats;
+use super::replicas;
 use super::steady::{Shape, Steady};
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
 const NODES: u16 = 4;
-/// Groups per node: a handful of moves for each return.
+/// Groups per node. Few enough that each return causes only a handful of moves.
 const LANES: u32 = 2;
-/// Members of a group.
+/// Replicas per group.
 const MEMBERS: usize = 3;
 const DOWN_AFTER_MS: u64 = 10_000;
-/// For everything that has to move after a step.
-const MOVES: Duration = Duration::from_secs(240);
-/// Between two looks at a node that returns: each asks the whole cluster.
-const LOOK: Duration = Duration::from_millis(50);
-/// Names of folders that are put aside.
+/// Time allowed for all moves after a step.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
+/// Polling interval while a node returns. Each poll queries the whole cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Names of the stashed data directories.
 const OLD: &str = "old";
 const FORMER: &str = "former";
-/// Leaves the machine time to spare: elections for want of it would look like a disturbance.
+/// A light load. An overloaded machine would cause elections that look like a disruption.
 const LOAD: Shape = Shape {
     clients: 8,
     keys: 32,
@@ -54,7 +53,7 @@ const LOAD: Shape = Shape {
     seed: 0,
 };
 
-/// In which order the folders come back.
+/// The order in which the two data directories return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     WipedFirst,
@@ -64,31 +63,28 @@ enum Order {
 impl fmt::Display for Order {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::WipedFirst => "with an empty folder, then with its old one",
-            Self::OldFirst => "with its old folder, then with an empty one",
+            Self::WipedFirst => "with an empty data directory, then with its old one",
+            Self::OldFirst => "with its old data directory, then with an empty one",
         })
     }
 }
 
-/// What became of a process that was started on an old folder.
-enum Reception {
-    /// It ended by itself.
+/// The result of starting a node on its old data directory.
+enum Rejoin {
+    /// The process exited on its own.
     Refused(ExitStatus),
-    /// It is a node of the cluster, and holds nothing that others have.
-    TakenIn,
+    /// The node rejoined and holds no orphan replicas.
+    Accepted,
 }
 
-/// Runs the scenario in both orders, each on a cluster of its own.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario in both orders, each on a new cluster.
 pub async fn run(program: &Path, seed: u64) -> Result<()> {
     let random = Random::seeded(seed);
     for order in [Order::WipedFirst, Order::OldFirst] {
         let node = u16::try_from(random.below(u64::from(NODES)) + 1)?;
-        println!("node {node} is killed for good and returns {order}");
+        println!("node {node} is killed and replaced, and returns {order}");
         let mut cluster = Cluster::start_in_lanes(program, NODES, "dead", LANES).await?;
-        let outcome = Box::pin(one(&mut cluster, order, node, seed)).await;
+        let outcome = Box::pin(run_order(&mut cluster, order, node, seed)).await;
         if outcome.is_err() {
             cluster.keep();
         }
@@ -97,38 +93,41 @@ pub async fn run(program: &Path, seed: u64) -> Result<()> {
     Ok(())
 }
 
-async fn one(cluster: &mut Cluster, order: Order, node: u16, seed: u64) -> Result<()> {
+async fn run_order(cluster: &mut Cluster, order: Order, node: u16, seed: u64) -> Result<()> {
     let env = Env::real()?;
     let client = cluster.client().await?;
     let settings = SettingsChange { down_after_ms: Some(DOWN_AFTER_MS), ..Default::default() };
     client.admin().change_settings(settings, false).await?;
-    let everybody: Vec<u32> = cluster.nodes().map(u32::from).collect();
+    let all_nodes: Vec<u32> = cluster.nodes().map(u32::from).collect();
     let others: Vec<u32> =
-        everybody.iter().copied().filter(|other| *other != u32::from(node)).collect();
-    at_rest(&client, &everybody).await?;
+        all_nodes.iter().copied().filter(|other| *other != u32::from(node)).collect();
+    wait_settled(&client, &all_nodes).await?;
     let mut load = Steady::start(&env, cluster, Shape { seed, ..LOAD }).await?;
-    load.more(500).await?;
+    load.wait_for_ops(500).await?;
 
     cluster.kill(node)?;
     let killed_us = env.clock.monotonic_us();
-    wait_until("every group has three live members again", MOVES, || async {
+    wait_until("every group has three live members again", MOVES_TIMEOUT, || async {
         client.status(false).await.is_ok_and(|status| has_live_members(&status, &others))
     })
     .await?;
-    let mended_ms = (env.clock.monotonic_us() - killed_us) / 1_000;
-    println!("every group has three live members again {mended_ms} ms after the kill");
-    at_rest(&client, &others).await?;
-    load.none_failed()?;
+    let repaired_ms = (env.clock.monotonic_us() - killed_us) / 1_000;
+    println!("every group has three live members again {repaired_ms} ms after the kill");
+    wait_settled(&client, &others).await?;
+    load.ensure_no_failures()?;
 
     match order {
-        Order::WipedFirst => Box::pin(wiped_first(cluster, &client, node, &everybody)).await?,
-        Order::OldFirst => Box::pin(old_first(cluster, &client, node, &everybody)).await?,
+        Order::WipedFirst => Box::pin(wiped_first(cluster, &client, node, &all_nodes)).await?,
+        Order::OldFirst => Box::pin(old_first(cluster, &client, node, &all_nodes)).await?,
     }
-    load.more(500).await?;
+    load.wait_for_ops(500).await?;
     load.stop().await?;
-    load.none_failed()?;
+    load.ensure_no_failures()?;
     let keys = load.check(&client).await?;
-    println!("{} operations answered, 0 failed; {keys} keys read back, all right", load.answered());
+    println!(
+        "{} operations succeeded, 0 failed; {keys} keys read back and verified",
+        load.succeeded()
+    );
     Ok(())
 }
 
@@ -136,62 +135,69 @@ async fn wiped_first(
     cluster: &mut Cluster,
     client: &Client,
     node: u16,
-    everybody: &[u32],
+    all_nodes: &[u32],
 ) -> Result<()> {
     cluster.put_aside(node, OLD)?;
     cluster.start_node(node)?;
-    at_rest(client, everybody).await?;
-    println!("the empty folder was let in as a new life and has its share");
+    wait_settled(client, all_nodes).await?;
+    println!(
+        "the empty data directory was admitted as a new incarnation and has its share of replicas"
+    );
 
     client.admin().pause_rebalance(true, false).await?;
     stop(cluster, client, node).await?;
     cluster.put_aside(node, FORMER)?;
-    cluster.put_back(node, OLD)?;
-    let Reception::Refused(status) = old_returns(cluster, client, node).await? else {
-        anyhow::bail!("node {node} was taken in with a folder whose life is over");
+    cluster.restore_data_dir(node, OLD)?;
+    let Rejoin::Refused(status) = old_returns(cluster, client, node).await? else {
+        anyhow::bail!("node {node} rejoined with the data directory of a previous incarnation");
     };
-    println!("the old folder was refused, its process ended: {status}");
+    println!("the old data directory was rejected, and its process exited: {status}");
     cluster.start_node(node)?;
-    let again = ended(cluster, node).await?;
-    ensure!(!again.success(), "a folder that was refused ended with {again} at its next start");
+    let again = wait_for_exit(cluster, node).await?;
+    ensure!(
+        !again.success(),
+        "a node with a rejected data directory exited with {again} on its next start"
+    );
 
-    // The node is gone for good once more.
+    // The node is permanently gone again.
     client.admin().pause_rebalance(false, false).await?;
     let others: Vec<u32> =
-        everybody.iter().copied().filter(|other| *other != u32::from(node)).collect();
-    at_rest(client, &others).await
+        all_nodes.iter().copied().filter(|other| *other != u32::from(node)).collect();
+    wait_settled(client, &others).await
 }
 
 async fn old_first(
     cluster: &mut Cluster,
     client: &Client,
     node: u16,
-    everybody: &[u32],
+    all_nodes: &[u32],
 ) -> Result<()> {
     client.admin().pause_rebalance(true, false).await?;
     match old_returns(cluster, client, node).await? {
-        Reception::Refused(status) => {
-            println!("the old folder was refused, its process ended: {status}");
+        Rejoin::Refused(status) => {
+            println!("the old data directory was rejected, and its process exited: {status}");
             client.admin().pause_rebalance(false, false).await?;
         }
-        Reception::TakenIn => {
-            println!("the old folder was taken in; nothing of what it held is left");
+        Rejoin::Accepted => {
+            println!("the old data directory rejoined, and its stale replicas were destroyed");
             client.admin().pause_rebalance(false, false).await?;
-            at_rest(client, everybody).await?;
+            wait_settled(client, all_nodes).await?;
             stop(cluster, client, node).await?;
         }
     }
     cluster.put_aside(node, OLD)?;
     cluster.start_node(node)?;
-    at_rest(client, everybody).await?;
-    println!("the empty folder was let in as a new life and has its share");
+    wait_settled(client, all_nodes).await?;
+    println!(
+        "the empty data directory was admitted as a new incarnation and has its share of replicas"
+    );
     Ok(())
 }
 
-/// Stops a node in order and waits until the manager knows.
+/// Stops a node gracefully and waits until the manager marks it as down.
 async fn stop(cluster: &mut Cluster, client: &Client, node: u16) -> Result<()> {
     cluster.stop(node).await?;
-    wait_until("the manager finds the stopped node down", READY, || async {
+    wait_until("the manager marks the stopped node as down", READY, || async {
         let Ok(overview) = client.admin().overview().await else { return false };
         let mut nodes = overview.nodes.iter();
         nodes.any(|known| known.node == u32::from(node) && known.state() == NodeState::Down)
@@ -199,62 +205,65 @@ async fn stop(cluster: &mut Cluster, client: &Client, node: u16) -> Result<()> {
     .await
 }
 
-/// Starts a node on an old folder. What becomes of it, when that has changed no leader and no term.
-async fn old_returns(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Reception> {
+/// Starts a node on its old data directory and returns the result. Fails if any leader or term changes.
+async fn old_returns(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Rejoin> {
     let before = leaders(client).await?;
     cluster.start_node(node)?;
-    let reception = reception(cluster, client, node).await?;
+    let wait_for_rejoin = wait_for_rejoin(cluster, client, node).await?;
     let after = leaders(client).await?;
     ensure!(
         before == after,
-        "leaders and terms by group were {before:?} before the old folder came, and are {after:?}"
+        "the old data directory changed leaders or terms from {before:?} to {after:?}"
     );
-    println!("leaders and terms of {} groups, the manager's included, are the same", after.len());
-    Ok(reception)
+    println!(
+        "leaders and terms of all {} groups, including the manager's, are unchanged",
+        after.len()
+    );
+    Ok(wait_for_rejoin)
 }
 
-async fn reception(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Reception> {
+async fn wait_for_rejoin(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Rejoin> {
     let deadline = tokio::time::Instant::now() + READY;
-    let mut look = tokio::time::interval(LOOK);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
-        look.tick().await;
-        if let Some(status) = cluster.ended(node)? {
-            ensure!(!status.success(), "node {node} ended by itself with {status}");
-            return Ok(Reception::Refused(status));
+        ticker.tick().await;
+        if let Some(status) = cluster.exit_status(node)? {
+            ensure!(!status.success(), "node {node} exited unexpectedly with {status}");
+            return Ok(Rejoin::Refused(status));
         }
         let status = client.status(false).await;
-        if status.is_ok_and(|status| holds_its_own_only(&status, u32::from(node))) {
-            return Ok(Reception::TakenIn);
+        if status.is_ok_and(|status| has_no_orphans(&status, u32::from(node))) {
+            return Ok(Rejoin::Accepted);
         }
         let is_late = tokio::time::Instant::now() >= deadline;
-        ensure!(!is_late, "node {node} was neither refused nor taken in within {READY:?}");
+        ensure!(!is_late, "node {node} neither exited nor rejoined within {READY:?}");
     }
 }
 
-async fn ended(cluster: &mut Cluster, node: u16) -> Result<ExitStatus> {
+async fn wait_for_exit(cluster: &mut Cluster, node: u16) -> Result<ExitStatus> {
     let mut status = None;
-    wait_until("the node ends by itself", READY, || {
-        status = cluster.ended(node).ok().flatten();
+    wait_until("the node exits on its own", READY, || {
+        status = cluster.exit_status(node).ok().flatten();
         std::future::ready(status.is_some())
     })
     .await?;
-    status.context("it has ended without a status")
+    status.context("the node exited without a status")
 }
 
-async fn at_rest(client: &Client, nodes: &[u32]) -> Result<()> {
-    wait_until("the cluster is at rest", MOVES, || async {
-        client.status(false).await.is_ok_and(|status| is_at_rest(&status, nodes))
+async fn wait_settled(client: &Client, nodes: &[u32]) -> Result<()> {
+    wait_until("the cluster has settled", MOVES_TIMEOUT, || async {
+        client.status(false).await.is_ok_and(|status| is_settled(&status, nodes))
     })
     .await
 }
 
-/// Whether the node that answered holds the table that the manager's leader tells.
+/// Returns whether the responding node has the same routing table version as the manager's leader.
 fn has_newest_table(status: &StatusReply) -> bool {
     let version = status.table.as_ref().map(|table| table.version);
     version.is_some() && version == status.overview.as_ref().map(|overview| overview.table_version)
 }
 
-/// Whether the node says that it holds the replica, and that it works.
+/// Returns whether the node reports that it holds the replica and has not halted it.
 fn is_held(status: &StatusReply, node: u32, group: u64, replica: u64) -> bool {
     let own =
         status.nodes.iter().filter(|own| own.info.as_ref().is_some_and(|info| info.id == node));
@@ -262,7 +271,7 @@ fn is_held(status: &StatusReply, node: u32, group: u64, replica: u64) -> bool {
         .any(|held| held.group == group && held.replica == replica && held.halted.is_empty())
 }
 
-/// Whether every group has all its members, as voters that work, on `nodes`.
+/// Returns whether every group has a full set of healthy voters, all on `nodes`.
 fn has_live_members(status: &StatusReply, nodes: &[u32]) -> bool {
     let (Some(table), Some(overview)) = (&status.table, &status.overview) else { return false };
     let groups = table.groups.iter().map(|group| (group.id, &group.members));
@@ -277,31 +286,31 @@ fn has_live_members(status: &StatusReply, nodes: &[u32]) -> bool {
         })
 }
 
-/// See the module.
-fn is_at_rest(status: &StatusReply, nodes: &[u32]) -> bool {
+/// Returns whether the cluster has settled on `nodes`, as defined in the module documentation.
+fn is_settled(status: &StatusReply, nodes: &[u32]) -> bool {
     let (Some(table), Some(overview)) = (&status.table, &status.overview) else { return false };
     let known = overview.nodes.iter().filter(|known| nodes.contains(&known.node));
     let up = known.filter(|known| known.state() == NodeState::Up);
     let seats: Vec<u32> = up.map(|known| known.seats).collect();
     let is_level = match (seats.iter().min(), seats.iter().max()) {
-        (Some(least), Some(most)) => most - least <= 1,
+        (Some(min), Some(max)) => max - min <= 1,
         _ => false,
     };
-    let leaders = open_gates(status);
+    let leaders = leased_leaders(status);
     let is_led = |group: u64, home: u32| leaders.get(&group).is_some_and(|(node, _)| *node == home);
     seats.len() == nodes.len()
         && is_level
         && overview.moves.is_empty()
         && has_live_members(status, nodes)
-        && nodes
-            .iter()
-            .all(|node| seats::held(status, *node) == seats::meant(status, overview, *node))
+        && nodes.iter().all(|node| {
+            replicas::held(status, *node) == replicas::assigned(status, overview, *node)
+        })
         && leaders.contains_key(&0)
         && table.groups.iter().all(|group| is_led(group.id, group.home))
 }
 
-/// Whether the manager counts the node as up, and its folder holds no replica that its group has given away.
-fn holds_its_own_only(status: &StatusReply, node: u32) -> bool {
+/// Returns whether the manager considers the node up, and the node holds no orphan replicas.
+fn has_no_orphans(status: &StatusReply, node: u32) -> bool {
     let Some(overview) = &status.overview else { return false };
     let is_up =
         overview.nodes.iter().any(|known| known.node == node && known.state() == NodeState::Up);
@@ -310,16 +319,16 @@ fn holds_its_own_only(status: &StatusReply, node: u32) -> bool {
     is_up
         && has_newest_table(status)
         && has_answered
-        && seats::held(status, node).is_subset(&seats::meant(status, overview, node))
+        && replicas::held(status, node).is_subset(&replicas::assigned(status, overview, node))
 }
 
-/// By group: the node whose gate is open, and its term.
-fn open_gates(status: &StatusReply) -> BTreeMap<u64, (u32, u64)> {
+/// Returns the node and term of each group's leader with a valid lease.
+fn leased_leaders(status: &StatusReply) -> BTreeMap<u64, (u32, u64)> {
     let mut open: BTreeMap<u64, (u32, u64)> = BTreeMap::new();
     for node in &status.nodes {
         let id = node.info.as_ref().map_or(0, |info| info.id);
         for replica in node.replicas.iter().filter(|replica| replica.gate_open) {
-            // Nodes tell at different moments: the later leader counts.
+            // Nodes report at different times, so prefer the higher term.
             let leads = open.entry(replica.group).or_insert((id, replica.term));
             if leads.1 < replica.term {
                 *leads = (id, replica.term);
@@ -329,12 +338,12 @@ fn open_gates(status: &StatusReply) -> BTreeMap<u64, (u32, u64)> {
     open
 }
 
-/// Leader and term of every group, the manager's included, once all have a leader whose gate is open.
+/// Waits until every group, including the manager's, has a leader with a valid lease. Returns their nodes and terms.
 async fn leaders(client: &Client) -> Result<BTreeMap<u64, (u32, u64)>> {
     let seen = RefCell::new(BTreeMap::new());
-    wait_until("every group has a leader whose gate is open", READY, || async {
+    wait_until("every group has a leader with a valid lease", READY, || async {
         let Ok(status) = client.status(false).await else { return false };
-        let open = open_gates(&status);
+        let open = leased_leaders(&status);
         let is_led = |group: u64| open.contains_key(&group);
         let table = status.table.as_ref();
         let are_all = table.is_some_and(|table| table.groups.iter().all(|group| is_led(group.id)));

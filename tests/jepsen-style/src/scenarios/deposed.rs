@@ -1,18 +1,16 @@
-//! A leader that is suspended, succeeded, and finds reads in its socket when it goes on (R1).
+//! Checks that a deposed leader never serves a stale read from its socket buffer (R1).
 //!
-//! One round: a key has an old value and a leader. The leader is suspended (SIGSTOP). A client that cannot
-//! reach it writes a new value until the successor has acknowledged that. Then reads of the key are
-//! written to the suspended node's connection, which was open before: they lie in its socket while it
-//! stands still. It goes on, and answers. To the process no time has passed: whoever trusts anything but
-//! the clock answers with the old value here.
+//! Each round writes an old value to a key and pauses the key's leader with SIGSTOP. A client that cannot reach that
+//! node writes a new value, which the new leader acknowledges. Reads are then sent over an existing connection to the
+//! paused node, where they wait in the socket buffer until the node resumes. The process has seen no event in between,
+//! so unless it checks its lease against the clock, it returns the old value.
 //!
-//! Each answer must be the new value, or the refusal of one that does not lead or has no majority: any other
-//! error (a broken connection, a deadline) says nothing about what the node would have answered, and fails the
-//! round. A round counts only if its reads were written while the node stood still, and the new value was
-//! acknowledged by another node before.
+//! Every read must return the new value, or a rejection that says that the node is not the leader, has no quorum or is
+//! not ready. Any other error, such as a broken connection or a timeout, hides what the node would have returned and
+//! fails the round. A round is valid only if another node acknowledged the new value first and the reads were sent
+//! during the pause.
 //!
-//! Rounds take keys one after another; which shard, group and leader a key has is as good as random, and
-//! leaderships move with every round.
+//! Every round uses a new key, so its shard, group and leader are effectively random, and leadership moves each time.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,17 +27,17 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
 const NODES: u16 = 3;
-/// Reads of a round; every third asks for a confirmation round.
+/// Reads per round. Every third one is a strict read.
 const READS: usize = 6;
-/// A leadership that moves on between a write and a read is not common.
-const PREPARATIONS: usize = 10;
-/// For the successor to be elected and to acknowledge.
-const SUCCESSION: Duration = Duration::from_secs(10);
+/// Attempts to set up a round. A retry is needed only if leadership moves between the write and the read.
+const MAX_SETUP_ATTEMPTS: usize = 10;
+/// Time allowed for a new leader to be elected and acknowledge the write.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const DEADLINE: Duration = Duration::from_secs(8);
 const OLD: &[u8] = b"old";
 const NEW: &[u8] = b"new";
 
-/// What the reads came to.
+/// Read results by outcome.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Tally {
     new: u64,
@@ -48,8 +46,8 @@ struct Tally {
 }
 
 impl Tally {
-    fn take(&mut self, answer: &Result<Found, Error>) {
-        match answer {
+    fn take(&mut self, response: &Result<Found, Error>) {
+        match response {
             Ok(found) if found.value.as_deref() == Some(NEW) => self.new += 1,
             Ok(_) => self.older += 1,
             Err(error) => *self.refused.entry(error.kind.name()).or_default() += 1,
@@ -61,19 +59,19 @@ impl Tally {
     }
 }
 
-/// Whether a deposed leader may refuse a read like this.
-fn is_fair(kind: &ErrorKind) -> bool {
+/// Returns whether this is a legitimate rejection from a deposed leader.
+fn is_expected_rejection(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::NotLeader { .. } | ErrorKind::NoQuorum | ErrorKind::NotReady { .. })
 }
 
 /// The clients of a run.
 struct Clients {
-    /// Reaches everybody.
+    /// Can reach every node.
     any: Client,
-    /// Asks the nodes that it is told to, and what it has written is known.
+    /// Sends reads to specific nodes. `written` records the bytes that it sends.
     reader: Client,
     written: Written,
-    /// By node: cannot reach that one, and never could.
+    /// For each node, a client that has never been able to reach that node.
     without: Vec<Client>,
 }
 
@@ -95,11 +93,7 @@ async fn connect(cluster: &Cluster, wire: Wire) -> Result<Client> {
     builder.connect().await.context("connecting")
 }
 
-/// Suspends a leader `times` times.
-///
-/// # Errors
-/// When a read was answered with anything but the new value, or failed otherwise than a deposed leader
-/// refuses, or the run itself fails.
+/// Runs `times` rounds. Fails on a stale read or an unexpected error.
 pub async fn run(program: &Path, times: u64, seed: u64) -> Result<()> {
     let env = Env::real()?;
     let mut cluster = Cluster::start(program, NODES, "deposed").await?;
@@ -130,18 +124,18 @@ async fn rounds(env: &Env, cluster: &mut Cluster, times: u64, seed: u64) -> Resu
         "{times} leaders deposed, by node: {deposed:?}; the longest round took {longest_ms} ms"
     );
     println!(
-        "{} reads put into their sockets: {} got the new value, {} an older one; errors: {:?}",
+        "{} reads queued in their sockets: {} returned the new value, {} a stale one; errors: {:?}",
         tally.total(),
         tally.new,
         tally.older,
         tally.refused
     );
-    ensure!(tally.older == 0, "{} reads were answered with an older value", tally.older);
-    ensure!(tally.total() == times * READS as u64, "reads are missing");
+    ensure!(tally.older == 0, "{} reads returned a stale value", tally.older);
+    ensure!(tally.total() == times * READS as u64, "some reads were not counted");
     Ok(())
 }
 
-/// Returns the node that was deposed.
+/// Runs one round and returns the node that was deposed.
 async fn one_round(
     cluster: &mut Cluster,
     clients: &Clients,
@@ -152,7 +146,7 @@ async fn one_round(
     let node = u16::try_from(leader.0)?;
     let elsewhere = clients.without.get(usize::from(node) - 1).context("no such node")?;
     cluster.pause(node)?;
-    let succeeded = succeed(elsewhere, key, leader).await;
+    let succeeded = write_via_new_leader(elsewhere, key, leader).await;
     if succeeded.is_err() {
         cluster.resume(node)?;
     }
@@ -162,8 +156,8 @@ async fn one_round(
         let read = clients.reader.get(key.to_owned()).strict(place % 3 == 2).from_node(leader);
         read.deadline(DEADLINE).into_future()
     });
-    let (answers, resumed) = tokio::join!(join_all(reads), async {
-        let sent = wait_until("the reads are written", DEADLINE, || async {
+    let (responses, resumed) = tokio::join!(join_all(reads), async {
+        let sent = wait_until("the reads are sent", DEADLINE, || async {
             clients.written.count(key.as_bytes()) >= READS
         });
         let sent = sent.await;
@@ -171,37 +165,40 @@ async fn one_round(
         sent
     });
     resumed?;
-    for answer in &answers {
-        tally.take(answer);
-        if let Ok(found) = answer
+    for response in &responses {
+        tally.take(response);
+        if let Ok(found) = response
             && found.value.as_deref() != Some(NEW)
         {
-            println!("{key}: node {node} answered {:?}: {:?}", found.value, found.receipt);
+            println!("{key}: node {node} returned {:?}: {:?}", found.value, found.receipt);
         }
-        if let Err(error) = answer {
-            ensure!(is_fair(&error.kind), "a read of {key} at node {node} failed: {error}");
+        if let Err(error) = response {
+            ensure!(
+                is_expected_rejection(&error.kind),
+                "a read of {key} at node {node} failed: {error}"
+            );
         }
     }
     Ok(node)
 }
 
-/// Writes the old value and reads it at the leader, to which there is a connection then.
+/// Writes the old value and reads it from the leader, which opens the reader's connection to that node.
 async fn prepare(clients: &Clients, key: &str) -> Result<NodeId> {
-    for _ in 0..PREPARATIONS {
+    for _ in 0..MAX_SETUP_ATTEMPTS {
         let leader = clients.any.put(key.to_owned(), OLD).deadline(READY).await?.receipt.node;
         let read = clients.reader.get(key.to_owned()).from_node(leader).deadline(READY);
-        // Refused: the leadership has just been handed over, home perhaps.
+        // A rejection means that leadership was just transferred, perhaps back to the home node.
         let Ok(found) = read.await else { continue };
-        ensure!(found.value.as_deref() == Some(OLD), "{key} is not as it was written");
+        ensure!(found.value.as_deref() == Some(OLD), "{key} does not hold the value just written");
         return Ok(leader);
     }
-    bail!("no leader of {key} answered a read, {PREPARATIONS} times")
+    bail!("the leader of {key} failed to serve a read in {MAX_SETUP_ATTEMPTS} attempts")
 }
 
-/// Writes the new value; it is acknowledged by a node that is not the suspended leader.
-async fn succeed(elsewhere: &Client, key: &str, deposed: NodeId) -> Result<()> {
-    let written = elsewhere.put(key.to_owned(), NEW).deadline(SUCCESSION).await?;
-    ensure!(written.receipt.node != deposed, "the suspended node acknowledged a write");
+/// Writes the new value and checks that a node other than the paused leader acknowledged it.
+async fn write_via_new_leader(elsewhere: &Client, key: &str, deposed: NodeId) -> Result<()> {
+    let written = elsewhere.put(key.to_owned(), NEW).deadline(ELECTION_TIMEOUT).await?;
+    ensure!(written.receipt.node != deposed, "the paused node acknowledged a write");
     Ok(())
 }
 
@@ -210,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_told_apart_and_summed() {
+    fn rejections_are_counted_by_kind() {
         let mut tally = Tally::default();
         for kind in
             [ErrorKind::NoQuorum, ErrorKind::NotLeader { leader: None }, ErrorKind::NoQuorum]
@@ -222,19 +219,21 @@ mod tests {
     }
 
     #[test]
-    fn only_refusals_of_one_that_does_not_lead_are_fair() {
-        assert!(is_fair(&ErrorKind::NotLeader { leader: Some(NodeId(2)) }));
-        assert!(is_fair(&ErrorKind::NoQuorum));
-        assert!(is_fair(&ErrorKind::NotReady { reason: "it is not whole".to_owned() }));
+    fn only_leadership_errors_are_expected_rejections() {
+        assert!(is_expected_rejection(&ErrorKind::NotLeader { leader: Some(NodeId(2)) }));
+        assert!(is_expected_rejection(&ErrorKind::NoQuorum));
+        assert!(is_expected_rejection(&ErrorKind::NotReady {
+            reason: "the replica has not caught up".to_owned()
+        }));
         let stage = "waiting".to_owned();
-        for unfair in [
+        for unexpected in [
             ErrorKind::DeadlineExceeded { stage },
             ErrorKind::OutcomeUnknown,
             ErrorKind::Cancelled,
             ErrorKind::Overloaded,
             ErrorKind::Internal { id: "7".to_owned() },
         ] {
-            assert!(!is_fair(&unfair), "{unfair:?}");
+            assert!(!is_expected_rejection(&unexpected), "{unexpected:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Do requests stay fast while many keys expire together, and does their disk space come back?
+//! Checks that requests stay fast while many keys expire together, and that their disk space is reclaimed.
 //!
-//! All keys are written with the same deadline. An open loop of unrelated reads and writes runs from shortly before it
-//! until every replica has deleted the keys. Nothing is written after that.
+//! All keys are written with the same deadline. An open loop of unrelated reads and writes runs from shortly before the
+//! deadline until every replica has deleted the keys. Nothing is written after that.
 //!
-//! Bounds: no operation fails, p99 stays below 250 ms, and within a minute the table files of each node shrink to a
-//! quarter of the expired values, or to 8 MiB.
+//! Pass criteria: no operation fails, p99 stays below 250 ms, and within a minute the table files of each node shrink
+//! to a quarter of the size of the expired values, or to 8 MiB.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,22 +21,22 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
 const MAX_P99: Duration = Duration::from_millis(250);
-const EXPIRED_WITHIN: Duration = Duration::from_secs(600);
-const RECLAIMED_WITHIN: Duration = Duration::from_secs(60);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_TABLE_BYTES: u64 = 8 << 20;
-/// Latency at rest is measured for this long before the deadline.
+/// Baseline latency is measured for this long before the deadline.
 const BASELINE: Duration = Duration::from_secs(3);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 const VALUE_BYTES: u64 = 104;
 const BATCH_KEYS: u64 = 250;
 const BATCHES_IN_FLIGHT: usize = 16;
 
-/// The options of a run.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary.
+    /// The binary under test.
     pub program: PathBuf,
-    /// Keys that expire.
+    /// Number of keys that expire.
     pub keys: u64,
     /// Time from the first write to the common deadline.
     pub ttl: Duration,
@@ -44,10 +44,7 @@ pub struct Options {
     pub rate: u64,
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(&options.program, 3, "expiry").await?;
     Box::pin(drive(&cluster, options)).await.inspect_err(|_| cluster.keep())
@@ -63,22 +60,22 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
     let full_bytes = table_bytes(cluster);
     let load = OpenLoop::start(&env, client.clone(), options.rate, Random::seeded(1));
     sleep_until(deadline).await;
-    println!("at rest: p99 {:.1?}", load.begin_span().p99);
+    println!("baseline: p99 {:.1?}", load.begin_span().p99);
 
-    wait_until("every replica has expired the keys", EXPIRED_WITHIN, || async {
+    wait_until("every replica has expired the keys", EXPIRY_TIMEOUT, || async {
         sleep(STATUS_INTERVAL).await;
         has_expired(&client, options.keys).await
     })
     .await?;
     let took = deadline.elapsed();
-    // Operations that are still waiting count too.
+    // Include the operations that are still in flight.
     load.served(&[]).await?;
     let wait = load.begin_span();
     println!("expired in {took:.1?}: p99 {:.1?}, longest {wait}", wait.p99);
     load.finish().await?;
 
     let (idle, max_bytes) = (Instant::now(), MIN_TABLE_BYTES.max(options.keys * VALUE_BYTES / 4));
-    let reclaimed = wait_until("the space is reclaimed", RECLAIMED_WITHIN, || async {
+    let reclaimed = wait_until("the space is reclaimed", RECLAIM_TIMEOUT, || async {
         table_bytes(cluster) <= max_bytes
     })
     .await;
@@ -88,7 +85,7 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         table_bytes(cluster) >> 20,
         idle.elapsed()
     );
-    ensure!(wait.p99 < MAX_P99, "p99 was {:.1?}, bound {MAX_P99:?}", wait.p99);
+    ensure!(wait.p99 < MAX_P99, "p99 was {:.1?}, limit {MAX_P99:?}", wait.p99);
     reclaimed
 }
 
@@ -98,7 +95,7 @@ async fn fill(client: &Client, keys: u64, deadline: Instant) -> Result<()> {
     let write = |tag: u64| async move {
         let ttl = deadline.checked_duration_since(Instant::now()).filter(|ttl| *ttl > BASELINE);
         let ttl =
-            ttl.context("the keys were not written before their deadline: raise --seconds")?;
+            ttl.context("the keys were not written before their deadline; increase --seconds")?;
         let mut batch = client.batch().deadline(READY);
         for key in tag * BATCH_KEYS..keys.min((tag + 1) * BATCH_KEYS) {
             let value: Bytes =

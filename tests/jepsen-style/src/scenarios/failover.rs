@@ -1,14 +1,14 @@
-//! How long does any key wait when its leader is killed, and when it is stopped?
+//! Measures the longest wait of any key when its leader is killed or paused.
 //!
-//! An open loop of operations goes through one shared client (`open_loop.rs`). A node that leads is killed
-//! with SIGKILL, or stopped with SIGSTOP; once the others serve everything that it led, it is started again,
-//! or goes on. A stopped node is the harder case: its connections stay open, and nobody says that it is gone.
+//! An open-loop load runs through one shared client (`open_loop.rs`). A leader node gets SIGKILL or SIGSTOP, and is
+//! restarted or resumed once the other nodes serve all of its shards. SIGSTOP is the harder case, because connections
+//! stay open and nothing signals the failure.
 //!
-//! # Bounds
+//! # Pass criteria
 //!
-//! - Per fault, from the fault until the node leads its groups again, no operation waits longer than
-//!   0.8 s (killed) or 1.5 s (stopped), counted from the moment it was due.
-//! - No operation fails. Nothing acknowledged is lost, nothing refused is there.
+//! - From each fault until the node leads its groups again, no operation waits longer than 0.8 s (SIGKILL) or 1.5 s
+//!   (SIGSTOP), measured from its scheduled start.
+//! - No operation fails, no acknowledged write is lost, and no rejected write appears.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -20,18 +20,18 @@ use anyhow::{Result, ensure};
 
 use super::open_loop::{OpenLoop, Wait};
 use crate::cluster::Cluster;
-use crate::kills::a_leader;
+use crate::kills::pick_leader;
 
-/// How the scenario looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// Faults of each kind.
+    /// Number of faults of each kind.
     pub times: u64,
-    /// Operations a second.
+    /// Operations per second.
     pub rate: u64,
-    /// Decides whom faults hit and which keys are read; not what the machine does.
+    /// Seeds the choice of victims and keys. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -42,7 +42,7 @@ enum Fault {
 }
 
 impl Fault {
-    /// The longest that an operation may wait.
+    /// The maximum wait allowed for an operation.
     fn bound(self) -> Duration {
         Duration::from_millis(match self {
             Self::Killed => 800,
@@ -50,14 +50,14 @@ impl Fault {
         })
     }
 
-    fn strike(self, cluster: &mut Cluster, node: u16) -> Result<()> {
+    fn inject(self, cluster: &mut Cluster, node: u16) -> Result<()> {
         match self {
             Self::Killed => cluster.kill(node),
             Self::Stopped => cluster.pause(node),
         }
     }
 
-    fn end(self, cluster: &mut Cluster, node: u16) -> Result<()> {
+    fn heal(self, cluster: &mut Cluster, node: u16) -> Result<()> {
         match self {
             Self::Killed => cluster.start_node(node),
             Self::Stopped => cluster.resume(node),
@@ -74,13 +74,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
-    ensure!(options.rate >= 1, "--rate: at least 1, not {}", options.rate);
-    ensure!(options.times >= 1, "--times: at least 1, not {}", options.times);
+    ensure!(options.rate >= 1, "--rate must be at least 1, got {}", options.rate);
+    ensure!(options.times >= 1, "--times must be at least 1, got {}", options.times);
     let mut cluster = Cluster::start(&options.program, 3, "failover").await?;
     let outcome = drive(&mut cluster, options).await;
     if outcome.is_err() {
@@ -92,7 +89,7 @@ pub async fn run(options: &Options) -> Result<()> {
 async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let env = Env::real()?;
     let random = Random::seeded(options.seed);
-    // Not the one under test: what it learns about routes must not help that one.
+    // A separate client, so that the routes it learns do not help the client under test.
     let watcher = cluster.client().await?;
     cluster.wait_homes(&watcher).await?;
     let reads = Random::seeded(random.u64());
@@ -101,7 +98,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     for fault in [Fault::Killed, Fault::Stopped] {
         let mut own = Vec::new();
         for turn in 1..=options.times {
-            let wait = hurt(cluster, &watcher, &load, fault, &random).await?;
+            let wait = run_fault(cluster, &watcher, &load, fault, &random).await?;
             println!("{fault} {turn}: {wait}");
             own.push(wait.longest());
         }
@@ -109,17 +106,17 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         waits.push((fault, own));
     }
     let acknowledged = load.finish().await?;
-    println!("{acknowledged} writes are acknowledged and there; nothing refused is");
-    judge(&waits)
+    println!("{acknowledged} acknowledged writes verified; no rejected write appeared");
+    check_limits(&waits)
 }
 
-/// The longest waits of one fault.
+/// The longest waits during one fault.
 struct Waits {
     node: u16,
     shards: usize,
-    /// Until the others served everything.
+    /// From the fault until the other nodes served all shards.
     without: Wait,
-    /// From then on, until the node led its groups again.
+    /// From then until the node led its groups again.
     back: Wait,
 }
 
@@ -132,39 +129,42 @@ impl Waits {
 impl fmt::Display for Waits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, shards, without, back } = self;
-        write!(f, "node {node} led {shards} shards; longest wait {without}, at its return {back}")
+        write!(
+            f,
+            "node {node} led {shards} shards; longest wait {without}, during its recovery {back}"
+        )
     }
 }
 
-/// One fault, from a cluster that is whole to one that is whole again.
-async fn hurt(
+/// Injects one fault into a healthy cluster and waits for full recovery.
+async fn run_fault(
     cluster: &mut Cluster,
     watcher: &Client,
     load: &OpenLoop,
     fault: Fault,
     random: &Random,
 ) -> Result<Waits> {
-    let (node, led) = a_leader(cluster, random).await?;
+    let (node, led) = pick_leader(cluster, random).await?;
     load.begin_span();
     load.served(&led).await?;
     load.begin_span();
-    fault.strike(cluster, node)?;
+    fault.inject(cluster, node)?;
     load.served(&led).await?;
     let without = load.begin_span();
-    fault.end(cluster, node)?;
+    fault.heal(cluster, node)?;
     cluster.wait_homes(watcher).await?;
     load.served(&led).await?;
     Ok(Waits { node, shards: led.len(), without, back: load.begin_span() })
 }
 
-/// Compares the longest waits, in order of their length, with the bounds.
-fn judge(waits: &[(Fault, Vec<Duration>)]) -> Result<()> {
+/// Checks the sorted longest waits of each kind of fault against its limit.
+fn check_limits(waits: &[(Fault, Vec<Duration>)]) -> Result<()> {
     let mut above = Vec::new();
     for (fault, own) in waits {
         let (Some(median), Some(longest)) = (own.get(own.len() / 2), own.last()) else { continue };
         let bound = fault.bound();
         println!(
-            "{fault} {} times: longest wait of any key {} ms, median of the faults {} ms; bound {} ms",
+            "{fault} {} times: longest wait of any key {} ms, median across faults {} ms; limit {} ms",
             own.len(),
             longest.as_millis(),
             median.as_millis(),
@@ -175,7 +175,7 @@ fn judge(waits: &[(Fault, Vec<Duration>)]) -> Result<()> {
             above.push(format!("{fault}: {count} of {} faults", own.len()));
         }
     }
-    ensure!(above.is_empty(), "a key waited longer than the bound: {}", above.join(", "));
+    ensure!(above.is_empty(), "a key waited longer than the limit: {}", above.join(", "));
     Ok(())
 }
 
@@ -184,13 +184,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wait_above_its_bound_fails_the_run() {
+    fn one_wait_above_the_limit_fails_the_run() {
         let ms = Duration::from_millis;
         let waits = |killed, stopped| {
             [(Fault::Killed, vec![ms(1), ms(killed)]), (Fault::Stopped, vec![ms(1), ms(stopped)])]
         };
-        judge(&waits(800, 1_500)).unwrap();
-        assert!(judge(&waits(801, 1_500)).unwrap_err().to_string().contains("killed: 1 of 2"));
-        assert!(judge(&waits(800, 1_501)).unwrap_err().to_string().contains("stopped: 1 of 2"));
+        check_limits(&waits(800, 1_500)).unwrap();
+        assert!(
+            check_limits(&waits(801, 1_500)).unwrap_err().to_string().contains("killed: 1 of 2")
+        );
+        assert!(
+            check_limits(&waits(800, 1_501)).unwrap_err().to_string().contains("stopped: 1 of 2")
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! Bits flip in the files of a stopped node, of one class of files for each start.
+//! Flips bits in the files of a stopped node, in one class of files per restart.
 //!
-//! Bounds: no read at that node returns what was not written, or says that a key is absent which is there; and the node
-//! is whole again by itself. It may refuse reads, and end, as long as it comes back when it is started: something
-//! starts nodes again everywhere. Of what is kept twice one copy is hurt.
+//! Pass criteria: no read at that node returns a wrong value or reports an existing key as absent, and the node is
+//! repaired without an operator. It may reject reads or exit, as long as a restart brings it back, because every
+//! deployment has a supervisor. For files that are stored twice, only one copy is corrupted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,55 +14,52 @@ use annulus_runtime::{Env, Open, Random, RealDisk};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::StreamExt as _;
 
-use super::passed;
+use super::sleep_for;
 use crate::cluster::{Cluster, Layout};
 
 const KEYS: u64 = 400;
-/// All together they fill several tables of the engine.
+/// Large enough that the keys together fill several engine tables.
 const VALUE_BYTES: usize = 30_000;
 const FLIPS_PER_START: u64 = 20;
-/// For a node to be whole again, by what others send it.
-const WHOLE_WITHIN: Duration = Duration::from_secs(120);
-const READS_AT_ONCE: usize = 16;
-/// Between two times that all keys are read.
+/// Time allowed for a node to be repaired from its peers.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
+const READ_CONCURRENCY: usize = 16;
+/// Pause between two passes over all keys.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Files of a kind, by what their path in the data folder begins and ends with.
+/// A class of files, identified by the prefix and suffix of their path in the data directory.
 struct Class {
     name: &'static str,
-    begins: &'static str,
-    ends: &'static str,
+    prefix: &'static str,
+    suffix: &'static str,
 }
 
 const CLASSES: &[Class] = &[
-    // Before the log: a spoilt outline would uncover the rot that is left there.
-    Class { name: "log's outlines", begins: "log/", ends: ".outline" },
-    Class { name: "log", begins: "log/", ends: ".wal" },
-    Class { name: "tables", begins: "engine-fjall/keyspaces/1/tables/", ends: "" },
-    Class { name: "lists of tables", begins: "engine-fjall/keyspaces/1/v", ends: "" },
-    Class { name: "their names", begins: "engine-fjall/keyspaces/1/current", ends: "" },
-    Class { name: "engine's journal", begins: "engine-fjall/", ends: ".jnl" },
-    Class { name: "identity", begins: "identity.0", ends: "" },
-    Class { name: "fences", begins: "fences.1", ends: "" },
-    Class { name: "routes", begins: "routes", ends: "" },
-    Class { name: "peers", begins: "peers", ends: "" },
+    // Must come before the log: a corrupt segment index would expose corruption left in the log by an earlier round.
+    Class { name: "segment indexes", prefix: "log/", suffix: ".outline" },
+    Class { name: "log", prefix: "log/", suffix: ".wal" },
+    Class { name: "tables", prefix: "engine-fjall/keyspaces/1/tables/", suffix: "" },
+    Class { name: "table manifests", prefix: "engine-fjall/keyspaces/1/v", suffix: "" },
+    Class { name: "manifest pointer", prefix: "engine-fjall/keyspaces/1/current", suffix: "" },
+    Class { name: "engine journal", prefix: "engine-fjall/", suffix: ".jnl" },
+    Class { name: "identity", prefix: "identity.0", suffix: "" },
+    Class { name: "fences", prefix: "fences.1", suffix: "" },
+    Class { name: "routes", prefix: "routes", suffix: "" },
+    Class { name: "peers", prefix: "peers", suffix: "" },
 ];
 
-/// What came of a class.
+/// Statistics for one class of files.
 #[derive(Default)]
 struct Tally {
     flips: u64,
     starts: u64,
-    /// Starts after the node had ended by itself.
+    /// Restarts after the node exited on its own.
     restarts: u64,
     refusals: u64,
     slowest_ms: u64,
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
     let variable = |name: &str, value: &str| (format!("ANNULUS_{name}"), value.to_owned());
     let variables = vec![
@@ -73,7 +70,7 @@ pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
     ];
     let layout = Layout { variables, ..Layout::default() };
     let mut cluster = Cluster::start_as(program, "flips", &layout).await?;
-    let outcome = Box::pin(hurt_all(&mut cluster, flips, seed)).await;
+    let outcome = Box::pin(corrupt_all(&mut cluster, flips, seed)).await;
     if outcome.is_err() {
         cluster.keep();
     }
@@ -84,22 +81,22 @@ fn key(place: u64) -> String {
     format!("flips-{place}")
 }
 
-/// Does not pack, so that every byte of it is on the disk.
+/// Returns an incompressible value, so that every byte is stored on disk.
 fn value(place: u64) -> Vec<u8> {
     let random = Random::seeded(place);
     (0..VALUE_BYTES / 8).flat_map(|_| random.u64().to_le_bytes()).collect()
 }
 
-async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
+async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
     let (env, random) = (Env::real()?, Random::seeded(seed));
     let client = cluster.client().await?;
     for place in 0..KEYS {
-        client.put(key(place), value(place)).deadline(WHOLE_WITHIN).await?;
+        client.put(key(place), value(place)).deadline(REPAIR_TIMEOUT).await?;
     }
     settle(cluster, &client).await?;
     let mut tallies: BTreeMap<&str, Tally> = BTreeMap::new();
     for start in 0.. {
-        // A start may find no file of its class.
+        // Count flips rather than rounds, because a round may find no file of its class.
         if tallies.values().map(|tally| tally.flips).sum::<u64>() >= flips {
             break;
         }
@@ -120,11 +117,11 @@ async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
         let untouched = tallies.iter().find(|(_, tally)| tally.flips == 0);
         ensure!(
             untouched.is_none(),
-            "no file is of the class {:?}",
+            "found no file of class {:?}",
             untouched.map(|(name, _)| name)
         );
     }
-    println!("class             flips  starts  restarts  reads refused  whole after at most");
+    println!("class             flips  starts  restarts reads rejected       slowest repair");
     for (name, tally) in &tallies {
         let Tally { flips, starts, restarts, refusals, slowest_ms } = tally;
         println!(
@@ -132,26 +129,27 @@ async fn hurt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
         );
     }
     println!(
-        "nothing wrong was returned, and no key was missing; every node was whole again by itself"
+        "no read returned a wrong value or missed a key, and every node was repaired automatically"
     );
     Ok(())
 }
 
-/// Waits until every log says that the keys are committed. Before that a follower may rightly lack the last ones.
+/// Waits until every node's log records the keys as committed. Until then a follower may legitimately lack the last
+/// ones.
 async fn settle(cluster: &Cluster, client: &Client) -> Result<()> {
     let marks = client.routes().await?.key_in_each_shard("settled");
-    // The commit index reaches the disk with later entries.
+    // The commit index is persisted with later entries, so write every marker twice.
     for mark in marks.iter().chain(&marks) {
-        client.put(mark.clone(), "").deadline(WHOLE_WITHIN).await?;
+        client.put(mark.clone(), "").deadline(REPAIR_TIMEOUT).await?;
         for node in cluster.nodes() {
             let read = client.get(mark.clone()).strict(true).from_node(NodeId(node.into()));
-            read.deadline(WHOLE_WITHIN).await?;
+            read.deadline(REPAIR_TIMEOUT).await?;
         }
     }
     Ok(())
 }
 
-/// Files below a folder, by their paths in it.
+/// Recursively collects the files in `below`, each with its path relative to `root`.
 fn files(root: &Path, below: &Path, found: &mut Vec<(String, PathBuf)>) -> Result<()> {
     for name in RealDisk.list(below)? {
         let path = below.join(name);
@@ -165,11 +163,12 @@ fn files(root: &Path, below: &Path, found: &mut Vec<(String, PathBuf)>) -> Resul
     Ok(())
 }
 
-/// Flips bits in the files of a class, longer files more often. What is not written yet, zeros to the end, is left out.
-fn flip(folder: &Path, class: &Class, random: &Random) -> Result<u64> {
+/// Flips bits at random offsets across the files of a class, skipping unwritten trailing zeros. Returns the number of
+/// flips.
+fn flip(dir: &Path, class: &Class, random: &Random) -> Result<u64> {
     let mut all = Vec::new();
-    files(folder, folder, &mut all)?;
-    let is_of = |name: &str| name.starts_with(class.begins) && name.ends_with(class.ends);
+    files(dir, dir, &mut all)?;
+    let is_of = |name: &str| name.starts_with(class.prefix) && name.ends_with(class.suffix);
     let mut written = Vec::new();
     for (_, path) in all.into_iter().filter(|(name, _)| is_of(name)) {
         let content = read_file(&RealDisk, &path, u64::MAX)?;
@@ -194,7 +193,7 @@ fn flip(folder: &Path, class: &Class, random: &Random) -> Result<u64> {
     Ok(FLIPS_PER_START)
 }
 
-/// Reads all keys at the node until it has all of them, and starts it again when it ends.
+/// Reads all keys from the node until it serves them all, restarting it whenever it exits.
 async fn heal(
     env: &Env,
     cluster: &mut Cluster,
@@ -202,31 +201,31 @@ async fn heal(
     node: u16,
     tally: &mut Tally,
 ) -> Result<()> {
-    let limit = tokio::time::Instant::now() + WHOLE_WITHIN;
+    let limit = tokio::time::Instant::now() + REPAIR_TIMEOUT;
     loop {
-        if cluster.ended(node)?.is_some() {
+        if cluster.exit_status(node)?.is_some() {
             tally.restarts += 1;
             cluster.start_node(node)?;
         }
         let refused = refused(client, NodeId(node.into())).await?;
-        if refused == 0 && is_whole(client).await {
+        if refused == 0 && is_healthy(client).await {
             return Ok(());
         }
         tally.refusals += refused;
-        ensure!(tokio::time::Instant::now() < limit, "{refused} keys are still refused");
-        passed(env, PAUSE).await?;
+        ensure!(tokio::time::Instant::now() < limit, "reads of {refused} keys are still rejected");
+        sleep_for(env, PAUSE).await?;
     }
 }
 
-/// How many keys the node refuses to read.
+/// Reads all keys from the node, verifies the values, and returns the number of rejected reads.
 async fn refused(client: &Client, node: NodeId) -> Result<u64> {
     let reads = futures_util::stream::iter(0..KEYS).map(|place| async move {
         let read = client.get(key(place)).consistency(Consistency::Any).from_node(node);
         match read.deadline(Duration::from_secs(1)).await {
             Ok(found) => match found.value {
                 Some(read) if read == value(place) => Ok(0),
-                Some(_) => bail!("{} has another value", key(place)),
-                None => bail!("{} is said to be absent", key(place)),
+                Some(_) => bail!("{} has a wrong value", key(place)),
+                None => bail!("{} was reported as absent", key(place)),
             },
             Err(error) if matches!(error.kind, ErrorKind::Internal { .. }) => {
                 bail!("{}: {error}", key(place))
@@ -234,18 +233,19 @@ async fn refused(client: &Client, node: NodeId) -> Result<u64> {
             Err(_) => Ok(1),
         }
     });
-    let answers: Vec<Result<u64>> = reads.buffer_unordered(READS_AT_ONCE).collect().await;
-    answers.into_iter().sum()
+    let responses: Vec<Result<u64>> = reads.buffer_unordered(READ_CONCURRENCY).collect().await;
+    responses.into_iter().sum()
 }
 
-/// Whether every node answers, and every member of every group is there and works: the next node may be hurt.
-async fn is_whole(client: &Client) -> bool {
+/// Returns whether every group has three healthy members and no move is in progress, so that the next node can be
+/// corrupted.
+async fn is_healthy(client: &Client) -> bool {
     let Ok(status) = client.status(false).await else { return false };
     let replicas = || status.nodes.iter().flat_map(|node| &node.replicas);
     let works = |replica: u64| replicas().any(|it| it.replica == replica && it.halted.is_empty());
     let Some(table) = &status.table else { return false };
     let mut groups = table.groups.iter().map(|group| &group.members).chain([&status.manager]);
-    let are_whole = groups
+    let are_healthy = groups
         .all(|members| members.len() == 3 && members.iter().all(|member| works(member.replica)));
-    are_whole && status.overview.is_some_and(|overview| overview.moves.is_empty())
+    are_healthy && status.overview.is_some_and(|overview| overview.moves.is_empty())
 }

@@ -1,9 +1,9 @@
-//! Puts at full speed through one shared client, with values that do not compress.
+//! Sends puts of incompressible values at full speed through one shared client.
 //!
-//! Each caller has keys of its own, all in one group, and overwrites them in turn. So the last value of every key is
-//! known without a history, and with one caller for each group every Raft entry holds exactly one put.
+//! Each caller owns a set of keys in a single group and overwrites them in rotation. The last value of every key is
+//! therefore known without a history. With one caller per group, every Raft entry holds exactly one put.
 //!
-//! The first put that fails ends the flood, and is the error of every later call.
+//! The first failed put stops the flood, and every later wait returns its error.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,30 +18,29 @@ use futures_util::future::try_join_all;
 use crate::cluster::READY;
 use crate::process::wait_until;
 
-/// Values are cut out of random bytes, at one of so many places.
-const PLACES: u64 = 16 << 20;
-/// Keys that are read back, at most.
-const CHECKED_MOST: u64 = 100_000;
-/// Of one put: nodes are killed meanwhile.
+/// Values are slices of a random buffer, starting at one of this many offsets.
+const OFFSETS: u64 = 16 << 20;
+/// Maximum number of keys to read back.
+const MAX_CHECKED_KEYS: u64 = 100_000;
+/// Deadline of one put. It is long because nodes are killed during the flood.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The size of a flood. Puts and keys are rounded up to the same number for each caller.
+/// The size of a flood. Puts and keys are rounded up to a multiple of `callers`.
 #[derive(Clone, Copy, Debug)]
 pub struct Volume {
-    /// Puts in all.
+    /// Total number of puts.
     pub puts: u64,
-    /// Keys that they go to.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Bytes of a value.
     pub value_bytes: u64,
-    /// Puts in flight.
+    /// Number of puts in flight.
     pub callers: u64,
 }
 
 struct Work {
     client: Client,
     volume: Volume,
-    /// For each group, a tag in each of its shards.
+    /// For each group, one routing key per shard.
     tags: Vec<Vec<String>>,
     noise: Bytes,
     done: AtomicU64,
@@ -53,12 +52,12 @@ impl Work {
         all.div_ceil(self.volume.callers)
     }
 
-    /// Key and value of a caller's `nth` put.
+    /// Returns the key and value of a caller's `nth` put.
     fn put_of(&self, caller: u64, nth: u64) -> (String, Bytes) {
         let number = nth % self.share(self.volume.keys);
         let tags = &self.tags[caller as usize % self.tags.len()];
         let tag = &tags[number as usize % tags.len()];
-        let at = (nth * self.volume.callers + caller).wrapping_mul(0x9e37_79b9) % PLACES;
+        let at = (nth * self.volume.callers + caller).wrapping_mul(0x9e37_79b9) % OFFSETS;
         let value = self.noise.slice(at as usize..(at + self.volume.value_bytes) as usize);
         (format!("{{{tag}}}{caller}-{number}"), value)
     }
@@ -73,11 +72,11 @@ impl Work {
         }
     }
 
-    /// Reads a caller's keys back, evenly spread if they are many; returns how many.
+    /// Verifies a caller's keys, or an even sample if there are many. Returns the number of keys checked.
     async fn check(&self, caller: u64) -> Result<u64> {
         let puts = self.share(self.volume.puts);
         let keys = self.share(self.volume.keys).min(puts);
-        let step = keys.div_ceil(self.share(CHECKED_MOST));
+        let step = keys.div_ceil(self.share(MAX_CHECKED_KEYS));
         for nth in (puts - keys..puts).step_by(step as usize) {
             let (key, value) = self.put_of(caller, nth);
             let found = self.client.get(key.clone()).deadline(DEADLINE).await?;
@@ -95,11 +94,11 @@ fn tags_by_group(table: &RoutingTable) -> Vec<Vec<String>> {
     table.groups.iter().map(|group| tags_of(group.id)).collect()
 }
 
-/// See the module.
+/// A running flood of puts.
 pub(super) struct Flood(Arc<Work>);
 
 impl Flood {
-    /// Begins to write. Another seed gives the same keys other values.
+    /// Starts writing. A different seed writes different values to the same keys.
     pub(super) async fn start(
         env: &Env,
         client: Client,
@@ -108,7 +107,7 @@ impl Flood {
     ) -> Result<Self> {
         let tags = tags_by_group(&*client.routes().await?);
         let random = Random::seeded(seed);
-        let words = (PLACES + volume.value_bytes).div_ceil(8);
+        let words = (OFFSETS + volume.value_bytes).div_ceil(8);
         let noise = (0..words).flat_map(|_| random.u64().to_le_bytes()).collect();
         let (done, failure) = (AtomicU64::new(0), OnceLock::new());
         let work = Arc::new(Work { client, volume, tags, noise, done, failure });
@@ -118,12 +117,12 @@ impl Flood {
         Ok(Self(work))
     }
 
-    /// Puts that were answered so far.
+    /// Number of puts completed so far.
     pub(super) fn done(&self) -> u64 {
         self.0.done.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many puts are acknowledged.
+    /// Waits until `puts` puts are acknowledged.
     pub(super) async fn reached(&self, puts: u64) -> Result<()> {
         loop {
             let done = self.done();
@@ -133,16 +132,16 @@ impl Flood {
             if done >= puts {
                 return Ok(());
             }
-            wait_until("another put is answered", READY, || async { self.done() > done }).await?;
+            wait_until("another put completes", READY, || async { self.done() > done }).await?;
         }
     }
 
     /// Waits until all puts are acknowledged.
-    pub(super) async fn ended(&self) -> Result<()> {
+    pub(super) async fn join(&self) -> Result<()> {
         self.reached(self.0.share(self.0.volume.puts) * self.0.volume.callers).await
     }
 
-    /// Compares keys with their last values, after the end; returns how many.
+    /// Verifies the keys' last values after the flood has finished. Returns the number of keys checked.
     pub(super) async fn check(&self) -> Result<u64> {
         let checks = (0..self.0.volume.callers).map(|caller| self.0.check(caller));
         Ok(try_join_all(checks).await?.into_iter().sum())

@@ -1,28 +1,31 @@
-//! Session and bounded reads under kills and moves: nothing older than promised, and few refusals.
+//! Checks that session and bounded reads stay fresh, and are rarely rejected, during kills and moves.
 //!
-//! Each client is a session, writes keys of its own and reads everybody's. Reads promise:
-//! - `session`: a session sees what it has written and what it has seen, of whatever replica and by
-//!   whatever kind of read (R5), and its history is never lost;
-//! - `bounded(1s)`: a state that holds every write that was acknowledged more than a second before the
-//!   read was sent, and a receipt that says so (R4);
-//! - both: nothing that was not written.
+//! Each client is a session that writes its own keys and reads all keys. The guarantees are:
+//! - `session`: a session sees everything that it has written or read, from any replica and in any mode (R5), and never
+//!   gets `HistoryLost`.
+//! - `bounded(1s)`: the read reflects every write acknowledged more than a second before it was sent, and its receipt
+//!   confirms that bound (R4).
+//! - Neither mode returns a value that was not written.
 //!
-//! First the cluster is left alone for 20 s, and `any` reads at followers tell which bound they vouch for.
-//! Then faults come in turns with calm in between: a node is killed and started again; or a node is added,
-//! and later nodes are drained and take their share again, so that replicas move. A fault lasts from its
-//! injection until 2 s after the cluster is ready (after a move: until nothing moves and seats are even).
-//! Refusals, that is calls that failed for good within their deadline, are counted apart for the time of
-//! faults.
+//! For the first 20 s there are no faults, and `any` reads sample the followers' staleness bounds. Then faults
+//! alternate with calm periods. A fault either kills and restarts a node, or moves replicas by adding, draining or
+//! undraining a node. It lasts until 2 s after the cluster is ready, which for moves means finished and balanced.
+//! Rejected reads, those that still fail after retrying within their deadline, are counted per phase.
 //!
-//! Bounds: no violation; at most 1 % refused before all faults, between faults, and while replicas move; 99 of
-//! 100 bounds at followers of a healthy cluster at most 250 ms, where no answer, and one without a bound, count
-//! as infinitely old. A run shows something only if followers answered: a client begins at the members of a
-//! group by turns and asks the leader last, so that two reads in three are a follower's while all is well, and
-//! one in three at least must be, of each kind, between faults. Whatever is asked for in numbers is answered
-//! reads. `book` keeps what writers know and readers saw, `nemesis` hurts the cluster.
+//! # Pass criteria
+//!
+//! - No read violates its guarantee.
+//! - At most 1% of reads are rejected in each phase, except during kills.
+//! - In the healthy cluster, the p99 of follower staleness bounds is at most 250 ms. A failed read or a missing bound
+//!   counts as infinite.
+//! - Between faults, followers serve at least a third of the reads of each mode. Otherwise the run proves nothing.
+//!   Clients rotate through a group's members, so followers normally serve two thirds.
+//!
+//! All required read counts refer to successful reads. `tracking` records writes and read results, and `nemesis`
+//! injects the faults.
 
-mod book;
 mod nemesis;
+mod tracking;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,49 +40,48 @@ use annulus_runtime::{Clock, Env, Random};
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 
-use self::book::{Count, Key, Kind, Tally, Time};
 use self::nemesis::Nemesis;
+use self::tracking::{Count, Key, Kind, Phase, Tally};
+use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
-use crate::crew::Crew;
 use crate::process::wait_until;
 use crate::workloads::number_of;
 
 const NODES: u16 = 3;
-/// Few groups, so that a plan of moves takes a minute and not five.
+/// Few groups, so that a round of moves takes one minute instead of five.
 const LANES: u32 = 2;
-/// Keys that each client writes.
+/// Number of keys that each client writes.
 const KEYS_EACH: usize = 4;
-/// Between two operations of a client: readers that take the whole machine would measure themselves.
+/// Interval between a client's operations. Unpaced clients would saturate the machine and measure their own load.
 const PACE: Duration = Duration::from_millis(5);
-/// One operation in so many is a write.
+/// On average, one in this many operations is a write.
 const WRITES_ONE_IN: u64 = 10;
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
-/// Shorter than any fault, and short enough that an election shows.
+/// Shorter than any fault, and short enough that an election causes failures.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(1);
 const BOUND_US: u64 = 1_000_000;
 const HEALTHY: Duration = Duration::from_secs(20);
-/// Between two looks at a healthy cluster.
-const LOOK: Duration = Duration::from_millis(5);
-/// Most that a healthy follower's bound may be, at 99 of 100 looks.
+/// Interval between two samples of the followers' staleness bounds.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Limit for the p99 staleness bound of healthy followers.
 const HEALTHY_BOUND_US: u64 = 250_000;
-/// Between faults, followers must have answered at least one read in so many, of each kind.
+/// Between faults, followers must serve at least one in this many reads of each mode.
 const FOLLOWERS_ONE_IN: u64 = 3;
-/// For the clients to get on.
-const PROGRESS: Duration = Duration::from_secs(180);
+/// Time allowed for the clients to complete a required number of reads.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What hurts the cluster.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL of a node, which is started again.
+    /// Kills a node with SIGKILL and restarts it.
     Kill,
-    /// Replicas move: a node is added, drained, or takes its share again.
+    /// Moves replicas by adding, draining or undraining a node.
     Moves,
 }
 
 impl Fault {
-    /// Faults by name, with commas between them; `none` stands for none at all. `None` when a name is not
-    /// known.
+    /// Parses a comma-separated list of fault names, or `none`. Returns `None` for an unknown name.
     #[must_use]
     pub fn list(names: &str) -> Option<Vec<Self>> {
         if names == "none" {
@@ -94,47 +96,44 @@ impl Fault {
     }
 }
 
-/// How a run looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// Answered reads at least, half of them of each kind.
+    /// Minimum number of successful reads, half in each mode.
     pub reads: u64,
-    /// Clients, each a session and a closed loop.
+    /// Number of clients. Each is a session that runs a closed loop.
     pub clients: u64,
-    /// In turns.
+    /// Applied in rotation.
     pub faults: Vec<Fault>,
-    /// Decides keys and victims; not what the machine does.
+    /// Seeds the choice of keys and victims. Timing is not reproducible.
     pub seed: u64,
 }
 
-/// What the clients share.
+/// State shared by all clients.
 struct Shared {
     clock: Clock,
     stop: AtomicBool,
-    time: Mutex<Time>,
-    /// `KEYS_EACH` for each client, one client's after the other's.
+    phase: Mutex<Phase>,
+    /// `KEYS_EACH` consecutive slots for each client.
     keys: Vec<Mutex<Arc<Key>>>,
     writes: AtomicU64,
-    /// Writes of unknown outcome, each of which ended a key.
-    doubts: AtomicU64,
+    /// Number of writes with an unknown outcome. Each one retires its key.
+    unknown_writes: AtomicU64,
     tally: Mutex<Tally>,
 }
 
-/// A client of the run: a session, and what it was shown of each key.
+/// A client: its session, and the highest value that it has seen for each key.
 struct Reader {
     shared: Arc<Shared>,
     session: Session,
     seen: BTreeMap<String, u64>,
 }
 
-/// Runs reads and faults, and judges what was read.
-///
-/// # Errors
-/// When something that the module names does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
-    ensure!(options.clients > 0, "--clients: at least 1");
+    ensure!(options.clients > 0, "--clients must be at least 1");
     let env = Env::real()?;
     let mut cluster = Cluster::start_in_lanes(&options.program, NODES, "freshness", LANES).await?;
     let outcome = drive(&env, &mut cluster, options).await;
@@ -147,27 +146,27 @@ pub async fn run(options: &Options) -> Result<()> {
 async fn drive(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()> {
     let random = Random::seeded(options.seed);
     let shared = Arc::new(Shared::new(env.clock.clone(), options.clients)?);
-    let mut crew = Crew::new(&env.tasks);
+    let mut client_tasks = ClientTasks::new(&env.tasks);
     for place in 0..options.clients {
         let reader = Reader {
             shared: Arc::clone(&shared),
             session: cluster.client().await?.session(),
             seen: BTreeMap::new(),
         };
-        crew.add(reader.run(place, Random::seeded(options.seed.wrapping_add(place + 1))));
+        client_tasks.add(reader.run(place, Random::seeded(options.seed.wrapping_add(place + 1))));
     }
     let bounds = shared.watch_followers(&cluster.client().await?, &random).await;
-    shared.begin(Time::Calm);
+    shared.begin(Phase::Calm);
     let bound_us = bounds.report()?;
     Nemesis::new(&shared, random).run(cluster, options).await?;
     shared.stop.store(true, Ordering::Relaxed);
-    crew.ended().await?;
+    client_tasks.join().await?;
     shared.verdict(options.reads)?;
     ensure!(
         bound_us <= HEALTHY_BOUND_US,
-        "bounds of healthy followers: p99 {bound_us} us, limit {HEALTHY_BOUND_US} us"
+        "staleness bounds of healthy followers: p99 {bound_us} us, limit {HEALTHY_BOUND_US} us"
     );
-    println!("nothing older than promised");
+    println!("no read was staler than guaranteed");
     Ok(())
 }
 
@@ -178,10 +177,10 @@ impl Shared {
         Ok(Self {
             clock,
             stop: AtomicBool::new(false),
-            time: Mutex::default(),
+            phase: Mutex::default(),
             keys: (0..keys).map(key).collect(),
             writes: AtomicU64::new(0),
-            doubts: AtomicU64::new(0),
+            unknown_writes: AtomicU64::new(0),
             tally: Mutex::default(),
         })
     }
@@ -194,36 +193,38 @@ impl Shared {
         random.below(self.keys.len() as u64) as usize
     }
 
-    /// The present key in this place is in doubt and gets a successor.
+    /// Replaces the key in a slot after a write with an unknown outcome.
     fn renew(&self, place: usize) {
-        let doubt = self.doubts.fetch_add(1, Ordering::Relaxed) + 1;
+        let doubt = self.unknown_writes.fetch_add(1, Ordering::Relaxed) + 1;
         *self.keys[place].lock() = Arc::new(Key::new(format!("fresh-{place}-{doubt}")));
     }
 
-    fn begin(&self, time: Time) {
-        *self.time.lock() = time;
+    fn begin(&self, phase: Phase) {
+        *self.phase.lock() = phase;
     }
 
-    fn now(&self) -> Time {
-        *self.time.lock()
+    fn now(&self) -> Phase {
+        *self.phase.lock()
     }
 
-    fn reads(&self, of: impl Fn(Time, Kind) -> bool) -> Count {
+    fn reads(&self, of: impl Fn(Phase, Kind) -> bool) -> Count {
         self.tally.lock().count(of)
     }
 
-    /// Waits until so many more reads are answered, at times like this.
-    async fn read_on(&self, more: u64, of: impl Fn(Time) -> bool) -> Result<()> {
-        let reads = || self.reads(|time, _| of(time)).answered;
+    /// Waits for `more` additional successful reads in the phases that `of` selects.
+    async fn wait_for_reads(&self, more: u64, of: impl Fn(Phase) -> bool) -> Result<()> {
+        let reads = || self.reads(|phase, _| of(phase)).succeeded;
         let until = reads() + more;
-        wait_until("the clients get on with their reads", PROGRESS, || async { reads() >= until })
-            .await
+        wait_until("the clients complete more reads", PROGRESS_TIMEOUT, || async {
+            reads() >= until
+        })
+        .await
     }
 
-    /// Asks followers which bounds they vouch for.
+    /// Samples the staleness bounds that followers report.
     async fn watch_followers(&self, client: &Client, random: &Random) -> Bounds {
         let mut bounds = Bounds::default();
-        let mut ticker = tokio::time::interval(LOOK);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let end_us = self.clock.monotonic_us() + HEALTHY.as_micros() as u64;
         while self.clock.monotonic_us() < end_us {
@@ -245,58 +246,58 @@ impl Shared {
         bounds
     }
 
-    fn verdict(&self, reads_least: u64) -> Result<()> {
+    fn verdict(&self, min_reads: u64) -> Result<()> {
         let tally = self.tally.lock();
-        for (name, time) in Time::ALL {
-            let count = |kind: Kind| tally.count(|at, of| at == time && of == kind);
+        for (name, phase) in Phase::ALL {
+            let count = |kind: Kind| tally.count(|at, of| at == phase && of == kind);
             let (session, bounded) = (count(Kind::Session), count(Kind::Bounded));
             let errors: Vec<String> = tally
                 .refusals
                 .iter()
-                .filter(|((at, _), _)| *at == time)
+                .filter(|((at, _), _)| *at == phase)
                 .map(|((_, error), times)| format!("{error} {times}"))
                 .collect();
             println!(
-                "{name}: {} session reads answered, {} % by followers, {} refused; {} bounded reads \
-                 answered, {} % by followers, {} refused [{}]",
-                session.answered,
+                "{name}: {} session reads served, {}% by followers, {} rejected; {} bounded reads served, {}% by \
+                    followers, {} rejected [{}]",
+                session.succeeded,
                 session.followers_percent(),
                 session.refused,
-                bounded.answered,
+                bounded.succeeded,
                 bounded.followers_percent(),
                 bounded.refused,
                 errors.join(", ")
             );
         }
         println!(
-            "{} writes, {} of unknown outcome",
+            "{} writes, {} with an unknown outcome",
             self.writes.load(Ordering::Relaxed),
-            self.doubts.load(Ordering::Relaxed)
+            self.unknown_writes.load(Ordering::Relaxed)
         );
         for violation in &tally.shown {
             println!("violation: {violation}");
         }
-        ensure!(tally.violations == 0, "{} reads were not as promised", tally.violations);
+        ensure!(tally.violations == 0, "{} reads violated their guarantee", tally.violations);
         for kind in [Kind::Session, Kind::Bounded] {
-            let answered = tally.count(|_, of| of == kind).answered;
-            let wanted = reads_least.div_ceil(2);
+            let succeeded = tally.count(|_, of| of == kind).succeeded;
+            let wanted = min_reads.div_ceil(2);
             ensure!(
-                answered >= wanted,
-                "only {answered} {kind:?} reads were answered, {wanted} wanted"
+                succeeded >= wanted,
+                "only {succeeded} {kind:?} reads succeeded, need {wanted}"
             );
-            let calm = tally.count(|time, of| (time, of) == (Time::Calm, kind));
+            let calm = tally.count(|phase, of| (phase, of) == (Phase::Calm, kind));
             ensure!(
-                calm.answered > 0 && calm.by_followers * FOLLOWERS_ONE_IN >= calm.answered,
-                "followers answered {} of {} {kind:?} reads between faults, one in {FOLLOWERS_ONE_IN} wanted",
+                calm.succeeded > 0 && calm.by_followers * FOLLOWERS_ONE_IN >= calm.succeeded,
+                "followers served {} of {} {kind:?} reads between faults, need one in {FOLLOWERS_ONE_IN}",
                 calm.by_followers,
-                calm.answered
+                calm.succeeded
             );
         }
-        for (name, time) in Time::ALL.into_iter().filter(|(_, time)| *time != Time::Kill) {
-            let count = tally.count(|at, _| at == time);
+        for (name, phase) in Phase::ALL.into_iter().filter(|(_, phase)| *phase != Phase::Kill) {
+            let count = tally.count(|at, _| at == phase);
             ensure!(
                 count.refused * 100 <= count.all(),
-                "{name}: {} of {} reads were refused, limit 1 %",
+                "{name}: {} of {} reads were rejected, limit 1%",
                 count.refused,
                 count.all()
             );
@@ -305,7 +306,7 @@ impl Shared {
     }
 }
 
-/// What followers of a healthy cluster vouch for.
+/// Samples of the staleness bounds of healthy followers.
 #[derive(Debug, Default)]
 struct Bounds {
     known_us: Vec<u64>,
@@ -314,31 +315,32 @@ struct Bounds {
 }
 
 impl Bounds {
-    /// Of all looks, what so many in a hundred do not exceed, microseconds; `u64::MAX` when that is unknown.
+    /// Returns a percentile of all samples in microseconds, or `u64::MAX` if that sample has no bound.
     fn percentile_us(&self, percent: u64) -> u64 {
-        let looks = self.looks();
+        let samples = self.samples();
         let mut all_us = self.known_us.clone();
-        all_us.resize(usize::try_from(looks).unwrap_or(usize::MAX), u64::MAX);
+        all_us.resize(usize::try_from(samples).unwrap_or(usize::MAX), u64::MAX);
         all_us.sort_unstable();
-        let place = (looks * percent / 100).min(looks.saturating_sub(1));
+        let place = (samples * percent / 100).min(samples.saturating_sub(1));
         all_us.get(usize::try_from(place).unwrap_or(usize::MAX)).copied().unwrap_or(u64::MAX)
     }
 
-    /// A look that failed is one at a follower that did not answer.
-    fn looks(&self) -> u64 {
+    /// Total number of samples. A failed read counts as a follower that did not respond.
+    fn samples(&self) -> u64 {
         self.known_us.len() as u64 + self.unknown + self.failed
     }
 
-    /// Prints them; returns what 99 of 100 do not exceed, microseconds.
+    /// Prints the distribution and returns its p99 in microseconds.
     fn report(&self) -> Result<u64> {
-        ensure!(!self.known_us.is_empty(), "no follower vouched for any bound");
+        ensure!(!self.known_us.is_empty(), "no follower reported a staleness bound");
         let shown = |percent: u64| match self.percentile_us(percent) {
             u64::MAX => "unknown".to_owned(),
             bound_us => format!("{} ms", bound_us / 1000),
         };
         println!(
-            "healthy: bounds of {} any reads at followers: p50 {}, p99 {}, max {}; {} unknown, {} reads failed",
-            self.looks(),
+            "healthy: staleness bounds of {} `any` reads at followers: p50 {}, p99 {}, max {}; {} unknown, {} reads \
+                failed",
+            self.samples(),
             shown(50),
             shown(99),
             shown(100),
@@ -393,54 +395,58 @@ impl Reader {
             }
         };
         let get = self.session.get(key.name.clone()).consistency(consistency);
-        let answer = get.deadline(READ_DEADLINE).await;
-        let time = begin.until(self.shared.now());
-        let judged = judge(&key, kind, floor, &answer);
-        if let Ok(Some(found)) = judged {
+        let response = get.deadline(READ_DEADLINE).await;
+        let phase = begin.until(self.shared.now());
+        let checked = check_read(&key, kind, floor, &response);
+        if let Ok(Some(found)) = checked {
             self.seen.insert(key.name.clone(), found.max(seen));
         }
         let mut tally = self.shared.tally.lock();
-        match &answer {
-            Ok(found) => tally.answered(time, kind, found.receipt.role),
-            Err(error) => tally.refused(time, kind, error.kind.name()),
+        match &response {
+            Ok(found) => tally.record_response(phase, kind, found.receipt.role),
+            Err(error) => tally.refused(phase, kind, error.kind.name()),
         }
-        if let Err(problem) = judged {
+        if let Err(problem) = checked {
             let name = &key.name;
             tally.violated(format!("{kind:?} read of {name} sent at {sent_us} us: {problem}"));
         }
     }
 }
 
-/// The number found; `None` when nothing was answered. An error is a violation, in words.
-fn judge(
+/// Validates one read. Returns the value read, `None` if the read was rejected, or a description of the violation.
+fn check_read(
     key: &Key,
     kind: Kind,
     floor: u64,
-    answer: &Result<Found, Error>,
+    response: &Result<Found, Error>,
 ) -> Result<Option<u64>, String> {
-    let found = match answer {
+    let found = match response {
         Ok(found) => found,
         Err(Error { kind: ErrorKind::HistoryLost, .. }) => {
-            return Err("what the session has seen is said not to exist".to_owned());
+            return Err("the session got HistoryLost".to_owned());
         }
         Err(_) => return Ok(None),
     };
     let receipt = &found.receipt;
-    let told = match &found.value {
+    let value_read = match &found.value {
         None => 0,
         Some(text) => number_of(found).ok_or_else(|| format!("{text:?} was never written"))?,
     };
-    if told < floor {
-        return Err(format!("{told} was found, {floor} or later is promised; {receipt:?}"));
+    if value_read < floor {
+        return Err(format!("found {value_read}, expected {floor} or later; {receipt:?}"));
     }
-    if told > key.sent() {
-        return Err(format!("{told} was found, {} was sent last; {receipt:?}", key.sent()));
+    if value_read > key.sent() {
+        return Err(format!(
+            "found {value_read}, but the last value sent is {}; {receipt:?}",
+            key.sent()
+        ));
     }
-    let is_vouched = receipt.staleness_bound_us.is_some_and(|bound_us| bound_us <= BOUND_US);
-    if kind == Kind::Bounded && !is_vouched {
-        return Err(format!("an answer that nobody vouches for: {receipt:?}"));
+    let is_bound_confirmed =
+        receipt.staleness_bound_us.is_some_and(|bound_us| bound_us <= BOUND_US);
+    if kind == Kind::Bounded && !is_bound_confirmed {
+        return Err(format!("the receipt does not confirm the staleness bound: {receipt:?}"));
     }
-    Ok(Some(told))
+    Ok(Some(value_read))
 }
 
 #[cfg(test)]

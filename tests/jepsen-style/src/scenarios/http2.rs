@@ -1,49 +1,49 @@
-//! Follows the messages on an HTTP/2 connection in one direction, whatever pieces they arrive in.
+//! Tracks gRPC message boundaries in one direction of an HTTP/2 connection, however the bytes are chunked.
 //!
-//! A message is what gRPC sends as one: five bytes with its length, then as many. It may lie in several frames,
-//! and frames of other streams between them. Frames are taken to have no padding: neither side sends any.
+//! A gRPC message is a five-byte prefix with the length, followed by the body. It may span several frames, interleaved
+//! with frames of other streams. Frames are assumed to have no padding, because neither side sends any.
 
 use std::collections::BTreeMap;
 
-/// Before each frame: length of the payload 24 bits, type 8, flags 8, stream 32.
+/// Size of a frame header: 24 bits of payload length, 8 of type, 8 of flags and 32 of stream id.
 const HEAD_BYTES: usize = 9;
-/// The type of a frame with a piece of a stream's messages.
+/// The type of frames that carry message data.
 const DATA: u8 = 0;
-/// Before each message: a flag, and its length in 32 bits.
+/// Size of a gRPC message prefix: a flag byte and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
-/// What a client sends before its first frame (RFC 9113, 3.4).
+/// Size of the client connection preface (RFC 9113, 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// What comes next on the connection.
+/// The next parsed piece of the connection.
 enum Part<'a> {
-    /// The head of a frame is complete.
+    /// A complete frame header.
     Head { kind: u8, stream: u32 },
-    /// A piece of the payload of that frame.
+    /// A chunk of the current frame's payload.
     Payload(&'a [u8]),
 }
 
 #[derive(Debug, Default)]
 struct Frames {
     head: [u8; HEAD_BYTES],
-    /// Bytes of `head` that have arrived.
+    /// Bytes of `head` received so far.
     have: usize,
-    /// Bytes of the payload that have not.
+    /// Payload bytes still to come.
     rest: usize,
 }
 
 impl Frames {
-    /// Takes the next part off `bytes`; `None` when they are used up.
+    /// Consumes the next part from `bytes`. Returns `None` when they are exhausted.
     fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<Part<'a>> {
         if self.rest > 0 && !bytes.is_empty() {
-            let (payload, behind) = bytes.split_at(self.rest.min(bytes.len()));
+            let (payload, remaining) = bytes.split_at(self.rest.min(bytes.len()));
             self.rest -= payload.len();
-            *bytes = behind;
+            *bytes = remaining;
             return Some(Part::Payload(payload));
         }
-        while let Some((byte, behind)) = bytes.split_first() {
+        while let Some((byte, remaining)) = bytes.split_first() {
             self.head[self.have] = *byte;
             self.have += 1;
-            *bytes = behind;
+            *bytes = remaining;
             if self.have == HEAD_BYTES {
                 let [high, middle, low, kind, _, stream @ ..] = self.head;
                 self.have = 0;
@@ -56,25 +56,26 @@ impl Frames {
     }
 }
 
-/// How far the messages of one stream have come.
+/// The message parser state of one stream.
 #[derive(Debug, Default)]
 struct Message {
     prefix: [u8; PREFIX_BYTES],
-    /// Bytes of `prefix` that have passed.
+    /// Bytes of `prefix` received so far.
     have: usize,
-    /// Bytes behind it that have not.
+    /// Body bytes still to come.
     rest: usize,
-    /// Messages that have ended.
-    ended: u64,
+    /// Number of completed messages.
+    completed: u64,
 }
 
 impl Message {
-    /// Takes the next byte or, of a body, all that there are. Returns how many, and whether a body begins now.
-    fn take(&mut self, byte: u8, there: usize) -> (usize, bool) {
+    /// Consumes one prefix byte, or as much of the body as is available. Returns the number of bytes consumed, and
+    /// whether a body starts next.
+    fn take(&mut self, byte: u8, available: usize) -> (usize, bool) {
         let mut taken = 1;
         let mut begins = false;
         if self.rest > 0 {
-            taken = self.rest.min(there);
+            taken = self.rest.min(available);
             self.rest -= taken;
         } else {
             self.prefix[self.have] = byte;
@@ -88,34 +89,34 @@ impl Message {
         }
         if self.rest == 0 {
             self.have = 0;
-            self.ended += 1;
+            self.completed += 1;
         }
         (taken, begins)
     }
 }
 
-/// See the module.
+/// Tracks the messages of all streams in one direction.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
     frames: Frames,
-    /// The stream that the present frame has a piece of.
+    /// The stream of the current frame, if it is a DATA frame.
     stream: Option<u32>,
     streams: BTreeMap<u32, Message>,
 }
 
 impl Messages {
-    /// Those that a client sends.
+    /// Creates a tracker for the client's direction, which starts with the preface.
     pub(super) fn of_client() -> Self {
         let frames = Frames { rest: PREFACE_BYTES, ..Frames::default() };
         Self { frames, ..Self::default() }
     }
 
-    /// Takes the next bytes. Where in them bodies of messages begin: behind a prefix, so never at 0. An empty
-    /// message has none.
+    /// Consumes `bytes` and returns the offsets at which message bodies start. A body follows its prefix, so no offset
+    /// is 0. Empty messages are not reported.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Vec<usize> {
         let mut bodies = Vec::new();
-        let mut behind = bytes;
-        while let Some(part) = self.frames.next(&mut behind) {
+        let mut remaining = bytes;
+        while let Some(part) = self.frames.next(&mut remaining) {
             let mut payload = match part {
                 Part::Head { kind, stream } => {
                     self.stream = (kind == DATA).then_some(stream);
@@ -129,16 +130,16 @@ impl Messages {
                 let (taken, begins) = message.take(*byte, payload.len());
                 payload = &payload[taken..];
                 if begins {
-                    bodies.push(bytes.len() - behind.len() - payload.len());
+                    bodies.push(bytes.len() - remaining.len() - payload.len());
                 }
             }
         }
         bodies
     }
 
-    /// Whether a message has begun and not ended that is not the first of its stream.
-    pub(super) fn are_inside_a_later_one(&self) -> bool {
-        self.streams.values().any(|message| message.have > 0 && message.ended > 0)
+    /// Returns whether any stream is in the middle of a message other than its first.
+    pub(super) fn is_mid_shared_message(&self) -> bool {
+        self.streams.values().any(|message| message.have > 0 && message.completed > 0)
     }
 }
 
@@ -146,7 +147,7 @@ impl Messages {
 pub(super) mod tests {
     use super::*;
 
-    /// Begins and ends a call; has no messages.
+    /// The type of frames that open and close a call. They carry no messages.
     pub(in crate::scenarios) const HEADERS: u8 = 1;
 
     pub(in crate::scenarios) fn frame(kind: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -162,8 +163,8 @@ pub(super) mod tests {
         message
     }
 
-    /// What a node sends: on stream 1 a message, and one in two frames with a message of stream 3 between them;
-    /// on stream 5 an empty one. Then where bodies begin.
+    /// Builds a server's output and returns it with the offsets of the message bodies. Stream 1 has two messages, the
+    /// second split across two frames with a message of stream 3 in between. Stream 5 has an empty message.
     pub(in crate::scenarios) fn conversation() -> (Vec<u8>, [usize; 3]) {
         let lure = message(b"lure");
         let (halved, head) = (message(b"halved"), HEAD_BYTES + PREFIX_BYTES);
@@ -182,14 +183,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn messages_are_found_in_whatever_pieces_they_come() {
+    fn finds_messages_regardless_of_chunking() {
         let (bytes, bodies) = conversation();
         assert_eq!(Messages::default().take(&bytes), bodies);
         for cut in 0..bytes.len() {
-            let (before, behind) = bytes.split_at(cut);
+            let (before, remaining) = bytes.split_at(cut);
             let mut messages = Messages::default();
             let mut found = messages.take(before);
-            found.extend(messages.take(behind).into_iter().map(|place| cut + place));
+            found.extend(messages.take(remaining).into_iter().map(|place| cut + place));
             assert_eq!(found, bodies, "cut at {cut}");
         }
         let mut messages = Messages::default();

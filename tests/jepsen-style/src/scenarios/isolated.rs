@@ -1,14 +1,14 @@
-//! A replica alone: node 1 of three goes on, the two others are suspended.
+//! Checks the behaviour of an isolated replica: node 1 keeps running while the other two are paused.
 //!
-//! Requirements on the minority side:
-//! - `any` answers for every key (E6), and the bound of its receipt grows by a second in a second, 50 ms
-//!   more or less, and is never below the time since the others were suspended, 100 ms less perhaps; also
-//!   where node 1 has led until then, which it must have somewhere (R4);
-//! - a linearizable read is refused within its deadline, as `NoQuorum`;
-//! - when the others go on, everything is there, and the bounds shrink again.
+//! Pass criteria:
+//! - `any` reads succeed for every key (E6). Their staleness bound grows by one second per second, give or take 50 ms,
+//!   and is never more than 100 ms below the time since the pause. This also holds for groups that node 1 led, of which
+//!   there must be at least one (R4).
+//! - Linearizable reads are rejected with `NoQuorum` within their deadline.
+//! - After the other nodes resume, all keys are intact and the bounds shrink again.
 //!
-//! The reading client is on that side too: it reaches node 1 only. The times of a reading are those of
-//! this process, half-way between question and answer.
+//! The reading client can reach only node 1. Each sample is timestamped by this process, halfway between request and
+//! response.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,48 +23,44 @@ use super::wire::Wire;
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
-/// Enough that node 1 leads some and follows at others.
+/// Enough keys that node 1 is the leader for some and a follower for others.
 const KEYS: u64 = 16;
-const ALONE: NodeId = NodeId(1);
-/// Between two readings of every key.
-const EVERY: Duration = Duration::from_millis(200);
-const READINGS: usize = 50;
-/// The first readings do not count: answers may still have been on their way.
-const SETTLING: usize = 3;
-/// Readings in a second.
+const ISOLATED_NODE: NodeId = NodeId(1);
+/// Interval between two samples of all keys.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+const SAMPLES: usize = 50;
+/// Number of initial samples to discard, because messages from the paused nodes may still be in flight.
+const WARMUP_SAMPLES: usize = 3;
+/// Samples per second.
 const WINDOW: usize = 5;
-/// Most by which the growth of a bound may differ from the time that passed.
-const DRIFT_US_MOST: u64 = 50_000;
-/// Most by which a bound may be below the time since the others were suspended: a signal takes effect a
-/// moment after it was sent.
-const SHORT_US_MOST: u64 = 100_000;
-/// Longer than a leader may go on by itself: a gate is open for 450 ms at most.
-const GATES_SHUT: Duration = Duration::from_secs(1);
-const REFUSALS: usize = 7;
+/// Maximum difference between the growth of a bound and the elapsed time.
+const MAX_DRIFT_US: u64 = 50_000;
+/// Maximum amount by which a bound may be below the time since the pause. A signal takes a moment to take effect.
+const MAX_SHORTFALL_US: u64 = 100_000;
+/// Longer than a leader lease, which lasts at most 450 ms.
+const LEASE_EXPIRY: Duration = Duration::from_secs(1);
+const REJECTION_ROUNDS: usize = 7;
 const DEADLINE: Duration = Duration::from_secs(1);
-/// What an answer may come late: a machine that is busy.
-const LATENESS: Duration = Duration::from_millis(250);
-/// Bounds of a healed cluster are below this.
+/// Allowed overrun of a deadline on a busy machine.
+const DEADLINE_SLACK: Duration = Duration::from_millis(250);
+/// Staleness bounds in a healed cluster must be below this.
 const FRESH_US: u64 = 1_000_000;
 
-/// One look at one key.
+/// One sample of a key's staleness bound.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct Sample {
     at_us: u64,
     bound_us: u64,
-    /// How long the answer took.
+    /// Latency of the read.
     took_us: u64,
     led: bool,
 }
 
-/// Suspends two of three nodes for ten seconds.
-///
-/// # Errors
-/// When something that the module names does not hold, or the run itself fails.
+/// Pauses two of three nodes for ten seconds and checks the pass criteria.
 pub async fn run(program: &Path) -> Result<()> {
     let env = Env::real()?;
     let mut cluster = Cluster::start(program, 3, "isolated").await?;
-    let outcome = alone_and_back(&env, &mut cluster).await;
+    let outcome = isolate_and_heal(&env, &mut cluster).await;
     if outcome.is_err() {
         cluster.keep();
     }
@@ -75,7 +71,7 @@ fn key(place: u64) -> String {
     format!("isolated-{place}")
 }
 
-async fn alone_and_back(env: &Env, cluster: &mut Cluster) -> Result<()> {
+async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
     let client = cluster.client().await?;
     for place in 0..KEYS {
         client.put(key(place), "before").deadline(READY).await?;
@@ -86,69 +82,76 @@ async fn alone_and_back(env: &Env, cluster: &mut Cluster) -> Result<()> {
         .network(Arc::new(Wire::without(cut)))
         .connect();
     let inside = connecting.await.context("connecting to node 1")?;
-    wait_until("node 1 holds every key", READY, || async { all(env, &inside).await.is_ok() })
-        .await?;
+    wait_until("node 1 holds every key", READY, || async {
+        sample_all(env, &inside).await.is_ok()
+    })
+    .await?;
     cluster.pause(2)?;
     cluster.pause(3)?;
     let paused_us = env.clock.monotonic_us();
-    let (readings, refusals) = tokio::join!(watch(env, &inside), refused(env, &inside));
+    let (samples, refusals) = tokio::join!(watch(env, &inside), expect_rejections(env, &inside));
     cluster.resume(2)?;
     cluster.resume(3)?;
-    let (readings, longest_us) = (readings?, refusals?);
-    judge(&readings, paused_us)?;
+    let (samples, longest_us) = (samples?, refusals?);
+    check_samples(&samples, paused_us)?;
     println!(
-        "{} linearizable reads: all refused as NoQuorum, the longest after {} ms (deadline {} ms)",
-        REFUSALS as u64 * KEYS,
+        "{} linearizable reads: all rejected with NoQuorum, the slowest after {} ms (deadline {} ms)",
+        REJECTION_ROUNDS as u64 * KEYS,
         longest_us / 1000,
         DEADLINE.as_millis()
     );
     healed(env, cluster, &client, &inside).await
 }
 
-/// Looks at one key, at node 1.
-async fn look(env: &Env, inside: &Client, place: u64) -> Result<Reading> {
+/// Samples one key at node 1.
+async fn sample(env: &Env, inside: &Client, place: u64) -> Result<Sample> {
     let sent_us = env.clock.monotonic_us();
-    let read = inside.get(key(place)).consistency(Consistency::Any).from_node(ALONE);
+    let read = inside.get(key(place)).consistency(Consistency::Any).from_node(ISOLATED_NODE);
     let found = read.deadline(DEADLINE).await;
     let answered_us = env.clock.monotonic_us();
-    let found = found.with_context(|| format!("an any read of {}", key(place)))?;
-    ensure!(found.value.as_deref() == Some(b"before".as_slice()), "{} is not there", key(place));
+    let found = found.with_context(|| format!("`any` read of {}", key(place)))?;
+    ensure!(
+        found.value.as_deref() == Some(b"before".as_slice()),
+        "{} is missing or has a wrong value",
+        key(place)
+    );
     let bound_us = found.receipt.staleness_bound_us;
-    Ok(Reading {
+    Ok(Sample {
         at_us: sent_us.midpoint(answered_us),
-        bound_us: bound_us.with_context(|| format!("the bound of {} is unknown", key(place)))?,
+        bound_us: bound_us
+            .with_context(|| format!("the staleness bound of {} is unknown", key(place)))?,
         took_us: answered_us - sent_us,
         led: found.receipt.role == Role::Leader,
     })
 }
 
-/// Looks at every key.
-async fn all(env: &Env, inside: &Client) -> Result<Vec<Reading>> {
-    try_join_all((0..KEYS).map(|place| look(env, inside, place))).await
+/// Samples every key once.
+async fn sample_all(env: &Env, inside: &Client) -> Result<Vec<Sample>> {
+    try_join_all((0..KEYS).map(|place| sample(env, inside, place))).await
 }
 
-/// Looks at every key again and again; the readings come by key.
-async fn watch(env: &Env, inside: &Client) -> Result<Vec<Vec<Reading>>> {
+/// Samples every key repeatedly, and returns the samples grouped by key.
+async fn watch(env: &Env, inside: &Client) -> Result<Vec<Vec<Sample>>> {
     let mut by_key = vec![Vec::new(); usize::try_from(KEYS)?];
-    let mut ticker = tokio::time::interval(EVERY);
-    for turn in 0..READINGS {
+    let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
+    for turn in 0..SAMPLES {
         ticker.tick().await;
-        let readings = all(env, inside).await?;
-        if turn < SETTLING {
+        let samples = sample_all(env, inside).await?;
+        if turn < WARMUP_SAMPLES {
             continue;
         }
-        for (of_key, reading) in by_key.iter_mut().zip(readings) {
-            of_key.push(reading);
+        for (of_key, sample) in by_key.iter_mut().zip(samples) {
+            of_key.push(sample);
         }
     }
     Ok(by_key)
 }
 
-/// Asks for every key in vain; returns how long the longest refusal took, microseconds.
-async fn refused(env: &Env, inside: &Client) -> Result<u64> {
-    tokio::time::sleep(GATES_SHUT).await;
+/// Checks that linearizable reads of every key are rejected. Returns the slowest rejection in microseconds.
+async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
+    tokio::time::sleep(LEASE_EXPIRY).await;
     let mut longest_us = 0;
-    for _ in 0..REFUSALS {
+    for _ in 0..REJECTION_ROUNDS {
         let reads = (0..KEYS).map(|place| async move {
             let sent_us = env.clock.monotonic_us();
             let read = inside.get(key(place)).deadline(DEADLINE).await;
@@ -157,66 +160,73 @@ async fn refused(env: &Env, inside: &Client) -> Result<u64> {
         for (place, read, took_us) in join_all(reads).await {
             let name = key(place);
             let Err(error) = read else {
-                anyhow::bail!("a linearizable read of {name} was answered without a majority");
+                anyhow::bail!("a linearizable read of {name} succeeded without a majority");
             };
-            ensure!(error.kind == ErrorKind::NoQuorum, "{name} was refused otherwise: {error}");
+            ensure!(
+                error.kind == ErrorKind::NoQuorum,
+                "read of {name} failed with an error other than NoQuorum: \
+                {error}"
+            );
             let took = Duration::from_micros(took_us);
-            ensure!(took <= DEADLINE + LATENESS, "{name} was refused only after {took:?}");
+            ensure!(
+                took <= DEADLINE + DEADLINE_SLACK,
+                "read of {name} was rejected only after {took:?}"
+            );
             longest_us = longest_us.max(took_us);
         }
     }
     Ok(longest_us)
 }
 
-/// The most by which the growth of the bound within a second differs from the time that passed,
+/// Returns the largest difference between the bound's growth and the elapsed time in any one-second window, in
 /// microseconds.
-fn drift_us(readings: &[Reading]) -> u64 {
-    let drift = |first: Reading, last: Reading| {
+fn drift_us(samples: &[Sample]) -> u64 {
+    let drift = |first: Sample, last: Sample| {
         let grown = i128::from(last.bound_us) - i128::from(first.bound_us);
-        let passed = i128::from(last.at_us) - i128::from(first.at_us);
-        u64::try_from((grown - passed).unsigned_abs()).unwrap_or(u64::MAX)
+        let sleep_for = i128::from(last.at_us) - i128::from(first.at_us);
+        u64::try_from((grown - sleep_for).unsigned_abs()).unwrap_or(u64::MAX)
     };
-    let seconds = readings.iter().zip(readings.iter().skip(WINDOW));
+    let seconds = samples.iter().zip(samples.iter().skip(WINDOW));
     seconds.map(|(first, last)| drift(*first, *last)).max().unwrap_or(0)
 }
 
-/// The most by which a bound is below the time since `paused_us`, microseconds: what a replica vouches for
-/// cannot be newer than the last word of the others.
-fn shortfall_us(readings: &[Reading], paused_us: u64) -> u64 {
-    let shortfall = |reading: &Reading| {
-        // The answer was made after the question was sent.
-        let sent_us = reading.at_us.saturating_sub(reading.took_us / 2);
-        sent_us.saturating_sub(paused_us).saturating_sub(reading.bound_us)
+/// Returns the largest amount by which a bound is below the time since `paused_us`, in microseconds. A replica cannot
+/// be fresher than the last message from its peers.
+fn shortfall_us(samples: &[Sample], paused_us: u64) -> u64 {
+    let shortfall = |sample: &Sample| {
+        // The response was created no earlier than the request was sent.
+        let sent_us = sample.at_us.saturating_sub(sample.took_us / 2);
+        sent_us.saturating_sub(paused_us).saturating_sub(sample.bound_us)
     };
-    readings.iter().map(shortfall).max().unwrap_or(0)
+    samples.iter().map(shortfall).max().unwrap_or(0)
 }
 
-fn judge(by_key: &[Vec<Reading>], paused_us: u64) -> Result<()> {
-    let readings = by_key.iter().flatten();
-    let longest_us = readings.clone().map(|reading| reading.took_us).max().unwrap_or(0);
-    let bound_us = readings.clone().map(|reading| reading.bound_us).max().unwrap_or(0);
-    let led = by_key.iter().filter(|of_key| of_key.iter().any(|reading| reading.led)).count();
+fn check_samples(by_key: &[Vec<Sample>], paused_us: u64) -> Result<()> {
+    let samples = by_key.iter().flatten();
+    let longest_us = samples.clone().map(|sample| sample.took_us).max().unwrap_or(0);
+    let bound_us = samples.clone().map(|sample| sample.bound_us).max().unwrap_or(0);
+    let led = by_key.iter().filter(|of_key| of_key.iter().any(|sample| sample.led)).count();
     let worst_us = by_key.iter().map(|of_key| drift_us(of_key)).max().unwrap_or(0);
     let short_us = by_key.iter().map(|of_key| shortfall_us(of_key, paused_us)).max().unwrap_or(0);
     println!(
-        "{} any reads of {KEYS} keys, {led} of them led by the lonely node: all answered, the longest after {} ms",
-        readings.count(),
+        "{} `any` reads of {KEYS} keys, {led} of them led by the isolated node: all succeeded, the slowest after {} ms",
+        samples.count(),
         longest_us / 1000
     );
     println!(
-        "bounds: up to {} ms; their growth in a second was off by {worst_us} us at most, and they were \
-         below the time since the others were suspended by {short_us} us at most",
+        "staleness bounds: up to {} ms; growth per second off by at most {worst_us} us; at most {short_us} us below \
+            the time since the pause",
         bound_us / 1000
     );
-    ensure!(led > 0, "node 1 led nothing: no leader was isolated");
-    ensure!(led < by_key.len(), "node 1 led everything: no follower was isolated");
+    ensure!(led > 0, "node 1 led no key, so no leader was isolated");
+    ensure!(led < by_key.len(), "node 1 led every key, so no follower was isolated");
     ensure!(
-        worst_us <= DRIFT_US_MOST,
-        "a bound did not grow with the time: off by {worst_us} us in a second, limit {DRIFT_US_MOST} us"
+        worst_us <= MAX_DRIFT_US,
+        "a staleness bound did not track elapsed time: off by {worst_us} us in one second, limit {MAX_DRIFT_US} us"
     );
     ensure!(
-        short_us <= SHORT_US_MOST,
-        "a bound is {short_us} us below the time since the others were suspended, limit {SHORT_US_MOST} us"
+        short_us <= MAX_SHORTFALL_US,
+        "a staleness bound is {short_us} us below the time since the pause, limit {MAX_SHORTFALL_US} us"
     );
     Ok(())
 }
@@ -224,9 +234,9 @@ fn judge(by_key: &[Vec<Reading>], paused_us: u64) -> Result<()> {
 async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) -> Result<()> {
     let resumed_us = env.clock.monotonic_us();
     cluster.wait_ready().await?;
-    wait_until("the bounds of node 1 have shrunk", READY, || async {
-        let readings = all(env, inside).await;
-        readings.is_ok_and(|all| all.iter().all(|reading| reading.bound_us < FRESH_US))
+    wait_until("the staleness bounds of node 1 have shrunk", READY, || async {
+        let samples = sample_all(env, inside).await;
+        samples.is_ok_and(|all| all.iter().all(|sample| sample.bound_us < FRESH_US))
     })
     .await?;
     let healed_ms = (env.clock.monotonic_us() - resumed_us) / 1000;
@@ -235,9 +245,11 @@ async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) 
         ensure!(found.value.as_deref() == Some(b"before".as_slice()), "{} is lost", key(place));
         client.put(key(place), "after").deadline(READY).await?;
         let found = client.get(key(place)).deadline(READY).await?;
-        ensure!(found.value.as_deref() == Some(b"after".as_slice()), "{} is old", key(place));
+        ensure!(found.value.as_deref() == Some(b"after".as_slice()), "{} is stale", key(place));
     }
-    println!("ready with fresh bounds {healed_ms} ms after the others went on; every key is there");
+    println!(
+        "ready with fresh bounds {healed_ms} ms after the other nodes resumed; all keys are intact"
+    );
     Ok(())
 }
 
@@ -245,33 +257,37 @@ async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) 
 mod tests {
     use super::*;
 
-    fn readings(bounds_us: impl IntoIterator<Item = u64>) -> Vec<Reading> {
+    fn samples(bounds_us: impl IntoIterator<Item = u64>) -> Vec<Sample> {
         let at =
-            |(turn, bound_us)| Reading { at_us: turn * 200_000, bound_us, took_us: 0, led: false };
+            |(turn, bound_us)| Sample { at_us: turn * 200_000, bound_us, took_us: 0, led: false };
         (0_u64..).zip(bounds_us).map(at).collect()
     }
 
     #[test]
-    fn a_bound_that_stops_runs_ahead_or_falls_is_off() {
-        let with_time = readings((0_u64..20).map(|turn| 70_000 + turn * 200_000));
+    fn detects_bounds_that_stall_run_fast_or_drop() {
+        let with_time = samples((0_u64..20).map(|turn| 70_000 + turn * 200_000));
         assert_eq!(drift_us(&with_time), 0);
-        let stopped = readings((0_u64..20).map(|turn| 70_000 + turn.min(10) * 200_000));
+        let stopped = samples((0_u64..20).map(|turn| 70_000 + turn.min(10) * 200_000));
         assert_eq!(drift_us(&stopped), 1_000_000);
-        let fast = readings((0_u64..20).map(|turn| 70_000 + turn * 220_000));
+        let fast = samples((0_u64..20).map(|turn| 70_000 + turn * 220_000));
         assert_eq!(drift_us(&fast), 100_000);
-        let fallen = readings((0_u64..20).map(|turn| if turn < 10 { turn * 200_000 } else { 0 }));
+        let fallen = samples((0_u64..20).map(|turn| if turn < 10 { turn * 200_000 } else { 0 }));
         assert!(drift_us(&fallen) > 1_000_000);
     }
 
     #[test]
-    fn a_bound_below_the_time_since_the_others_were_suspended_falls_short() {
+    fn detects_bounds_below_the_time_since_the_pause() {
         let paused_us = 10_000;
-        let all_the_time = readings((0_u64..20).map(|turn| turn * 200_000));
+        let all_the_time = samples((0_u64..20).map(|turn| turn * 200_000));
         assert_eq!(shortfall_us(&all_the_time, paused_us), 0);
-        let late = readings((0_u64..20).map(|turn| (turn * 200_000).saturating_sub(300_000)));
-        assert_eq!(drift_us(&late[2..]), 0, "it grows with the time");
+        let late = samples((0_u64..20).map(|turn| (turn * 200_000).saturating_sub(300_000)));
+        assert_eq!(drift_us(&late[2..]), 0, "the bound should track elapsed time");
         assert_eq!(shortfall_us(&late, paused_us), 290_000);
-        let slow = Reading { at_us: 1_000_000, bound_us: 800_000, took_us: 400_000, led: false };
-        assert_eq!(shortfall_us(&[slow], 0), 0, "it was answered early on");
+        let slow = Sample { at_us: 1_000_000, bound_us: 800_000, took_us: 400_000, led: false };
+        assert_eq!(
+            shortfall_us(&[slow], 0),
+            0,
+            "the response may have been created right after the request"
+        );
     }
 }

@@ -1,15 +1,14 @@
-//! A network for clients that loses replies: the node has done what it was asked, and nobody hears of it.
+//! A client-side network that drops replies, so that a request is applied but the client never finds out.
 //!
-//! It follows the messages that arrive on its connections. A message with content answers a call that was carried
-//! out, or several calls of a shared stream: a mutation was applied by then. (A refused unary call has no message,
-//! and a sign of life is an empty one: both pass. Refusals on a shared stream count as answers.)
+//! It tracks the incoming messages of each connection. A non-empty message is the reply to one call, or to several on a
+//! shared stream, so any mutation has been applied by then. Rejected unary calls have no message and keepalives are
+//! empty, so both pass. Rejections on a shared stream count as replies.
 //!
-//! For one in so many of these messages the connection breaks before the body is handed on. The client still reads
-//! what came before it, then learns that the connection was reset; the node sees the connection close.
+//! For a share of the replies, the connection breaks just before the body. The client reads everything up to that point
+//! and then gets a connection reset, and the node sees the connection close.
 //!
-//! Chosen at random, by seed, among the replies to all calls of the client: mutations, the opening of
-//! writers, questions about operations, later fetches of routes. Nothing breaks before [`Losses::arm`], so
-//! that a client can be made in peace.
+//! The choice is seeded and covers the replies to all calls: mutations, opening writers, operation status queries and
+//! route refreshes. Nothing is dropped before [`Losses::arm`], so the client can connect first.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::http2::Messages;
 
-/// What was lost so far, on all networks that share it.
+/// Counts replies and losses across all networks that share it.
 #[derive(Debug, Default)]
 pub struct Losses {
     is_armed: AtomicBool,
@@ -33,41 +32,41 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// From now on replies are lost.
+    /// Starts dropping replies.
     pub fn arm(&self) {
         self.is_armed.store(true, Ordering::Relaxed);
     }
 
-    /// Replies that arrived since then, the lost ones included.
+    /// Number of replies since [`Losses::arm`], including lost ones.
     #[must_use]
     pub fn replies(&self) -> u64 {
         self.replies.load(Ordering::Relaxed)
     }
 
-    /// Replies that were lost, each with its connection.
+    /// Number of lost replies. Each one also broke its connection.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
     }
 }
 
-/// See the module.
+/// A [`Network`] that randomly drops replies by breaking the connection.
 #[derive(Debug)]
 pub struct LossyNetwork {
     inner: Arc<dyn Network>,
-    dice: Dice,
+    dice: LossPolicy,
 }
 
-/// Decides which reply is lost.
+/// Decides which replies are lost.
 #[derive(Clone, Debug)]
-struct Dice {
+struct LossPolicy {
     random: Random,
     one_in: u64,
     losses: Arc<Losses>,
 }
 
-impl Dice {
-    /// A reply came. Whether it is lost.
+impl LossPolicy {
+    /// Counts a reply and returns whether to drop it.
     fn loses(&self) -> bool {
         if !self.losses.is_armed.load(Ordering::Relaxed) {
             return false;
@@ -82,10 +81,10 @@ impl Dice {
 }
 
 impl LossyNetwork {
-    /// Loses one in `one_in` of the replies that come over `inner`.
+    /// Drops one in `one_in` of the replies received over `inner`.
     #[must_use]
     pub fn new(inner: Arc<dyn Network>, random: Random, one_in: u64, losses: Arc<Losses>) -> Self {
-        Self { inner, dice: Dice { random, one_in, losses } }
+        Self { inner, dice: LossPolicy { random, one_in, losses } }
     }
 }
 
@@ -106,10 +105,10 @@ impl Network for LossyNetwork {
 
 /// A connection that may break at a reply.
 struct LossyStream {
-    /// `None`: it is broken.
+    /// `None` once the connection is broken.
     inner: Option<Stream>,
     messages: Messages,
-    dice: Dice,
+    dice: LossPolicy,
 }
 
 fn broken() -> io::Error {
@@ -169,12 +168,12 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     fn stream(inner: tokio::io::DuplexStream, losses: &Arc<Losses>) -> LossyStream {
-        let dice = Dice { random: Random::seeded(1), one_in: 1, losses: Arc::clone(losses) };
+        let dice = LossPolicy { random: Random::seeded(1), one_in: 1, losses: Arc::clone(losses) };
         LossyStream { inner: Some(Box::new(inner)), messages: Messages::default(), dice }
     }
 
     #[tokio::test]
-    async fn a_lost_reply_ends_its_connection_and_what_came_before_is_read() {
+    async fn lost_reply_breaks_the_connection_after_earlier_bytes() {
         let (bytes, [first, ..]) = conversation();
         let losses = Arc::new(Losses::default());
         losses.arm();
@@ -187,11 +186,11 @@ mod tests {
         assert_eq!(read, &bytes[..first]);
         assert!(lossy.write_all(b"more").await.is_err());
         assert_eq!((losses.replies(), losses.lost()), (1, 1));
-        assert_eq!(far.read(&mut [0; 8]).await.unwrap(), 0, "the other side sees the end");
+        assert_eq!(far.read(&mut [0; 8]).await.unwrap(), 0, "the other side should see EOF");
     }
 
     #[tokio::test]
-    async fn nothing_is_lost_before_it_is_armed() {
+    async fn nothing_is_lost_until_armed() {
         let (bytes, _) = conversation();
         let losses = Arc::new(Losses::default());
         let (near, mut far) = tokio::io::duplex(1024);

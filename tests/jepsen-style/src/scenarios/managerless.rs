@@ -1,11 +1,16 @@
-//! The data path never needs the manager: all managers are killed under load, and later, while they are
-//! still down, all storage nodes at once.
+//! Checks that the data path does not need the manager. All manager nodes are killed under load, and while they are
+//! still down, all storage nodes are killed and restarted.
 //!
-//! Three nodes have the manager role alone, three others the storage role alone. Bounds: no operation fails
-//! while the storage nodes run (deadline 5 s each); a client that begins then finds its way; killed all at
-//! once and started again, every group serves a write within 5 s of the first start; nothing acknowledged is
-//! lost. Operations that meet the time without any storage node may fail, and are counted: those that began
-//! before every group served, which have ended one deadline later. After that none fails any more.
+//! Three nodes have only the manager role, and three have only the storage role.
+//!
+//! # Pass criteria
+//!
+//! - While the storage nodes are up, no operation fails within its 5 s deadline, and a new client can route its
+//!   requests.
+//! - After the restart, every group accepts a write within 5 s of the first node's start.
+//! - No acknowledged write is lost.
+//! - Operations that began before every group was serving again may fail, and are counted. They have completed one
+//!   deadline later, and no operation may fail after that.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,27 +20,24 @@ use annulus_runtime::Env;
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 
-use super::passed;
+use super::sleep_for;
 use super::steady::{Shape, Steady};
 use crate::cluster::{Cluster, Layout, READY};
 
-/// Of nodes 1 to 6.
+/// Roles of nodes 1 to 6.
 const ROLES: [&str; 6] = ["manager", "manager", "manager", "storage", "storage", "storage"];
 const MANAGERS: [u16; 3] = [1, 2, 3];
 const STORAGE: [u16; 3] = [4, 5, 6];
-/// Deadline of an operation of the load.
+/// Deadline of each operation of the load.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// What an operation may end late.
-const LATENESS: Duration = Duration::from_millis(500);
-/// Keys of each client: all clients' together meet every group.
+/// Allowed overrun of a deadline.
+const DEADLINE_SLACK: Duration = Duration::from_millis(500);
+/// Keys per client. Together the clients cover every group.
 const KEYS: u64 = 64;
-/// From the start of the storage nodes until the last group has served.
-const SERVING_MOST_MS: u64 = 5_000;
+/// Time allowed from the restart of the storage nodes until every group has accepted a write.
+const MAX_RECOVERY_MS: u64 = 5_000;
 
-/// Runs the scenario; `length`: how long there is no manager before the storage nodes are killed.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario. `length` is how long the cluster runs without a manager before the storage nodes are killed.
 pub async fn run(program: &Path, length: Duration, clients: u64, seed: u64) -> Result<()> {
     let roles = ROLES.map(str::to_owned).to_vec();
     let layout = Layout { nodes: 6, roles, ..Layout::default() };
@@ -57,24 +59,24 @@ async fn without_managers(cluster: &mut Cluster, length: Duration, shape: Shape)
     ensure!(is_storage, "a node without the storage role has a replica: {:?}", table.groups);
 
     let mut load = Steady::start(&env, cluster, shape).await?;
-    load.more(1_000).await?;
-    let before = load.answered();
+    load.wait_for_ops(1_000).await?;
+    let before = load.succeeded();
     for node in MANAGERS {
         cluster.kill(node)?;
     }
-    passed(&env, length).await?;
+    sleep_for(&env, length).await?;
     let client = cluster.client().await?;
     let table = client.routes().await?;
     let keys = key_of_each_group(&table)?;
     write_each(&env, &client, &keys).await?;
-    load.none_failed()?;
+    load.ensure_no_failures()?;
     println!(
-        "{} s without a manager: {} operations answered, 0 failed; a new client serves itself",
+        "{} s without a manager: {} operations succeeded, 0 failed; a new client reached every group",
         length.as_secs(),
-        load.answered() - before
+        load.succeeded() - before
     );
 
-    // Nobody else runs.
+    // Only the storage nodes are still running.
     cluster.kill_all()?;
     let started_us = env.clock.monotonic_us();
     for node in STORAGE {
@@ -85,41 +87,41 @@ async fn without_managers(cluster: &mut Cluster, length: Duration, shape: Shape)
     let first_ms = served.iter().min().copied().map_or(0, after_ms);
     let last_ms = served.iter().max().copied().map_or(0, after_ms);
     println!(
-        "all storage nodes killed and started, no manager: the first of {} groups served a write after \
-         {first_ms} ms, the last after {last_ms} ms",
+        "storage nodes killed and restarted without a manager: the first of {} groups accepted a write after \
+            {first_ms} ms, the last after {last_ms} ms",
         keys.len()
     );
-    ensure!(last_ms <= SERVING_MOST_MS, "serving took {last_ms} ms, limit {SERVING_MOST_MS} ms");
+    ensure!(last_ms <= MAX_RECOVERY_MS, "recovery took {last_ms} ms, limit {MAX_RECOVERY_MS} ms");
 
-    // What met the time without storage nodes has ended by then.
-    passed(&env, DEADLINE + LATENESS).await?;
+    // Wait for all operations that overlapped the outage to complete.
+    sleep_for(&env, DEADLINE + DEADLINE_SLACK).await?;
     let failed = load.failed();
-    load.more(1_000).await?;
+    load.wait_for_ops(1_000).await?;
     load.stop().await?;
     let since = load.failed() - failed;
-    ensure!(since == 0, "{since} operations failed that began after every group had served");
+    ensure!(since == 0, "{since} operations failed after every group had recovered");
     let keys = load.check(&client).await?;
     println!(
-        "{} operations answered in all, {} failed while all storage nodes were down; {keys} keys read back, \
-         nothing acknowledged is lost",
-        load.answered(),
+        "{} operations succeeded in total, {} failed while the storage nodes were down; {keys} keys read back, no \
+            acknowledged write lost",
+        load.succeeded(),
         load.failed()
     );
     Ok(())
 }
 
-/// A key in each group.
+/// Returns one key in each group.
 fn key_of_each_group(table: &RoutingTable) -> Result<Vec<String>> {
     let mut keys = Vec::new();
     for group in &table.groups {
         let key = table.key_in("served", |shard| shard.group == group.id);
-        ensure!(key.is_some(), "no key of group {} was found", group.id);
+        ensure!(key.is_some(), "found no key in group {}", group.id);
         keys.extend(key);
     }
     Ok(keys)
 }
 
-/// Writes all keys at once. When each of the writes was acknowledged, microseconds of the clock.
+/// Writes all keys concurrently and returns the time of each acknowledgement, in monotonic microseconds.
 async fn write_each(env: &Env, client: &Client, keys: &[String]) -> Result<Vec<u64>> {
     let writes = keys.iter().map(|key| async move {
         client.put(key.clone(), "served").deadline(READY).await?;

@@ -1,17 +1,20 @@
-//! Scenarios: one question each, put to real processes, with figures and a verdict.
+//! Scenarios: focused experiments on real processes, each with measurements and pass criteria.
 //!
-//! A scenario brings its own clients, faults and bounds; what it needs to know of a cluster it sees as
-//! every client does. It prints what it measured and fails when a bound is violated, when it could not
-//! ask its question (nobody led, nothing was written, no follower was ahead), or when a client of it
-//! ended early. A failed one keeps the folder of its cluster.
+//! A scenario has its own clients, faults and limits, and observes the cluster like any other client. It prints its
+//! measurements. It fails if a limit is exceeded, if a client exits early, or if the situation under test never
+//! occurred (for example, no follower was ever ahead of its leader). A failed scenario keeps its cluster's directory.
 //!
-//! They judge nothing that a checker over a recorded history would judge better: where operations of
-//! several clients on one key meet, `run` and the checkers are the place.
+//! Concurrent operations of several clients on one key are better tested with `run` and the history checkers.
 //!
-//! Shared tools are here too: [`wire`], a network that can be cut and listened to, [`lossy`], one that loses
-//! replies, [`cutting`], one that cuts connections inside messages, [`steady`], a load whose every answer is
-//! judged, [`flood`], puts at full speed, `open_loop`, operations at a fixed rate, `counters`, which show whether an
-//! increment took effect once, and `seats`, the replicas that nodes hold and should hold.
+//! Shared utilities:
+//! - [`wire`]: a network that blocks addresses and records sent bytes.
+//! - [`lossy`]: a network that drops replies.
+//! - [`cutting`]: a network that cuts connections mid-message.
+//! - [`steady`]: a load that verifies every response.
+//! - [`flood`]: puts at full speed.
+//! - `open_loop`: operations at a fixed rate.
+//! - `counters`: increments that must apply exactly once.
+//! - `replicas`: the actual and the assigned replicas of a node.
 
 pub mod containers;
 mod counters;
@@ -33,8 +36,8 @@ pub mod once;
 mod open_loop;
 pub mod power;
 pub mod refill;
+mod replicas;
 pub mod restarts;
-mod seats;
 pub mod slow;
 pub mod steady;
 pub mod stuck;
@@ -49,10 +52,10 @@ use anyhow::Result;
 use crate::cluster::READY;
 use crate::process::wait_until;
 
-/// Waits until so much time has passed.
-async fn passed(env: &Env, span: Duration) -> Result<()> {
+/// Waits for `span` on the environment's clock.
+async fn sleep_for(env: &Env, span: Duration) -> Result<()> {
     let end_us = env.clock.monotonic_us() + u64::try_from(span.as_micros())?;
-    wait_until("the time is over", span + READY, || {
+    wait_until("the duration has elapsed", span + READY, || {
         std::future::ready(env.clock.monotonic_us() >= end_us)
     })
     .await

@@ -1,33 +1,32 @@
-//! Seats move under load: 3 → 4 → 5 → 3 nodes, or moves during which processes are killed.
+//! Moves replicas under load, either by resizing 3 → 4 → 5 → 3 nodes or while processes are killed.
 //!
-//! **Without kills** two nodes join, then a founder and one of the newcomers are drained, removed and
-//! stopped, while clients put, get and add without pause. Judged are:
+//! **Without kills**, two nodes join. Then one original node and one new node are drained, removed and stopped, while
+//! clients continuously put, get and increment. The pass criteria are:
 //!
-//! - requests: every client made some in each step, none failed within 5 s, none took longer than 6 s by the
-//!   clock here, and at most 2 % were sent more than once;
-//! - keys: after each step all of them are read back, none is lost and no addition was applied twice
-//!   (`ledger`), and the shards' leaders count as many as were written;
-//! - seats: after each step groups at home and seats are exactly by quota (`placement`), and no node's
-//!   folder holds a replica that nobody gave it, open or closed;
-//! - bytes: what was sent is at most 1.25 times what the new replicas needed, as they counted it (`traffic`).
-//!   The live bytes of the groups that moved are printed beside it.
+//! - Requests: every client makes some in each step. None fails within its 5 s deadline, none takes longer than 6 s as
+//!   measured here, and at most 2% are retried.
+//! - Keys: all are read back after each step. None is lost, no increment is applied twice (`model`), and the key
+//!   counts of the shard leaders match the writes.
+//! - Placement: after each step, homes and replicas match the quotas exactly (`placement`), and no node holds an orphan
+//!   replica, open or closed.
+//! - Traffic: at most 1.25 times the bytes that the new replicas report needing are sent (`traffic`). The live bytes of
+//!   the moved groups are printed for comparison.
 //!
-//! The longest and the median time without an acknowledged write across a change of leader or term are
-//! printed (`gaps`): of shards, under the load of all clients, and of one key per group that is written
-//! without a pause.
+//! The scenario also prints the median and longest write gap across a change of leader or term (`gaps`), both per shard
+//! under the full load and for one continuously written key per group.
 //!
-//! **With kills** (`kills`) a node of four is drained and takes its share again, over and over, and
-//! in each state of a move in turn a process is killed and started again. Requests may fail then, in time,
-//! and are counted; how many kills met which state is printed. Nothing acknowledged may be lost or doubled; in
-//! the end every move is complete or undone, seats are by quota, and there are no orphans.
+//! **With kills** (`kills`), one of four nodes is repeatedly drained and undrained, and a process is killed and
+//! restarted in each move state in turn. Requests may fail within their deadline, and are counted. The number of kills
+//! per state is printed. No acknowledged write may be lost or duplicated. At the end every move must be completed or
+//! rolled back, replicas must match the quotas, and no orphans may remain.
 //!
-//! A violation ends the run with an error that names it, after everything is printed. A step that does not
-//! finish ends the run at once. Either way the cluster's folder is kept.
+//! A violation fails the run after all results are printed, whereas a step that does not finish fails it immediately.
+//! In both cases the cluster's directory is kept.
 
 mod gaps;
 mod kills;
-mod ledger;
 mod load;
+mod model;
 pub(super) mod placement;
 mod traffic;
 
@@ -42,56 +41,56 @@ use self::load::Load;
 use self::traffic::Traffic;
 use crate::cluster::Cluster;
 
-/// What the waves of moves of one step may take.
-const MOVES: Duration = Duration::from_secs(600);
-/// Requests may be repeated at most this often, percent of all.
-const RETRIES_PERCENT_MOST: u64 = 2;
+/// Time allowed for all moves of one step.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of retries, as a percentage of all requests.
+const MAX_RETRY_PERCENT: u64 = 2;
 
-/// How the run looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary.
+    /// The binary under test.
     pub program: PathBuf,
-    /// Keys that are put and read; at least one for each client. Each client counts in 64 others.
+    /// Number of keys for puts and gets, at least one per client. Each client also has 64 counters.
     pub keys: u64,
-    /// Bytes of a value, at least 16.
+    /// Value size, at least 16.
     pub value_bytes: usize,
-    /// Clients, each a closed loop over keys of its own.
+    /// Number of clients. Each runs a closed loop over its own keys.
     pub clients: u64,
-    /// For what clients do; what processes do is not repeatable.
+    /// Seeds the clients' operations. Timing is not reproducible.
     pub seed: u64,
-    /// Who is killed, one run for each; empty: nobody, and the cluster grows and shrinks.
+    /// The kinds of process to kill, with one run for each. If empty, the cluster is resized instead.
     pub kills: Vec<Kill>,
-    /// Kills of each kind; from 7 on every state of a move has at least one.
+    /// Number of kills of each kind. With 7 or more, every move state is hit at least once.
     pub times: u64,
-    /// Groups per founder.
+    /// Groups per initial node.
     pub lanes: u32,
 }
 
-/// A change of the cluster.
+/// A change of the cluster's size.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A new node comes.
+    /// A new node joins.
     Join,
     /// A node is drained, removed and stopped.
     Leave(u32),
 }
 
-/// 3 → 4 → 5 → 4 → 3: a founder leaves, and a newcomer.
+/// 3 → 4 → 5 → 4 → 3 nodes. One original node and one new node leave.
 const STEPS: [Step; 4] = [Step::Join, Step::Join, Step::Leave(1), Step::Leave(4)];
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound is violated, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
-    ensure!(options.clients > 0, "--clients: at least 1");
+    ensure!(options.clients > 0, "--clients must be at least 1");
     let (keys, clients) = (options.keys, options.clients);
-    ensure!(keys >= clients, "--keys: at least one for each of the {clients} clients, got {keys}");
-    let least = ledger::HEAD_BYTES;
     ensure!(
-        options.value_bytes >= least,
-        "--value-bytes: at least {least}, got {}",
+        keys >= clients,
+        "--keys must be at least the number of clients ({clients}), got {keys}"
+    );
+    let min = model::HEAD_BYTES;
+    ensure!(
+        options.value_bytes >= min,
+        "--value-bytes must be at least {min}, got {}",
         options.value_bytes
     );
     let env = Env::real()?;
@@ -101,14 +100,14 @@ pub async fn run(options: &Options) -> Result<()> {
         let outcome = Box::pin(grow_and_shrink(&env, &mut cluster, options)).await;
         return kept_if_failed(&mut cluster, outcome);
     }
-    let mut struck = Vec::new();
+    let mut kill_counts = Vec::new();
     for kill in &options.kills {
         let mut cluster =
             Cluster::start_in_lanes(&options.program, 3, "moves", options.lanes).await?;
         let outcome = Box::pin(kills::run(&env, &mut cluster, options, *kill)).await;
-        struck.push((*kill, kept_if_failed(&mut cluster, outcome)?));
+        kill_counts.push((*kill, kept_if_failed(&mut cluster, outcome)?));
     }
-    println!("{}", kills::table(&struck));
+    println!("{}", kills::table(&kill_counts));
     Ok(())
 }
 
@@ -148,16 +147,18 @@ async fn grow_and_shrink(env: &Env, cluster: &mut Cluster, options: &Options) ->
         placement::wait_no_orphans(cluster, &nodes).await?;
         cluster.wait_ready().await?;
         Box::pin(load.check(cluster)).await?;
-        println!("{step:?}: nodes {nodes:?} after {took_ms} ms, homes and seats by quota");
-        println!("  {}", told(&load));
+        println!(
+            "{step:?}: nodes {nodes:?} after {took_ms} ms, homes and replicas match the quotas"
+        );
+        println!("  {}", load_summary(&load));
         traffic.step_over(cluster).await?;
         println!("  {}", traffic.so_far(cluster, &nodes).await?);
         println!("  {}", traffic.live());
     }
-    judge(cluster, &load, &traffic, &nodes).await
+    check_results(cluster, &load, &traffic, &nodes).await
 }
 
-/// Takes a node out: nobody may count on it any more when it goes.
+/// Drains a node completely, then removes and stops it.
 async fn leave(
     cluster: &mut Cluster,
     nodes: &mut Vec<u32>,
@@ -172,49 +173,54 @@ async fn leave(
     placement::wait_no_orphans(cluster, &all).await?;
     traffic.leaves(cluster, node).await?;
     placement::remove(&client, node).await?;
-    // It stops by itself when it hears of it; either way it is over.
+    // The node exits when it learns of its removal. Kill it in case it has not yet.
     cluster.kill(u16::try_from(node)?)
 }
 
-fn told(load: &Load) -> String {
-    let load::Figures { calls, retries, refused, unknown, longest } = load.figures();
+fn load_summary(load: &Load) -> String {
+    let load::Stats { calls, retries, refused, unknown, longest } = load.stats();
     let percent = retries as f64 * 100.0 / calls.max(1) as f64;
-    let damage = load.damage();
+    let anomalies = load.anomalies();
     format!(
-        "{calls} requests, {} failed ({refused} refused, {unknown} unknown), {retries} retries \
-         ({percent:.3} %), the longest took {} ms; {} keys: {} lost, {} doubled, {} wrong",
+        "{calls} requests, {} failed ({refused} rejected, {unknown} unknown), {retries} retries ({percent:.3}%), the \
+            slowest took {} ms; {} keys: {} lost, {} duplicated, {} wrong",
         refused + unknown,
         longest.as_millis(),
         load.keys(),
-        damage.lost,
-        damage.doubled,
-        damage.wrong
+        anomalies.lost,
+        anomalies.duplicated,
+        anomalies.wrong
     )
 }
 
-/// Prints what is over, and names every bound that does not hold.
-async fn judge(cluster: &Cluster, load: &Load, traffic: &Traffic, nodes: &[u32]) -> Result<()> {
-    let (moved, undone) = placement::ended(&cluster.client().await?).await?;
-    println!("{moved} seats moved, {undone} moves undone or given up");
-    print_gaps("shards under the load, by change of leader or term", load.gaps());
+/// Prints the final results and reports every violated pass criterion.
+async fn check_results(
+    cluster: &Cluster,
+    load: &Load,
+    traffic: &Traffic,
+    nodes: &[u32],
+) -> Result<()> {
+    let (moved, undone) = placement::move_counts(&cluster.client().await?).await?;
+    println!("{moved} replicas moved, {undone} moves rolled back or abandoned");
+    print_gaps("shards under load, across leader or term changes", load.gaps());
     print_gaps(
-        "keys written without a pause, one in each group, by such a change",
+        "one continuously written key per group, across leader or term changes",
         load.probe_gaps(),
     );
     let bytes = traffic.so_far(cluster, nodes).await?;
-    let figures = load.figures();
+    let stats = load.stats();
     let mut violated = violations_of_load(load);
-    if figures.refused + figures.unknown > 0 {
-        violated.push("requests failed".to_owned());
+    if stats.refused + stats.unknown > 0 {
+        violated.push("some requests failed".to_owned());
     }
-    if figures.retries * 100 > figures.calls * RETRIES_PERCENT_MOST {
-        violated.push(format!("more than {RETRIES_PERCENT_MOST} % of the requests were repeated"));
+    if stats.retries * 100 > stats.calls * MAX_RETRY_PERCENT {
+        violated.push(format!("more than {MAX_RETRY_PERCENT}% of the requests were retried"));
     }
     if !bytes.are_in_bounds() {
-        violated.push("the network carried more than 1.25 times what was needed".to_owned());
+        violated.push("more than 1.25 times the needed bytes were sent".to_owned());
     }
     if load.probe_gaps().0 == 0 {
-        violated.push("no leader changed, so nothing is known of gaps".to_owned());
+        violated.push("no leader changed, so no write gap was measured".to_owned());
     }
     verdict(&violated)
 }
@@ -226,20 +232,20 @@ fn print_gaps(of: &str, (count, median_us, longest_us): (usize, u64, u64)) {
     );
 }
 
-/// What is wrong with the keys, and with the time that requests took, for the verdict; examples are printed.
+/// Returns the violations concerning key contents and request deadlines, and prints examples of corrupt keys.
 fn violations_of_load(load: &Load) -> Vec<String> {
-    let damage = load.damage();
-    for example in &damage.examples {
+    let anomalies = load.anomalies();
+    for example in &anomalies.examples {
         eprintln!("{example}");
     }
     let mut violated = Vec::new();
-    if !damage.is_none() {
-        violated.push("keys were lost or doubled".to_owned());
+    if !anomalies.is_none() {
+        violated.push("keys were lost, duplicated or wrong".to_owned());
     }
-    let figures = load.figures();
-    if !figures.are_in_time() {
-        let longest = figures.longest;
-        violated.push(format!("a request outlived its deadline: it took {longest:?}"));
+    let stats = load.stats();
+    if !stats.are_in_time() {
+        let longest = stats.longest;
+        violated.push(format!("a request exceeded its deadline: it took {longest:?}"));
     }
     violated
 }
@@ -248,6 +254,6 @@ fn verdict(violated: &[String]) -> Result<()> {
     if !violated.is_empty() {
         bail!("{}", violated.join("; "));
     }
-    println!("every bound holds");
+    println!("all pass criteria are met");
     Ok(())
 }

@@ -1,23 +1,22 @@
-//! Every mutation takes effect once, although one reply in three is lost after it was applied.
+//! Checks that every mutation applies exactly once although one reply in three is lost.
 //!
-//! Clients add 1 to a few counters over networks that lose replies ([`super::lossy`]); they repeat by
-//! themselves, through whatever node they find. Meanwhile a node is drained, a leader is killed and started
-//! again, and a leadership is handed over, one after the other at a quarter, half and three quarters of the
-//! increments; increments go on until that is done, so there may be more than were asked for.
+//! Clients increment a few counters over networks that drop replies ([`super::lossy`]), and retry automatically through
+//! any node. At a quarter, half and three quarters of the increments, respectively, a node is drained, a leader is
+//! killed and restarted, and a leadership is transferred. Increments continue until all of that is done, so there may
+//! be more than requested.
 //!
-//! # Bounds
+//! # Pass criteria
 //!
-//! - No call fails or stays unknown (deadline 30 s each).
-//! - Each counter is exactly the number of increments that were sent to it, and each of them was told
-//!   another sum.
-//! - At least one reply in five was lost (a few hundred thrown dice stay above that), one member of a
-//!   counter's group replaced, one leader of one changed: else the run showed nothing.
+//! - No call fails or has an unknown outcome within its 30 s deadline.
+//! - Each counter equals the number of increments sent to it, and they all returned distinct values.
+//! - At least one reply in five was lost (a safe margin for a few hundred replies), and the counters' groups had at
+//!   least one replica replacement and one leader change. Otherwise the run proves nothing.
 //!
-//! A client whose connection broke leaves that node alone for a second, so each has several handles, each
-//! with connections and writers of its own and one increment under way.
+//! After a broken connection, a client avoids that node for a second. To keep up the load, each client has several
+//! handles, each with its own connections and writers and one increment in flight.
 //!
-//! The run cannot show that another mutation under a used id is refused: the client library never sends
-//! one. `annulus/tests/once.rs` does.
+//! The client library never reuses an operation id for a different mutation, so `annulus/tests/once.rs` covers that
+//! case.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -32,35 +31,35 @@ use anyhow::{Context, Result, ensure};
 
 use super::counters::{COUNTERS, Counters};
 use super::lossy::{Losses, LossyNetwork};
+use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, READY};
-use crate::crew::Crew;
 use crate::process::wait_until;
 
 const NODES: u16 = 4;
-/// Groups per node: a drain takes few moves.
+/// Groups per node. One keeps the drain short.
 const LANES: u32 = 1;
 const HANDLES: u64 = 8;
-/// One reply in so many is lost.
-const ONE_IN: u64 = 3;
-/// At least one in so many must have been.
-const ONE_IN_MOST: u64 = 5;
-/// For a drain, or a leadership that is handed over.
-const MOVES: Duration = Duration::from_secs(240);
-/// For all increments: if nothing goes on any more, a call fails long before.
-const LONGEST: Duration = Duration::from_secs(3_600);
-/// Increments that show that the cluster goes on without the killed node.
-const WITHOUT: u64 = 100;
+/// One in this many replies is dropped.
+const DROP_ONE_IN: u64 = 3;
+/// At least one in this many replies must actually have been lost.
+const MIN_LOSS_ONE_IN: u64 = 5;
+/// Time allowed for a drain or a leadership transfer.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time allowed for all increments. If progress stops, a call fails long before this.
+const INCREMENTS_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Number of increments to wait for while the killed node is down.
+const INCREMENTS_WHILE_DOWN: u64 = 100;
 
-/// How the scenario looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// Increments, at least.
+    /// Minimum number of increments.
     pub increments: u64,
-    /// Clients, each with eight handles.
+    /// Number of clients, each with eight handles.
     pub clients: u64,
-    /// Decides counters, losses, and whom faults hit; not what the machine does.
+    /// Seeds the choice of counters, lost replies and victims. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -70,25 +69,25 @@ struct Work {
     increments: u64,
     counters: Counters,
     claimed: AtomicU64,
-    /// Every fault is over.
+    /// Set once all faults are over.
     is_calm: AtomicBool,
 }
 
 impl Work {
-    /// Whether another increment shall be sent.
+    /// Returns whether to send another increment.
     fn goes_on(&self) -> bool {
         let is_missing = self.claimed.fetch_add(1, Ordering::Relaxed) < self.increments;
         !self.counters.has_failed() && (is_missing || !self.is_calm.load(Ordering::Relaxed))
     }
 
-    /// Waits until so many increments are done.
+    /// Waits until `done` increments have succeeded. Fails if any increment has failed.
     async fn reach(&self, done: u64) -> Result<()> {
-        wait_until("increments are done", LONGEST, || {
+        wait_until("enough increments have completed", INCREMENTS_TIMEOUT, || {
             let is_there = self.counters.done() >= done;
             std::future::ready(is_there || self.counters.has_failed())
         })
         .await?;
-        self.counters.none_failed()
+        self.counters.ensure_no_failures()
     }
 }
 
@@ -98,10 +97,7 @@ async fn count(client: Client, work: Arc<Work>, random: Random) {
     }
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start_in_lanes(&options.program, NODES, "once", LANES).await?;
     let outcome = drive(&mut cluster, options).await;
@@ -122,23 +118,31 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         is_calm: AtomicBool::new(false),
     });
     let losses = Arc::new(Losses::default());
-    let crew = start(&env, cluster, options, &work, &losses).await?;
-    let reseats = hurt(cluster, &client, &work, &Random::seeded(options.seed)).await?;
+    let client_tasks = start(&env, cluster, options, &work, &losses).await?;
+    let replacements =
+        inject_faults(cluster, &client, &work, &Random::seeded(options.seed)).await?;
     work.is_calm.store(true, Ordering::Relaxed);
-    crew.ended().await?;
+    client_tasks.join().await?;
     let counters = &work.counters;
-    counters.none_failed()?;
+    counters.ensure_no_failures()?;
     let done = counters.done();
     let (replies, lost) = (losses.replies(), losses.lost());
     let changes = counters.leader_changes();
     println!("increments: {done} on {COUNTERS} counters, 0 failed or unknown");
     println!("attempts: {}", counters.attempts());
     println!("replies: {replies}, of which {lost} were lost with their connection");
-    println!("members of the counters' groups replaced: {reseats}; leader changes seen: {changes}");
-    counters.exact(&client).await?;
-    println!("every counter is the number of its increments, each of which was told another sum");
-    ensure!(lost * ONE_IN_MOST >= replies, "only {lost} of {replies} replies were lost");
-    ensure!(reseats > 0 && changes > 0, "{reseats} reseats, {changes} leader changes");
+    println!(
+        "replicas replaced in the counters' groups: {replacements}; leader changes seen: {changes}"
+    );
+    counters.verify(&client).await?;
+    println!(
+        "every counter equals its number of increments, and all increments returned distinct values"
+    );
+    ensure!(lost * MIN_LOSS_ONE_IN >= replies, "only {lost} of {replies} replies were lost");
+    ensure!(
+        replacements > 0 && changes > 0,
+        "expected replica replacements and leader changes, got {replacements} and {changes}"
+    );
     Ok(())
 }
 
@@ -149,54 +153,56 @@ async fn start(
     options: &Options,
     work: &Arc<Work>,
     losses: &Arc<Losses>,
-) -> Result<Crew> {
+) -> Result<ClientTasks> {
     let random = Random::seeded(options.seed.wrapping_add(1));
     let mut clients = Vec::new();
     for _ in 0..options.clients.saturating_mul(HANDLES) {
         let dice = Random::seeded(random.u64());
-        let network = LossyNetwork::new(Arc::clone(&env.network), dice, ONE_IN, Arc::clone(losses));
+        let network =
+            LossyNetwork::new(Arc::clone(&env.network), dice, DROP_ONE_IN, Arc::clone(losses));
         let building = Client::builder().endpoints(cluster.endpoints());
         clients.push(building.network(Arc::new(network)).connect().await?);
     }
     losses.arm();
-    let mut crew = Crew::new(&env.tasks);
+    let mut client_tasks = ClientTasks::new(&env.tasks);
     for client in clients {
-        crew.add(count(client, Arc::clone(work), Random::seeded(random.u64())));
+        client_tasks.add(count(client, Arc::clone(work), Random::seeded(random.u64())));
     }
-    Ok(crew)
+    Ok(client_tasks)
 }
 
-/// The faults, each when so many increments are done. Members of the counters' groups that were replaced.
-async fn hurt(
+/// Injects the three faults as the increments progress. Returns the number of replicas replaced in the counters'
+/// groups.
+async fn inject_faults(
     cluster: &mut Cluster,
     client: &Client,
     work: &Work,
     random: &Random,
 ) -> Result<usize> {
     work.reach(work.increments / 4).await?;
-    let before = reseats(client, work).await?;
+    let before = replacements(client, work).await?;
     let drained = u16::try_from(random.below(u64::from(NODES)) + 1)?;
     drain(client, u32::from(drained)).await?;
-    let reseats = reseats(client, work).await?.saturating_sub(before);
+    let replacements = replacements(client, work).await?.saturating_sub(before);
     println!("node {drained} is drained");
 
     work.reach(work.increments / 2).await?;
     let counter = work.counters.any(random)?;
     let killed = cluster.leader_of(client, &counter.key).await?;
     cluster.kill(killed)?;
-    work.reach(work.counters.done() + WITHOUT).await?;
+    work.reach(work.counters.done() + INCREMENTS_WHILE_DOWN).await?;
     cluster.start_node(killed)?;
     cluster.wait_ready().await?;
-    println!("node {killed} is killed and started again");
+    println!("node {killed} was killed and restarted");
 
     work.reach(work.increments / 4 * 3).await?;
     let to = move_leader(client, counter.group).await?;
-    println!("group {} is handed to node {to}", counter.group);
-    Ok(reseats)
+    println!("leadership of group {} was transferred to node {to}", counter.group);
+    Ok(replacements)
 }
 
-/// Replaced members of the counters' groups, as far back as moves are kept.
-async fn reseats(client: &Client, work: &Work) -> Result<usize> {
+/// Counts completed replica replacements in the counters' groups, within the manager's retained history.
+async fn replacements(client: &Client, work: &Work) -> Result<usize> {
     let groups = work.counters.groups();
     let moves = client.admin().moves(true).await?;
     let done = moves.iter().filter(|step| {
@@ -207,11 +213,11 @@ async fn reseats(client: &Client, work: &Work) -> Result<usize> {
     Ok(done.count())
 }
 
-/// Takes everything off a node.
+/// Drains a node and waits until it is empty.
 async fn drain(client: &Client, node: u32) -> Result<()> {
     let change = NodeChange { node, change: Some(NodeChangeKind::Draining(true)) };
     client.admin().change_node(change, false).await?;
-    wait_until("the node is drained and nothing moves", MOVES, || async {
+    wait_until("the node is drained and all moves have finished", MOVES_TIMEOUT, || async {
         let Ok(overview) = client.admin().overview().await else { return false };
         let mut nodes = overview.nodes.iter();
         overview.moves.is_empty() && nodes.any(|known| known.node == node && known.seats == 0)
@@ -219,24 +225,24 @@ async fn drain(client: &Client, node: u32) -> Result<()> {
     .await
 }
 
-/// Has the leadership of a group handed to another member, and waits until that leads.
+/// Transfers a group's leadership to another member and waits until that member leads.
 async fn move_leader(client: &Client, group: GroupId) -> Result<NodeId> {
     let wanted = Cell::new(None);
-    // Refused as long as the manager has not heard of the member since it was killed.
-    wait_until("the manager takes the change of a leader", MOVES, || async {
-        wanted.set(hand_over(client, group).await);
+    // The manager rejects the transfer until it has had a heartbeat from the restarted member.
+    wait_until("the manager accepts the leadership transfer", MOVES_TIMEOUT, || async {
+        wanted.set(transfer_leadership(client, group).await);
         wanted.get().is_some()
     })
     .await?;
-    wait_until("another member leads the group", MOVES, || async {
+    wait_until("another member leads the group", MOVES_TIMEOUT, || async {
         let Ok(table) = client.routes().await else { return false };
         table.group(group).is_some_and(|route| route.leader == wanted.get())
     })
     .await?;
-    wanted.get().context("nobody was chosen to lead")
+    wanted.get().context("no transfer target was chosen")
 }
 
-async fn hand_over(client: &Client, group: GroupId) -> Option<NodeId> {
+async fn transfer_leadership(client: &Client, group: GroupId) -> Option<NodeId> {
     let table = client.routes().await.ok()?;
     let route = table.group(group)?;
     let leader = route.leader?;

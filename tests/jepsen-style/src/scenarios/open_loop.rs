@@ -1,12 +1,12 @@
-//! An open loop through one shared client: an operation is due every so often, whatever became of those before.
+//! An open-loop load through one shared client: operations start at a fixed rate, regardless of earlier ones.
 //!
-//! Writes to fresh keys and linearizable reads of acknowledged ones take turns. An operation waits from the
-//! moment it was *due* to its answer: one that the loop itself sends late has waited, too.
+//! Writes to new keys alternate with linearizable reads of acknowledged keys. An operation's wait is measured from its
+//! *scheduled* start, so it includes any delay in the load generator itself.
 //!
 //! [`OpenLoop::begin_span`] divides the measurements into *spans*. An operation counts in the span in which it
-//! ends, so a wait that began before a fault and ended after it counts for the fault.
+//! completes, so a wait that starts before a fault and ends after it is attributed to the fault.
 //!
-//! At most as many operations are under way as are due within their deadline.
+//! The number of operations in flight is bounded by the rate times the deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,23 +22,23 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
-use crate::crew::Crew;
-use crate::fates::{Fates, found};
+use crate::client_tasks::ClientTasks;
 use crate::process::wait_until;
+use crate::write_outcomes::{WriteOutcomes, read_back};
 
-/// How often the loop looks which operations are due.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Of one operation: far above every bound, so that a wait shows its length.
+/// Interval at which the loop starts the operations that are due.
+const TICK_INTERVAL: Duration = Duration::from_millis(1);
+/// Deadline of one operation. It is far above every latency limit, so that long waits are measured in full.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Failures that are spelled out.
-const TOLD_MOST: usize = 5;
+/// Maximum number of failures to include in the error.
+const MAX_SHOWN: usize = 5;
 
 /// The longest wait of a span, and the 99th percentile of its waits.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wait {
     pub(super) length: Duration,
     pub(super) p99: Duration,
-    /// Which operation, and what it took.
+    /// A description of the slowest operation.
     about: String,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for Wait {
     }
 }
 
-/// An operation under way.
+/// An operation's number and scheduled start.
 #[derive(Clone, Debug)]
 struct Due {
     number: u64,
@@ -56,10 +56,10 @@ struct Due {
 }
 
 #[derive(Debug, Default)]
-struct Book {
-    /// Operations without an answer: number and when they were due.
+struct State {
+    /// The scheduled start of each operation in flight, by number.
     open: BTreeMap<u64, u64>,
-    fates: Fates,
+    outcomes: WriteOutcomes,
     /// Numbers of the acknowledged writes.
     written: Vec<u64>,
     failures: Vec<String>,
@@ -67,11 +67,11 @@ struct Book {
     longest: Wait,
     /// All waits of this span.
     waits: Vec<Duration>,
-    /// Shards that have answered an operation that was due in this span.
+    /// Shards that have served an operation scheduled in this span.
     served: BTreeSet<ShardId>,
 }
 
-impl Book {
+impl State {
     fn begin_span(&mut self, now_us: u64) -> Wait {
         self.span_began_us = now_us;
         self.served.clear();
@@ -81,7 +81,14 @@ impl Book {
         Wait { p99, ..std::mem::take(&mut self.longest) }
     }
 
-    fn answered(&mut self, due: &Due, now_us: u64, kind: &str, receipt: &Receipt, attempts: u32) {
+    fn record_response(
+        &mut self,
+        due: &Due,
+        now_us: u64,
+        kind: &str,
+        receipt: &Receipt,
+        attempts: u32,
+    ) {
         if due.at_us >= self.span_began_us {
             self.served.insert(receipt.shard);
         }
@@ -104,9 +111,9 @@ impl Book {
         Duration::from_micros(now_us.saturating_sub(due.at_us))
     }
 
-    /// Whether everything that was due before is over.
+    /// Returns whether all operations scheduled before `at_us` have completed.
     fn is_over_before(&self, at_us: u64) -> bool {
-        // Numbers grow with the time.
+        // Numbers increase with time, so the first entry is the oldest.
         self.open.values().next().is_none_or(|due_us| *due_us >= at_us)
     }
 }
@@ -116,7 +123,7 @@ struct Shared {
     client: Client,
     random: Random,
     stop: AtomicBool,
-    book: Mutex<Book>,
+    state: Mutex<State>,
 }
 
 fn key(number: u64) -> String {
@@ -137,58 +144,60 @@ impl Shared {
     }
 
     fn some_written(&self) -> Option<u64> {
-        let book = self.book.lock();
-        let place = self.random.below((book.written.len() as u64).max(1));
-        book.written.get(usize::try_from(place).ok()?).copied()
+        let state = self.state.lock();
+        let place = self.random.below((state.written.len() as u64).max(1));
+        state.written.get(usize::try_from(place).ok()?).copied()
     }
 
     async fn write(&self, due: Due) {
         let (key, value) = (key(due.number), value(due.number));
         let sent = self.client.put(key.clone(), value.clone()).deadline(DEADLINE).await;
         let now_us = self.env.clock.monotonic_us();
-        let mut book = self.book.lock();
+        let mut state = self.state.lock();
         match &sent {
             Ok(written) => {
-                book.written.push(due.number);
-                book.answered(&due, now_us, "a write", &written.receipt, written.attempts);
+                state.written.push(due.number);
+                state.record_response(&due, now_us, "a write", &written.receipt, written.attempts);
             }
-            Err(error) => book.failed(&due, now_us, &format!("putting {key}"), error),
+            Err(error) => state.failed(&due, now_us, &format!("putting {key}"), error),
         }
-        book.fates.settle(key, value, &sent);
+        state.outcomes.record(key, value, &sent);
     }
 
     async fn read(&self, due: Due, number: u64) {
         let key = key(number);
         let read = self.client.get(key.clone()).deadline(DEADLINE).await;
         let now_us = self.env.clock.monotonic_us();
-        let mut book = self.book.lock();
+        let mut state = self.state.lock();
         match read {
             Ok(found) => {
                 if found.value.as_deref() != Some(value(number).as_bytes()) {
                     let found = found.value.as_deref().map(String::from_utf8_lossy);
-                    book.failures.push(format!("{key} was acknowledged, a read found {found:?}"));
+                    state
+                        .failures
+                        .push(format!("{key} was acknowledged, but a read found {found:?}"));
                 }
-                book.answered(&due, now_us, "a read", &found.receipt, found.attempts);
+                state.record_response(&due, now_us, "a read", &found.receipt, found.attempts);
             }
-            Err(error) => book.failed(&due, now_us, &format!("getting {key}"), &error),
+            Err(error) => state.failed(&due, now_us, &format!("getting {key}"), &error),
         }
     }
 }
 
-/// Begins every operation when it is due, until it is told to stop and the last one has ended.
+/// Starts operations on schedule until stopped, then waits for those in flight.
 async fn pace(shared: Arc<Shared>, rate: u64) {
     let start_us = shared.env.clock.monotonic_us();
     let due_us = |number: u64| start_us + number * 1_000_000 / rate;
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut ticker = tokio::time::interval(TICK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut open = FuturesUnordered::new();
     let mut next = 0;
     while !shared.stop.load(Ordering::Relaxed) {
         tokio::select! {
-            _ = look.tick() => {
+            _ = ticker.tick() => {
                 while due_us(next) <= shared.env.clock.monotonic_us() {
                     let due = Due { number: next, at_us: due_us(next) };
-                    shared.book.lock().open.insert(due.number, due.at_us);
+                    shared.state.lock().open.insert(due.number, due.at_us);
                     open.push(shared.operate(due));
                     next += 1;
                 }
@@ -199,57 +208,60 @@ async fn pace(shared: Arc<Shared>, rate: u64) {
     while let Some(()) = open.next().await {}
 }
 
-/// See the module.
+/// A running open-loop load.
 pub(super) struct OpenLoop {
     shared: Arc<Shared>,
-    crew: Crew,
+    client_tasks: ClientTasks,
 }
 
 impl OpenLoop {
-    /// Begins with `rate` operations a second, which is at least 1.
+    /// Starts the load at `rate` operations per second, which must be at least 1.
     pub(super) fn start(env: &Env, client: Client, rate: u64, random: Random) -> Self {
-        let (stop, book) = (AtomicBool::new(false), Mutex::default());
-        let shared = Arc::new(Shared { env: env.clone(), client, random, stop, book });
-        let mut crew = Crew::new(&env.tasks);
-        crew.add(pace(Arc::clone(&shared), rate));
-        Self { shared, crew }
+        let (stop, state) = (AtomicBool::new(false), Mutex::default());
+        let shared = Arc::new(Shared { env: env.clone(), client, random, stop, state });
+        let mut client_tasks = ClientTasks::new(&env.tasks);
+        client_tasks.add(pace(Arc::clone(&shared), rate));
+        Self { shared, client_tasks }
     }
 
-    /// Ends a span and begins the next; returns the longest wait of the one that ends.
+    /// Starts a new span and returns the waits of the previous one.
     pub(super) fn begin_span(&self) -> Wait {
-        let mut book = self.shared.book.lock();
-        book.begin_span(self.shared.env.clock.monotonic_us())
+        let mut state = self.shared.state.lock();
+        state.begin_span(self.shared.env.clock.monotonic_us())
     }
 
-    /// Waits until each of these shards has answered an operation that was due in this span, and nothing that
-    /// was due before that moment is without an answer.
+    /// Waits until each of `shards` has served an operation scheduled in this span, and then until all operations
+    /// scheduled before that point have completed.
     pub(super) async fn served(&self, shards: &[u64]) -> Result<()> {
-        wait_until("every shard of the node answers again", DEADLINE * 2, || async {
-            let book = self.shared.book.lock();
-            shards.iter().all(|shard| book.served.contains(&ShardId(*shard)))
+        wait_until("every shard of the node is serving again", DEADLINE * 2, || async {
+            let state = self.shared.state.lock();
+            shards.iter().all(|shard| state.served.contains(&ShardId(*shard)))
         })
         .await?;
         let now_us = self.shared.env.clock.monotonic_us();
-        wait_until("the operations before have ended", DEADLINE * 2, || async {
-            self.shared.book.lock().is_over_before(now_us)
+        wait_until("all earlier operations have completed", DEADLINE * 2, || async {
+            self.shared.state.lock().is_over_before(now_us)
         })
         .await
     }
 
-    /// Ends the loop, and compares every key with what became of its write. Returns how many are acknowledged.
-    ///
-    /// # Errors
-    /// When an operation failed, something acknowledged is lost, or something refused is there.
+    /// Stops the load, verifies every key, and returns the number of acknowledged writes. Fails if an operation failed,
+    /// an acknowledged write is lost, or a rejected write appears.
     pub(super) async fn finish(self) -> Result<usize> {
-        let Self { shared, crew } = self;
+        let Self { shared, client_tasks } = self;
         shared.stop.store(true, Ordering::Relaxed);
-        crew.ended().await?;
-        let keys = shared.book.lock().fates.keys();
-        let found = found(&shared.client, keys).await?;
-        let book = shared.book.lock();
-        book.fates.check(&found)?;
-        let told: Vec<&str> = book.failures.iter().take(TOLD_MOST).map(String::as_str).collect();
-        ensure!(told.is_empty(), "{} operations failed: {}", book.failures.len(), told.join("; "));
-        Ok(book.fates.acknowledged.len())
+        client_tasks.join().await?;
+        let keys = shared.state.lock().outcomes.keys();
+        let found = read_back(&shared.client, keys).await?;
+        let state = shared.state.lock();
+        state.outcomes.check(&found)?;
+        let shown: Vec<&str> = state.failures.iter().take(MAX_SHOWN).map(String::as_str).collect();
+        ensure!(
+            shown.is_empty(),
+            "{} operations failed: {}",
+            state.failures.len(),
+            shown.join("; ")
+        );
+        Ok(state.outcomes.acknowledged.len())
     }
 }

@@ -1,8 +1,9 @@
-//! All nodes are killed, or lose their power, again and again, amid writes and cuts of the log.
+//! Repeatedly kills all nodes or simulates a power cut, during writes and log purges.
 //!
-//! Logs have a small budget, so that they are cut all the time: what is gone from them is in the engines alone. Bounds:
-//! every engine opens, every node serves again, nothing acknowledged is lost, and no log outgrows its budget by much.
-//! sled need not open: its nodes rebuild it from checkpoint files.
+//! The log budget is small, so the log is purged constantly and older data exists only in the engines.
+//!
+//! Pass criteria: every engine reopens, every node serves again, no acknowledged write is lost, and no log far exceeds
+//! its budget. sled may fail to open, because nodes rebuild it from checkpoint files.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,47 +16,44 @@ use crate::cluster::{Cluster, Layout};
 use crate::process::WorkDir;
 use crate::unsynced::Unsynced;
 
-/// Of the log, so that some hundred writes are enough for a cut.
+/// Small WAL sizes, so that a few hundred writes trigger a purge.
 const SEGMENT_MIB: u64 = 1;
 const BUDGET_MIB: u64 = 8;
-/// Files beyond the budget: the one that is written, one to be used again, and what came since the last look.
+/// Segments allowed beyond the budget: the active one, one kept for reuse, and those written since the last purge.
 const SPARE_SEGMENTS: u64 = 8;
-/// All nodes may be down for a while.
+/// Long, because all nodes may be down for a while.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Operations that are answered before the next blow.
-const BETWEEN: u64 = 400;
+/// Number of successful operations between two crashes.
+const OPS_BETWEEN_CRASHES: u64 = 400;
 
-/// What is asked.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary.
+    /// The binary under test.
     pub program: PathBuf,
     /// The storage engine.
     pub engine: String,
-    /// Times that all nodes are killed.
+    /// Number of times that all nodes are killed.
     pub kills: u64,
-    /// Times that they lose their power.
+    /// Number of simulated power cuts.
     pub cuts: u64,
-    /// Decides the order of the blows, and what is lost.
+    /// Seeds the order of the crashes and the choice of lost writes.
     pub seed: u64,
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, the run itself fails, or there is no C compiler.
+/// Runs the scenario and checks its pass criteria. Needs a C compiler.
 pub async fn run(options: &Options) -> Result<()> {
-    let folder = WorkDir::new("unsynced")?;
-    let unsynced = Unsynced::begin(folder.path())?;
+    let dir = WorkDir::new("unsynced")?;
+    let unsynced = Unsynced::begin(dir.path())?;
     let mut cluster = start(options, &unsynced).await?;
-    let outcome = Box::pin(blows(&mut cluster, &unsynced, options)).await;
+    let outcome = Box::pin(crash_loop(&mut cluster, &unsynced, options)).await;
     if outcome.is_err() {
         cluster.keep();
     }
     outcome
 }
 
-/// A cluster whose disks are followed, and whose logs are short.
+/// Starts a cluster with small logs and with tracking of unsynced writes.
 async fn start(options: &Options, unsynced: &Unsynced) -> Result<Cluster> {
     let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
@@ -63,14 +61,14 @@ async fn start(options: &Options, unsynced: &Unsynced) -> Result<Cluster> {
     Cluster::start_as(&options.program, "power", &layout).await
 }
 
-async fn blows(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {
+async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {
     let env = Env::real()?;
     let random = Random::seeded(options.seed);
     let shape = Shape { clients: 32, keys: 64, deadline: DEADLINE, pace: None, seed: options.seed };
     let mut load = Steady::start(&env, cluster, shape).await?;
     let (mut kills, mut cuts, mut lost) = (options.kills, options.cuts, 0);
     while kills + cuts > 0 {
-        load.more(BETWEEN).await?;
+        load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
         cluster.kill_all()?;
         if random.below(kills + cuts) < kills {
             kills -= 1;
@@ -86,28 +84,28 @@ async fn blows(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) ->
         let damaged = damaged_engines(cluster)?;
         ensure!(
             damaged.is_empty() || options.engine == "sled",
-            "engines did not open: {damaged:?}"
+            "engines failed to open: {damaged:?}"
         );
     }
-    load.more(BETWEEN).await?;
+    load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
     load.stop().await?;
     let client = cluster.client().await?;
     let keys = load.check(&client).await?;
     println!(
-        "{} times killed, {} times without power, which took {} KiB back: {} engines rebuilt; {} operations \
-         answered, {} failed; {keys} keys read back, nothing acknowledged is lost; {} log files begun at node 1",
+        "{} kills and {} power cuts, which discarded {} KiB: {} engines rebuilt; {} operations succeeded, {} failed; \
+            {keys} keys read back, no acknowledged write lost; {} log segments created on node 1",
         options.kills,
         options.cuts,
         lost >> 10,
         damaged_engines(cluster)?.len(),
-        load.answered(),
+        load.succeeded(),
         load.failed(),
         log_files(cluster, 1)?.last().copied().unwrap_or(0)
     );
     Ok(())
 }
 
-/// The numbers of a node's log files.
+/// Returns the numbers of a node's log segments.
 fn log_files(cluster: &Cluster, node: u16) -> Result<Vec<u64>> {
     let names = RealDisk.list(&cluster.data_dir(node).join("log"))?;
     Ok(names.iter().filter_map(|name| name.strip_suffix(".wal")?.parse().ok()).collect())
@@ -128,11 +126,8 @@ fn damaged_engines(cluster: &Cluster) -> Result<Vec<PathBuf>> {
 fn check_logs(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
         let files = log_files(cluster, node)?.len() as u64;
-        let most = BUDGET_MIB / SEGMENT_MIB + SPARE_SEGMENTS;
-        ensure!(
-            files <= most,
-            "the log of node {node} has {files} files, and {most} are its budget"
-        );
+        let max = BUDGET_MIB / SEGMENT_MIB + SPARE_SEGMENTS;
+        ensure!(files <= max, "the log of node {node} has {files} segments, limit {max}");
     }
     Ok(())
 }

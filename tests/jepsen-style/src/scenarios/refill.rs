@@ -1,10 +1,10 @@
-//! A node is down while more is overwritten than the logs hold. The run measures the cost of its return.
+//! Measures the cost of catching up a node that was down while more data was overwritten than the logs retain.
 //!
-//! An open loop of puts and gets runs through three spans: before the node starts, while it is refilled, and afterwards.
-//! The node leads no group meanwhile, so that the waits are not those of a change of leader.
+//! An open loop of puts and gets is measured before, during and after the catch-up. The returning node leads no group,
+//! so leader changes do not affect the latencies.
 //!
-//! Bounds: every group's state is sent once; no node needs 64 MiB more than when it was idle; the 99th percentile
-//! of the waits is at most twice that of the calmer other span; no operation fails, and the replicas are equal.
+//! Pass criteria: each group's snapshot is sent once, no node uses more than 64 MiB above its idle memory, p99 during
+//! the catch-up is at most twice the lower of the other two, no operation fails, and all replicas are equal.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,39 +17,36 @@ use tokio::time::Instant;
 
 use super::flood::{Flood, Volume};
 use super::open_loop::OpenLoop;
-use super::passed;
+use super::sleep_for;
 use crate::cluster::{Cluster, Layout, READY};
 use crate::process::{WorkDir, wait_until};
 
 const AWAY: u16 = 3;
-const MORE_MIB: u64 = 64;
-const SLOWER: u32 = 2;
-/// Files of snapshots hold keys, versions and checksums beside the values: bytes for each key, at most.
+const MAX_EXTRA_MIB: u64 = 64;
+const MAX_SLOWDOWN: u32 = 2;
+/// Upper bound on a snapshot's overhead per key, for the key, version and checksum.
 const ROW_BYTES: u64 = 80;
-/// The length of a span without a refill.
+/// Duration of the baseline measurements before and after the catch-up.
 const SPAN: Duration = Duration::from_secs(5);
-/// Nodes that write no more than this in a second are at rest.
-const CALM_MIB: u64 = 20;
-/// Between two looks at the nodes during the refill.
-const LOOK: Duration = Duration::from_millis(250);
+/// The nodes count as idle if together they write at most this much in a second.
+const MAX_IDLE_WRITE_MIB: u64 = 20;
+/// Polling interval during the catch-up.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The options of a run.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary.
+    /// The binary under test.
     pub program: PathBuf,
-    /// The puts while the node is down. Every key has a value before.
+    /// The puts sent while the node is down. Every key is also written once beforehand.
     pub volume: Volume,
-    /// Operations a second of the open loop.
+    /// Operations per second of the open loop.
     pub rate: u64,
-    /// A folder on another device for the data of the returning node, which otherwise shares the disk of the others.
+    /// A directory on another device for the returning node's data. By default it shares the disk with the other nodes.
     pub away_dir: Option<PathBuf>,
 }
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, or the run itself fails.
+/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let away = options.away_dir.as_ref().map(|dir| WorkDir::new_in(dir, "refill")).transpose()?;
     let folders = away.iter().map(|dir| (AWAY, dir.path().to_owned())).collect();
@@ -61,21 +58,21 @@ pub async fn run(options: &Options) -> Result<()> {
 async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let (env, client, volume) = (Env::real()?, cluster.warm_client().await?, options.volume);
     let first = Volume { puts: volume.keys, ..volume };
-    Flood::start(&env, client.clone(), first, 1).await?.ended().await?;
+    Flood::start(&env, client.clone(), first, 1).await?.join().await?;
     client.admin().pause_rebalance(true, false).await?;
     let idle_away = cluster.gauges(AWAY)?.resident_mib;
     cluster.kill(AWAY)?;
     let flood = Flood::start(&env, client.clone(), volume, 2).await?;
-    flood.ended().await?;
+    flood.join().await?;
 
     let load = OpenLoop::start(&env, client.clone(), options.rate, Random::seeded(1));
-    let before = at_rest(&env, cluster, &[1, 2], &load).await?;
+    let before = baseline_p99(&env, cluster, &[1, 2], &load).await?;
     let idle = [cluster.gauges(1)?.resident_mib, cluster.gauges(2)?.resident_mib, idle_away];
     let began = Instant::now();
     cluster.start_node(AWAY)?;
-    let peaks = refilled(cluster, &client).await?;
+    let peaks = wait_caught_up(cluster, &client).await?;
     let (took, during) = (began.elapsed(), load.begin_span());
-    let after = at_rest(&env, cluster, &[1, 2, AWAY], &load).await?;
+    let after = baseline_p99(&env, cluster, &[1, 2, AWAY], &load).await?;
     load.finish().await?;
 
     let mut sent = 0;
@@ -84,7 +81,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     }
     let live = volume.keys * (volume.value_bytes + ROW_BYTES);
     println!(
-        "{} MiB overwritten, {} MiB live: {} MiB of snapshots sent, back after {took:.1?}",
+        "{} MiB overwritten, {} MiB live: {} MiB of snapshots sent, caught up after {took:.1?}",
         (flood.done() * volume.value_bytes) >> 20,
         live >> 20,
         sent >> 20
@@ -93,61 +90,67 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         "p99 before {before:.1?}, during {:.1?}, after {after:.1?}; longest {during}",
         during.p99
     );
-    println!("MiB resident by node: idle {idle:?}, during the refill at most {peaks:?}");
-    println!("{} keys read back, nothing acknowledged is lost", flood.check().await?);
+    println!("MiB resident by node: idle {idle:?}, peak during the catch-up {peaks:?}");
+    println!("{} keys read back, no acknowledged write lost", flood.check().await?);
     for group in &client.routes().await?.groups {
         let compared = client.admin().verify(group.id.0).await?;
         let digest = compared.leader.unwrap_or_default().digest;
         let equal = compared.others.iter().filter(|other| other.digest == digest).count();
         ensure!(equal == 2, "the replicas of group {} are not equal", group.id);
     }
-    ensure!(sent > 0, "the logs held everything, and no snapshot was sent: raise --puts");
+    ensure!(sent > 0, "no snapshot was sent because the logs retained everything; increase --puts");
     ensure!(sent <= live + live / 20, "a snapshot was sent more than once");
-    let is_flat = idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MORE_MIB);
-    ensure!(is_flat, "a node needed more than {MORE_MIB} MiB above idle");
+    let is_flat = idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
+    ensure!(is_flat, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
     ensure!(
-        during.p99 <= before.min(after) * SLOWER,
-        "p99 is more than {SLOWER} times that at rest"
+        during.p99 <= before.min(after) * MAX_SLOWDOWN,
+        "p99 is more than {MAX_SLOWDOWN} times the baseline"
     );
     Ok(())
 }
 
-/// The 99th percentile of a span that begins when the engines of these nodes have finished their compactions.
-async fn at_rest(env: &Env, cluster: &Cluster, nodes: &[u16], load: &OpenLoop) -> Result<Duration> {
+/// Waits for compactions on `nodes` to finish, then measures the baseline p99.
+async fn baseline_p99(
+    env: &Env,
+    cluster: &Cluster,
+    nodes: &[u16],
+    load: &OpenLoop,
+) -> Result<Duration> {
     let written =
         || nodes.iter().map(|node| Ok(cluster.gauges(*node)?.written_mib)).sum::<Result<u64>>();
     let is_calm = || async {
         let before = written()?;
-        passed(env, Duration::from_secs(1)).await?;
-        anyhow::Ok(written()? - before <= CALM_MIB)
+        sleep_for(env, Duration::from_secs(1)).await?;
+        anyhow::Ok(written()? - before <= MAX_IDLE_WRITE_MIB)
     };
-    wait_until("compactions end; a lower --rate helps", 3 * READY, || async {
+    wait_until("compactions finish (try a lower --rate)", 3 * READY, || async {
         is_calm().await.is_ok_and(|is| is)
     })
     .await?;
     load.begin_span();
-    passed(env, SPAN).await?;
+    sleep_for(env, SPAN).await?;
     Ok(load.begin_span().p99)
 }
 
-/// The applied index of each group at a node; empty if it does not answer.
+/// Returns the applied index of each group on a node, or an empty map if the node does not respond.
 async fn applied(client: &Client, node: u16) -> BTreeMap<u64, u64> {
     let nodes = client.status(false).await.unwrap_or_default().nodes.into_iter();
     let own = nodes.filter(|own| own.info.as_ref().is_some_and(|info| info.id == u32::from(node)));
     own.flat_map(|own| own.replicas).map(|held| (held.group, held.applied_index)).collect()
 }
 
-/// Waits until the node has applied what the others have now. Returns the most memory of each node meanwhile, MiB.
-async fn refilled(cluster: &Cluster, client: &Client) -> Result<Vec<u64>> {
-    wait_until("the node serves", READY, || async { !applied(client, AWAY).await.is_empty() })
+/// Waits until the returning node reaches node 1's current applied indexes. Returns each node's peak memory during the
+/// wait, in MiB.
+async fn wait_caught_up(cluster: &Cluster, client: &Client) -> Result<Vec<u64>> {
+    wait_until("the node is serving", READY, || async { !applied(client, AWAY).await.is_empty() })
         .await?;
     let mut wanted = applied(client, 1).await;
-    ensure!(!wanted.is_empty(), "node 1 does not answer");
+    ensure!(!wanted.is_empty(), "node 1 does not respond");
     let mut peaks = vec![0; cluster.nodes().len()];
-    let mut looks = tokio::time::interval(LOOK);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let end = Instant::now() + 10 * READY;
     while !wanted.is_empty() {
-        ensure!(looks.tick().await < end, "{} groups are not refilled", wanted.len());
+        ensure!(ticker.tick().await < end, "{} groups did not catch up in time", wanted.len());
         for (node, peak) in cluster.nodes().zip(&mut peaks) {
             *peak = cluster.gauges(node)?.resident_mib.max(*peak);
         }

@@ -1,12 +1,11 @@
-//! Leaders that apply late: whoever reads there must not see less than whoever read at a follower (R2).
+//! Checks that a leader which applies entries late never returns older data than a follower already has (R2).
 //!
-//! Every node delays what it applies as a leader (`--unsafe-slow-apply-ms`), so its followers, once told
-//! that an entry is committed, are ahead of it for up to that long. Some clients write, some read through
-//! the leader's gate, some read strictly at followers, all of the same few keys, into one history; it must
-//! be linearizable.
+//! Every node delays apply while it is the leader (`--unsafe-slow-apply-ms`), so followers that know the commit index
+//! are ahead by up to that delay. Clients share a few keys: some write, some read under the leader lease, and some send
+//! strict reads to followers. The combined history must be linearizable.
 //!
-//! The run shows something only if followers were ahead: reads there that saw a write at least 10 ms before
-//! it was acknowledged are counted, and there must be some, as well as reads through a gate.
+//! The run is meaningful only if followers really were ahead. It therefore requires some lease reads, and some follower
+//! reads that saw a write at least 10 ms before its acknowledgement.
 
 use std::collections::BTreeMap;
 use std::io::BufWriter;
@@ -20,40 +19,40 @@ use annulus_runtime::{Clock, Env, Random};
 use annulus_types::token_of;
 use anyhow::{Context, Result, ensure};
 
+use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, Layout, READY};
-use crate::crew::Crew;
 use crate::history::{Call, History, Outcome, Recorder, Value};
-use crate::journal::End;
+use crate::journal::Completion;
 use crate::run::history_file;
-use crate::workloads::register::{judge, outcome_of};
+use crate::workloads::register::{check, outcome_of};
 use crate::workloads::{Run, seen_in};
 
-/// Clients of each part.
-const EACH: u64 = 4;
+/// Number of clients in each role.
+const CLIENTS_PER_ROLE: u64 = 4;
 const KEYS: u64 = 6;
-/// Several delays, and an election.
+/// Long enough for several apply delays and an election.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A read that sees a write so long before its acknowledgement was not just quicker on its way.
+/// A read that sees a write this long before its acknowledgement did not merely win a network race.
 const AHEAD_US: u64 = 10_000;
 
-/// How a run looks.
+/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary under test.
     pub program: PathBuf,
-    /// How long clients work.
+    /// Duration of the workload.
     pub length: Duration,
-    /// A batch of entries is applied by a leader up to so many milliseconds late.
-    pub apply_ms_most: u64,
-    /// Decides keys and nodes; not what the machine does.
+    /// Maximum delay before a leader applies a batch of entries.
+    pub max_apply_delay_ms: u64,
+    /// Seeds the choice of keys and nodes. Timing is not reproducible.
     pub seed: u64,
 }
 
-/// What a client does all the time.
+/// The fixed role of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     Writer,
-    GateReader,
+    LeaseReader,
     FollowerReader,
 }
 
@@ -61,7 +60,7 @@ impl Part {
     fn of(process: u64) -> Self {
         match process % 3 {
             0 => Self::Writer,
-            1 => Self::GateReader,
+            1 => Self::LeaseReader,
             _ => Self::FollowerReader,
         }
     }
@@ -70,11 +69,11 @@ impl Part {
 struct Shared {
     recorder: Recorder,
     run: Run,
-    /// By key: the nodes that follow there.
+    /// The followers of each key's group.
     followers: Vec<Vec<NodeId>>,
-    /// Reads that a gate vouched for.
-    gate_reads: AtomicU64,
-    /// Reads that a follower answered.
+    /// Reads served under a leader lease.
+    lease_reads: AtomicU64,
+    /// Reads served by a follower.
     follower_reads: AtomicU64,
 }
 
@@ -82,13 +81,10 @@ fn key(place: u64) -> String {
     format!("slow-{place}")
 }
 
-/// Runs writers and readers against leaders that apply late, and judges their history.
-///
-/// # Errors
-/// When the history is not linearizable, no follower was ahead of its leader, or the run itself fails.
+/// Runs the scenario. Fails if the history is not linearizable or no follower was ever ahead of its leader.
 pub async fn run(options: &Options, reports: &Path) -> Result<()> {
     let env = Env::real()?;
-    let flags = vec!["--unsafe-slow-apply-ms".to_owned(), options.apply_ms_most.to_string()];
+    let flags = vec!["--unsafe-slow-apply-ms".to_owned(), options.max_apply_delay_ms.to_string()];
     let layout = Layout { flags, ..Layout::default() };
     let mut cluster = Cluster::start_as(&options.program, "slow-apply", &layout).await?;
     let outcome = drive(&env, &cluster, options, reports).await;
@@ -99,48 +95,49 @@ pub async fn run(options: &Options, reports: &Path) -> Result<()> {
 }
 
 async fn drive(env: &Env, cluster: &Cluster, options: &Options, reports: &Path) -> Result<()> {
-    let folder = reports.join(format!("slow-apply-{}", options.seed));
-    let sink = BufWriter::new(history_file(&folder)?);
+    let dir = reports.join(format!("slow-apply-{}", options.seed));
+    let sink = BufWriter::new(history_file(&dir)?);
     let shared = Arc::new(Shared {
         recorder: Recorder::with_sink(Clock::real(), Box::new(sink)),
         run: Run::new(),
         followers: followers(cluster).await?,
-        gate_reads: AtomicU64::new(0),
+        lease_reads: AtomicU64::new(0),
         follower_reads: AtomicU64::new(0),
     });
-    let mut crew = Crew::new(&env.tasks);
-    for process in 0..3 * EACH {
+    let mut client_tasks = ClientTasks::new(&env.tasks);
+    for process in 0..3 * CLIENTS_PER_ROLE {
         let random = Random::seeded(options.seed.wrapping_add(process + 1));
-        crew.add(work(process, Arc::clone(&shared), cluster.client().await?, random));
+        client_tasks.add(work(process, Arc::clone(&shared), cluster.client().await?, random));
     }
     tokio::time::sleep(options.length).await;
     shared.run.stop();
-    crew.ended().await?;
+    client_tasks.join().await?;
     let counts = shared.run.counts();
-    let gate_reads = shared.gate_reads.load(Ordering::Relaxed);
+    let lease_reads = shared.lease_reads.load(Ordering::Relaxed);
     let follower_reads = shared.follower_reads.load(Ordering::Relaxed);
-    let ahead = ahead(&shared.recorder.history().context("the history was not written in full")?);
+    let ahead = ahead(&shared.recorder.history().context("the history is incomplete")?);
     println!(
-        "operations: {} answered, {} certainly not applied, {} unknown; history in {}",
-        counts.answered,
+        "operations: {} succeeded, {} definitely not applied, {} unknown; history in {}",
+        counts.succeeded,
         counts.failed,
         counts.unknown,
-        folder.display()
+        dir.display()
     );
     println!(
-        "{gate_reads} reads by a leader's gate, {follower_reads} strict ones at followers; {ahead} of these saw a write 10 ms or more before it was acknowledged"
+        "{lease_reads} lease reads, {follower_reads} strict follower reads; {ahead} of the latter saw a write at least \
+            10 ms before its acknowledgement"
     );
     ensure!(
-        gate_reads > 0 && follower_reads > 0,
-        "one of the two kinds of reads was never answered"
+        lease_reads > 0 && follower_reads > 0,
+        "need at least one successful lease read and one successful follower read"
     );
-    ensure!(ahead > 0, "no follower was ever seen ahead of its leader: the run shows nothing");
-    judge(&shared.recorder)?;
+    ensure!(ahead > 0, "no follower was seen ahead of its leader, so the run proves nothing");
+    check(&shared.recorder)?;
     println!("linearizable");
     Ok(())
 }
 
-/// By key: the members of its group that do not lead it now.
+/// Returns the current followers of each key's group.
 async fn followers(cluster: &Cluster) -> Result<Vec<Vec<NodeId>>> {
     let client = cluster.client().await?;
     let table = client.routes().await?;
@@ -148,7 +145,8 @@ async fn followers(cluster: &Cluster) -> Result<Vec<Vec<NodeId>>> {
     for place in 0..KEYS {
         let name = key(place);
         let leader = client.get(name.clone()).deadline(READY).await?.receipt.node;
-        let shard = table.shard_of(token_of(name.as_bytes())).context("the table is empty")?;
+        let shard =
+            table.shard_of(token_of(name.as_bytes())).context("the routing table is empty")?;
         let group = table.group(shard.group).context("a shard has no group")?;
         let nodes = group.members.iter().map(|member| member.node);
         let others: Vec<NodeId> = nodes.filter(|node| *node != leader).collect();
@@ -158,14 +156,14 @@ async fn followers(cluster: &Cluster) -> Result<Vec<Vec<NodeId>>> {
     Ok(followers)
 }
 
-/// One client, until the run is stopped.
+/// Runs one client until the run is stopped.
 async fn work(process: u64, shared: Arc<Shared>, client: Client, random: Random) {
     let part = Part::of(process);
     while !shared.run.is_over() {
         let place = random.below(KEYS);
         let outcome = match part {
             Part::Writer => write(process, &shared, &client, place).await,
-            Part::GateReader => read(process, &shared, place, client.get(key(place))).await,
+            Part::LeaseReader => read(process, &shared, place, client.get(key(place))).await,
             Part::FollowerReader => {
                 let nodes = &shared.followers[place as usize];
                 let node = nodes[random.below(nodes.len() as u64) as usize];
@@ -173,7 +171,7 @@ async fn work(process: u64, shared: Arc<Shared>, client: Client, random: Random)
                 read(process, &shared, place, get).await
             }
         };
-        shared.run.count(&End::from(outcome));
+        shared.run.count(&Completion::from(outcome));
     }
 }
 
@@ -198,7 +196,7 @@ async fn read(process: u64, shared: &Shared, place: u64, get: Get) -> Outcome {
     shared.recorder.complete(operation, outcome);
     if let Ok(found) = found {
         if found.receipt.served_by == ServedBy::Lease {
-            shared.gate_reads.fetch_add(1, Ordering::Relaxed);
+            shared.lease_reads.fetch_add(1, Ordering::Relaxed);
         }
         if found.receipt.role == Role::Follower {
             shared.follower_reads.fetch_add(1, Ordering::Relaxed);
@@ -207,7 +205,7 @@ async fn read(process: u64, shared: &Shared, place: u64, get: Get) -> Outcome {
     outcome
 }
 
-/// Reads of the follower readers that saw a write well before its writer knew of it.
+/// Counts the follower reads that saw a write well before its acknowledgement.
 fn ahead(history: &History) -> usize {
     let acknowledged: BTreeMap<u64, u64> = history
         .operations()
@@ -240,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn ahead_is_who_saw_a_write_long_before_its_writer_knew() {
+    fn counts_follower_reads_well_before_the_acknowledgement() {
         let read = |process, until_us, value| {
             let seen = Value::Read(Some(value));
             operation(process, Call::Read, (until_us - 10, until_us), seen)
@@ -249,10 +247,22 @@ mod tests {
         let history = |reads: Vec<Operation>| {
             History::new([vec![wrote(1, 50_000), wrote(2, 90_000)], reads].concat())
         };
-        let (gate, follower) = (1, 2);
+        let (lease, follower) = (1, 2);
         assert_eq!(ahead(&history(vec![read(follower, 40_000, 1), read(follower, 70_000, 2)])), 2);
-        assert_eq!(ahead(&history(vec![read(gate, 40_000, 1)])), 0, "not at a follower");
-        assert_eq!(ahead(&history(vec![read(follower, 40_001, 1)])), 0, "only just before");
-        assert_eq!(ahead(&history(vec![read(follower, 40_000, 3)])), 0, "never acknowledged");
+        assert_eq!(
+            ahead(&history(vec![read(lease, 40_000, 1)])),
+            0,
+            "a lease read should not count"
+        );
+        assert_eq!(
+            ahead(&history(vec![read(follower, 40_001, 1)])),
+            0,
+            "a read less than 10 ms ahead should not count"
+        );
+        assert_eq!(
+            ahead(&history(vec![read(follower, 40_000, 3)])),
+            0,
+            "an unacknowledged write should not count"
+        );
     }
 }

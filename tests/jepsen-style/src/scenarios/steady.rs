@@ -1,17 +1,15 @@
-//! A steady load of puts and gets whose every answer is judged.
+//! A steady load of puts and gets that verifies every read.
 //!
-//! Each client has keys of its own and sends its next operation when the last one has ended, and the
-//! values of a key are numbers that grow. So what a read may find is known without a search: the number
-//! that is *settled*, because it was acknowledged or read, or a later one whose fate is not known (W4).
-//! Anything else is a *wrong* answer, and [`Steady::check`] fails for it. An operation *fails* when it ends
-//! with an error, whatever became of it; whether one may is for the scenario to say.
+//! Each client has its own keys and one operation in flight, and writes increasing numbers to each key. A read must
+//! therefore return the *settled* number, the last one acknowledged or read, or a later one with an unknown outcome
+//! (W4). Any other result makes [`Steady::check`] fail. Operations that return an error are only counted, and the
+//! scenario decides whether they are acceptable.
 //!
-//! A number that is found settles itself and all before: what was read may not go away again. That a write
-//! of unknown outcome takes no effect after the next one of its client holds where processes are killed and
-//! not suspended: no request outlives its connection, and an entry that outlives its leader comes first.
+//! Once a number has been read, earlier ones may not reappear. This assumes that an unknown write never takes effect
+//! after the client's next write, which holds when processes are killed rather than paused: no request outlives its
+//! connection, and a log entry that outlives its leader precedes all entries of the next leader.
 //!
-//! It does not look at the cluster otherwise. Its tasks end with [`Steady::stop`], or with the tasks of the
-//! environment that it was started in.
+//! The client tasks run until [`Steady::stop`], or until their environment's tasks are shut down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,47 +23,47 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
+use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, READY};
-use crate::crew::Crew;
 use crate::process::wait_until;
 
-/// Reads of [`Steady::check`] under way at a time.
-const READS_AT_ONCE: usize = 32;
-/// Failures and wrong answers that are spelled out.
-const TOLD_MOST: usize = 10;
+/// Number of concurrent reads in [`Steady::check`].
+const READ_CONCURRENCY: usize = 32;
+/// Maximum number of failures or wrong reads to include in an error.
+const MAX_SHOWN: usize = 10;
 
-/// How the load looks.
+/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Clients, each a loop of its own.
+    /// Number of clients, each running its own loop.
     pub clients: u64,
-    /// Keys of each client.
+    /// Keys per client.
     pub keys: u64,
     /// Deadline of one operation.
     pub deadline: Duration,
-    /// Between the beginnings of two operations of a client; `None`: one follows the other.
+    /// Interval between the starts of a client's operations, or `None` to run them back to back.
     pub pace: Option<Duration>,
-    /// Decides keys and kinds of operations.
+    /// Seeds the choice of keys and operations.
     pub seed: u64,
 }
 
-/// What is known of a key, and of the numbers that were sent to it, from 1.
+/// The model of one key. Writes are numbered from 1.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct KeyModel {
     sent: u64,
-    /// Acknowledged or read last. 0: none.
+    /// The last number that was acknowledged or read, or 0 if there is none.
     settled: u64,
-    /// Above that one.
+    /// Later numbers whose outcome is unknown.
     unknown: BTreeSet<u64>,
 }
 
-impl Known {
+impl KeyModel {
     fn settle(&mut self, number: u64) {
         self.settled = number;
         self.unknown.retain(|later| *later > number);
     }
 
-    /// Takes in what a read has found; `None`: nothing. Whether it may have.
+    /// Records the result of a read, where `None` is an absent key. Returns whether the result is allowed.
     fn found(&mut self, found: Option<u64>) -> bool {
         match found {
             None | Some(0) => found.is_none() && self.settled == 0,
@@ -83,9 +81,9 @@ impl Known {
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
-    answered: AtomicU64,
+    succeeded: AtomicU64,
     failed: AtomicU64,
-    keys: Mutex<BTreeMap<String, Known>>,
+    keys: Mutex<BTreeMap<String, KeyModel>>,
     failures: Mutex<Vec<String>>,
     wrong: Mutex<Vec<String>>,
 }
@@ -101,7 +99,7 @@ impl Shared {
         let sent = client.put(key.clone(), number.to_string()).deadline(deadline).await;
         match sent {
             Ok(_) => {
-                self.answered.fetch_add(1, Ordering::Relaxed);
+                self.succeeded.fetch_add(1, Ordering::Relaxed);
                 self.keys.lock().entry(key).or_default().settle(number);
             }
             Err(error) => {
@@ -116,8 +114,8 @@ impl Shared {
     async fn get(&self, client: &Client, key: String, deadline: Duration) {
         match client.get(key.clone()).deadline(deadline).await {
             Ok(found) => {
-                self.answered.fetch_add(1, Ordering::Relaxed);
-                self.judge(&key, found.value.as_deref());
+                self.succeeded.fetch_add(1, Ordering::Relaxed);
+                self.check(&key, found.value.as_deref());
             }
             Err(error) => self.fail(format!("getting {key}: {error}")),
         }
@@ -126,22 +124,22 @@ impl Shared {
     fn fail(&self, failure: String) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         let mut failures = self.failures.lock();
-        if failures.len() < TOLD_MOST {
+        if failures.len() < MAX_SHOWN {
             failures.push(failure);
         }
     }
 
-    fn judge(&self, key: &str, value: Option<&[u8]>) {
-        // 0 was never sent, and stands for what is no number.
+    fn check(&self, key: &str, value: Option<&[u8]>) {
+        // Map non-numeric values to 0, which is never written.
         let found = value.map(|value| {
             std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
         });
         let mut keys = self.keys.lock();
-        // A key that nobody has written to yet is none that is to be read back.
-        let mut fresh = Known::default();
+        // Do not insert unwritten keys, because they would then be read back.
+        let mut fresh = KeyModel::default();
         let known = keys.get_mut(key).unwrap_or(&mut fresh);
         if !known.found(found) {
-            self.wrong.lock().push(format!("{key}: {found:?} was found; {known:?}"));
+            self.wrong.lock().push(format!("{key}: found {found:?}, which contradicts {known:?}"));
         }
     }
 }
@@ -166,19 +164,16 @@ async fn work(client: Client, number: u64, shape: Shape, shared: Arc<Shared>) {
     }
 }
 
-/// See the module.
+/// A running steady load.
 #[derive(Debug)]
 pub struct Steady {
     shared: Arc<Shared>,
-    /// `None` once it has ended.
-    crew: Option<Crew>,
+    /// `None` once stopped.
+    client_tasks: Option<ClientTasks>,
 }
 
 impl Steady {
-    /// Starts the clients, in tasks of `env`.
-    ///
-    /// # Errors
-    /// When a client does not start.
+    /// Connects the clients and spawns their loops as tasks of `env`.
     pub async fn start(env: &Env, cluster: &Cluster, shape: Shape) -> Result<Self> {
         let mut clients = Vec::new();
         for _ in 0..shape.clients {
@@ -187,46 +182,40 @@ impl Steady {
         Ok(Self::with_clients(env, clients, shape))
     }
 
-    /// The same with clients that are connected.
+    /// Like [`Steady::start`], with clients that are already connected.
     #[must_use]
     pub fn with_clients(env: &Env, clients: Vec<Client>, shape: Shape) -> Self {
         let shared = Arc::new(Shared::default());
-        let mut crew = Crew::new(&env.tasks);
+        let mut client_tasks = ClientTasks::new(&env.tasks);
         for (number, client) in (0..).zip(clients) {
-            crew.add(work(client, number, shape, Arc::clone(&shared)));
+            client_tasks.add(work(client, number, shape, Arc::clone(&shared)));
         }
-        Self { shared, crew: Some(crew) }
+        Self { shared, client_tasks: Some(client_tasks) }
     }
 
-    /// Operations that were answered.
+    /// Number of successful operations.
     #[must_use]
-    pub fn answered(&self) -> u64 {
-        self.shared.answered.load(Ordering::Relaxed)
+    pub fn succeeded(&self) -> u64 {
+        self.shared.succeeded.load(Ordering::Relaxed)
     }
 
-    /// Operations that ended with an error.
+    /// Number of operations that returned an error.
     #[must_use]
     pub fn failed(&self) -> u64 {
         self.shared.failed.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more operations are answered.
-    ///
-    /// # Errors
-    /// When that takes longer than [`READY`].
-    pub async fn more(&self, answered: u64) -> Result<()> {
-        let before = self.answered();
-        wait_until("operations are answered", READY, || async {
-            self.answered() >= before + answered
+    /// Waits up to [`READY`] for `succeeded` additional successful operations.
+    pub async fn wait_for_ops(&self, succeeded: u64) -> Result<()> {
+        let before = self.succeeded();
+        wait_until("more operations succeed", READY, || async {
+            self.succeeded() >= before + succeeded
         })
         .await
     }
 
-    /// Fails if an operation has failed.
-    ///
-    /// # Errors
-    /// The first failures, in words.
-    pub fn none_failed(&self) -> Result<()> {
+    /// Returns an error with the first failures if any operation has failed.
+    pub fn ensure_no_failures(&self) -> Result<()> {
         let failed = self.failed();
         ensure!(
             failed == 0,
@@ -236,23 +225,17 @@ impl Steady {
         Ok(())
     }
 
-    /// Waits until every client has ended its last operation.
-    ///
-    /// # Errors
-    /// When a client did not come to its end.
+    /// Stops the clients after their current operations. Fails if a client did not run to completion.
     pub async fn stop(&mut self) -> Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        match self.crew.take() {
-            Some(crew) => crew.ended().await,
+        match self.client_tasks.take() {
+            Some(client_tasks) => client_tasks.join().await,
             None => Ok(()),
         }
     }
 
-    /// Reads every key that was written and judges it, and with it every answer before. To be called after
-    /// [`Steady::stop`]. Returns the number of keys.
-    ///
-    /// # Errors
-    /// When a read fails, or an answer was wrong.
+    /// Reads back every written key and returns the number of keys. Fails if a read fails, or if any read of the whole
+    /// run was wrong. Call it after [`Steady::stop`].
     pub async fn check(&self, client: &Client) -> Result<usize> {
         let keys: Vec<String> = self.shared.keys.lock().keys().cloned().collect();
         let count = keys.len();
@@ -260,13 +243,18 @@ impl Steady {
             let found = client.get(key.clone()).deadline(READY).await;
             (key, found)
         });
-        let mut reads = std::pin::pin!(reads.buffer_unordered(READS_AT_ONCE));
+        let mut reads = std::pin::pin!(reads.buffer_unordered(READ_CONCURRENCY));
         while let Some((key, found)) = reads.next().await {
-            self.shared.judge(&key, found?.value.as_deref());
+            self.shared.check(&key, found?.value.as_deref());
         }
         let wrong = self.shared.wrong.lock();
-        let told: Vec<String> = wrong.iter().take(TOLD_MOST).cloned().collect();
-        ensure!(wrong.is_empty(), "{} answers are wrong: {}", wrong.len(), told.join("; "));
+        let shown: Vec<String> = wrong.iter().take(MAX_SHOWN).cloned().collect();
+        ensure!(
+            wrong.is_empty(),
+            "{} reads returned a wrong value: {}",
+            wrong.len(),
+            shown.join("; ")
+        );
         Ok(count)
     }
 }
@@ -276,39 +264,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_may_find_what_is_settled_or_a_later_write_in_doubt() {
-        let mut fresh = Known::default();
+    fn read_may_return_the_settled_or_a_later_unknown_write() {
+        let mut fresh = KeyModel::default();
         assert!(fresh.found(None) && !fresh.found(Some(0)) && !fresh.found(Some(1)));
-        // 2 was refused, 4 acknowledged, 3, 5, 6 and 8 are unknown.
-        let mut known = Known { sent: 8, settled: 1, unknown: BTreeSet::from([3]) };
+        // 2 was rejected and 4 was acknowledged. 3, 5, 6 and 8 have unknown outcomes.
+        let mut known = KeyModel { sent: 8, settled: 1, unknown: BTreeSet::from([3]) };
         known.settle(4);
         known.unknown.extend([5, 6, 8]);
         let may_find = |number: &u64| known.clone().found(Some(*number));
         assert_eq!((0..10).filter(may_find).collect::<Vec<u64>>(), [4, 5, 6, 8]);
-        assert!(!known.clone().found(None), "what was acknowledged is lost");
+        assert!(
+            !known.clone().found(None),
+            "an absent key means that an acknowledged write was lost"
+        );
     }
 
     #[test]
-    fn what_was_found_once_does_not_go_away_again() {
-        let mut known = Known { sent: 6, settled: 1, unknown: BTreeSet::from([3, 4, 6]) };
+    fn older_values_may_not_reappear_after_a_read() {
+        let mut known = KeyModel { sent: 6, settled: 1, unknown: BTreeSet::from([3, 4, 6]) };
         assert!(known.found(Some(1)) && known.found(Some(4)));
         for gone in [None, Some(1), Some(3)] {
-            assert!(!known.found(gone), "{gone:?} came before");
+            assert!(!known.found(gone), "{gone:?} is older than the value read");
         }
         assert!(known.found(Some(4)) && known.found(Some(6)) && !known.found(Some(4)));
     }
 
     #[test]
-    fn wrong_answers_are_kept() {
+    fn wrong_reads_are_recorded() {
         let shared = Shared::default();
         shared.keys.lock().entry("a".to_owned()).or_default().settle(7);
-        shared.judge("a", Some(b"7"));
-        shared.judge("b", None);
+        shared.check("a", Some(b"7"));
+        shared.check("b", None);
         assert_eq!(shared.wrong.lock().len(), 0);
         for wrong in [None, Some(&b"6"[..]), Some(&b"seven"[..])] {
-            shared.judge("a", wrong);
+            shared.check("a", wrong);
         }
-        shared.judge("b", Some(b"1"));
+        shared.check("b", Some(b"1"));
         assert_eq!(shared.wrong.lock().len(), 4);
     }
 }

@@ -1,8 +1,8 @@
-//! The engines of all nodes hang for a second, then their whole disks, and then the engines fail.
+//! Injects disk faults on all nodes: engine writes hang for a second, then all disk writes hang, then engine writes
+//! fail.
 //!
-//! Bounds: meanwhile no group changes its leader, and while disks hang every read is answered as always; a node whose
-//! engine fails ends within a second of its next write to it, serves again when it is started, and nothing
-//! acknowledged is lost.
+//! Pass criteria: no hang causes a leader change or a failed operation, and reads keep succeeding while the disks hang.
+//! A node whose engine fails exits promptly and serves again after a restart. No acknowledged write is lost.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use annulus_client::Client;
 use annulus_runtime::Env;
 use anyhow::{Context as _, Result, ensure};
 
-use super::passed;
+use super::sleep_for;
 use super::steady::{Shape, Steady};
 use crate::cluster::{Cluster, Layout};
 use crate::process::{WorkDir, wait_until};
@@ -19,20 +19,17 @@ use crate::unsynced::Unsynced;
 
 const HANG: Duration = Duration::from_secs(1);
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Of a read while disks hang.
+/// Deadline of a read while the disks hang.
 const READ_DEADLINE: Duration = Duration::from_millis(500);
-/// Keys that are read then: enough for every group to have some.
+/// Number of keys read during the hang, enough to cover every group.
 const READ_KEYS: u64 = 64;
-/// From the fault to the end of the process: one generation of writes, and an orderly end.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
+/// Time allowed for a node to exit after the fault: one round of writes plus a graceful shutdown.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the scenario.
-///
-/// # Errors
-/// When a bound does not hold, the run itself fails, or there is no C compiler.
+/// Runs the scenario and checks its pass criteria. Needs a C compiler.
 pub async fn run(program: &Path, times: u64, seed: u64) -> Result<()> {
-    let folder = WorkDir::new("unsynced")?;
-    let unsynced = Unsynced::begin(folder.path())?;
+    let dir = WorkDir::new("unsynced")?;
+    let unsynced = Unsynced::begin(dir.path())?;
     let variables = unsynced.variables(&std::env::temp_dir());
     let layout = Layout { variables, ..Layout::default() };
     let mut cluster = Cluster::start_as(program, "stuck", &layout).await?;
@@ -43,7 +40,7 @@ pub async fn run(program: &Path, times: u64, seed: u64) -> Result<()> {
     outcome
 }
 
-/// The terms of all groups, by their leaders.
+/// Returns each group's term as reported by its leader.
 async fn terms(client: &Client) -> Result<Vec<(u64, u64)>> {
     let status = client.status(false).await?;
     let replicas = status.nodes.iter().flat_map(|node| &node.replicas);
@@ -53,8 +50,8 @@ async fn terms(client: &Client) -> Result<Vec<(u64, u64)>> {
     Ok(terms)
 }
 
-/// Reads until the disks have hung long enough. Returns how many reads were answered: all.
-async fn read_on(env: &Env, client: &Client) -> Result<u64> {
+/// Reads for the duration of a hang and returns the number of reads, all of which must succeed.
+async fn read_during_hang(env: &Env, client: &Client) -> Result<u64> {
     let end_us = env.clock.monotonic_us() + u64::try_from(HANG.as_micros())?;
     let mut reads = 0;
     while env.clock.monotonic_us() < end_us {
@@ -72,17 +69,17 @@ async fn faults(cluster: &mut Cluster, unsynced: &Unsynced, times: u64, seed: u6
     let shape = Shape { clients: 32, keys: 64, deadline: DEADLINE, pace: None, seed };
     let mut load = Steady::start(&env, cluster, shape).await?;
     let client = cluster.client().await?;
-    load.more(1_000).await?;
+    load.wait_for_ops(1_000).await?;
     let before = terms(&client).await?;
     for _ in 0..times {
         unsynced.set_fault("hang", true)?;
-        passed(&env, HANG).await?;
+        sleep_for(&env, HANG).await?;
         unsynced.set_fault("hang", false)?;
-        load.more(1_000).await?;
+        load.wait_for_ops(1_000).await?;
     }
     let after = terms(&client).await?;
     ensure!(before == after, "leaders changed while engines hung: {before:?}, then {after:?}");
-    load.none_failed()?;
+    load.ensure_no_failures()?;
     println!("engines hung for {HANG:?}, {times} times: no election, no operation failed");
 
     for key in 0..READ_KEYS {
@@ -91,29 +88,29 @@ async fn faults(cluster: &mut Cluster, unsynced: &Unsynced, times: u64, seed: u6
     let mut reads = 0;
     for _ in 0..times {
         unsynced.set_fault("stall", true)?;
-        let answered = read_on(&env, &client).await;
+        let succeeded = read_during_hang(&env, &client).await;
         unsynced.set_fault("stall", false)?;
-        reads += answered?;
-        load.more(1_000).await?;
+        reads += succeeded?;
+        load.wait_for_ops(1_000).await?;
     }
     let after = terms(&client).await?;
     ensure!(before == after, "leaders changed while disks hung: {before:?}, then {after:?}");
-    load.none_failed()?;
+    load.ensure_no_failures()?;
     println!(
-        "disks hung for {HANG:?}, {times} times: no election, no operation failed, {reads} reads answered meanwhile"
+        "disks hung for {HANG:?}, {times} times: no election, no operation failed, {reads} reads served meanwhile"
     );
 
     unsynced.set_fault("fail", true)?;
     let failed_us = env.clock.monotonic_us();
     for node in cluster.nodes() {
         let mut status = None;
-        wait_until("a node with a failed engine ends", ENDS_WITHIN, || {
-            status = cluster.ended(node).ok().flatten();
+        wait_until("the node with a failed engine exits", EXIT_TIMEOUT, || {
+            status = cluster.exit_status(node).ok().flatten();
             std::future::ready(status.is_some())
         })
         .await?;
-        let status = status.context("it has ended")?;
-        ensure!(status.code() == Some(1), "node {node} ended with {status}");
+        let status = status.context("the node exited without a status")?;
+        ensure!(status.code() == Some(1), "node {node} exited with {status}");
     }
     let ended_ms = (env.clock.monotonic_us() - failed_us) / 1_000;
     unsynced.set_fault("fail", false)?;
@@ -121,12 +118,12 @@ async fn faults(cluster: &mut Cluster, unsynced: &Unsynced, times: u64, seed: u6
         cluster.start_node(node)?;
     }
     cluster.wait_ready().await?;
-    load.more(1_000).await?;
+    load.wait_for_ops(1_000).await?;
     load.stop().await?;
     let keys = load.check(&client).await?;
     println!(
-        "engines failed: the last node ended after {ended_ms} ms; started again, {keys} keys read back, nothing \
-         acknowledged is lost"
+        "engines failed: the last node exited after {ended_ms} ms; after a restart, {keys} keys read back, no \
+            acknowledged write lost"
     );
     Ok(())
 }

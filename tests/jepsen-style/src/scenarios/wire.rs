@@ -1,10 +1,11 @@
-//! A network for one client that leads to some addresses only, and knows what was written to it.
+//! A client-side network that blocks some addresses and records all bytes written.
 //!
-//! Two uses: a client on one side of a cut cannot reach the other side although everything runs on one
-//! machine; and a test can tell by its bytes that a request lies in a socket. *Written* bytes are in the
-//! kernel: they are on their way whatever becomes of this process or of the other.
+//! Blocking puts a client on one side of a partition even though everything runs on one machine. Recording lets a test
+//! confirm that a request has reached the kernel's socket buffer, after which it is delivered regardless of what either
+//! process does.
 //!
-//! It delays, loses and changes nothing. Only new connections are refused: cut before the client connects.
+//! Traffic is never delayed, dropped or modified. Only new connections are refused, so choose the blocked addresses
+//! before the client connects.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,18 +17,18 @@ use parking_lot::Mutex;
 
 use crate::tapped::Tapped;
 
-/// What was written to all connections of a [`Wire`], one after another. Clones share it.
+/// The bytes written to all connections of a [`Wire`], concatenated. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub struct Written(Arc<Mutex<Vec<u8>>>);
 
 impl Written {
-    /// Forgets what was written so far.
+    /// Discards the bytes recorded so far.
     pub fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// How often `text`, which is not empty, was written. Connections that write at the same time may
-    /// break one up; it is then missed, not made up.
+    /// Counts the occurrences of `text`, which must not be empty. Interleaved writes of several connections can split
+    /// an occurrence, so the count may be too low.
     #[must_use]
     pub fn count(&self, text: &[u8]) -> usize {
         self.0.lock().windows(text.len().max(1)).filter(|window| *window == text).count()
@@ -38,7 +39,7 @@ impl Written {
     }
 }
 
-/// See the module.
+/// A [`Network`] that refuses some addresses and records outgoing bytes.
 #[derive(Debug, Default)]
 pub struct Wire {
     cut: Vec<String>,
@@ -46,13 +47,13 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// A network on which nobody listens at the addresses `cut`, each `host:port`.
+    /// Creates a network that refuses connections to the `host:port` addresses in `cut`.
     #[must_use]
     pub fn without(cut: Vec<String>) -> Self {
         Self { cut, written: Written::default() }
     }
 
-    /// What is written from now on. Everything is kept until [`Written::clear`].
+    /// Returns a handle to the recorded bytes, which accumulate until [`Written::clear`].
     #[must_use]
     pub fn written(&self) -> Written {
         self.written.clone()
@@ -71,12 +72,12 @@ impl Network for Wire {
             }
             let stream = RealNetwork.connect(addr).await?;
             let written = self.written.clone();
-            let hear = move |is_written: bool, bytes: &[u8]| {
+            let observer = move |is_written: bool, bytes: &[u8]| {
                 if is_written {
                     written.keep(bytes);
                 }
             };
-            Ok(Box::new(Tapped::new(stream, hear)) as Stream)
+            Ok(Box::new(Tapped::new(stream, observer)) as Stream)
         })
     }
 }
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_written_is_counted_and_arrives() {
+    async fn written_bytes_are_recorded_and_delivered() {
         let wire = Wire::default();
         let listener = wire.listen(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let mut stream = wire.connect(&listener.local_addr().to_string()).await.unwrap();
@@ -102,13 +103,13 @@ mod tests {
         assert_eq!(&arrived, b"one key, another key, ke");
         other.write_all(b"key").await.unwrap();
         stream.read_exact(&mut arrived[..3]).await.unwrap();
-        assert_eq!(wire.written().count(b"key"), 2, "what is read does not count");
+        assert_eq!(wire.written().count(b"key"), 2, "incoming bytes should not be recorded");
         wire.written().clear();
         assert_eq!(wire.written().count(b"key"), 0);
     }
 
     #[tokio::test]
-    async fn a_cut_address_is_refused() {
+    async fn blocked_address_is_refused() {
         let open = Wire::default();
         let listener = open.listen(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let addr = listener.local_addr().to_string();

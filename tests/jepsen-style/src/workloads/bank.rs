@@ -1,8 +1,7 @@
-//! A bank: transfers between accounts of one routing key, each an atomic batch that is guarded by the
-//! versions of both accounts, and reads of all accounts, linearizable or from any replica.
+//! Bank workload: transfers between accounts that share a routing key, and linearizable or `any` reads of all accounts.
 //!
-//! All clients share one shard and meet at few accounts, so many transfers lose their race; those were
-//! certainly not made.
+//! Each transfer is an atomic batch, conditional on the versions of both accounts. All clients contend for a few
+//! accounts, so many transfers fail their precondition and are definitely not applied.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -13,23 +12,23 @@ use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{CALM, Seat, Workload, end_of, number_of};
-use crate::checkers::bank::{self, Answer, Books, Call};
-use crate::journal::{End, Journal};
+use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
+use crate::checkers::bank::{self, AccountBalances, Call, Response};
+use crate::journal::{Completion, Journal};
 
-/// Paid in to each account.
+/// The initial balance of every account.
 const OPENING: i64 = 100;
-/// The largest transfer.
-const AMOUNT_MOST: u64 = 20;
+/// Maximum amount of a transfer.
+const MAX_AMOUNT: u64 = 20;
 
-/// See the module.
+/// The bank workload.
 pub struct Bank {
-    journal: Journal<Call, Answer>,
+    journal: Journal<Call, Response>,
     last: Arc<Mutex<Vec<i64>>>,
 }
 
 impl Bank {
-    /// A run whose events go to `sink`.
+    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { journal: Journal::new(clock, sink), last: Arc::default() }
@@ -37,10 +36,10 @@ impl Bank {
 }
 
 impl Workload for Bank {
-    fn open(&self, seat: Seat) -> BoxFuture<'static, Result<()>> {
+    fn open(&self, ctx: ClientContext) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            let mut opening = seat.client.batch().deadline(CALM);
-            for key in keys(&seat) {
+            let mut opening = ctx.client.batch().deadline(SETUP_DEADLINE);
+            for key in keys(&ctx) {
                 opening = opening.put(key, OPENING.to_string());
             }
             opening.await.context("opening the accounts")?;
@@ -48,25 +47,27 @@ impl Workload for Bank {
         })
     }
 
-    fn client(&self, seat: Seat) -> BoxFuture<'static, ()> {
-        Box::pin(work(seat, self.journal.clone()))
+    fn client(&self, ctx: ClientContext) -> BoxFuture<'static, ()> {
+        Box::pin(work(ctx, self.journal.clone()))
     }
 
-    fn close(&self, seat: Seat) -> BoxFuture<'static, Result<()>> {
+    fn close(&self, ctx: ClientContext) -> BoxFuture<'static, Result<()>> {
         let last = Arc::clone(&self.last);
         Box::pin(async move {
-            let found = seat.client.multi_get(keys(&seat)).deadline(CALM).await?;
+            let found = ctx.client.multi_get(keys(&ctx)).deadline(SETUP_DEADLINE).await?;
             let balances: Option<Vec<i64>> = found.iter().map(number_of::<i64>).collect();
-            *last.lock() = balances.context("an account holds no number")?;
+            *last.lock() = balances.context("an account does not hold a number")?;
             Ok(())
         })
     }
 
-    fn judge(&self) -> Result<String> {
-        let entries = self.journal.entries().context("the history was not written in full")?;
-        let books = Books { opening: OPENING, last: self.last.lock().clone() };
-        let whole = bank::check(&entries, &books)?;
-        Ok(format!("no money was made or lost, in {whole} reads of all accounts at one revision"))
+    fn check(&self) -> Result<String> {
+        let entries = self.journal.entries().context("the history is incomplete")?;
+        let expected = AccountBalances { opening: OPENING, last: self.last.lock().clone() };
+        let snapshot_reads = bank::check(&entries, &expected)?;
+        Ok(format!(
+            "the total balance was conserved in {snapshot_reads} snapshot reads of all accounts"
+        ))
     }
 }
 
@@ -74,73 +75,78 @@ fn key_of(account: u64) -> String {
     format!("{{bank}}:account-{account}")
 }
 
-fn keys(seat: &Seat) -> Vec<String> {
-    (0..seat.shape.keys).map(key_of).collect()
+fn keys(ctx: &ClientContext) -> Vec<String> {
+    (0..ctx.shape.keys).map(key_of).collect()
 }
 
-async fn work(seat: Seat, journal: Journal<Call, Answer>) {
-    while !seat.run.is_over() {
-        let end = match seat.random.below(4) {
-            0 => read(&seat, &journal, Consistency::Linearizable).await,
-            1 => read(&seat, &journal, Consistency::Any).await,
-            _ => match transfer(&seat, &journal).await {
+async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
+    while !ctx.run.is_over() {
+        let end = match ctx.random.below(4) {
+            0 => read(&ctx, &journal, Consistency::Linearizable).await,
+            1 => read(&ctx, &journal, Consistency::Any).await,
+            _ => match transfer(&ctx, &journal).await {
                 Some(end) => end,
-                // No money there: another one.
+                // The source account is empty, so try again.
                 None => continue,
             },
         };
-        seat.run.count(&end);
+        ctx.run.count(&end);
     }
 }
 
 async fn read(
-    seat: &Seat,
-    journal: &Journal<Call, Answer>,
+    ctx: &ClientContext,
+    journal: &Journal<Call, Response>,
     consistency: Consistency,
-) -> End<Answer> {
+) -> Completion<Response> {
     let is_linearizable = consistency == Consistency::Linearizable;
-    let ticket = journal.invoke(seat.process, Call::Read { is_linearizable });
-    let asked = seat.client.multi_get(keys(seat)).consistency(consistency);
-    let end = match asked.deadline(seat.shape.deadline).await {
-        Ok(found) => End::Ok(Answer::Balances {
+    let ticket = journal.invoke(ctx.process, Call::Read { is_linearizable });
+    let request = ctx.client.multi_get(keys(ctx)).consistency(consistency);
+    let end = match request.deadline(ctx.shape.deadline).await {
+        Ok(found) => Completion::Ok(Response::Balances {
             revisions: found.iter().map(|found| found.receipt.revision.0).collect(),
             balances: found.iter().map(number_of::<i64>).collect(),
         }),
-        Err(error) => end_of(&error.into()),
+        Err(error) => completion_of(&error.into()),
     };
     journal.complete(ticket, end.clone());
     end
 }
 
-/// `None`: the account that was drawn is empty.
-async fn transfer(seat: &Seat, journal: &Journal<Call, Answer>) -> Option<End<Answer>> {
-    let accounts = seat.shape.keys;
-    let from = seat.random.below(accounts);
-    let to = (from + 1 + seat.random.below(accounts - 1)) % accounts;
+/// Attempts one random transfer. Returns `None` if the source account is empty.
+async fn transfer(
+    ctx: &ClientContext,
+    journal: &Journal<Call, Response>,
+) -> Option<Completion<Response>> {
+    let accounts = ctx.shape.keys;
+    let from = ctx.random.below(accounts);
+    let to = (from + 1 + ctx.random.below(accounts - 1)) % accounts;
     let keys = [key_of(from), key_of(to)];
-    let asked = seat.client.multi_get(keys.clone()).deadline(seat.shape.deadline).await;
-    let Ok(found) = asked else { return Some(End::Failed) };
-    let Ok([source, target]) = <[Found; 2]>::try_from(found) else { return Some(End::Failed) };
-    let (held, there): (i64, i64) = (number_of(&source)?, number_of(&target)?);
-    let wanted = i64::try_from(1 + seat.random.below(AMOUNT_MOST)).unwrap_or(1);
-    let amount = wanted.min(held);
+    let request = ctx.client.multi_get(keys.clone()).deadline(ctx.shape.deadline).await;
+    let Ok(found) = request else { return Some(Completion::Failed) };
+    let Ok([source, target]) = <[Found; 2]>::try_from(found) else {
+        return Some(Completion::Failed);
+    };
+    let (source_balance, target_balance): (i64, i64) = (number_of(&source)?, number_of(&target)?);
+    let wanted = i64::try_from(1 + ctx.random.below(MAX_AMOUNT)).unwrap_or(1);
+    let amount = wanted.min(source_balance);
     if amount <= 0 {
         return None;
     }
     let place = |account: u64| usize::try_from(account).unwrap_or(0);
     let call = Call::Transfer { from: place(from), to: place(to), amount };
-    let ticket = journal.invoke(seat.process, call);
+    let ticket = journal.invoke(ctx.process, call);
     let [source_key, target_key] = keys;
-    let batch = seat
+    let batch = ctx
         .client
         .batch()
         .expect_version(source_key.clone(), source.version)
         .expect_version(target_key.clone(), target.version)
-        .put(source_key, (held - amount).to_string())
-        .put(target_key, (there + amount).to_string());
-    let end = match batch.deadline(seat.shape.deadline).await {
-        Ok(written) => End::Ok(Answer::Moved { revision: written.receipt.revision.0 }),
-        Err(error) => end_of(&error),
+        .put(source_key, (source_balance - amount).to_string())
+        .put(target_key, (target_balance + amount).to_string());
+    let end = match batch.deadline(ctx.shape.deadline).await {
+        Ok(written) => Completion::Ok(Response::Moved { revision: written.receipt.revision.0 }),
+        Err(error) => completion_of(&error),
     };
     journal.complete(ticket, end.clone());
     Some(end)

@@ -1,8 +1,7 @@
-//! Counters: additions to shared numbers, repeated by the client under one operation id until it knows
-//! what became of them (W3), and reads in between.
+//! Counter workload: increments and reads of shared counters.
 //!
-//! Amounts are small and positive, so a counter never falls, and what was applied twice shows as a sum
-//! that nothing explains.
+//! The client library retries an increment under the same operation id until it knows the outcome (W3). Amounts are
+//! small and positive, so a counter never decreases and a duplicate shows up as an unexplained sum.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,21 +12,21 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{CALM, Seat, Workload, end_of, number_of};
-use crate::checkers::counter::{self, Answer, Call};
-use crate::journal::{End, Journal};
+use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
+use crate::checkers::counter::{self, Call, Response};
+use crate::journal::{Completion, Journal};
 
-/// The largest amount.
-const AMOUNT_MOST: u64 = 9;
+/// Maximum amount of an increment.
+const MAX_AMOUNT: u64 = 9;
 
-/// See the module.
+/// The counter workload.
 pub struct Counter {
-    journal: Journal<Call, Answer>,
+    journal: Journal<Call, Response>,
     last: Arc<Mutex<BTreeMap<String, i64>>>,
 }
 
 impl Counter {
-    /// A run whose events go to `sink`.
+    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { journal: Journal::new(clock, sink), last: Arc::default() }
@@ -35,30 +34,34 @@ impl Counter {
 }
 
 impl Workload for Counter {
-    fn client(&self, seat: Seat) -> BoxFuture<'static, ()> {
-        Box::pin(work(seat, self.journal.clone()))
+    fn client(&self, ctx: ClientContext) -> BoxFuture<'static, ()> {
+        Box::pin(work(ctx, self.journal.clone()))
     }
 
-    fn close(&self, seat: Seat) -> BoxFuture<'static, Result<()>> {
+    fn close(&self, ctx: ClientContext) -> BoxFuture<'static, Result<()>> {
         let last = Arc::clone(&self.last);
         Box::pin(async move {
-            for number in 0..seat.shape.keys {
+            for number in 0..ctx.shape.keys {
                 let key = key_of(number);
-                let found = seat.client.get(key.clone()).deadline(CALM).await?;
-                let value = value_of(&found).with_context(|| format!("{key} is no number"))?;
+                let found = ctx.client.get(key.clone()).deadline(SETUP_DEADLINE).await?;
+                let value =
+                    value_of(&found).with_context(|| format!("{key} does not hold a number"))?;
                 last.lock().insert(key, value);
             }
             Ok(())
         })
     }
 
-    fn judge(&self) -> Result<String> {
-        let entries = self.journal.entries().context("the history was not written in full")?;
+    fn check(&self) -> Result<String> {
+        let entries = self.journal.entries().context("the history is incomplete")?;
         ensure!(!entries.is_empty(), "no operation was recorded");
         let last = self.last.lock();
         counter::check(&entries, &last)?;
         let sum: i64 = last.values().sum();
-        Ok(format!("every addition was made at most once: {sum} in {} counters", last.len()))
+        Ok(format!(
+            "every increment was applied at most once: total {sum} in {} counters",
+            last.len()
+        ))
     }
 }
 
@@ -66,33 +69,33 @@ fn key_of(number: u64) -> String {
     format!("counter-{number}")
 }
 
-/// Absent is 0.
-fn value_of(found: &annulus_client::Found) -> Answer {
+/// Parses a counter's value. An absent key counts as 0.
+fn value_of(found: &annulus_client::Found) -> Response {
     if found.value.is_none() { Some(0) } else { number_of(found) }
 }
 
-async fn work(seat: Seat, journal: Journal<Call, Answer>) {
-    let deadline = seat.shape.deadline;
-    while !seat.run.is_over() {
-        let key = key_of(seat.random.below(seat.shape.keys));
-        let end = if seat.random.below(3) == 0 {
-            let ticket = journal.invoke(seat.process, Call::Read { key: key.clone() });
-            let end = match seat.client.get(key).deadline(deadline).await {
-                Ok(found) => End::Ok(value_of(&found)),
-                Err(error) => end_of(&error),
+async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
+    let deadline = ctx.shape.deadline;
+    while !ctx.run.is_over() {
+        let key = key_of(ctx.random.below(ctx.shape.keys));
+        let end = if ctx.random.below(3) == 0 {
+            let ticket = journal.invoke(ctx.process, Call::Read { key: key.clone() });
+            let end = match ctx.client.get(key).deadline(deadline).await {
+                Ok(found) => Completion::Ok(value_of(&found)),
+                Err(error) => completion_of(&error),
             };
             journal.complete(ticket, end.clone());
             end
         } else {
-            let amount = i64::try_from(1 + seat.random.below(AMOUNT_MOST)).unwrap_or(1);
-            let ticket = journal.invoke(seat.process, Call::Add { key: key.clone(), amount });
-            let end = match seat.client.incr(key, amount).deadline(deadline).await {
-                Ok(counted) => End::Ok(counted.sum()),
-                Err(error) => end_of(&error),
+            let amount = i64::try_from(1 + ctx.random.below(MAX_AMOUNT)).unwrap_or(1);
+            let ticket = journal.invoke(ctx.process, Call::Add { key: key.clone(), amount });
+            let end = match ctx.client.incr(key, amount).deadline(deadline).await {
+                Ok(counted) => Completion::Ok(counted.sum()),
+                Err(error) => completion_of(&error),
             };
             journal.complete(ticket, end.clone());
             end
         };
-        seat.run.count(&end);
+        ctx.run.count(&end);
     }
 }

@@ -1,18 +1,16 @@
-//! Workloads: the operations of clients during a run, written down as they happen.
+//! Workloads generate and record the client operations of a run.
 //!
-//! - [`register`]: reads, writes, deletes and compare-and-swaps of shared keys; some reads at followers.
-//! - [`set`]: elements added to keys of their own and to shared lists.
-//! - [`counter`]: additions to shared numbers.
+//! - [`register`]: reads, writes, deletes and compare-and-swaps of shared keys, with some reads at followers.
+//! - [`set`]: elements added to separate keys and to shared lists.
+//! - [`counter`]: increments of shared counters.
 //! - [`bank`]: transfers between accounts, as atomic batches.
-//! - [`modes`]: reads of the consistencies that need no leader, of keys with one writer each.
+//! - [`modes`]: `session`, `bounded` and `any` reads of keys with one writer each.
 //!
-//! Closed loops: each client sends its next operation when the last one has ended. Except for sums and
-//! balances, no key gets a value twice, so a checker can tell writes apart.
+//! Each client is a closed loop with one operation in flight. Except for counters and balances, a key never gets the
+//! same value twice, so checkers can tell writes apart.
 //!
-//! Invariant: a client never guesses. An error is *failed* only when it says that nothing was and will be
-//! applied; everything else is *unknown* (W4).
-//!
-//! The checkers decide what is judged, and how; the nemesis injects faults meanwhile.
+//! Invariant: an operation is recorded as *failed* only if its error guarantees that it was not and will not be
+//! applied. After any other error it is *unknown* (W4).
 
 pub mod bank;
 pub mod counter;
@@ -30,28 +28,23 @@ use annulus_runtime::{Clock, Random};
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 
-use crate::journal::End;
+use crate::journal::Completion;
 
-/// For what must succeed on a cluster that nothing hurts: the opening and the last reads.
-const CALM: Duration = Duration::from_secs(30);
+/// Deadline for the setup and the final reads, which run without faults and must succeed.
+const SETUP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The workloads by the names of the command line.
+/// The available workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// See [`register`].
     Register,
-    /// See [`set`].
     Set,
-    /// See [`counter`].
     Counter,
-    /// See [`bank`].
     Bank,
-    /// See [`modes`].
     Modes,
 }
 
 impl Kind {
-    /// All of them.
+    /// Every workload with its command-line name.
     pub const NAMES: [(&'static str, Self); 5] = [
         ("register", Self::Register),
         ("set", Self::Set),
@@ -60,19 +53,19 @@ impl Kind {
         ("modes", Self::Modes),
     ];
 
-    /// The one with this name.
+    /// Looks up a workload by its command-line name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::NAMES.iter().find(|(known, _)| *known == name).map(|(_, kind)| *kind)
     }
 
-    /// Its name.
+    /// The command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, known)| *known == self).map_or("?", |(name, _)| name)
     }
 
-    /// One run of it, whose events go to `sink`.
+    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn begin(
         self,
@@ -90,75 +83,69 @@ impl Kind {
     }
 }
 
-/// How large a workload is.
+/// The size of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Clients, each a closed loop.
+    /// Number of clients, each a closed loop.
     pub clients: u64,
-    /// Keys that they share, at least 2.
+    /// Number of shared keys, at least 2.
     pub keys: u64,
-    /// Nodes at the start of the run, from 1.
+    /// Number of nodes at the start of the run. Their ids start at 1.
     pub nodes: u32,
     /// Deadline of one operation.
     pub deadline: Duration,
 }
 
-/// What one client of a run needs.
+/// The context of one client in a run.
 #[derive(Clone)]
-pub struct Seat {
-    /// Its number; that of the opening and the last reads is the number of clients.
+pub struct ClientContext {
+    /// The client's number, starting at 0. The setup and the final reads use `shape.clients`.
     pub process: u64,
-    /// Its connection.
     pub client: Client,
-    /// Its randomness.
     pub random: Random,
-    /// The size of the workload.
     pub shape: Shape,
-    /// The run.
     pub run: Arc<Run>,
 }
 
-/// One run of a workload: what was recorded, and how to go on. Clients are spawned as tasks, so the
-/// futures own what they need.
+/// One run of a workload, including its recorded history. Clients are spawned as tasks, so the returned futures are
+/// `'static`.
 pub trait Workload: Send + Sync {
-    /// Writes what clients expect to find, before they start.
-    fn open(&self, seat: Seat) -> BoxFuture<'static, Result<()>> {
-        drop(seat);
+    /// Writes the initial state before the clients start.
+    fn open(&self, ctx: ClientContext) -> BoxFuture<'static, Result<()>> {
+        drop(ctx);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// One client, until the run stops and its present operation has ended.
-    fn client(&self, seat: Seat) -> BoxFuture<'static, ()>;
+    /// Runs one client until the run stops and its current operation has completed.
+    fn client(&self, ctx: ClientContext) -> BoxFuture<'static, ()>;
 
-    /// Reads what is there after the clients have ended and the cluster is healed.
-    fn close(&self, seat: Seat) -> BoxFuture<'static, Result<()>> {
-        drop(seat);
+    /// Reads the final state after the clients have finished and the cluster is healed.
+    fn close(&self, ctx: ClientContext) -> BoxFuture<'static, Result<()>> {
+        drop(ctx);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Judges what was recorded; says in words what holds.
-    ///
-    /// # Errors
-    /// What is wrong, or why nothing can be said.
-    fn judge(&self) -> Result<String>;
+    /// Checks the recorded history and returns a summary of what was verified. Fails on a violation or an inconclusive
+    /// history.
+    fn check(&self) -> Result<String>;
 }
 
-/// How many operations ended in which way.
+/// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Answered.
-    pub answered: u64,
-    /// Certainly not applied.
+    /// Completed successfully.
+    pub succeeded: u64,
+    /// Definitely not applied.
     pub failed: u64,
-    /// Outcome not known.
+    /// May or may not have been applied.
     pub unknown: u64,
 }
 
-/// Shared by the clients of one run.
+/// State shared by the clients of one run.
 pub struct Run {
     stop: AtomicBool,
     next_value: AtomicU64,
-    answered: AtomicU64,
+    succeeded: AtomicU64,
     failed: AtomicU64,
     unknown: AtomicU64,
 }
@@ -170,84 +157,83 @@ impl Default for Run {
 }
 
 impl Run {
-    /// A run in which nothing has happened.
     #[must_use]
     pub fn new() -> Self {
         Self {
             stop: AtomicBool::new(false),
             next_value: AtomicU64::new(1),
-            answered: AtomicU64::new(0),
+            succeeded: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         }
     }
 
-    /// Ends the loops after their present operation.
+    /// Tells the clients to stop after their current operation.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the loops shall end.
+    /// Returns whether the clients should stop.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// What was counted so far.
+    /// The operation counts so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         Counts {
-            answered: self.answered.load(Ordering::Relaxed),
+            succeeded: self.succeeded.load(Ordering::Relaxed),
             failed: self.failed.load(Ordering::Relaxed),
             unknown: self.unknown.load(Ordering::Relaxed),
         }
     }
 
-    /// A value that no other operation of the run writes, from 1 on without gaps.
+    /// Returns a value that is unique within the run. Values are consecutive, starting at 1.
     pub fn fresh_value(&self) -> u64 {
         self.next_value.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The values that were handed out so far.
+    /// The range of values returned by [`Run::fresh_value`] so far.
     #[must_use]
     pub fn values(&self) -> std::ops::Range<u64> {
         1..self.next_value.load(Ordering::Relaxed)
     }
 
-    /// Counts an operation that has ended.
-    pub fn count<A>(&self, end: &End<A>) {
+    /// Counts a completed operation.
+    pub fn count<A>(&self, end: &Completion<A>) {
         let counter = match end {
-            End::Ok(_) => &self.answered,
-            End::Failed => &self.failed,
-            End::Unknown => &self.unknown,
+            Completion::Ok(_) => &self.succeeded,
+            Completion::Failed => &self.failed,
+            Completion::Unknown => &self.unknown,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The end that an error stands for.
-fn end_of<A>(error: &Error) -> End<A> {
+/// Maps an error to the outcome to record.
+fn completion_of<A>(error: &Error) -> Completion<A> {
     match error.may_have_applied {
-        MayHaveApplied::No => End::Failed,
-        MayHaveApplied::Yes | MayHaveApplied::Unknown => End::Unknown,
+        MayHaveApplied::No => Completion::Failed,
+        MayHaveApplied::Yes | MayHaveApplied::Unknown => Completion::Unknown,
     }
 }
 
-/// The text of a value; `None` when the key is absent.
+/// Returns the value as text, or `None` if the key is absent.
 fn text_of(found: &Found) -> Result<Option<&str>> {
     let value = found.value.as_deref();
-    value.map(|value| std::str::from_utf8(value).context("a value is no text")).transpose()
+    value.map(|value| std::str::from_utf8(value).context("a value is not valid UTF-8")).transpose()
 }
 
-/// Stands for a value that is no number, where numbers alone are written: no write has this one.
+/// Represents a non-numeric value in a workload that writes only numbers. No write uses this value.
 pub(crate) const NO_NUMBER: u64 = u64::MAX;
 
-/// What a read of a numbered key saw; `None` when the key is absent.
+/// Returns the number that a read saw, [`NO_NUMBER`] for a non-numeric value, or `None` if the key is absent.
 pub(crate) fn seen_in(found: &Found) -> Option<u64> {
     found.value.as_ref().map(|_| number_of(found).unwrap_or(NO_NUMBER))
 }
 
-/// The number that a value is; `None` when the key is absent, or the value is something else.
+/// Parses the value as a number. Returns `None` if the key is absent or the value is not numeric.
 pub(crate) fn number_of<N: std::str::FromStr>(found: &Found) -> Option<N> {
     std::str::from_utf8(found.value.as_deref()?).ok()?.parse().ok()
 }

@@ -1,8 +1,8 @@
-//! Registers: reads, writes, deletes and compare-and-swaps of shared keys, judged for linearizability.
+//! Register workload: reads, writes, deletes and compare-and-swaps of shared keys, checked for linearizability.
 //!
-//! Most reads go to the leader, as by default. Some ask one node, whichever it is, for a strict read: a
-//! follower then answers from its own state, on the word of the leader (R1 d). Both must fit into the same
-//! order. Values are numbers, each written once, so a version stands for one value.
+//! Most reads go to the leader. Some are strict reads at a random node, which a follower serves from its own state
+//! after getting a read index from the leader (R1 d). Both kinds must fit the same order. Each value is written once,
+//! so a version identifies a value.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use annulus_runtime::Clock;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 
-use super::{NO_NUMBER, Seat, Workload, end_of, seen_in};
+use super::{ClientContext, NO_NUMBER, Workload, completion_of, seen_in};
 use crate::checkers::linearizable::{self, STEP_LIMIT};
 use crate::history::{Call, Outcome, Recorder, Value};
-use crate::journal::End;
+use crate::journal::Completion;
 
-/// A read that asks one node gives up early: the node may be down, and nobody else is asked.
-const ONE_NODE: Duration = Duration::from_secs(1);
+/// Short deadline for a read pinned to one node, which may be down.
+const PINNED_READ_DEADLINE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The register workload.
 pub struct Register {
     recorder: Recorder,
     at_followers: Arc<AtomicU64>,
 }
 
 impl Register {
-    /// A run whose events go to `sink`.
+    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { recorder: Recorder::with_sink(clock, sink), at_followers: Arc::default() }
@@ -37,73 +37,73 @@ impl Register {
 }
 
 impl Workload for Register {
-    fn client(&self, seat: Seat) -> BoxFuture<'static, ()> {
-        let seen = vec![None; usize::try_from(seat.shape.keys).unwrap_or(0)];
+    fn client(&self, ctx: ClientContext) -> BoxFuture<'static, ()> {
+        let seen = vec![None; usize::try_from(ctx.shape.keys).unwrap_or(0)];
         let (recorder, at_followers) = (self.recorder.clone(), Arc::clone(&self.at_followers));
-        Box::pin(Hand { seat, recorder, at_followers, seen }.work())
+        Box::pin(Worker { ctx, recorder, at_followers, seen }.work())
     }
 
-    fn judge(&self) -> Result<String> {
-        judge(&self.recorder)?;
+    fn check(&self) -> Result<String> {
+        check(&self.recorder)?;
         let at_followers = self.at_followers.load(Ordering::Relaxed);
-        Ok(format!("linearizable, with {at_followers} strict reads answered by followers"))
+        Ok(format!("linearizable, with {at_followers} strict reads served by followers"))
     }
 }
 
-/// Whether what was recorded is linearizable.
-pub(crate) fn judge(recorder: &Recorder) -> Result<()> {
-    let history = recorder.history().context("the history was not written in full")?;
+/// Checks that the recorded history is linearizable.
+pub(crate) fn check(recorder: &Recorder) -> Result<()> {
+    let history = recorder.history().context("the history is incomplete")?;
     ensure!(!history.operations().is_empty(), "no operation was recorded");
-    let is_rotten = |outcome: Outcome| outcome == Outcome::Ok(Value::Read(Some(NO_NUMBER)));
-    if let Some(read) = history.operations().iter().find(|read| is_rotten(read.outcome)) {
-        bail!("a value is no number, and nobody wrote it: {}: {read}", read.key);
+    let is_corrupt = |outcome: Outcome| outcome == Outcome::Ok(Value::Read(Some(NO_NUMBER)));
+    if let Some(read) = history.operations().iter().find(|read| is_corrupt(read.outcome)) {
+        bail!("read a non-numeric value that was never written: {}: {read}", read.key);
     }
     linearizable::check(&history, STEP_LIMIT).into_result()
 }
 
-/// The outcome that an error stands for.
+/// Maps an error to the outcome to record.
 pub(crate) fn outcome_of(error: &Error) -> Outcome {
-    match end_of::<()>(error) {
-        End::Failed => Outcome::Failed,
-        End::Ok(()) | End::Unknown => Outcome::Unknown,
+    match completion_of::<()>(error) {
+        Completion::Failed => Outcome::Failed,
+        Completion::Ok(()) | Completion::Unknown => Outcome::Unknown,
     }
 }
 
-/// A client.
-struct Hand {
-    seat: Seat,
+/// One client's state.
+struct Worker {
+    ctx: ClientContext,
     recorder: Recorder,
     at_followers: Arc<AtomicU64>,
-    /// What it last read of each key: value and version, for compare-and-swap.
+    /// The last value and version seen for each key, used for compare-and-swap.
     seen: Vec<Option<(u64, Revision)>>,
 }
 
-impl Hand {
+impl Worker {
     async fn work(mut self) {
-        let random = self.seat.random.clone();
-        while !self.seat.run.is_over() {
-            let number = random.below(self.seat.shape.keys);
+        let random = self.ctx.random.clone();
+        while !self.ctx.run.is_over() {
+            let number = random.below(self.ctx.shape.keys);
             let key = format!("register-{number}");
             let place = usize::try_from(number).unwrap_or(0);
             let outcome = match (random.below(20), self.seen[place]) {
                 (0..6, _) => self.read(key, place, None).await,
                 (6..8, _) => {
-                    let one = u32::try_from(random.below(u64::from(self.seat.shape.nodes)));
+                    let one = u32::try_from(random.below(u64::from(self.ctx.shape.nodes)));
                     self.read(key, place, Some(NodeId(one.unwrap_or(0) + 1))).await
                 }
                 (8..12, Some((from, version))) => self.swap(key, place, from, version).await,
                 (12..14, _) => self.delete(key).await,
                 _ => self.write(key).await,
             };
-            self.seat.run.count(&End::from(outcome));
+            self.ctx.run.count(&Completion::from(outcome));
         }
     }
 
     async fn read(&mut self, key: String, place: usize, one: Option<NodeId>) -> Outcome {
-        let operation = self.recorder.invoke(self.seat.process, &key, Call::Read);
-        let read = self.seat.client.get(key).deadline(self.seat.shape.deadline);
+        let operation = self.recorder.invoke(self.ctx.process, &key, Call::Read);
+        let read = self.ctx.client.get(key).deadline(self.ctx.shape.deadline);
         let found = match one {
-            Some(node) => read.strict(true).from_node(node).deadline(ONE_NODE).await,
+            Some(node) => read.strict(true).from_node(node).deadline(PINNED_READ_DEADLINE).await,
             None => read.await,
         };
         let outcome = match found {
@@ -122,10 +122,10 @@ impl Hand {
     }
 
     async fn swap(&mut self, key: String, place: usize, from: u64, version: Revision) -> Outcome {
-        let to = self.seat.run.fresh_value();
-        let operation = self.recorder.invoke(self.seat.process, &key, Call::Cas { from, to });
-        let swap = self.seat.client.cas(key, Some(version), to.to_string());
-        let outcome = match swap.deadline(self.seat.shape.deadline).await {
+        let to = self.ctx.run.fresh_value();
+        let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
+        let swap = self.ctx.client.cas(key, Some(version), to.to_string());
+        let outcome = match swap.deadline(self.ctx.shape.deadline).await {
             Ok(written) => {
                 self.seen[place] = Some((to, written.version));
                 Outcome::Ok(Value::Swapped(true))
@@ -145,8 +145,8 @@ impl Hand {
     }
 
     async fn delete(&self, key: String) -> Outcome {
-        let operation = self.recorder.invoke(self.seat.process, &key, Call::Delete);
-        let delete = self.seat.client.delete(key).deadline(self.seat.shape.deadline);
+        let operation = self.recorder.invoke(self.ctx.process, &key, Call::Delete);
+        let delete = self.ctx.client.delete(key).deadline(self.ctx.shape.deadline);
         let outcome = match delete.await {
             Ok(_) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),
@@ -156,9 +156,9 @@ impl Hand {
     }
 
     async fn write(&self, key: String) -> Outcome {
-        let value = self.seat.run.fresh_value();
-        let operation = self.recorder.invoke(self.seat.process, &key, Call::Write(value));
-        let put = self.seat.client.put(key, value.to_string()).deadline(self.seat.shape.deadline);
+        let value = self.ctx.run.fresh_value();
+        let operation = self.recorder.invoke(self.ctx.process, &key, Call::Write(value));
+        let put = self.ctx.client.put(key, value.to_string()).deadline(self.ctx.shape.deadline);
         let outcome = match put.await {
             Ok(_) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),
@@ -173,12 +173,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_that_is_no_number_is_not_an_absent_key() {
+    fn non_numeric_value_is_not_treated_as_absent() {
         for (seen, is_good) in [(None, true), (Some(NO_NUMBER), false)] {
             let recorder = Recorder::new(Clock::real());
             let read = recorder.invoke(1, "register-0", Call::Read);
             recorder.complete(read, Outcome::Ok(Value::Read(seen)));
-            assert_eq!(judge(&recorder).is_ok(), is_good, "{seen:?}");
+            assert_eq!(check(&recorder).is_ok(), is_good, "{seen:?}");
         }
     }
 }

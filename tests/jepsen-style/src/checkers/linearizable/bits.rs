@@ -1,6 +1,5 @@
-//! Sets of operations, by their places in a list: a bit for each.
+//! A fixed-size bit set of operation indices.
 
-/// See the module.
 pub(super) struct Bits(pub(super) Vec<u64>);
 
 impl Bits {
@@ -17,7 +16,7 @@ impl Bits {
     }
 }
 
-/// Whether the words of one set hold nothing that those of another, equally long one lack.
+/// Returns whether `some` is a subset of `all`. Both must have the same number of words.
 pub(super) fn is_subset(some: &[u64], all: &[u64]) -> bool {
     some.iter().zip(all).all(|(some, all)| some & !all == 0)
 }

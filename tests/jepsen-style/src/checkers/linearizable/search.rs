@@ -1,74 +1,71 @@
-//! The search for an order: is there a sequence of operations on one register that respects real
-//! time and explains every answer?
+//! Searches for an order of operations on one register that respects real time and explains every response.
 //!
-//! Depth first over the choice of the next operation, as by Wing and Gong, with Lowe's memory: a
-//! configuration (which operations are placed, what the register holds) that was left without
-//! success is never entered again. Calls and returns stand in a linked list in order of time;
-//! placing an operation takes its two entries out. Operations called before the first remaining
-//! return are *enabled*: no unplaced one ended before them.
+//! This is Wing and Gong's depth-first search with Lowe's memoization: a configuration (the set of placed operations
+//! plus the register value) that has failed is never explored again. Calls and returns form a linked list sorted by
+//! time, and placing an operation unlinks its two entries. Operations called before the first remaining return are
+//! *enabled*, because no unplaced operation completed before them.
 //!
-//! *Definite* operations must be placed. *Optional* ones (unknown outcome, only mutations) may be
-//! placed at any point after their invocation, or never, so they have no return and no place in the
-//! list. A plain search is hopeless with many of those, or with many concurrent writes; these
-//! reductions lose no order, each because an order that breaks it can be turned into one that
-//! keeps it:
+//! *Definite* operations must be placed. *Optional* operations (mutations with an unknown outcome) may be placed at any
+//! point after their invocation, or never, so they have no return and are not in the list. A plain search is infeasible
+//! with many optional operations or concurrent writes. The following reductions are safe, because any linearization
+//! that breaks one of them can be transformed into one that does not:
 //!
-//! - *Answers at once.* An enabled operation that only looks, and is right about what it saw, is
-//!   placed immediately: it changes nothing for the others.
-//! - *No orphans.* A value that somebody must still see, and that nobody can produce any more, may
-//!   only be the one in the register. Leaving it is a dead end, seen at once.
-//! - *Idle writes in passing.* The value of an idle write is seen by nobody who is still to be
-//!   placed. It takes effect right before another write overwrites it, or when what it overwrites
-//!   is not sought either. (Only while no refused compare-and-swap is left: an idle write may be
-//!   what makes it refuse.)
-//! - *Optional only if useful.* An optional operation is tried only if its value is sought, or if
-//!   an enabled compare-and-swap was refused and the register still holds what it looked for. Of
-//!   equal ones the first is tried: what is enabled stays so, one is as good as the other.
-//! - *Optional sparingly.* A configuration is as good as known if it was left without success with
-//!   fewer optional operations spent: those saved can only help.
-//! - Values that nobody looks for are one value, [`JUNK`], so that configurations meet.
+//! - *Eager reads.* An enabled read-only operation that matches the register is placed immediately, since it does not
+//!   affect other operations.
+//! - *No orphans.* An orphan is a value that must still be observed but can no longer be written. Only the current
+//!   register value may be an orphan, so overwriting it is an immediate dead end.
+//! - *Idle writes.* An idle write has a value that no unplaced operation observes. It is placed just before another
+//!   write, or when the value it overwrites is not needed either. This applies only once all mismatched
+//!   compare-and-swaps are placed, because an idle write may be the cause of a mismatch.
+//! - *Only useful optional operations.* An optional operation is tried only if its value is needed, or if an enabled
+//!   compare-and-swap reported a mismatch while the register still holds its expected value. Among identical optional
+//!   operations only the earliest is tried: they are interchangeable, and an enabled operation stays enabled.
+//! - *Dominated configurations.* A configuration is skipped if it has already failed with a subset of the optional
+//!   operations used, because unused optional operations can only help.
+//! - *Unobserved values.* All values that no operation expects collapse into [`UNOBSERVED`], so that more
+//!   configurations coincide.
 //!
-//! Failure: beyond the step limit the answer is [`Answer::GaveUp`]. Steps count entries looked at
-//! and words remembered, so that the limit bounds both time and memory.
+//! At the step limit the search returns [`Feasibility::GaveUp`]. Steps count both visited entries and memoized words,
+//! so the limit bounds time and memory.
 
 use std::collections::HashMap;
 
 use super::bits::{Bits, is_subset};
-use super::ledger::Ledger;
+use super::value_counts::ValueCounts;
 
-/// What an operation needs of the register and does to it.
+/// An operation's precondition and effect on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Step<V> {
     /// Writes the value.
     Set(V),
-    /// Saw the value.
+    /// Observed the value.
     Expect(V),
-    /// Saw `from` and wrote `to`.
+    /// Observed `from` and wrote `to`.
     Swap { from: V, to: V },
-    /// Saw another value than this.
+    /// Observed a different value: a mismatched compare-and-swap.
     Differ(V),
-    /// Cannot be explained: the answer does not belong to the call.
+    /// Can never be placed, because the response does not match the call.
     Never,
 }
 
 impl<V: Copy + PartialEq> Step<V> {
-    /// The value that must be in the register.
-    pub(super) fn demands(self) -> Option<V> {
+    /// The value that the register must hold before the step.
+    pub(super) fn expects(self) -> Option<V> {
         match self {
             Self::Expect(value) | Self::Swap { from: value, .. } => Some(value),
             Self::Set(_) | Self::Differ(_) | Self::Never => None,
         }
     }
 
-    /// The value that it leaves in the register, if it writes.
-    pub(super) fn yields(self) -> Option<V> {
+    /// The value that the step writes, if any.
+    pub(super) fn writes(self) -> Option<V> {
         match self {
             Self::Set(value) | Self::Swap { to: value, .. } => Some(value),
             Self::Expect(_) | Self::Differ(_) | Self::Never => None,
         }
     }
 
-    /// The register after it, if it can happen at `state`.
+    /// Applies the step to `state`. Returns `None` if its precondition does not hold.
     fn after(self, state: V) -> Option<V> {
         match self {
             Self::Set(value) => Some(value),
@@ -90,48 +87,46 @@ impl<V: Copy + PartialEq> Step<V> {
     }
 }
 
-/// An operation as the search sees it; a value of `None` is the absent key.
+/// An operation as input to the search. The value `None` means that the key is absent.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Move {
+pub(super) struct SearchOp {
     pub(super) step: Step<Option<u64>>,
     pub(super) invoked_us: u64,
-    /// `None` makes it optional.
+    /// `None` for an optional operation.
     pub(super) returned_us: Option<u64>,
 }
 
-/// What the search found out.
+/// Whether a linearization exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// There is an order.
+pub(super) enum Feasibility {
     Possible,
-    /// There is none.
     Impossible,
     /// The step limit was reached.
     GaveUp,
 }
 
-/// An answer, and the latest return that the search could not get past: where to look for the
-/// reason when there is no order.
+/// The result of a search. `stuck_us` is the latest return that the search could not get past, which is where to look
+/// for a counterexample.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
-    pub(super) answer: Answer,
+pub(super) struct SearchResult {
+    pub(super) feasibility: Feasibility,
     pub(super) stuck_us: u64,
 }
 
-/// Looks for an order of `moves`; the key is absent at the start.
-pub(super) fn search(moves: &[Move], step_limit: u64) -> Found {
-    let mut search = Search::new(moves, step_limit);
-    let answer = search.run();
-    Found { answer, stuck_us: search.stuck_us }
+/// Searches for a linearization of `ops`, starting with the key absent.
+pub(super) fn search(ops: &[SearchOp], step_limit: u64) -> SearchResult {
+    let mut search = Search::new(ops, step_limit);
+    let feasibility = search.run();
+    SearchResult { feasibility, stuck_us: search.stuck_us }
 }
 
-/// Values are small numbers inside the search.
+/// The id of the absent key. The search maps all values to small ids.
 const ABSENT: usize = 0;
-/// Every value that no operation looks for.
-const JUNK: usize = 1;
+/// The shared id of all values that no operation expects.
+const UNOBSERVED: usize = 1;
 const FIRST_VALUE: usize = 2;
 
-/// The list's sentinel: before the first entry, behind the last, and a return that never leaves.
+/// The sentinel of the circular list. It acts as a return that is never unlinked.
 const HEAD: usize = 0;
 
 struct Definite {
@@ -145,7 +140,7 @@ struct Definite {
 struct Optional {
     step: Step<usize>,
     invoked_us: u64,
-    /// The one before it with the same step.
+    /// The previous optional operation with the same step.
     twin: Option<usize>,
 }
 
@@ -159,16 +154,15 @@ struct Entry {
     at_us: u64,
 }
 
-/// Where the choice of the next operation goes on: through the list to its first return, then
-/// through the optional operations.
+/// The next candidate to try. The cursor walks the list up to the first return, then the optional operations.
 #[derive(Clone, Copy)]
 enum Cursor {
     Entry(usize),
     Optional {
         index: usize,
-        /// The first return: what was invoked later is not enabled.
+        /// Time of the first return. Operations invoked later are not enabled.
         horizon_us: u64,
-        /// Whether a refused compare-and-swap is enabled that finds what it must not find.
+        /// Whether an enabled compare-and-swap reported a mismatch while the register holds its expected value.
         is_blocked: bool,
     },
 }
@@ -182,74 +176,74 @@ enum Placed {
 struct Frame {
     placed: Placed,
     state_before: usize,
-    /// The choice that led here; `None` for what was placed without alternative.
+    /// The choice that led to this frame, or `None` for a forced placement.
     choice: Option<Cursor>,
 }
 
-/// Which operations are placed without alternative.
+/// The kinds of operations that are placed without branching.
 #[derive(Clone, Copy)]
 enum Sweep {
-    Answers,
+    Reads,
     IdleWrites,
 }
 
 struct Search {
     definite: Vec<Definite>,
-    /// In order of invocation.
+    /// Sorted by invocation time.
     optional: Vec<Optional>,
     entries: Vec<Entry>,
-    ledger: Ledger,
-    /// Refused compare-and-swaps that are not yet placed.
-    refused_left: usize,
+    value_counts: ValueCounts,
+    /// Number of mismatched compare-and-swaps not yet placed.
+    mismatches_left: usize,
     state: usize,
     placed: Bits,
     placed_count: usize,
     placed_optional: Bits,
     frames: Vec<Frame>,
-    /// Per configuration of the definite operations: the sets of optional ones spent on it.
-    memory: HashMap<Box<[u64]>, Vec<Box<[u64]>>>,
+    /// For each visited configuration of definite operations, the sets of optional operations used to reach it.
+    visited: HashMap<Box<[u64]>, Vec<Box<[u64]>>>,
     steps: u64,
     step_limit: u64,
     stuck_us: u64,
 }
 
 impl Search {
-    fn new(moves: &[Move], step_limit: u64) -> Self {
-        let ids = value_ids(moves);
+    fn new(ops: &[SearchOp], step_limit: u64) -> Self {
+        let ids = value_ids(ops);
         let id = |value: Option<u64>| match value {
             None => ABSENT,
-            Some(value) => ids.get(&value).copied().unwrap_or(JUNK),
+            Some(value) => ids.get(&value).copied().unwrap_or(UNOBSERVED),
         };
-        let mut ordered: Vec<&Move> = moves.iter().collect();
-        ordered.sort_by_key(|one| one.invoked_us);
+        let mut ordered: Vec<&SearchOp> = ops.iter().collect();
+        ordered.sort_by_key(|op| op.invoked_us);
         let mut spans = Vec::new();
         let mut definite = Vec::new();
         let mut optional = Vec::new();
-        for one in ordered {
-            let step = one.step.map(id);
-            match one.returned_us {
+        for op in ordered {
+            let step = op.step.map(id);
+            match op.returned_us {
                 Some(returned_us) => {
-                    spans.push((one.invoked_us, returned_us));
+                    spans.push((op.invoked_us, returned_us));
                     definite.push(Definite { step, returned_us, call_entry: 0, return_entry: 0 });
                 }
-                None => optional.push(Optional { step, invoked_us: one.invoked_us, twin: None }),
+                None => optional.push(Optional { step, invoked_us: op.invoked_us, twin: None }),
             }
         }
         let entries = link(&spans, &mut definite);
-        let refused_left = definite.iter().filter(|one| is_refused(one.step)).count();
-        let mut ledger = Ledger::new(FIRST_VALUE + ids.len());
-        for one in &definite {
-            ledger.add(one.step, true);
+        let mismatches_left = definite.iter().filter(|op| is_mismatch(op.step)).count();
+        let mut value_counts = ValueCounts::new(FIRST_VALUE + ids.len());
+        for op in &definite {
+            value_counts.add(op.step, true);
         }
-        if refused_left == 0 {
-            let steps: Vec<Step<usize>> = optional.iter().map(|one| one.step).collect();
-            let useful = ledger.useful(&steps);
-            optional.retain(|one| one.step.yields().is_some_and(|value| useful[value]));
+        if mismatches_left == 0 {
+            let steps: Vec<Step<usize>> = optional.iter().map(|op| op.step).collect();
+            let useful = value_counts.useful(&steps);
+            optional.retain(|op| op.step.writes().is_some_and(|value| useful[value]));
         }
         let mut twins = HashMap::new();
-        for (index, one) in optional.iter_mut().enumerate() {
-            ledger.add(one.step, false);
-            one.twin = twins.insert(one.step, index);
+        for (index, op) in optional.iter_mut().enumerate() {
+            value_counts.add(op.step, false);
+            op.twin = twins.insert(op.step, index);
         }
         Self {
             placed: Bits::new(definite.len()),
@@ -257,55 +251,55 @@ impl Search {
             definite,
             optional,
             entries,
-            ledger,
-            refused_left,
+            value_counts,
+            mismatches_left,
             state: ABSENT,
             placed_count: 0,
             frames: Vec::new(),
-            memory: HashMap::new(),
+            visited: HashMap::new(),
             steps: 0,
             step_limit,
             stuck_us: 0,
         }
     }
 
-    fn run(&mut self) -> Answer {
+    fn run(&mut self) -> Feasibility {
         if let Some(returned_us) = self.first_orphaned() {
             self.stuck_us = returned_us;
-            return Answer::Impossible;
+            return Feasibility::Impossible;
         }
         self.settle();
         let mut cursor = self.start();
         while self.placed_count < self.definite.len() {
             if self.steps > self.step_limit {
-                return Answer::GaveUp;
+                return Feasibility::GaveUp;
             }
             cursor = if self.advance(cursor) {
                 self.start()
-            } else if let Some(next) = self.retreat() {
+            } else if let Some(next) = self.backtrack() {
                 next
             } else {
-                return Answer::Impossible;
+                return Feasibility::Impossible;
             };
         }
-        Answer::Possible
+        Feasibility::Possible
     }
 
-    /// The return of the first operation that saw a value which is not there and which nobody
-    /// writes.
+    /// Returns the completion time of the first operation that observed a value which is neither in the register nor
+    /// written by any operation.
     fn first_orphaned(&self) -> Option<u64> {
-        let is_hopeless = |one: &&Definite| {
-            let demanded = one.step.demands();
-            demanded.is_some_and(|value| value != self.state && self.ledger.is_orphan(value))
+        let is_hopeless = |op: &&Definite| {
+            let demanded = op.step.expects();
+            demanded.is_some_and(|value| value != self.state && self.value_counts.is_orphan(value))
         };
-        self.definite.iter().find(is_hopeless).map(|one| one.returned_us)
+        self.definite.iter().find(is_hopeless).map(|op| op.returned_us)
     }
 
     fn start(&self) -> Cursor {
         Cursor::Entry(self.entries[HEAD].next)
     }
 
-    /// Places the next possible operation from `cursor` on. False when there is none.
+    /// Places the next possible operation at or after `cursor`. Returns `false` if there is none.
     fn advance(&mut self, mut cursor: Cursor) -> bool {
         loop {
             self.steps += 1;
@@ -341,7 +335,7 @@ impl Search {
         }
     }
 
-    /// The cursor behind `cursor`, whose operation is not placed.
+    /// Returns the cursor after `cursor`, whose operation must be unplaced.
     fn past(&self, cursor: Cursor) -> Cursor {
         match cursor {
             Cursor::Entry(entry) => Cursor::Entry(self.entries[entry].next),
@@ -351,9 +345,9 @@ impl Search {
         }
     }
 
-    /// Undoes the last choice and what followed from it; the cursor behind that choice, or none
-    /// when no choice is left.
-    fn retreat(&mut self) -> Option<Cursor> {
+    /// Backtracks over the last choice and the placements that it forced. Returns the next candidate, or `None` if the
+    /// search is exhausted.
+    fn backtrack(&mut self) -> Option<Cursor> {
         loop {
             let frame = self.undo()?;
             if let Some(cursor) = frame.choice {
@@ -362,13 +356,13 @@ impl Search {
         }
     }
 
-    /// Places one operation and all that follows without alternative. Changes nothing and answers
-    /// false if it cannot happen here, leads to a dead end, or leads where the search has been.
+    /// Places one operation and all placements that it forces. Returns `false` and changes nothing if the operation
+    /// does not apply, or leads to a dead end or an already visited configuration.
     fn choose(&mut self, cursor: Cursor, which: Placed, step: Step<usize>) -> bool {
         let Some(after) = step.after(self.state) else { return false };
         let depth = self.frames.len();
         let mut choice = Some(cursor);
-        if self.refused_left == 0 && matches!(step, Step::Set(_)) {
+        if self.mismatches_left == 0 && matches!(step, Step::Set(_)) {
             let spared = match which {
                 Placed::Definite(index) => Some(self.definite[index].call_entry),
                 Placed::Optional(_) => None,
@@ -376,9 +370,9 @@ impl Search {
             choice = self.sweep(Sweep::IdleWrites, choice, spared);
         }
         self.place(which, step, after, choice);
-        if self.ledger.allows(self.state) {
+        if self.value_counts.allows(self.state) {
             self.settle();
-            if self.placed_count == self.definite.len() || self.remember() {
+            if self.placed_count == self.definite.len() || self.memoize() {
                 return true;
             }
         }
@@ -388,17 +382,17 @@ impl Search {
         false
     }
 
-    /// Places what can be placed now without loss.
+    /// Places all operations that need no branching.
     fn settle(&mut self) {
-        self.sweep(Sweep::Answers, None, None);
-        if self.refused_left == 0 && !self.ledger.is_sought(self.state) {
-            self.state = JUNK;
+        self.sweep(Sweep::Reads, None, None);
+        if self.mismatches_left == 0 && !self.value_counts.is_needed(self.state) {
+            self.state = UNOBSERVED;
             self.sweep(Sweep::IdleWrites, None, None);
         }
     }
 
-    /// Places every enabled operation of a kind, except the one at entry `spared`. The first frame
-    /// takes `choice` with it; what is left of it is returned.
+    /// Places every enabled operation of the given kind, except the one at entry `spared`. The first new frame records
+    /// `choice`; if nothing is placed, `choice` is returned.
     fn sweep(
         &mut self,
         kind: Sweep,
@@ -415,16 +409,16 @@ impl Search {
             let step = self.definite[definite].step;
             let after = match (kind, step) {
                 _ if spared == Some(entry) => None,
-                (Sweep::Answers, Step::Expect(_) | Step::Differ(_)) => step.after(self.state),
-                (Sweep::IdleWrites, Step::Set(value)) if !self.ledger.is_sought(value) => {
-                    Some(JUNK)
+                (Sweep::Reads, Step::Expect(_) | Step::Differ(_)) => step.after(self.state),
+                (Sweep::IdleWrites, Step::Set(value)) if !self.value_counts.is_needed(value) => {
+                    Some(UNOBSERVED)
                 }
                 _ => None,
             };
             entry = match after {
                 Some(after) => {
                     self.place(Placed::Definite(definite), step, after, choice.take());
-                    // Its return may have been the next entry, so ask the one before.
+                    // `next` may have been this operation's return, now unlinked, so continue from `previous`.
                     self.entries[previous].next
                 }
                 None => next,
@@ -442,32 +436,32 @@ impl Search {
                 self.unlink(return_entry);
                 self.placed.flip(index);
                 self.placed_count += 1;
-                self.refused_left -= usize::from(is_refused(step));
-                self.ledger.remove(step, true);
+                self.mismatches_left -= usize::from(is_mismatch(step));
+                self.value_counts.remove(step, true);
             }
             Placed::Optional(index) => {
                 self.placed_optional.flip(index);
-                self.ledger.remove(step, false);
+                self.value_counts.remove(step, false);
             }
         }
     }
 
-    /// Takes back the last [`Self::place`].
+    /// Reverts the last [`Self::place`].
     fn undo(&mut self) -> Option<Frame> {
         let frame = self.frames.pop()?;
         self.state = frame.state_before;
         match frame.placed {
             Placed::Definite(index) => {
                 let Definite { step, call_entry, return_entry, .. } = self.definite[index];
-                self.ledger.add(step, true);
-                self.refused_left += usize::from(is_refused(step));
+                self.value_counts.add(step, true);
+                self.mismatches_left += usize::from(is_mismatch(step));
                 self.placed_count -= 1;
                 self.placed.flip(index);
                 self.relink(return_entry);
                 self.relink(call_entry);
             }
             Placed::Optional(index) => {
-                self.ledger.add(self.optional[index].step, false);
+                self.value_counts.add(self.optional[index].step, false);
                 self.placed_optional.flip(index);
             }
         }
@@ -480,19 +474,19 @@ impl Search {
         self.entries[next].previous = previous;
     }
 
-    /// The opposite of [`Self::unlink`], in opposite order: the entry still knows its neighbours.
+    /// Reverts [`Self::unlink`]. Entries must be relinked in reverse order, so that their neighbours are still valid.
     fn relink(&mut self, entry: usize) {
         let Entry { previous, next, .. } = self.entries[entry];
         self.entries[previous].next = entry;
         self.entries[next].previous = entry;
     }
 
-    /// Whether an enabled compare-and-swap was refused although the register holds its value:
-    /// after [`Self::settle`] every enabled one that is left is such a one.
+    /// Returns whether an enabled compare-and-swap reported a mismatch although the register holds its expected value.
+    /// After [`Self::settle`], that is true of every enabled mismatch that remains.
     fn is_blocked(&self) -> bool {
         let mut entry = self.entries[HEAD].next;
         while !self.entries[entry].is_return {
-            if is_refused(self.definite[self.entries[entry].definite].step) {
+            if is_mismatch(self.definite[self.entries[entry].definite].step) {
                 return true;
             }
             entry = self.entries[entry].next;
@@ -505,12 +499,13 @@ impl Search {
         let is_placed = |index: usize| self.placed_optional.get(index);
         !is_placed(index)
             && twin.is_none_or(is_placed)
-            && (is_blocked || step.yields().is_some_and(|value| self.ledger.is_sought(value)))
+            && (is_blocked || step.writes().is_some_and(|value| self.value_counts.is_needed(value)))
     }
 
-    /// Notes the configuration; false if it is as good as known. All definite operations before
-    /// the first one that is not placed are, so the words from there on describe them all.
-    fn remember(&mut self) -> bool {
+    /// Memoizes the configuration. Returns `false` if a visited configuration dominates it.
+    ///
+    /// The key omits the bits before the first unplaced definite operation, because they are all set.
+    fn memoize(&mut self) -> bool {
         let first_left = self.entries[self.entries[HEAD].next].definite;
         let mut key = vec![first_left as u64, self.state as u64];
         let mut ahead = self.placed_count - first_left;
@@ -525,28 +520,28 @@ impl Search {
         }
         let spent = &self.placed_optional.0;
         self.steps += key.len() as u64;
-        let known = self.memory.entry(key.into_boxed_slice()).or_default();
+        let known = self.visited.entry(key.into_boxed_slice()).or_default();
         self.steps += (spent.len() * (known.len() + 1)) as u64;
-        if known.iter().any(|one| is_subset(one, spent)) {
+        if known.iter().any(|op| is_subset(op, spent)) {
             return false;
         }
-        known.retain(|one| !is_subset(spent, one));
+        known.retain(|op| !is_subset(spent, op));
         known.push(spent.clone().into_boxed_slice());
         true
     }
 }
 
-fn is_refused<V>(step: Step<V>) -> bool {
+fn is_mismatch<V>(step: Step<V>) -> bool {
     matches!(step, Step::Differ(_))
 }
 
-/// A number for each value that some operation looks for.
-fn value_ids(moves: &[Move]) -> HashMap<u64, usize> {
+/// Assigns an id to each value that some operation expects.
+fn value_ids(ops: &[SearchOp]) -> HashMap<u64, usize> {
     let mut ids = HashMap::new();
-    for one in moves {
-        let looked_for = match one.step {
+    for op in ops {
+        let looked_for = match op.step {
             Step::Differ(value) => value,
-            step => step.demands().flatten(),
+            step => step.expects().flatten(),
         };
         if let Some(value) = looked_for {
             let fresh = FIRST_VALUE + ids.len();
@@ -556,8 +551,8 @@ fn value_ids(moves: &[Move]) -> HashMap<u64, usize> {
     ids
 }
 
-/// The list of calls and returns. At equal times calls stand first: a microsecond is too coarse to
-/// claim that one operation ended before the other began.
+/// Builds the list of calls and returns. Calls sort before returns with the same timestamp, because microsecond
+/// resolution cannot prove that one operation completed before the other began.
 fn link(spans: &[(u64, u64)], definite: &mut [Definite]) -> Vec<Entry> {
     let mut events = Vec::with_capacity(2 * spans.len());
     for (index, &(invoked_us, returned_us)) in spans.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Histories with known verdicts, and random ones judged by brute force.
+//! Tests with hand-written histories, and with random histories that are cross-checked by brute force.
 
 use std::fmt::Write;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const DONE: Outcome = Outcome::Ok(Value::Done);
 const SWAPPED: Outcome = Outcome::Ok(Value::Swapped(true));
-const REFUSED: Outcome = Outcome::Ok(Value::Swapped(false));
+const MISMATCH: Outcome = Outcome::Ok(Value::Swapped(false));
 
 fn saw(value: u64) -> Outcome {
     Outcome::Ok(Value::Read(Some(value)))
@@ -41,33 +41,33 @@ fn delete(outcome: Outcome, invoked_us: u64, completed_us: u64) -> Operation {
     on("k", Call::Delete, outcome, invoked_us, completed_us)
 }
 
-fn judge(operations: Vec<Operation>) -> Verdict {
+fn run_checker(operations: Vec<Operation>) -> Verdict {
     check(&History::new(operations), STEP_LIMIT)
 }
 
 #[track_caller]
 fn assert_good(operations: Vec<Operation>) {
-    if let Err(error) = judge(operations).into_result() {
+    if let Err(error) = run_checker(operations).into_result() {
         panic!("{error}");
     }
 }
 
-/// The counterexample has exactly the operations at `expected`.
+/// Asserts that the counterexample consists of exactly the operations at the indices `expected`.
 #[track_caller]
 fn assert_bad(operations: Vec<Operation>, expected: &[usize]) -> Counterexample {
     let mut wanted: Vec<Operation> = expected.iter().map(|&at| operations[at].clone()).collect();
     wanted.sort_by_key(|operation| operation.invoked_us);
-    match judge(operations) {
+    match run_checker(operations) {
         Verdict::Violation(counterexample) => {
             assert_eq!(counterexample.operations, wanted, "{counterexample}");
             *counterexample
         }
-        other => panic!("expected a violation, not {other:?}"),
+        other => panic!("expected a violation, got {other:?}"),
     }
 }
 
 #[test]
-fn one_after_the_other() {
+fn accepts_sequential_history() {
     assert_good(vec![]);
     assert_good(vec![
         read(ABSENT, 0, 1),
@@ -80,7 +80,7 @@ fn one_after_the_other() {
 }
 
 #[test]
-fn concurrent_operations_take_any_order_but_one_for_all() {
+fn all_readers_must_agree_on_the_order_of_concurrent_writes() {
     let overlapping = || vec![write(1, DONE, 0, 10), write(2, DONE, 0, 10)];
     let with = |reads: [Operation; 2]| {
         let mut all = overlapping();
@@ -91,12 +91,12 @@ fn concurrent_operations_take_any_order_but_one_for_all() {
     assert_good(with([read(saw(2), 2, 4), read(saw(1), 5, 9)]));
     assert_good(with([read(saw(2), 11, 12), read(saw(2), 13, 14)]));
     assert_bad(with([read(saw(2), 11, 12), read(saw(1), 13, 14)]), &[0, 2, 3]);
-    // Seen before the write answered, then unseen.
+    // The value is observed while the write is in flight, then disappears.
     assert_bad(vec![write(1, DONE, 0, 10), read(saw(1), 2, 3), read(ABSENT, 4, 5)], &[1, 2]);
 }
 
 #[test]
-fn a_stale_read() {
+fn detects_stale_read() {
     let history = vec![
         write(1, DONE, 0, 1),
         read(saw(1), 2, 3),
@@ -104,30 +104,34 @@ fn a_stale_read() {
         read(saw(1), 6, 7),
         read(saw(2), 8, 9),
     ];
-    match judge(history.clone()) {
+    match run_checker(history.clone()) {
         Verdict::Violation(counterexample) => {
             assert_eq!(counterexample.operations.len(), 3, "{counterexample}");
             assert!(counterexample.operations.contains(&history[3]), "{counterexample}");
         }
-        other => panic!("expected a violation, not {other:?}"),
+        other => panic!("expected a violation, got {other:?}"),
     }
 }
 
 #[test]
-fn a_lost_write() {
+fn detects_lost_write() {
     assert_bad(vec![write(1, DONE, 0, 1), read(ABSENT, 2, 3)], &[0, 1]);
     assert_bad(vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(1), 4, 5)], &[0, 1, 2]);
 }
 
 #[test]
-fn a_value_from_nowhere() {
+fn detects_value_that_was_not_yet_written() {
     assert_bad(vec![write(1, DONE, 0, 1), read(saw(9), 2, 3), read(saw(1), 4, 5)], &[1]);
     let future = assert_bad(vec![read(saw(5), 0, 1), write(5, DONE, 2, 3)], &[0]);
-    assert_eq!(future.related, [write(5, DONE, 2, 3)], "the writer is shown");
+    assert_eq!(
+        future.related,
+        [write(5, DONE, 2, 3)],
+        "the counterexample should show the related write"
+    );
 }
 
 #[test]
-fn a_failed_write_has_no_effect() {
+fn failed_write_has_no_effect() {
     let failed = write(2, Outcome::Failed, 2, 3);
     assert_good(vec![write(1, DONE, 0, 1), failed.clone(), read(saw(1), 4, 5)]);
     let shown = assert_bad(vec![write(1, DONE, 0, 1), failed.clone(), read(saw(2), 4, 5)], &[2]);
@@ -140,7 +144,7 @@ fn a_failed_write_has_no_effect() {
 }
 
 #[test]
-fn an_unknown_write_appears_late_or_never() {
+fn unknown_write_may_apply_late_or_never() {
     let unknown = || vec![write(1, DONE, 0, 1), write(2, Outcome::Unknown, 2, 3)];
     let with = |reads: &[Operation]| {
         let mut all = unknown();
@@ -152,9 +156,9 @@ fn an_unknown_write_appears_late_or_never() {
     assert_good(with(&[read(saw(2), 10, 11), read(saw(2), 20, 21)]));
     let flip = with(&[read(saw(1), 10, 11), read(saw(2), 20, 21), read(saw(1), 30, 31)]);
     assert_bad(flip, &[2, 3, 4]);
-    // Not before it was sent.
+    // The write cannot take effect before it was sent.
     assert_bad(vec![read(saw(2), 0, 1), write(2, Outcome::Unknown, 2, 3)], &[0]);
-    // It may also come in late and hide a write that was acknowledged.
+    // The write may also be applied late and overwrite an acknowledged write.
     assert_good(with(&[write(3, DONE, 10, 11), read(saw(3), 12, 13), read(saw(2), 14, 15)]));
 }
 
@@ -183,7 +187,7 @@ fn unknown_deletes_and_swaps_may_take_effect() {
 }
 
 #[test]
-fn reads_without_answer_say_nothing() {
+fn reads_without_response_are_ignored() {
     assert_good(vec![
         write(1, DONE, 0, 1),
         read(Outcome::Failed, 2, 3),
@@ -193,17 +197,17 @@ fn reads_without_answer_say_nothing() {
 }
 
 #[test]
-fn compare_and_swap() {
+fn checks_compare_and_swap() {
     assert_good(vec![
         write(1, DONE, 0, 1),
         cas(1, 2, SWAPPED, 2, 3),
-        cas(1, 3, REFUSED, 4, 5),
+        cas(1, 3, MISMATCH, 4, 5),
         read(saw(2), 6, 7),
     ]);
     assert_bad(vec![write(1, DONE, 0, 1), cas(2, 3, SWAPPED, 2, 3)], &[1]);
-    assert_bad(vec![write(1, DONE, 0, 1), cas(1, 3, REFUSED, 2, 3)], &[0, 1]);
-    assert_good(vec![cas(1, 3, REFUSED, 2, 3), read(ABSENT, 4, 5)]);
-    // Two cannot win from one value: the lost update.
+    assert_bad(vec![write(1, DONE, 0, 1), cas(1, 3, MISMATCH, 2, 3)], &[0, 1]);
+    assert_good(vec![cas(1, 3, MISMATCH, 2, 3), read(ABSENT, 4, 5)]);
+    // Lost update: two swaps from the same value cannot both succeed.
     assert_bad(
         vec![write(1, DONE, 0, 1), cas(1, 2, SWAPPED, 2, 9), cas(1, 3, SWAPPED, 2, 9)],
         &[1, 2],
@@ -211,8 +215,8 @@ fn compare_and_swap() {
 }
 
 #[test]
-fn a_refused_swap_may_be_explained_by_an_unknown_write() {
-    let refused = cas(1, 2, REFUSED, 10, 11);
+fn unknown_write_can_explain_a_cas_mismatch() {
+    let refused = cas(1, 2, MISMATCH, 10, 11);
     let first = write(1, DONE, 0, 1);
     assert_good(vec![first.clone(), write(9, Outcome::Unknown, 2, 3), refused.clone()]);
     let restored = read(saw(1), 12, 13);
@@ -220,19 +224,19 @@ fn a_refused_swap_may_be_explained_by_an_unknown_write() {
 }
 
 #[test]
-fn deletes() {
+fn checks_deletes() {
     assert_good(vec![write(1, DONE, 0, 1), delete(DONE, 2, 3), read(ABSENT, 4, 5)]);
     assert_bad(vec![write(1, DONE, 0, 1), delete(DONE, 2, 3), read(saw(1), 4, 5)], &[0, 1, 2]);
 }
 
 #[test]
-fn operations_that_touch_in_time_are_concurrent() {
+fn operations_sharing_a_timestamp_are_concurrent() {
     assert_good(vec![write(1, DONE, 0, 5), read(ABSENT, 5, 6)]);
     assert_bad(vec![write(1, DONE, 0, 5), read(ABSENT, 6, 7)], &[0, 1]);
 }
 
 #[test]
-fn keys_are_judged_alone() {
+fn keys_are_checked_independently() {
     let elsewhere = |call, outcome, at| on("other", call, outcome, at, at + 1);
     assert_good(vec![
         write(1, DONE, 0, 1),
@@ -246,12 +250,12 @@ fn keys_are_judged_alone() {
 }
 
 #[test]
-fn an_answer_that_does_not_belong_to_its_call_is_never_right() {
+fn response_of_the_wrong_type_is_a_violation() {
     assert_bad(vec![write(1, DONE, 0, 1), read(DONE, 2, 3)], &[1]);
 }
 
 #[test]
-fn the_step_limit_gives_no_verdict() {
+fn exceeding_the_step_limit_is_indeterminate() {
     let good = vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(2), 4, 5)];
     let bad = vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(1), 4, 5)];
     for history in [good, bad] {
@@ -265,7 +269,7 @@ fn the_step_limit_gives_no_verdict() {
 }
 
 #[test]
-fn a_counterexample_reads_well() {
+fn counterexample_is_formatted_readably() {
     let counterexample = assert_bad(
         vec![
             write(1, DONE, 0, 1),
@@ -278,32 +282,32 @@ fn a_counterexample_reads_well() {
     let mut expected = String::new();
     writeln!(expected, "key \"k\": no order explains these 1 of 4 operations").unwrap();
     writeln!(expected, "  {:>12} - {:>12} us  process 4    read: 7", 4, 5).unwrap();
-    writeln!(expected, "the values seen there also occur in").unwrap();
+    writeln!(expected, "related writes of the observed values:").unwrap();
     write!(expected, "  {:>12} - {:>12} us  process 2    write 7: failed, not applied", 2, 3)
         .unwrap();
     assert_eq!(counterexample.to_string(), expected);
 }
 
-/// Tries every order, straight from the definition.
+/// Reference checker that tries every order.
 fn has_order(operations: &[Operation]) -> bool {
     fn place(operations: &[Operation], placed: u32, state: Option<u64>) -> bool {
         let is_open = |at: usize| placed & (1 << at) == 0;
-        let must = |one: &Operation| matches!(one.outcome, Outcome::Ok(_));
+        let must = |op: &Operation| matches!(op.outcome, Outcome::Ok(_));
         if (0..operations.len()).all(|at| !is_open(at) || !must(&operations[at])) {
             return true;
         }
         (0..operations.len()).filter(|&at| is_open(at)).any(|at| {
-            let one = &operations[at];
+            let op = &operations[at];
             let is_late = (0..operations.len()).any(|other| {
                 let other_one = &operations[other];
                 is_open(other)
                     && must(other_one)
-                    && other_one.completed_us.is_some_and(|end| end < one.invoked_us)
+                    && other_one.completed_us.is_some_and(|end| end < op.invoked_us)
             });
             if is_late {
                 return false;
             }
-            let after = match (one.call, one.outcome) {
+            let after = match (op.call, op.outcome) {
                 (_, Outcome::Failed) | (Call::Read, Outcome::Unknown) => return false,
                 (Call::Write(value), _) => Some(value),
                 (Call::Delete, _) => None,
@@ -332,7 +336,7 @@ fn has_order(operations: &[Operation]) -> bool {
 fn random_operation(rng: &mut fastrand::Rng, values: u64) -> Operation {
     let invoked_us = rng.u64(..12);
     let completed_us = invoked_us + rng.u64(..6);
-    let (call, answer) = match rng.u8(..8) {
+    let (call, feasibility) = match rng.u8(..8) {
         0..=2 => (Call::Write(rng.u64(..values)), DONE),
         3..=5 => {
             let value = rng.u64(..=values);
@@ -347,13 +351,13 @@ fn random_operation(rng: &mut fastrand::Rng, values: u64) -> Operation {
     let outcome = match rng.u8(..16) {
         0..=2 => Outcome::Unknown,
         3 => Outcome::Failed,
-        _ => answer,
+        _ => feasibility,
     };
     on("k", call, outcome, invoked_us, completed_us)
 }
 
 #[test]
-fn random_small_histories_get_the_verdict_of_brute_force() {
+fn random_small_histories_match_brute_force() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..6_000 {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -361,35 +365,44 @@ fn random_small_histories_get_the_verdict_of_brute_force() {
         let count = rng.usize(1..8);
         let history: Vec<Operation> =
             (0..count).map(|_| random_operation(&mut rng, values)).collect();
-        match judge(history.clone()) {
+        match run_checker(history.clone()) {
             Verdict::Linearizable => {
-                assert!(has_order(&history), "seed {seed}: no order for {history:#?}");
+                assert!(
+                    has_order(&history),
+                    "seed {seed}: accepted the non-linearizable history {history:#?}"
+                );
                 good += 1;
             }
             Verdict::Violation(counterexample) => {
-                assert!(!has_order(&history), "seed {seed}: an order for {history:#?}");
+                assert!(
+                    !has_order(&history),
+                    "seed {seed}: rejected the linearizable history {history:#?}"
+                );
                 assert!(!has_order(&counterexample.operations), "seed {seed}: {counterexample}");
                 bad += 1;
             }
             Verdict::Indeterminate { .. } => panic!("seed {seed}: undecided"),
         }
     }
-    assert!(good > 1_000 && bad > 1_000, "both verdicts must be tried: {good} good, {bad} bad");
+    assert!(
+        good > 1_000 && bad > 1_000,
+        "both verdicts must be well covered: {good} good, {bad} bad"
+    );
 }
 
-/// What a client of the simulated store is doing.
+/// The state of a client of the simulated store.
 #[derive(Clone, Copy)]
 enum Client {
     Idle,
-    /// Its operation was sent and has no effect yet.
+    /// The operation was sent but has not taken effect yet.
     Sent(usize),
-    /// Its operation took effect; the answer is on its way.
+    /// The operation took effect, and the response is in flight.
     Answered(usize, Outcome),
 }
 
-/// A history of a store that is linearizable by construction: each operation takes effect at one
-/// event between call and answer; `lost_per_mille` of the answers are lost, and half of these
-/// operations take effect at some later event or never.
+/// Generates a history that is linearizable by construction: each operation takes effect at one point between its
+/// invocation and its response. A share of `lost_per_mille` gets no response. Half of those may still take effect
+/// later.
 fn simulate(
     rng: &mut fastrand::Rng,
     keys: u64,
@@ -399,7 +412,7 @@ fn simulate(
     let mut state: BTreeMap<String, u64> = BTreeMap::new();
     let mut operations: Vec<Operation> = Vec::new();
     let mut clients = [Client::Idle; 10];
-    let mut wandering: Vec<usize> = Vec::new();
+    let mut delayed: Vec<usize> = Vec::new();
     let mut now_us = 0;
     let mut apply = |operation: &Operation| {
         let current = state.get(&operation.key).copied();
@@ -422,10 +435,10 @@ fn simulate(
             }
         }
     };
-    while operations.len() < count || clients.iter().any(|one| !matches!(one, Client::Idle)) {
+    while operations.len() < count || clients.iter().any(|op| !matches!(op, Client::Idle)) {
         now_us += 1;
-        if !wandering.is_empty() && rng.u8(..20) == 0 {
-            let late = wandering.swap_remove(rng.usize(..wandering.len()));
+        if !delayed.is_empty() && rng.u8(..20) == 0 {
+            let late = delayed.swap_remove(rng.usize(..delayed.len()));
             apply(&operations[late]);
         }
         let client = &mut clients[rng.usize(..10)];
@@ -445,7 +458,7 @@ fn simulate(
             }
             Client::Sent(at) if rng.u32(..1_000) < lost_per_mille => {
                 if rng.bool() {
-                    wandering.push(at);
+                    delayed.push(at);
                 }
                 Client::Idle
             }
@@ -460,18 +473,17 @@ fn simulate(
     operations
 }
 
-/// Turns one read in the middle into a read of the value that an acknowledged write left there
-/// long before.
+/// Makes a read in the middle of the history return the value of a much older acknowledged write.
 fn make_stale(operations: &mut [Operation]) {
     let middle = operations.len() / 2;
-    let is_read = |one: &Operation| matches!(one.outcome, Outcome::Ok(Value::Read(Some(_))));
+    let is_read = |op: &Operation| matches!(op.outcome, Outcome::Ok(Value::Read(Some(_))));
     let stale = (middle..operations.len()).find(|&at| is_read(&operations[at])).unwrap();
     let Operation { key, invoked_us, .. } = operations[stale].clone();
     let overwritten = operations[..stale]
         .iter()
         .rev()
-        .filter(|one| one.key == key && matches!(one.call, Call::Write(_)))
-        .filter(|one| one.completed_us.is_some_and(|end| end < invoked_us))
+        .filter(|op| op.key == key && matches!(op.call, Call::Write(_)))
+        .filter(|op| op.completed_us.is_some_and(|end| end < invoked_us))
         .nth(30)
         .unwrap();
     let Call::Write(value) = overwritten.call else { unreachable!("filtered above") };
@@ -486,7 +498,7 @@ fn long_histories_are_decided() {
         let mut operations = simulate(&mut rng, keys, count, lost_per_mille);
         assert_good(operations.clone());
         make_stale(&mut operations);
-        match judge(operations) {
+        match run_checker(operations) {
             Verdict::Violation(counterexample) => {
                 assert!(counterexample.operations.len() <= 4, "{counterexample}");
             }

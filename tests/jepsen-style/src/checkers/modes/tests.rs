@@ -1,37 +1,37 @@
-//! Histories of a writer, session 1, and a reader, session 2, each with a planted violation or without.
+//! Valid and invalid histories, mostly with session 1 as the writer and session 2 as the reader.
 
 use super::*;
 
-/// Two keys of one shard, and one of another.
+/// `X` and `Y` are in the same shard, and `FAR` is in another.
 const X: &str = "{a}:x";
 const Y: &str = "{a}:y";
 const FAR: &str = "{b}:z";
 const BOUNDED: Mode = Mode::Bounded { limit_ms: 1 };
 
-type One = Entry<Call, Answer>;
+type One = Entry<Call, Response>;
 
-/// Operation number `at` of a history: it takes from 10 ms times that for 5 ms.
-fn entry(process: u64, call: Call, end: End<Answer>, at: u64) -> One {
+/// Builds operation number `at`, which starts at `at` * 10 ms and takes 5 ms.
+fn entry(process: u64, call: Call, end: Completion<Response>, at: u64) -> One {
     let invoked_us = at * 10_000;
     Entry { process, call, invoked_us, completed_us: Some(invoked_us + 5_000), end }
 }
 
-fn write(process: u64, key: &str, sequence: u64, end: End<Answer>) -> impl Fn(u64) -> One {
+fn write(process: u64, key: &str, sequence: u64, end: Completion<Response>) -> impl Fn(u64) -> One {
     let call = Call::Write { key: key.to_owned(), sequence };
     move |at| entry(process, call.clone(), end.clone(), at)
 }
 
 fn wrote(process: u64, key: &str, sequence: u64) -> impl Fn(u64) -> One {
-    write(process, key, sequence, End::Ok(Answer::Written))
+    write(process, key, sequence, Completion::Ok(Response::Written))
 }
 
 fn read(process: u64, key: &str, mode: Mode, saw: u64) -> impl Fn(u64) -> One {
     let call = Call::Read { key: key.to_owned(), mode };
-    move |at| entry(process, call.clone(), End::Ok(Answer::Saw(saw)), at)
+    move |at| entry(process, call.clone(), Completion::Ok(Response::Saw(saw)), at)
 }
 
-/// Judges these operations, one after the other, behind one absent read of each mode.
-fn judge(operations: &[&dyn Fn(u64) -> One]) -> Vec<String> {
+/// Checks the operations as a sequential history, preceded by one read of an absent key in each mode.
+fn run_checker(operations: &[&dyn Fn(u64) -> One]) -> Vec<String> {
     let mut entries: Vec<One> = [Mode::Any, BOUNDED, Mode::Session]
         .into_iter()
         .zip(0..)
@@ -46,101 +46,104 @@ fn judge(operations: &[&dyn Fn(u64) -> One]) -> Vec<String> {
 
 #[track_caller]
 fn assert_good(operations: &[&dyn Fn(u64) -> One]) {
-    assert_eq!(judge(operations), [""; 0]);
+    assert_eq!(run_checker(operations), [""; 0]);
 }
 
 #[track_caller]
 fn assert_bad(operations: &[&dyn Fn(u64) -> One], what: &str) {
-    let found = judge(operations);
+    let found = run_checker(operations);
     assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:#?}");
 }
 
 #[test]
-fn any_may_be_old_and_go_back_but_is_never_made_up() {
+fn any_read_may_be_stale_but_never_invents_a_value() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let saw = |value| read(2, X, Mode::Any, value);
     assert_good(&[&one, &two, &saw(2), &saw(1), &saw(0)]);
-    assert_bad(&[&one, &saw(2)], "nobody had written that");
-    assert_bad(&[&one, &saw(2), &two], "nobody had written that");
-    let failed = write(1, X, 2, End::Failed);
+    assert_bad(&[&one, &saw(2)], "had not been written");
+    assert_bad(&[&one, &saw(2), &two], "had not been written");
+    let failed = write(1, X, 2, Completion::Failed);
     assert_bad(&[&one, &failed, &saw(2)], "not applied");
-    let unknown = write(1, X, 2, End::Unknown);
+    let unknown = write(1, X, 2, Completion::Unknown);
     assert_good(&[&one, &unknown, &saw(2), &saw(1)]);
 }
 
 #[test]
-fn bounded_misses_nothing_that_is_older_than_the_bound() {
+fn bounded_read_sees_all_writes_older_than_the_bound() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let saw = |value| read(2, X, BOUNDED, value);
     assert_good(&[&one, &two, &saw(2)]);
-    assert_bad(&[&one, &two, &saw(1)], "2 was acknowledged longer ago");
-    assert_bad(&[&one, &saw(0)], "1 was acknowledged longer ago");
+    assert_bad(&[&one, &two, &saw(1)], "2 was acknowledged more than the bound ago");
+    assert_bad(&[&one, &saw(0)], "1 was acknowledged more than the bound ago");
     // The write was acknowledged 5 ms before the read began.
     let wide = read(2, X, Mode::Bounded { limit_ms: 6 }, 1);
     assert_good(&[&one, &two, &wide]);
 }
 
 #[test]
-fn a_session_reads_its_own_writes() {
+fn session_reads_its_own_writes() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let own = |value| read(1, X, Mode::Session, value);
     assert_good(&[&one, &two, &own(2)]);
-    assert_bad(&[&one, &two, &own(1)], "the session knew of 2");
+    assert_bad(&[&one, &two, &own(1)], "the session had already seen 2");
     let other = read(2, X, Mode::Session, 1);
     assert_good(&[&one, &two, &other]);
-    // What it does not know to be applied it need not see.
-    let unknown = write(1, X, 2, End::Unknown);
+    // A session need not see its own write if the outcome is unknown.
+    let unknown = write(1, X, 2, Completion::Unknown);
     assert_good(&[&one, &unknown, &own(1)]);
 }
 
 #[test]
-fn a_session_never_goes_back() {
+fn session_reads_are_monotonic() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let saw = |mode, value| read(2, X, mode, value);
     let (newer, older) = (saw(Mode::Session, 2), saw(Mode::Session, 1));
     assert_good(&[&one, &two, &older, &newer]);
-    assert_bad(&[&one, &two, &newer, &older], "the session knew of 2");
-    // Whatever was seen counts, in whatever way it was read.
-    assert_bad(&[&one, &two, &saw(Mode::Any, 2), &older], "the session knew of 2");
+    assert_bad(&[&one, &two, &newer, &older], "the session had already seen 2");
+    // A read in any mode raises the session's floor.
+    assert_bad(&[&one, &two, &saw(Mode::Any, 2), &older], "the session had already seen 2");
 }
 
 #[test]
-fn writes_are_seen_in_the_order_of_their_session() {
+fn session_writes_are_monotonic() {
     let (first, second) = (wrote(1, X, 1), wrote(1, Y, 1));
     let saw_second = read(2, Y, Mode::Session, 1);
     let then = |value| read(2, X, Mode::Session, value);
     assert_good(&[&first, &second, &saw_second, &then(1)]);
-    assert_bad(&[&first, &second, &saw_second, &then(0)], "the session knew of 1");
-    // Across shards nothing is promised.
+    assert_bad(&[&first, &second, &saw_second, &then(0)], "the session had already seen 1");
+    // There is no ordering guarantee across shards.
     let far = wrote(1, FAR, 1);
     let saw_far = read(2, FAR, Mode::Session, 1);
     assert_good(&[&first, &far, &saw_far, &then(0)]);
 }
 
 #[test]
-fn writes_follow_the_reads_of_their_session() {
+fn session_writes_follow_reads() {
     let cause = wrote(3, X, 1);
     let saw_cause = read(1, X, Mode::Session, 1);
     let effect = wrote(1, Y, 1);
     let saw_effect = read(2, Y, Mode::Session, 1);
     let then = |value| read(2, X, Mode::Session, value);
     assert_good(&[&cause, &saw_cause, &effect, &saw_effect, &then(1)]);
-    assert_bad(&[&cause, &saw_cause, &effect, &saw_effect, &then(0)], "the session knew of 1");
-    // Without the read in between there is no cause.
+    assert_bad(
+        &[&cause, &saw_cause, &effect, &saw_effect, &then(0)],
+        "the session had already seen 1",
+    );
+    // Without the read in between, the two writes are not causally related.
     assert_good(&[&cause, &effect, &saw_effect, &then(0)]);
 }
 
 #[test]
-fn a_history_that_shows_nothing_does_not_pass() {
-    let Err(Violations(violations)) = check(&[]) else { panic!("it passed") };
+fn empty_or_ambiguous_history_fails_the_check() {
+    let Err(Violations(violations)) = check(&[]) else { panic!("an empty history should fail") };
     assert_eq!(violations.len(), 3, "{violations:?}");
     let twice = [wrote(1, X, 1), wrote(1, X, 1)];
     assert_bad(&[&twice[0], &twice[1]], "wrote 1 twice");
 }
 
 #[test]
-fn a_session_whose_history_is_lost_is_a_violation() {
+fn history_lost_is_a_violation() {
     let call = Call::Read { key: X.to_owned(), mode: Mode::Session };
-    let lost = move |at| entry(2, call.clone(), End::Ok(Answer::HistoryLost), at);
-    assert_bad(&[&wrote(1, X, 1), &lost], "its history is lost");
+    let lost = move |at| entry(2, call.clone(), Completion::Ok(Response::HistoryLost), at);
+    assert_bad(&[&wrote(1, X, 1), &lost], "got HistoryLost");
 }

@@ -1,9 +1,8 @@
-//! Faults, one after the other, with calm in between.
+//! Injects faults one at a time, with calm periods in between.
 //!
-//! Each fault says when it begins and when it is over: 2 s after everything serves again. Kills and moves
-//! take turns and never overlap, so that a refusal can be put down to one of them; what moves do under kills
-//! is another scenario's question. Nothing is judged here; a cluster that does not become ready in time, or
-//! moves that do not end, fail the run.
+//! A fault's phase lasts until 2 s after the cluster is serving again. Kills and moves never overlap, so each rejected
+//! read can be attributed to one of them; the `moves` scenario covers the combination. The run fails if the cluster
+//! does not recover in time or moves do not finish.
 
 use std::time::Duration;
 
@@ -12,27 +11,27 @@ use annulus_client::{Client, NodeChange, NodeState, OverviewReply};
 use annulus_runtime::Random;
 use anyhow::{Context, Result};
 
-use super::book::{Kind, Time};
+use super::tracking::{Kind, Phase};
 use super::{Fault, Options, Shared};
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
-/// What a fault lasts longer than the cluster needs to be ready again.
-const AFTERMATH: Duration = Duration::from_secs(2);
-/// Answered reads while a killed node is away.
+/// How long a fault's phase continues after the cluster is ready again.
+const COOLDOWN: Duration = Duration::from_secs(2);
+/// Number of successful reads to wait for while a killed node is down.
 const READS_AWAY: u64 = 2_000;
-/// Of all reads, one in so many is awaited, answered, between two faults.
+/// Each calm period lasts for one in this many of the required reads.
 const CALM_ONE_IN: u64 = 20;
-/// For a plan of moves.
-const MOVES: Duration = Duration::from_secs(300);
-/// Turns through all faults at least: a node is added, drained, and taken back.
-const TURNS_LEAST: u64 = 3;
+/// Time allowed for a round of moves.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
+/// Minimum number of rounds through all faults, so that a node is added, drained and undrained.
+const MIN_ROUNDS: u64 = 3;
 
-/// Hurts the cluster, one fault after the other.
+/// Injects the faults in rotation.
 pub(super) struct Nemesis<'a> {
     shared: &'a Shared,
     random: Random,
-    /// The node that is drained at the moment.
+    /// The node that is currently drained.
     drained: Option<u16>,
     moves: u64,
 }
@@ -42,16 +41,18 @@ impl<'a> Nemesis<'a> {
         Self { shared, random, drained: None, moves: 0 }
     }
 
-    /// Until there were enough answered reads of each kind, and each fault came at least three times.
+    /// Runs until each mode has enough successful reads and each fault has occurred at least three times.
     pub(super) async fn run(mut self, cluster: &mut Cluster, options: &Options) -> Result<()> {
-        let least = options.faults.len() as u64 * TURNS_LEAST;
+        let min = options.faults.len() as u64 * MIN_ROUNDS;
         let mut turns = 0;
-        while turns < least || self.fewest_reads() < options.reads.div_ceil(2) {
-            self.shared.read_on(options.reads / CALM_ONE_IN + 1, |time| time == Time::Calm).await?;
+        while turns < min || self.fewest_reads() < options.reads.div_ceil(2) {
+            self.shared
+                .wait_for_reads(options.reads / CALM_ONE_IN + 1, |phase| phase == Phase::Calm)
+                .await?;
             let count = options.faults.len().max(1);
             match options.faults.get(turns as usize % count) {
                 Some(Fault::Kill) => self.kill(cluster).await?,
-                Some(Fault::Moves) => self.shift(cluster).await?,
+                Some(Fault::Moves) => self.move_replicas(cluster).await?,
                 None => {}
             }
             turns += 1;
@@ -59,35 +60,38 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Of the kind of which there were fewer.
+    /// Number of successful reads in the mode that has fewer.
     fn fewest_reads(&self) -> u64 {
-        let reads = |kind: Kind| self.shared.reads(|_, of| of == kind).answered;
+        let reads = |kind: Kind| self.shared.reads(|_, of| of == kind).succeeded;
         reads(Kind::Session).min(reads(Kind::Bounded))
     }
 
     async fn kill(&self, cluster: &mut Cluster) -> Result<()> {
         let victim = self.some_node(cluster)?;
         let began_us = self.shared.clock.monotonic_us();
-        self.shared.begin(Time::Kill);
+        self.shared.begin(Phase::Kill);
         cluster.kill(victim)?;
-        self.shared.read_on(READS_AWAY, |time| time == Time::Kill).await?;
+        self.shared.wait_for_reads(READS_AWAY, |phase| phase == Phase::Kill).await?;
         cluster.start_node(victim)?;
         cluster.wait_ready().await?;
         let nodes = usize::from(*cluster.nodes().end());
         let client = cluster.client().await?;
-        wait_until("every node answers", READY, || async {
+        wait_until("every node responds", READY, || async {
             client.status(false).await.is_ok_and(|status| status.nodes.len() == nodes)
         })
         .await?;
         self.calm_down().await;
-        println!("fault: node {victim} killed and back, {} ms in all", self.passed_ms(began_us));
+        println!(
+            "fault: node {victim} killed and restarted, {} ms in total",
+            self.passed_ms(began_us)
+        );
         Ok(())
     }
 
-    /// Adds a node the first time; then drains one and takes it back by turns.
-    async fn shift(&mut self, cluster: &mut Cluster) -> Result<()> {
+    /// Adds a node on the first call, then alternately drains and undrains one.
+    async fn move_replicas(&mut self, cluster: &mut Cluster) -> Result<()> {
         let began_us = self.shared.clock.monotonic_us();
-        self.shared.begin(Time::Moves);
+        self.shared.begin(Phase::Moves);
         let what = if self.moves == 0 {
             format!("node {} added", cluster.add_node()?)
         } else {
@@ -97,12 +101,12 @@ impl<'a> Nemesis<'a> {
             };
             self.drained = is_draining.then_some(node);
             drain(&cluster.client().await?, node, is_draining).await?;
-            let how = if is_draining { "drained" } else { "taken back" };
+            let how = if is_draining { "drained" } else { "undrained" };
             format!("node {node} {how}")
         };
         self.moves += 1;
         let (client, nodes) = (cluster.client().await?, usize::from(*cluster.nodes().end()));
-        wait_until("everything has moved", MOVES, || async {
+        wait_until("all moves have finished", MOVES_TIMEOUT, || async {
             let status = client.status(false).await.ok();
             let overview = status.and_then(|status| status.overview);
             overview.is_some_and(|overview| is_settled(&overview, nodes))
@@ -110,13 +114,13 @@ impl<'a> Nemesis<'a> {
         .await?;
         cluster.wait_ready().await?;
         self.calm_down().await;
-        println!("fault: {what}, {} ms in all", self.passed_ms(began_us));
+        println!("fault: {what}, {} ms in total", self.passed_ms(began_us));
         Ok(())
     }
 
     async fn calm_down(&self) {
-        tokio::time::sleep(AFTERMATH).await;
-        self.shared.begin(Time::Calm);
+        tokio::time::sleep(COOLDOWN).await;
+        self.shared.begin(Phase::Calm);
     }
 
     fn some_node(&self, cluster: &Cluster) -> Result<u16> {
@@ -129,18 +133,17 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-/// Has everything taken off a node, or lets it have its share again. Asks again while the manager has no
-/// leader: what is so already is no error.
+/// Drains or undrains a node. The command is idempotent, so it is retried while the manager has no leader.
 async fn drain(client: &Client, node: u16, is_draining: bool) -> Result<()> {
     let change = Some(Change::Draining(is_draining));
     let change = NodeChange { node: u32::from(node), change };
-    wait_until("the manager takes the change", READY, || async {
+    wait_until("the manager accepts the change", READY, || async {
         client.admin().change_node(change.clone(), false).await.is_ok()
     })
     .await
 }
 
-/// Whether nothing moves, everybody is up, and seats are as they should be with equal weights.
+/// Returns whether all nodes are up, no move is in progress, and replicas are balanced for equal weights.
 pub(super) fn is_settled(overview: &OverviewReply, nodes: usize) -> bool {
     let up = overview.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let staying = up.clone().filter(|node| !node.draining).map(|node| node.seats);

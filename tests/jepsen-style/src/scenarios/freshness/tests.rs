@@ -1,4 +1,4 @@
-//! The judgement of single answers, and when moves are over.
+//! Tests for validating single reads and for detecting that moves have finished.
 
 use annulus_client::{Mode, OverviewReply, Receipt, Revision, ServedBy, ShardId};
 use annulus_types::{Epoch, ReplicaId, TableVersion};
@@ -6,7 +6,7 @@ use annulus_types::{Epoch, ReplicaId, TableVersion};
 use super::nemesis::is_settled;
 use super::*;
 
-fn answer(value: Option<&'static str>, bound_us: Option<u64>) -> Result<Found, Error> {
+fn response(value: Option<&'static str>, bound_us: Option<u64>) -> Result<Found, Error> {
     let receipt = Receipt {
         mode: Mode::Session,
         shard: ShardId(1),
@@ -26,31 +26,31 @@ fn answer(value: Option<&'static str>, bound_us: Option<u64>) -> Result<Found, E
 }
 
 #[test]
-fn too_old_too_new_and_unvouched_answers_are_violations() {
+fn stale_invented_and_unbounded_reads_are_violations() {
     let key = Key::new("k".to_owned());
     while key.next() < 5 {}
-    let told = |kind, value, bound_us| judge(&key, kind, 3, &answer(value, bound_us));
-    assert_eq!(told(Kind::Session, Some("3"), None), Ok(Some(3)));
-    assert_eq!(told(Kind::Bounded, Some("5"), Some(BOUND_US)), Ok(Some(5)));
+    let checked = |kind, value, bound_us| check_read(&key, kind, 3, &response(value, bound_us));
+    assert_eq!(checked(Kind::Session, Some("3"), None), Ok(Some(3)));
+    assert_eq!(checked(Kind::Bounded, Some("5"), Some(BOUND_US)), Ok(Some(5)));
     for (kind, value, bound_us, problem) in [
         (Kind::Session, Some("2"), None, "3 or later"),
-        (Kind::Session, None, None, "0 was found"),
-        (Kind::Session, Some("6"), None, "5 was sent last"),
+        (Kind::Session, None, None, "found 0"),
+        (Kind::Session, Some("6"), None, "the last value sent is 5"),
         (Kind::Session, Some("x"), None, "never written"),
-        (Kind::Bounded, Some("4"), None, "nobody vouches"),
-        (Kind::Bounded, Some("4"), Some(BOUND_US + 1), "nobody vouches"),
+        (Kind::Bounded, Some("4"), None, "does not confirm"),
+        (Kind::Bounded, Some("4"), Some(BOUND_US + 1), "does not confirm"),
     ] {
-        let told = told(kind, value, bound_us).unwrap_err();
-        assert!(told.contains(problem), "{told}");
+        let checked = checked(kind, value, bound_us).unwrap_err();
+        assert!(checked.contains(problem), "{checked}");
     }
     let lost = Err(Error::refused(ErrorKind::HistoryLost));
-    assert!(judge(&key, Kind::Session, 0, &lost).is_err());
+    assert!(check_read(&key, Kind::Session, 0, &lost).is_err());
     let refused = Err(Error::refused(ErrorKind::NoQuorum));
-    assert_eq!(judge(&key, Kind::Session, 3, &refused), Ok(None));
+    assert_eq!(check_read(&key, Kind::Session, 3, &refused), Ok(None));
 }
 
 #[test]
-fn a_key_in_doubt_gets_a_successor() {
+fn key_with_an_unknown_write_is_replaced() {
     let shared = Shared::new(Clock::real(), 2).unwrap();
     let names = || (0..2 * KEYS_EACH).map(|place| shared.key(place).name.clone());
     let before: Vec<String> = names().collect();
@@ -62,7 +62,7 @@ fn a_key_in_doubt_gets_a_successor() {
 }
 
 #[test]
-fn looks_without_a_bound_count_as_infinitely_old() {
+fn samples_without_a_bound_count_as_infinite() {
     let bounds = |known: u64, unknown, failed| Bounds {
         known_us: (0..known).map(|at| at * 1_000).collect(),
         unknown,
@@ -79,26 +79,28 @@ fn looks_without_a_bound_count_as_infinitely_old() {
 }
 
 #[test]
-fn faults_are_known_by_their_names() {
+fn parses_fault_names() {
     assert_eq!(Fault::list("kill,moves"), Some(vec![Fault::Kill, Fault::Moves]));
     assert_eq!(Fault::list("none"), Some(Vec::new()));
     assert_eq!(Fault::list("kill,flood"), None);
 }
 
 #[test]
-fn moves_are_over_when_seats_are_even_and_the_drained_have_none() {
+fn settled_requires_balanced_replicas_and_empty_drained_nodes() {
     let overview = |seats: &[(u32, bool)]| {
         let mut overview = OverviewReply::default();
         for (seats, draining) in seats {
             overview.nodes.push(Default::default());
-            let Some(node) = overview.nodes.last_mut() else { unreachable!("one was pushed") };
+            let Some(node) = overview.nodes.last_mut() else {
+                unreachable!("a node was just pushed")
+            };
             (node.seats, node.draining) = (*seats, *draining);
         }
         overview
     };
     let even = overview(&[(4, false), (5, false), (0, true)]);
     assert!(is_settled(&even, 3));
-    assert!(!is_settled(&even, 4), "one is not there yet");
+    assert!(!is_settled(&even, 4), "the fourth node is missing");
     assert!(!is_settled(&overview(&[(4, false), (5, false), (1, true)]), 3));
     assert!(!is_settled(&overview(&[(4, false), (6, false)]), 2));
     let mut moving = even;

@@ -1,9 +1,9 @@
-//! How long keys took no writes while their leader changed, from acknowledgements alone. Pure.
+//! Measures write unavailability across leader changes, using only acknowledgements. Does no I/O.
 //!
-//! A *gap* is the time from the last acknowledged write in one term to the first one in the next, as the
-//! clients' clock saw them; a leader that is elected again counts as another one. The caller defines the
-//! key: a shard that many clients write to, or one key that one client writes without a pause. A gap holds
-//! the time between two writes too, so it means something only where writes never cease.
+//! A *gap* is the time from the last acknowledged write in one term to the first in the next, on the clients' clock. A
+//! re-elected leader counts as a change. The caller defines the key: either a shard that many clients write to, or a
+//! single key that one client writes continuously. A gap includes the normal time between two writes, so it is
+//! meaningful only under continuous writes.
 
 use std::collections::BTreeMap;
 
@@ -12,30 +12,30 @@ use std::collections::BTreeMap;
 pub(super) struct Ack {
     pub(super) node: u32,
     pub(super) term: u64,
-    /// When its call began.
+    /// When the call began.
     pub(super) sent_us: u64,
     pub(super) at_us: u64,
 }
 
-/// See the module.
+/// Collects the write gaps of many keys.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    /// By key.
+    /// The latest acknowledgement of each key.
     last: BTreeMap<u64, Ack>,
     gaps_us: Vec<u64>,
 }
 
 impl Gaps {
-    /// The load begins: whatever happened while there was none is no gap.
+    /// Call this when the load starts, so that the preceding pause does not count as a gap.
     pub(super) fn begin(&mut self) {
         self.last.clear();
     }
 
-    /// A write to a key was acknowledged.
+    /// Records an acknowledged write.
     pub(super) fn acknowledged(&mut self, key: u64, ack: Ack) {
         let last = self.last.entry(key).or_insert(ack);
         if ack.term < last.term {
-            // Overtaken by the first one at the next leader.
+            // A late reply from the previous leader.
             return;
         }
         if ack.term != last.term || ack.node != last.node {
@@ -45,13 +45,13 @@ impl Gaps {
         *last = Ack { sent_us, at_us, ..ack };
     }
 
-    /// Whether the key has acknowledged a write that was sent after `sent_us`, by another node than `dead`.
+    /// Returns whether a node other than `dead` has acknowledged a write to the key that was sent after `sent_us`.
     pub(super) fn is_served_since(&self, key: u64, sent_us: u64, dead: u32) -> bool {
         self.last.get(&key).is_some_and(|ack| ack.sent_us > sent_us && ack.node != dead)
     }
 
-    /// How many gaps there were, their median and the longest, microseconds.
-    pub(super) fn figures(&self) -> (usize, u64, u64) {
+    /// Returns the number of gaps, and their median and maximum in microseconds.
+    pub(super) fn stats(&self) -> (usize, u64, u64) {
         let mut gaps = self.gaps_us.clone();
         gaps.sort_unstable();
         let median = gaps.get(gaps.len() / 2).copied().unwrap_or(0);
@@ -63,13 +63,13 @@ impl Gaps {
 mod tests {
     use super::*;
 
-    /// Acknowledged at once.
+    /// An acknowledgement with zero latency.
     fn ack(node: u32, term: u64, at_us: u64) -> Ack {
         Ack { node, term, sent_us: at_us, at_us }
     }
 
     #[test]
-    fn a_gap_is_from_the_last_write_in_one_term_to_the_first_in_the_next() {
+    fn gap_spans_from_the_last_write_of_a_term_to_the_first_of_the_next() {
         let mut gaps = Gaps::default();
         for (key, ack) in [
             (7, ack(1, 3, 100)),
@@ -81,31 +81,34 @@ mod tests {
         ] {
             gaps.acknowledged(key, ack);
         }
-        assert_eq!(gaps.figures(), (1, 50, 50), "a late answer of the old leader changes nothing");
+        assert_eq!(gaps.stats(), (1, 50, 50), "a late reply from the old leader should be ignored");
         gaps.acknowledged(7, ack(2, 5, 900));
-        assert_eq!(gaps.figures(), (2, 700, 700), "the same node, elected again");
+        assert_eq!(gaps.stats(), (2, 700, 700), "re-election of the same node should count");
         gaps.acknowledged(8, ack(3, 2, 180));
-        assert_eq!(gaps.figures(), (3, 50, 700));
+        assert_eq!(gaps.stats(), (3, 50, 700));
     }
 
     #[test]
-    fn a_pause_of_the_load_is_no_gap() {
+    fn pause_in_the_load_is_not_a_gap() {
         let mut gaps = Gaps::default();
         gaps.acknowledged(7, ack(1, 3, 100));
         gaps.begin();
         assert!(!gaps.is_served_since(7, 0, 9));
         gaps.acknowledged(7, ack(2, 4, 900));
-        assert_eq!(gaps.figures(), (0, 0, 0));
+        assert_eq!(gaps.stats(), (0, 0, 0));
     }
 
     #[test]
-    fn a_key_is_served_by_a_write_that_was_sent_later_to_a_living_node() {
+    fn key_counts_as_served_after_a_later_write_to_a_live_node() {
         let mut gaps = Gaps::default();
         gaps.acknowledged(7, Ack { sent_us: 90, ..ack(1, 3, 120) });
-        assert!(!gaps.is_served_since(7, 100, 2), "sent before");
+        assert!(!gaps.is_served_since(7, 100, 2), "the write was sent too early");
         gaps.acknowledged(7, ack(1, 3, 130));
         assert!(gaps.is_served_since(7, 100, 2));
-        assert!(!gaps.is_served_since(7, 100, 1), "the dead node's own word");
+        assert!(
+            !gaps.is_served_since(7, 100, 1),
+            "the dead node's acknowledgement should not count"
+        );
         assert!(!gaps.is_served_since(8, 0, 2));
     }
 }

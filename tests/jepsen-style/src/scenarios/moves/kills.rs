@@ -1,16 +1,16 @@
-//! Kills between and inside the steps of moves.
+//! Kills processes during and between the states of a move.
 //!
-//! A cluster of four nodes is kept moving: the fourth is drained, and when it is empty it takes its share
-//! again, and so on. A kill waits for a reseat that is in the state whose turn it is, takes the victim from
-//! it, and kills it at once. The state is what the manager last said: the kill falls into it or into what
-//! follows. The victim is started again as soon as every group has acknowledged, at another node, a write that
-//! was sent after its end; and the next kill waits until the cluster serves, the manager counts the victim as
-//! up, and all of its seats are open there. So no two nodes are down at a time, and no group has lost more
-//! than the kill took.
+//! The fourth node of the cluster is repeatedly drained and undrained, so moves never stop. Each kill waits for a
+//! replica replacement in the target state, picks its victim from that move, and kills it immediately. The state is the
+//! one that the manager last reported, so the kill may also land in the next one.
 //!
-//! States take turns, in one order for every kind of victim: seven kills meet each once.
+//! The victim restarts once every group has acknowledged, on another node, a write sent after the kill. The next kill
+//! waits until the cluster is ready, the manager marks the victim as up, and all of the victim's replicas are open. At
+//! most one node is therefore down at a time.
 //!
-//! Failure: a move that is not caught in time, or does not end, ends the run with what the manager says.
+//! The target state rotates in the same order for every kind of victim, so seven kills cover each state once.
+//!
+//! If no move reaches the target state in time, or a move does not finish, the run fails with the manager's report.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -20,15 +20,15 @@ use annulus_runtime::Env;
 use anyhow::{Result, ensure};
 
 use super::load::Load;
-use super::{MOVES, Options, placement, told, verdict, violations_of_load};
+use super::{MOVES_TIMEOUT, Options, load_summary, placement, verdict, violations_of_load};
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
-/// Between two looks at the moves: the shortest states last about 100 ms.
-const LOOK_PAUSE: Duration = Duration::from_millis(3);
-/// The node that comes and goes.
+/// Interval between two polls of the moves. The shortest states last about 100 ms.
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
+/// The node that is drained and undrained.
 const TOGGLED: u32 = 4;
-/// The states in which somebody is killed, in this order.
+/// The target states, in the order of the rotation.
 const STATES: [MoveState; 7] = [
     MoveState::Create,
     MoveState::Seed,
@@ -39,22 +39,22 @@ const STATES: [MoveState; 7] = [
     MoveState::Retire,
 ];
 
-/// Kills by state, in the order of [`STATES`].
-pub(super) type Struck = [u64; STATES.len()];
+/// Number of kills per state, in the order of [`STATES`].
+pub(super) type KillCounts = [u64; STATES.len()];
 
-/// Of a state, without what all of them begin with.
+/// Returns the name of a state without the common prefix.
 fn name_of(state: MoveState) -> &'static str {
     state.as_str_name().trim_start_matches("MOVE_STATE_")
 }
 
-/// How many kills of each kind met which state, for people.
-pub(super) fn table(struck: &[(Kill, Struck)]) -> String {
+/// Formats a table of kills by victim kind and move state.
+pub(super) fn table(kill_counts: &[(Kill, KillCounts)]) -> String {
     let mut text = format!("{:<18}", "kills by state");
     // Writing to a string cannot fail.
     for state in STATES {
         let _ = write!(text, "{:>10}", name_of(state));
     }
-    for (kill, counts) in struck {
+    for (kill, counts) in kill_counts {
         let _ = write!(text, "\n{:<18}", kill.name());
         for count in counts {
             let _ = write!(text, "{count:>10}");
@@ -63,21 +63,21 @@ pub(super) fn table(struck: &[(Kill, Struck)]) -> String {
     text
 }
 
-/// Who is killed.
+/// The kind of node to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kill {
-    /// The node whose seat goes.
+    /// The node that gives up the replica.
     Leaving,
-    /// The node that gets the seat.
+    /// The node that receives the replica.
     Joining,
-    /// The node that leads the group that moves.
+    /// The leader of the group being moved.
     GroupLeader,
-    /// The node that leads the manager.
+    /// The leader of the manager group.
     ManagerLeader,
 }
 
 impl Kill {
-    /// Reads a list of kinds, with commas between them; `none` and `all` stand for what they say.
+    /// Parses a comma-separated list of kinds, or `none` or `all`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Vec<Self>> {
         match text {
@@ -103,14 +103,14 @@ impl Kill {
         match self {
             Self::Leaving => "leaving node",
             Self::Joining => "joining node",
-            Self::GroupLeader => "group's leader",
-            Self::ManagerLeader => "manager's leader",
+            Self::GroupLeader => "group leader",
+            Self::ManagerLeader => "manager leader",
         }
     }
 }
 
-/// A cluster that moves, and who asks it.
-struct Story<'a> {
+/// The state of one run.
+struct KillRun<'a> {
     cluster: &'a mut Cluster,
     load: Load,
     client: Client,
@@ -120,43 +120,40 @@ struct Story<'a> {
     draining: bool,
 }
 
-/// Kills processes of one kind, so many times. Returns how many met which state.
-///
-/// # Errors
-/// When something acknowledged is lost or doubled, a move does not end, there are orphans, or the run itself
-/// fails.
+/// Kills nodes of one kind `options.times` times and returns the number of kills per state. Fails if an acknowledged
+/// write is lost or duplicated, a move does not finish, or orphan replicas remain.
 pub(super) async fn run(
     env: &Env,
     cluster: &mut Cluster,
     options: &Options,
     kill: Kill,
-) -> Result<Struck> {
+) -> Result<KillCounts> {
     let mut nodes: Vec<u32> = vec![1, 2, 3];
     nodes.push(u32::from(cluster.add_node()?));
     placement::wait_even(&cluster.client().await?, &nodes).await?;
     let load = Box::pin(Load::begin(env, cluster, options)).await?;
     let client = cluster.client().await?;
-    let mut story = Story { cluster, load, client, env, kill, nodes, draining: false };
-    story.load.start();
-    let mut struck = Struck::default();
+    let mut kill_run = KillRun { cluster, load, client, env, kill, nodes, draining: false };
+    kill_run.load.start();
+    let mut kill_counts = KillCounts::default();
     for turn in 0..options.times {
         let place = usize::try_from(turn)? % STATES.len();
-        Box::pin(story.strike(turn + 1, STATES[place])).await?;
-        struck[place] += 1;
+        Box::pin(kill_run.kill_once(turn + 1, STATES[place])).await?;
+        kill_counts[place] += 1;
     }
-    Box::pin(story.end()).await?;
-    Ok(struck)
+    Box::pin(kill_run.finish()).await?;
+    Ok(kill_counts)
 }
 
-impl Story<'_> {
-    /// One kill, and the way back to a whole cluster.
-    async fn strike(&mut self, number: u64, state: MoveState) -> Result<()> {
+impl KillRun<'_> {
+    /// Performs one kill and waits for the cluster to recover.
+    async fn kill_once(&mut self, number: u64, state: MoveState) -> Result<()> {
         let (step, victim) = self.catch(state).await?;
         self.cluster.kill(victim)?;
-        // Read when it has ended: no answer to what is sent from here on is its own.
+        // Taken after the process has exited, so it cannot respond to any later request.
         let killed_at = self.env.clock.monotonic_us();
         let load = &self.load;
-        wait_until("every group takes writes without the dead node", READY, || async {
+        wait_until("every group accepts writes without the killed node", READY, || async {
             load.is_served_since(killed_at, u32::from(victim))
         })
         .await?;
@@ -165,8 +162,8 @@ impl Story<'_> {
         self.cluster.wait_ready().await?;
         placement::wait_back(&self.client, u32::from(victim)).await?;
         println!(
-            "kill {number} of a {}: node {victim}, move {} of group {} in {}; every group written \
-             to after {gap_ms} ms",
+            "kill {number} of a {}: node {victim}, move {} of group {} in {}; every group accepted a write after \
+                {gap_ms} ms",
             self.kill.name(),
             step.id,
             step.group,
@@ -175,16 +172,16 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Waits for a reseat in this state; returns it and who is to be killed.
+    /// Waits for a replica replacement in `state`, and returns it with the victim.
     async fn catch(&mut self, state: MoveState) -> Result<(Move, u16)> {
-        let span_us = u64::try_from(MOVES.as_micros())?;
+        let span_us = u64::try_from(MOVES_TIMEOUT.as_micros())?;
         let deadline_us = self.env.clock.monotonic_us() + span_us;
         loop {
-            // Who cannot be asked now is asked again; so is who cannot say who leads.
+            // If the manager or the victim cannot be determined right now, retry.
             let moves = self.client.admin().moves(false).await.ok();
             let caught = moves.iter().flatten().find(|step| {
-                let is_seat = step.group != 0 && step.from.is_some() && step.to.is_some();
-                step.kind() == MoveKind::Reseat && step.state() == state && is_seat
+                let is_data_replica = step.group != 0 && step.from.is_some() && step.to.is_some();
+                step.kind() == MoveKind::Reseat && step.state() == state && is_data_replica
             });
             if let Some(step) = caught
                 && let Some(victim) = self.victim(step).await
@@ -193,20 +190,20 @@ impl Story<'_> {
             }
             ensure!(
                 self.env.clock.monotonic_us() < deadline_us,
-                "no move was caught in {} within {MOVES:?}; the manager's moves: {moves:?}",
+                "no move was observed in {} within {MOVES_TIMEOUT:?}; the manager's moves: {moves:?}",
                 state.as_str_name()
             );
             if moves.is_some_and(|moves| moves.is_empty()) {
                 self.keep_moving().await?;
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn victim(&self, step: &Move) -> Option<u32> {
         match self.kill {
-            Kill::Leaving => step.from.map(|seat| seat.node),
-            Kill::Joining => step.to.map(|seat| seat.node),
+            Kill::Leaving => step.from.map(|replica| replica.node),
+            Kill::Joining => step.to.map(|replica| replica.node),
             Kill::GroupLeader => {
                 let key = self.load.key_of(step.group)?;
                 let found = self.client.get(key).await.ok()?;
@@ -216,7 +213,7 @@ impl Story<'_> {
         }
     }
 
-    /// Turns round when the last wave of moves is through.
+    /// Toggles the drain once the previous round of moves has finished.
     async fn keep_moving(&mut self) -> Result<()> {
         if placement::is_even(&self.client, &self.sharing()).await {
             self.draining = !self.draining;
@@ -225,14 +222,14 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// The nodes that have seats once nothing moves.
+    /// The nodes that should hold replicas once all moves have finished.
     fn sharing(&self) -> Vec<u32> {
         let nodes = self.nodes.iter().copied();
         nodes.filter(|node| !self.draining || *node != TOGGLED).collect()
     }
 
-    /// Everybody has a share again, and what is left is judged.
-    async fn end(mut self) -> Result<()> {
+    /// Undrains the node, waits for the cluster to settle, and checks the final state.
+    async fn finish(mut self) -> Result<()> {
         if self.draining {
             self.draining = false;
             placement::drain(&self.client, TOGGLED, false).await?;
@@ -242,13 +239,13 @@ impl Story<'_> {
         placement::wait_no_orphans(self.cluster, &self.nodes).await?;
         self.cluster.wait_ready().await?;
         Box::pin(self.load.check(self.cluster)).await?;
-        let (moved, undone) = placement::ended(&self.client).await?;
+        let (moved, undone) = placement::move_counts(&self.client).await?;
         println!(
-            "{}: {moved} of the last moves complete, {undone} undone or given up; no orphans, \
-             homes and seats by quota",
+            "{}: {moved} recent moves completed, {undone} rolled back or abandoned; no orphans, homes and replicas \
+                match the quotas",
             self.kill.name()
         );
-        println!("  {}", told(&self.load));
+        println!("  {}", load_summary(&self.load));
         verdict(&violations_of_load(&self.load))
     }
 }
@@ -258,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_has_a_row_for_each_kind_and_a_column_for_each_state() {
+    fn table_has_a_row_per_kind_and_a_column_per_state() {
         let text = table(&[(Kill::Leaving, [2, 2, 2, 1, 1, 1, 1]), (Kill::Joining, [0; 7])]);
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -272,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_read_whole_or_not_at_all() {
+    fn parses_kinds_and_rejects_malformed_lists() {
         assert_eq!(Kill::parse("none"), Some(Vec::new()));
         assert_eq!(Kill::parse("all").map(|kinds| kinds.len()), Some(4));
         let two = vec![Kill::GroupLeader, Kill::Leaving];

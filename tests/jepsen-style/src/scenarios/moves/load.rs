@@ -1,16 +1,15 @@
-//! The load under which seats move: closed loops of gets, puts and additions, each client over keys of its
-//! own, and the reading back of everything. Where the write gap of a key is asked for, a key of each group is
-//! written without a pause besides (`probe`).
+//! The load that runs while replicas move. Each client runs a closed loop of gets, puts and increments over its own
+//! keys, and all keys are read back afterwards. To measure write gaps, one extra key per group is written continuously
+//! (`probe`).
 //!
-//! A read within the loop is judged at once: it is linearizable, and nobody else writes the key. Wrong
-//! results are collected, and the caller judges them at the end, so that one does not hide others.
+//! Each read is checked immediately, because it is linearizable and no other client writes the key. Wrong results are
+//! collected and reported at the end, so that the first does not hide the others.
 //!
-//! Failures are counted, whatever their kind; only a mutation whose outcome is unknown leaves a doubt in
-//! the `ledger`. Retries are those that the client library counts; how long a request took, probes included,
-//! is what the clock here says.
+//! All failures are counted, and mutations with an unknown outcome are also recorded in the `model`. Retry counts come
+//! from the client library. Latency is measured here and includes the probes.
 //!
-//! A load proves something only if it was there: a client that did not come to its end, or made hardly any
-//! calls, fails [`Load::stop`].
+//! [`Load::stop`] fails if a client did not run to completion or made too few calls, because such a load proves
+//! nothing.
 
 mod probe;
 
@@ -29,29 +28,29 @@ use parking_lot::Mutex;
 use self::probe::Probe;
 use super::Options;
 use super::gaps::{Ack, Gaps};
-use super::ledger::{Counter, Damage, Register, Verdict, number_of, value_of};
+use super::model::{Anomalies, Counter, Register, Verdict, number_of, value_of};
+use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, READY};
-use crate::crew::Crew;
 use crate::process::wait_until;
 
-/// Deadline of a request of the load.
+/// Deadline of each request of the load.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// What it may end late: a machine that is busy.
-const LATENESS: Duration = Duration::from_secs(1);
-/// Calls of each client at least, between start and stop: some hundreds are usual.
-const CALLS_LEAST: u64 = 20;
-/// Keys that count, for each client.
+/// Allowed overrun of a deadline on a busy machine.
+const DEADLINE_SLACK: Duration = Duration::from_secs(1);
+/// Minimum number of calls per client between start and stop. A few hundred are typical.
+const MIN_CALLS: u64 = 20;
+/// Counters per client.
 const COUNTERS: usize = 64;
-/// First writes of one client that are under way at a time.
-const FIRST_WRITES: usize = 8;
-/// Keys that are read back with one call.
-const READ_BACK: usize = 1_000;
-/// Failed requests that are told one by one.
-const TOLD: u64 = 10;
+/// Number of concurrent writes per client during the preload.
+const PRELOAD_CONCURRENCY: usize = 8;
+/// Number of keys read back per call.
+const READ_BATCH_KEYS: usize = 1_000;
+/// Maximum number of failed requests to print, for each kind of failure.
+const MAX_PRINTED_FAILURES: u64 = 10;
 
-/// The keys of one client.
+/// The model of one client's keys.
 #[derive(Debug)]
-struct Book {
+struct KeySet {
     client: u64,
     clients: u64,
     value_bytes: usize,
@@ -59,8 +58,8 @@ struct Book {
     counters: Vec<Counter>,
 }
 
-impl Book {
-    /// The number of a register among those of all clients.
+impl KeySet {
+    /// Returns the index of a key that is unique across all clients.
     fn number(&self, slot: usize) -> u64 {
         slot as u64 * self.clients + self.client
     }
@@ -73,63 +72,63 @@ impl Book {
         format!("counter-{:08}", self.number(slot))
     }
 
-    /// Judges what was found in a register.
-    fn judge(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
-        let Some(value) = found else { return self.registers[slot].judge(None) };
+    /// Checks a value read from a register.
+    fn check(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
+        let Some(value) = found else { return self.registers[slot].check(None) };
         match number_of(self.number(slot), value, self.value_bytes) {
-            Some(number) => self.registers[slot].judge(Some(number)),
+            Some(number) => self.registers[slot].check(Some(number)),
             None => Verdict::Wrong,
         }
     }
 
-    /// Judges what was found in a counter.
-    fn judge_count(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
+    /// Checks a value read from a counter.
+    fn check_counter(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
         let text = found.map(|value| std::str::from_utf8(value).ok());
         match text.map(|text| text.and_then(|text| text.parse().ok())) {
-            None => self.counters[slot].judge(None),
-            Some(Some(count)) => self.counters[slot].judge(Some(count)),
+            None => self.counters[slot].check(None),
+            Some(Some(count)) => self.counters[slot].check(Some(count)),
             Some(None) => Verdict::Wrong,
         }
     }
 }
 
-/// What the clients share.
+/// State shared by all clients.
 #[derive(Debug)]
 struct Shared {
     env: Env,
     stop: AtomicBool,
-    /// As it was at the beginning; a shard stays in its group.
+    /// The initial routing table. Shards never change groups.
     table: Arc<RoutingTable>,
     groups: BTreeMap<u64, u64>,
-    /// By shard.
+    /// Write gaps by shard.
     gaps: Mutex<Gaps>,
-    /// Of the probes, by group.
+    /// Write gaps of the probes, by group.
     probed: Mutex<Gaps>,
-    /// The longest that a request took, microseconds.
+    /// The highest request latency.
     longest_us: AtomicU64,
-    damage: Mutex<Damage>,
+    anomalies: Mutex<Anomalies>,
     refused: AtomicU64,
     unknown: AtomicU64,
 }
 
 impl Shared {
-    /// A request that began at `sent_us` has ended, however. Returns when.
-    fn answered(&self, sent_us: u64) -> u64 {
+    /// Records the latency of a completed request, successful or not, and returns the current time.
+    fn record_response(&self, sent_us: u64) -> u64 {
         let now_us = self.env.clock.monotonic_us();
         self.longest_us.fetch_max(now_us.saturating_sub(sent_us), Ordering::Relaxed);
         now_us
     }
 
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     fn acknowledged(&self, receipt: &Receipt, sent_us: u64, at_us: u64) {
         self.gaps.lock().acknowledged(receipt.shard.0, ack_of(receipt, sent_us, at_us));
     }
 
-    /// A request failed. Returns whether it leaves a doubt.
+    /// Records a failed request and returns whether it may have been applied.
     fn failed(&self, what: &str, error: &Error) -> bool {
         let is_in_doubt = error.may_have_applied != MayHaveApplied::No;
         let counter = if is_in_doubt { &self.unknown } else { &self.refused };
-        if counter.fetch_add(1, Ordering::Relaxed) < TOLD {
+        if counter.fetch_add(1, Ordering::Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{what} failed: {error} (may have applied: {:?})", error.may_have_applied);
         }
         is_in_doubt
@@ -140,11 +139,11 @@ fn ack_of(receipt: &Receipt, sent_us: u64, at_us: u64) -> Ack {
     Ack { node: receipt.node.0, term: receipt.term, sent_us, at_us }
 }
 
-/// One closed loop.
+/// One client's closed loop.
 #[derive(Clone)]
 struct Worker {
     client: Client,
-    book: Arc<Mutex<Book>>,
+    key_set: Arc<Mutex<KeySet>>,
     shared: Arc<Shared>,
     random: Random,
 }
@@ -170,18 +169,18 @@ impl Worker {
 
     async fn read(&self) {
         let (slot, key) = {
-            let book = self.book.lock();
-            let slot = self.below(book.registers.len());
-            (slot, book.register(slot))
+            let key_set = self.key_set.lock();
+            let slot = self.below(key_set.registers.len());
+            (slot, key_set.register(slot))
         };
         let sent_us = self.now_us();
         let found = self.client.get(key.clone()).deadline(DEADLINE).await;
-        self.shared.answered(sent_us);
+        self.shared.record_response(sent_us);
         match found {
             Ok(found) => {
-                let verdict = self.book.lock().judge(slot, found.value.as_deref());
-                let told = || format!("a get of {key} at node {}", found.receipt.node);
-                self.shared.damage.lock().note(verdict, told);
+                let verdict = self.key_set.lock().check(slot, found.value.as_deref());
+                let describe = || format!("a get of {key} at node {}", found.receipt.node);
+                self.shared.anomalies.lock().note(verdict, describe);
             }
             Err(error) => {
                 self.shared.failed("a get", &error);
@@ -191,23 +190,23 @@ impl Worker {
 
     async fn put(&self) {
         let (slot, number, key, value) = {
-            let mut book = self.book.lock();
-            let slot = self.below(book.registers.len());
-            let number = book.registers[slot].begin();
-            let value = value_of(book.number(slot), number, book.value_bytes);
-            (slot, number, book.register(slot), value)
+            let mut key_set = self.key_set.lock();
+            let slot = self.below(key_set.registers.len());
+            let number = key_set.registers[slot].begin();
+            let value = value_of(key_set.number(slot), number, key_set.value_bytes);
+            (slot, number, key_set.register(slot), value)
         };
         let sent_us = self.now_us();
         let written = self.client.put(key, value).deadline(DEADLINE).await;
-        let at_us = self.shared.answered(sent_us);
+        let at_us = self.shared.record_response(sent_us);
         match written {
             Ok(written) => {
                 self.shared.acknowledged(&written.receipt, sent_us, at_us);
-                self.book.lock().registers[slot].acknowledged(number);
+                self.key_set.lock().registers[slot].acknowledged(number);
             }
             Err(error) => {
                 if self.shared.failed("a put", &error) {
-                    self.book.lock().registers[slot].doubted(number);
+                    self.key_set.lock().registers[slot].record_unknown(number);
                 }
             }
         }
@@ -215,82 +214,91 @@ impl Worker {
 
     async fn add(&self) {
         let (slot, key) = {
-            let book = self.book.lock();
-            let slot = self.below(book.counters.len());
-            (slot, book.counter(slot))
+            let key_set = self.key_set.lock();
+            let slot = self.below(key_set.counters.len());
+            (slot, key_set.counter(slot))
         };
         let sent_us = self.now_us();
         let counted = self.client.incr(key.clone(), 1).deadline(DEADLINE).await;
-        let at_us = self.shared.answered(sent_us);
+        let at_us = self.shared.record_response(sent_us);
         match counted {
             Ok(counted) => {
                 self.shared.acknowledged(&counted.receipt, sent_us, at_us);
                 let verdict = match counted.sum() {
-                    Some(sum) => self.book.lock().counters[slot].acknowledged(sum),
+                    Some(sum) => self.key_set.lock().counters[slot].acknowledged(sum),
                     None => Verdict::Wrong,
                 };
-                let told = || format!("an addition to {key} answered {}", counted.value);
-                self.shared.damage.lock().note(verdict, told);
+                let describe = || format!("an increment of {key} returned {}", counted.value);
+                self.shared.anomalies.lock().note(verdict, describe);
             }
             Err(error) => {
-                if self.shared.failed("an addition", &error) {
-                    self.book.lock().counters[slot].doubted();
+                if self.shared.failed("an increment", &error) {
+                    self.key_set.lock().counters[slot].record_unknown();
                 }
             }
         }
     }
 
-    /// Writes each of its keys for the first time.
+    /// Writes each of the client's keys once.
     async fn preload(&self) -> Result<()> {
         let (registers, counters) = {
-            let book = self.book.lock();
-            (book.registers.len(), book.counters.len())
+            let key_set = self.key_set.lock();
+            (key_set.registers.len(), key_set.counters.len())
         };
         let puts = stream::iter((0..registers).map(Ok::<_, anyhow::Error>));
-        puts.try_for_each_concurrent(FIRST_WRITES, |slot| async move {
+        puts.try_for_each_concurrent(PRELOAD_CONCURRENCY, |slot| async move {
             let (number, key, value) = {
-                let mut book = self.book.lock();
-                let number = book.registers[slot].begin();
-                let value = value_of(book.number(slot), number, book.value_bytes);
-                (number, book.register(slot), value)
+                let mut key_set = self.key_set.lock();
+                let number = key_set.registers[slot].begin();
+                let value = value_of(key_set.number(slot), number, key_set.value_bytes);
+                (number, key_set.register(slot), value)
             };
-            self.client.put(key, value).deadline(READY).await.context("the first puts")?;
-            self.book.lock().registers[slot].acknowledged(number);
+            self.client.put(key, value).deadline(READY).await.context("preloading registers")?;
+            self.key_set.lock().registers[slot].acknowledged(number);
             Ok(())
         })
         .await?;
         for slot in 0..counters {
-            let key = self.book.lock().counter(slot);
+            let key = self.key_set.lock().counter(slot);
             let counted = self.client.incr(key, 1).deadline(READY).await;
-            let sum = counted.context("the first additions")?.sum();
-            let verdict = sum.map(|sum| self.book.lock().counters[slot].acknowledged(sum));
-            ensure!(verdict == Some(Verdict::Fine), "a new counter stands at {sum:?}");
+            let sum = counted.context("preloading counters")?.sum();
+            let verdict = sum.map(|sum| self.key_set.lock().counters[slot].acknowledged(sum));
+            ensure!(
+                verdict == Some(Verdict::Correct),
+                "the first increment of a counter returned {sum:?}"
+            );
         }
         Ok(())
     }
 
-    /// Reads all of its keys back.
+    /// Reads back and checks all of the client's keys.
     async fn read_back(&self, reader: &Client) -> Result<()> {
         let (registers, counters): (Vec<String>, Vec<String>) = {
-            let book = self.book.lock();
-            let registers = (0..book.registers.len()).map(|slot| book.register(slot)).collect();
-            (registers, (0..book.counters.len()).map(|slot| book.counter(slot)).collect())
+            let key_set = self.key_set.lock();
+            let registers =
+                (0..key_set.registers.len()).map(|slot| key_set.register(slot)).collect();
+            (registers, (0..key_set.counters.len()).map(|slot| key_set.counter(slot)).collect())
         };
         for (keys, is_register) in [(registers, true), (counters, false)] {
-            for (part, some) in keys.chunks(READ_BACK).enumerate() {
+            for (part, some) in keys.chunks(READ_BATCH_KEYS).enumerate() {
                 let found = reader.multi_get(some.to_vec()).deadline(READY).await?;
-                ensure!(found.len() == some.len(), "{} answers to {}", found.len(), some.len());
-                let mut book = self.book.lock();
+                ensure!(
+                    found.len() == some.len(),
+                    "got {} results for {} keys",
+                    found.len(),
+                    some.len()
+                );
+                let mut key_set = self.key_set.lock();
                 for (at, (key, found)) in some.iter().zip(found).enumerate() {
-                    let slot = part * READ_BACK + at;
+                    let slot = part * READ_BATCH_KEYS + at;
                     let value = found.value.as_deref();
                     let verdict = if is_register {
-                        book.judge(slot, value)
+                        key_set.check(slot, value)
                     } else {
-                        book.judge_count(slot, value)
+                        key_set.check_counter(slot, value)
                     };
-                    let told = || format!("{key} when everything was read back");
-                    self.shared.damage.lock().note(verdict, told);
+                    let describe = || format!("{key} during the read-back");
+                    self.shared.anomalies.lock().note(verdict, describe);
                 }
             }
         }
@@ -298,44 +306,41 @@ impl Worker {
     }
 }
 
-/// What the load has taken since it was preloaded.
+/// Request statistics since the preload.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct Stats {
     pub(super) calls: u64,
     pub(super) retries: u64,
-    /// Failed, and certainly changed nothing.
+    /// Failed and definitely not applied.
     pub(super) refused: u64,
-    /// Failed, and perhaps changed something.
+    /// Failed with an unknown outcome.
     pub(super) unknown: u64,
-    /// The longest that a request took.
+    /// The highest request latency.
     pub(super) longest: Duration,
 }
 
-impl Figures {
-    /// Whether every request ended when its deadline had come, or a moment later.
+impl Stats {
+    /// Returns whether every request completed by its deadline, plus a small margin.
     pub(super) fn are_in_time(&self) -> bool {
-        self.longest <= DEADLINE + LATENESS
+        self.longest <= DEADLINE + DEADLINE_SLACK
     }
 }
 
-/// See the module.
+/// A load that can be started and stopped repeatedly.
 pub(super) struct Load {
     workers: Vec<Worker>,
     probes: Vec<Probe>,
     shared: Arc<Shared>,
     keys: u64,
-    /// What clients had counted when the load began.
+    /// The clients' call and retry counts after the preload.
     before: (u64, u64),
-    /// Those that run, and the calls that each worker had made when they began.
-    crew: Option<(Crew, Vec<u64>)>,
+    /// The running tasks, and each worker's call count when they started.
+    client_tasks: Option<(ClientTasks, Vec<u64>)>,
 }
 
 impl Load {
-    /// Connects the clients and writes every key once. There are probes unless processes are to be killed:
-    /// what a key misses then is another question.
-    ///
-    /// # Errors
-    /// When one of the first writes fails.
+    /// Connects the clients and writes every key once. Runs with kills have no probes, because their gaps would measure
+    /// failover rather than moves.
     pub(super) async fn begin(env: &Env, cluster: &Cluster, options: &Options) -> Result<Self> {
         let table = cluster.client().await?.routes().await?;
         let shared = Arc::new(Shared {
@@ -346,15 +351,15 @@ impl Load {
             gaps: Mutex::default(),
             probed: Mutex::default(),
             longest_us: AtomicU64::new(0),
-            damage: Mutex::default(),
+            anomalies: Mutex::default(),
             refused: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         });
         let mut workers = Vec::new();
         for number in 0..options.clients {
-            // Every client has its share of the keys; the first ones get the rest.
+            // Split the keys evenly, giving the remainder to the first clients.
             let registers = (options.keys - number).div_ceil(options.clients);
-            let book = Book {
+            let key_set = KeySet {
                 client: number,
                 clients: options.clients,
                 value_bytes: options.value_bytes,
@@ -363,7 +368,7 @@ impl Load {
             };
             workers.push(Worker {
                 client: cluster.client().await?,
-                book: Arc::new(Mutex::new(book)),
+                key_set: Arc::new(Mutex::new(key_set)),
                 shared: Arc::clone(&shared),
                 random: Random::seeded(options.seed.wrapping_mul(1 << 16).wrapping_add(number)),
             });
@@ -376,7 +381,7 @@ impl Load {
             Vec::new()
         };
         let keys = options.keys + options.clients * COUNTERS as u64 + probes.len() as u64;
-        let mut load = Self { workers, probes, shared, keys, before: (0, 0), crew: None };
+        let mut load = Self { workers, probes, shared, keys, before: (0, 0), client_tasks: None };
         load.before = load.taken();
         Ok(load)
     }
@@ -386,37 +391,33 @@ impl Load {
         self.shared.stop.store(false, Ordering::Relaxed);
         self.shared.gaps.lock().begin();
         self.shared.probed.lock().begin();
-        let mut crew = Crew::new(&self.shared.env.tasks);
+        let mut client_tasks = ClientTasks::new(&self.shared.env.tasks);
         let before = self.workers.iter().map(|worker| worker.client.stats().calls).collect();
         for worker in &self.workers {
-            crew.add(worker.clone().run());
+            client_tasks.add(worker.clone().run());
         }
         for probe in &self.probes {
-            crew.add(probe.clone().run());
+            client_tasks.add(probe.clone().run());
         }
-        self.crew = Some((crew, before));
+        self.client_tasks = Some((client_tasks, before));
     }
 
-    /// Ends the loops after their present requests.
-    ///
-    /// # Errors
-    /// When a client did not come to its end, or made too few calls for its silence to mean anything.
+    /// Stops the loops after their current requests. Fails if a client did not run to completion or made too few calls.
     pub(super) async fn stop(&mut self) -> Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let Some((crew, before)) = self.crew.take() else { return Ok(()) };
-        crew.ended().await?;
+        let Some((client_tasks, before)) = self.client_tasks.take() else { return Ok(()) };
+        client_tasks.join().await?;
         for (worker, before) in self.workers.iter().zip(before) {
             let calls = worker.client.stats().calls - before;
-            ensure!(calls >= CALLS_LEAST, "a client made {calls} calls, {CALLS_LEAST} are wanted");
+            ensure!(calls >= MIN_CALLS, "a client made only {calls} calls, need {MIN_CALLS}");
         }
         Ok(())
     }
 
-    /// Reads every key back and counts them. The load is stopped, and every group has a leader.
+    /// Reads back every key and compares the shard leaders' key counts with the writes. The load must be stopped, and
+    /// every group must have a leader.
     ///
-    /// # Errors
-    /// When they cannot be read, or there are more or fewer than were written. What the values are is
-    /// added to [`Load::damage`].
+    /// Fails if a read fails or the counts differ. Wrong values are added to [`Load::anomalies`] instead.
     pub(super) async fn check(&self, cluster: &Cluster) -> Result<()> {
         let reader = cluster.client().await?;
         for worker in &self.workers {
@@ -426,7 +427,7 @@ impl Load {
             probe.read_back(&reader).await?;
         }
         let counted = Mutex::new(None);
-        wait_until("the leader of every shard counts its keys", READY, || async {
+        wait_until("every shard's leader reports its key count", READY, || async {
             let count = reader.status(false).await.ok().and_then(|status| live_keys(&status));
             *counted.lock() = count;
             count.is_some()
@@ -435,18 +436,18 @@ impl Load {
         let counted = counted.into_inner().unwrap_or(0);
         ensure!(
             counted == self.keys,
-            "{} keys were written, the shards' leaders hold {counted}",
+            "{} keys were written, but the shard leaders hold {counted}",
             self.keys
         );
         Ok(())
     }
 
-    /// Keys that were written, counters and probes included.
+    /// Number of keys written, including counters and probes.
     pub(super) fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The groups that serve the keys.
+    /// The groups that host the keys.
     pub(super) fn groups(&self) -> Vec<u64> {
         let mut groups: Vec<u64> = self.shared.groups.values().copied().collect();
         groups.sort_unstable();
@@ -454,7 +455,7 @@ impl Load {
         groups
     }
 
-    /// A key that a group serves, to ask who leads it; `None`: no client has one.
+    /// Returns a key in `group` that can be read to find the group's leader, or `None` if no client has one.
     pub(super) fn key_of(&self, group: u64) -> Option<String> {
         let table = &self.shared.table;
         let serves = |key: &String| {
@@ -462,13 +463,12 @@ impl Load {
             shard.is_some_and(|shard| shard.group.0 == group)
         };
         self.workers.iter().find_map(|worker| {
-            let book = worker.book.lock();
-            (0..book.registers.len()).map(|slot| book.register(slot)).find(serves)
+            let key_set = worker.key_set.lock();
+            (0..key_set.registers.len()).map(|slot| key_set.register(slot)).find(serves)
         })
     }
 
-    /// Whether every group has acknowledged a write that was sent after this moment of the monotonic clock,
-    /// at another node than `dead`.
+    /// Returns whether every group has acknowledged a write sent after `sent_us`, on a node other than `dead`.
     pub(super) fn is_served_since(&self, sent_us: u64, dead: u32) -> bool {
         let gaps = self.shared.gaps.lock();
         let serves = |shard: &u64| gaps.is_served_since(*shard, sent_us, dead);
@@ -478,25 +478,24 @@ impl Load {
         })
     }
 
-    /// Changes of leader or term as shards saw them, the median gap and the longest, microseconds.
+    /// Returns the number of write gaps of shards, and their median and maximum in microseconds.
     pub(super) fn gaps(&self) -> (usize, u64, u64) {
-        self.shared.gaps.lock().figures()
+        self.shared.gaps.lock().stats()
     }
 
-    /// The same of the keys that are written without a pause, one in each group.
+    /// Like [`Load::gaps`], for the probe keys.
     pub(super) fn probe_gaps(&self) -> (usize, u64, u64) {
-        self.shared.probed.lock().figures()
+        self.shared.probed.lock().stats()
     }
 
-    /// What was found wrong so far.
-    pub(super) fn damage(&self) -> Damage {
-        self.shared.damage.lock().clone()
+    /// The incorrect reads so far.
+    pub(super) fn anomalies(&self) -> Anomalies {
+        self.shared.anomalies.lock().clone()
     }
 
-    /// See [`Figures`].
-    pub(super) fn figures(&self) -> Figures {
+    pub(super) fn stats(&self) -> Stats {
         let (calls, retries) = self.taken();
-        Figures {
+        Stats {
             calls: calls - self.before.0,
             retries: retries - self.before.1,
             refused: self.shared.refused.load(Ordering::Relaxed),
@@ -505,14 +504,14 @@ impl Load {
         }
     }
 
-    /// Calls and retries of all clients.
+    /// Total calls and retries of all clients.
     fn taken(&self) -> (u64, u64) {
         let stats = self.workers.iter().map(|worker| worker.client.stats());
         stats.fold((0, 0), |(calls, retries), it| (calls + it.calls, retries + it.retries))
     }
 }
 
-/// Live keys of all shards, each as its leader counts them; `None` when one has no leader.
+/// Sums the live keys that each shard's leader reports. Returns `None` if a shard has no leader.
 fn live_keys(status: &StatusReply) -> Option<u64> {
     let keys = status.table.as_ref()?.shards.iter().map(|shard| {
         let mut nodes = status.nodes.iter();
@@ -529,33 +528,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_different_clients_never_meet_and_counts_are_read() {
-        let book = |client| Book {
+    fn clients_have_disjoint_keys_and_values_are_checked() {
+        let key_set = |client| KeySet {
             client,
             clients: 3,
             value_bytes: 16,
             registers: vec![Register::default(); 2],
             counters: vec![Counter::default(); 2],
         };
-        let names: Vec<String> =
-            (0..3).flat_map(|client| (0..2).map(move |slot| book(client).register(slot))).collect();
+        let names: Vec<String> = (0..3)
+            .flat_map(|client| (0..2).map(move |slot| key_set(client).register(slot)))
+            .collect();
         let mut distinct = names.clone();
         distinct.sort();
         distinct.dedup();
         assert_eq!((names.len(), distinct.len()), (6, 6));
 
-        let mut own = book(1);
-        assert_eq!(own.judge_count(0, None), Verdict::Fine);
-        assert_eq!(own.counters[0].acknowledged(1), Verdict::Fine);
-        assert_eq!(own.judge_count(0, Some(b"1")), Verdict::Fine);
-        assert_eq!(own.judge_count(0, Some(b"2")), Verdict::Doubled);
-        assert_eq!(own.judge_count(0, Some(b"one")), Verdict::Wrong);
-        assert_eq!(own.judge_count(0, None), Verdict::Lost);
+        let mut own = key_set(1);
+        assert_eq!(own.check_counter(0, None), Verdict::Correct);
+        assert_eq!(own.counters[0].acknowledged(1), Verdict::Correct);
+        assert_eq!(own.check_counter(0, Some(b"1")), Verdict::Correct);
+        assert_eq!(own.check_counter(0, Some(b"2")), Verdict::Duplicated);
+        assert_eq!(own.check_counter(0, Some(b"one")), Verdict::Wrong);
+        assert_eq!(own.check_counter(0, None), Verdict::Lost);
         let number = own.registers[1].begin();
         own.registers[1].acknowledged(number);
         let value = value_of(own.number(1), number, 16);
-        assert_eq!(own.judge(1, Some(&value)), Verdict::Fine);
-        assert_eq!(own.judge(1, Some(b"rotten")), Verdict::Wrong);
-        assert_eq!(own.judge(1, None), Verdict::Lost);
+        assert_eq!(own.check(1, Some(&value)), Verdict::Correct);
+        assert_eq!(own.check(1, Some(b"garbage")), Verdict::Wrong);
+        assert_eq!(own.check(1, None), Verdict::Lost);
     }
 }

@@ -1,13 +1,12 @@
-//! The network cost of moving seats, and the least that would have been enough, from the nodes'
-//! counters.
+//! Compares the bytes sent for replica moves with the bytes needed, using the nodes' counters.
 //!
-//! Beside that stands an estimate that no new replica has a part in: the live keys and values of each group,
-//! as its members told before a step, once for each replica that the group has after the step and had not
-//! before. It leaves out whatever else a state has rows for, and replicas that came and went within a step;
-//! were it far below what was needed, the replicas would count too much.
+//! As a cross-check that does not rely on the new replicas, it also estimates the need from each group's live keys and
+//! values before a step, counted once per replica that the step added. The estimate ignores other rows of the state,
+//! and replicas that were added and removed within a step. If it is far below the reported need, the replicas are
+//! overcounting.
 //!
-//! Counters end with their process: a node that leaves is read before it goes ([`Traffic::leaves`]), and
-//! in runs that kill processes nothing of this is judged.
+//! Counters are lost when a process exits, so a node must be read before it leaves ([`Traffic::leaves`]). Runs with
+//! kills do not check traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,10 +18,10 @@ use anyhow::{Context, Result};
 use crate::cluster::Cluster;
 use crate::load::{metrics, sum};
 
-/// Bytes that were sent may be at most this much of what was needed, percent.
-const SENT_PERCENT_MOST: u64 = 125;
+/// Maximum bytes sent, as a percentage of the bytes needed.
+const MAX_SENT_PERCENT: u64 = 125;
 
-/// Bytes, summed over nodes.
+/// Byte counters, summed over nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bytes {
     state_sent: u64,
@@ -47,7 +46,7 @@ impl Add for Bytes {
 impl Sub for Bytes {
     type Output = Self;
 
-    /// What came since `other` was read. A counter that began anew counts from zero.
+    /// Returns the increase since `other` was read, saturating at zero if a counter was reset.
     fn sub(self, other: Self) -> Self {
         Self {
             state_sent: self.state_sent.saturating_sub(other.state_sent),
@@ -67,9 +66,9 @@ impl Bytes {
         self.state_needed + self.log_needed
     }
 
-    /// Whether it is known what was needed, and not much more was sent.
+    /// Returns whether some bytes were needed, and the bytes sent are within the limit.
     pub(super) fn are_in_bounds(self) -> bool {
-        self.needed() > 0 && self.sent() * 100 <= self.needed() * SENT_PERCENT_MOST
+        self.needed() > 0 && self.sent() * 100 <= self.needed() * MAX_SENT_PERCENT
     }
 }
 
@@ -87,33 +86,33 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// Groups at one moment.
+/// The sizes and members of all groups at one point in time.
 #[derive(Clone, Debug, Default)]
-struct Scene {
-    /// Live keys and values of a group.
+struct GroupSizes {
+    /// Size of each group's live keys and values.
     bytes: BTreeMap<u64, u64>,
     replicas: BTreeMap<u64, BTreeSet<u64>>,
 }
 
-impl Scene {
+impl GroupSizes {
     fn of(status: &StatusReply) -> Self {
-        let mut scene = Self::default();
+        let mut sizes = Self::default();
         let mut shards: BTreeMap<(u64, u64), u64> = BTreeMap::new();
         for shard in status.nodes.iter().flat_map(|node| &node.shards) {
             let bytes = shards.entry((shard.group, shard.shard)).or_default();
             *bytes = shard.bytes.max(*bytes);
         }
         for ((group, _), bytes) in shards {
-            *scene.bytes.entry(group).or_default() += bytes;
+            *sizes.bytes.entry(group).or_default() += bytes;
         }
         for group in status.table.iter().flat_map(|table| &table.groups) {
             let replicas = group.members.iter().map(|member| member.replica).collect();
-            scene.replicas.insert(group.id, replicas);
+            sizes.replicas.insert(group.id, replicas);
         }
-        scene
+        sizes
     }
 
-    /// Live bytes of each group for each of its replicas that are there in `after` only.
+    /// Sums a group's live bytes once for each of its replicas that exists only in `after`.
     fn copied_by(&self, after: &Self) -> u64 {
         let copied = after.replicas.iter().map(|(group, replicas)| {
             let before = self.replicas.get(group);
@@ -124,59 +123,60 @@ impl Scene {
     }
 }
 
-/// See the module.
+/// Tracks move traffic across the steps of a run.
 pub(super) struct Traffic {
-    /// What counters stood at when the story began.
+    /// Counter values at the start of the run.
     before: Bytes,
-    /// Of the nodes that are gone.
+    /// Final counter values of the nodes that have left.
     gone: Bytes,
-    /// Before the present step.
-    scene: Scene,
+    /// The groups before the current step.
+    sizes: GroupSizes,
     live_bytes: u64,
 }
 
 impl Traffic {
-    /// Begins with what these nodes have counted so far.
+    /// Starts tracking from the current counter values of `nodes`.
     pub(super) async fn begin(cluster: &Cluster, nodes: &[u32]) -> Result<Self> {
-        let (before, scene) = (read(cluster, nodes).await?, look(cluster).await?);
-        Ok(Self { before, gone: Bytes::default(), scene, live_bytes: 0 })
+        let (before, sizes) = (read(cluster, nodes).await?, fetch_sizes(cluster).await?);
+        Ok(Self { before, gone: Bytes::default(), sizes, live_bytes: 0 })
     }
 
-    /// A step is over, and nothing moves; the next one begins.
+    /// Call this after each step, once all moves have finished.
     pub(super) async fn step_over(&mut self, cluster: &Cluster) -> Result<()> {
-        let after = look(cluster).await?;
-        self.live_bytes += self.scene.copied_by(&after);
-        self.scene = after;
+        let after = fetch_sizes(cluster).await?;
+        self.live_bytes += self.sizes.copied_by(&after);
+        self.sizes = after;
         Ok(())
     }
 
-    /// The estimate of what was needed, in words.
+    /// Describes the estimate of the bytes needed.
     pub(super) fn live(&self) -> String {
         format!("{} bytes of live keys and values in the groups of new replicas", self.live_bytes)
     }
 
-    /// A node is about to go, and will count nothing more.
+    /// Saves the counters of a node that is about to leave.
     pub(super) async fn leaves(&mut self, cluster: &Cluster, node: u32) -> Result<()> {
         self.gone = self.gone + read(cluster, &[node]).await?;
         Ok(())
     }
 
-    /// Since the beginning, with these nodes being there now.
+    /// Returns the traffic since the start. `nodes` are the current nodes.
     pub(super) async fn so_far(&self, cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
         Ok(read(cluster, nodes).await? + self.gone - self.before)
     }
 }
 
-async fn look(cluster: &Cluster) -> Result<Scene> {
-    Ok(Scene::of(&cluster.client().await?.status(false).await?))
+async fn fetch_sizes(cluster: &Cluster) -> Result<GroupSizes> {
+    Ok(GroupSizes::of(&cluster.client().await?.status(false).await?))
 }
 
 async fn read(cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
     let mut all = Bytes::default();
     for node in nodes {
         let addr = cluster.http(u16::try_from(*node)?);
-        let told = metrics(&addr).await.with_context(|| format!("the counters of node {node}"))?;
-        let of = |name: &str| sum(&told, &format!("annulus_move_{name}_bytes_total"));
+        let page =
+            metrics(&addr).await.with_context(|| format!("reading the counters of node {node}"))?;
+        let of = |name: &str| sum(&page, &format!("annulus_move_{name}_bytes_total"));
         all = all
             + Bytes {
                 state_sent: of("state_sent"),
@@ -192,28 +192,28 @@ async fn read(cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
 mod tests {
     use super::*;
 
-    /// Groups with their live bytes and replicas.
-    fn scene<const N: usize>(groups: [(u64, u64, [u64; 3]); N]) -> Scene {
-        let mut scene = Scene::default();
+    /// Builds the state from tuples of group id, live bytes and replica ids.
+    fn sizes<const N: usize>(groups: [(u64, u64, [u64; 3]); N]) -> GroupSizes {
+        let mut sizes = GroupSizes::default();
         for (group, bytes, replicas) in groups {
-            scene.bytes.insert(group, bytes);
-            scene.replicas.insert(group, BTreeSet::from(replicas));
+            sizes.bytes.insert(group, bytes);
+            sizes.replicas.insert(group, BTreeSet::from(replicas));
         }
-        scene
+        sizes
     }
 
     #[test]
-    fn each_new_replica_copies_what_its_group_held_before() {
-        let before = scene([(1, 100, [11, 12, 13]), (2, 1_000, [21, 22, 23])]);
-        let after = scene([(1, 150, [12, 13, 14]), (2, 1_000, [21, 22, 23])]);
+    fn each_new_replica_counts_the_previous_size_of_its_group() {
+        let before = sizes([(1, 100, [11, 12, 13]), (2, 1_000, [21, 22, 23])]);
+        let after = sizes([(1, 150, [12, 13, 14]), (2, 1_000, [21, 22, 23])]);
         assert_eq!(before.copied_by(&after), 100);
         assert_eq!(after.copied_by(&after), 0);
-        let both = scene([(1, 150, [12, 15, 16]), (2, 1_000, [21, 22, 24])]);
+        let both = sizes([(1, 150, [12, 15, 16]), (2, 1_000, [21, 22, 24])]);
         assert_eq!(after.copied_by(&both), 2 * 150 + 1_000);
     }
 
     #[test]
-    fn a_shard_counts_once_however_many_members_tell_it() {
+    fn shard_reported_by_several_members_counts_once() {
         let mut status = StatusReply::default();
         for bytes in [[40, 7], [50, 7]] {
             status.nodes.push(Default::default());
@@ -224,16 +224,16 @@ mod tests {
                 (held.shard, held.group, held.bytes) = (shard, 1, bytes);
             }
         }
-        assert_eq!(Scene::of(&status).bytes, BTreeMap::from([(1, 57)]));
+        assert_eq!(GroupSizes::of(&status).bytes, BTreeMap::from([(1, 57)]));
     }
 
     #[test]
-    fn a_quarter_more_than_needed_is_the_most() {
+    fn limit_is_a_quarter_more_than_needed() {
         let needed = Bytes { state_needed: 900, log_needed: 100, ..Bytes::default() };
         let just = Bytes { state_sent: 1_200, log_sent: 50, ..needed };
         assert!(just.are_in_bounds());
         assert!(!Bytes { log_sent: 51, ..just }.are_in_bounds());
-        assert!(!Bytes::default().are_in_bounds(), "nothing was counted");
+        assert!(!Bytes::default().are_in_bounds(), "empty counters should not pass");
         assert_eq!(just + needed - needed, just);
         assert!(just.to_string().ends_with("1000 needed (900 + 100): 1.250 times"), "{just}");
     }

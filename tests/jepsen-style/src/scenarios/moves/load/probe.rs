@@ -1,8 +1,8 @@
-//! A key of each group that one client writes without a pause, so that the time for which a key takes no
-//! writes is measured directly when its group's leader changes.
+//! Probes write one key per group continuously, to measure directly how long writes are unavailable during a leader
+//! change.
 //!
-//! Its writes may not fail more than any other, and what it holds in the end is judged as a register is.
-//! Failure: see [`super`]; a group of which no key is found ends the run.
+//! Their failures count like those of any other request (see [`super`]), and their final values are checked like
+//! registers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::{DEADLINE, Register, Shared, Verdict};
 use crate::cluster::{Cluster, READY};
 
-/// See the module.
+/// A client that continuously writes one key.
 #[derive(Clone)]
 pub(super) struct Probe {
     client: Client,
@@ -25,10 +25,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// One for each group, whose key is written for the first time.
-    ///
-    /// # Errors
-    /// When a group has no key, or a first write fails.
+    /// Creates one probe per group and writes its key once. Fails if no key is found for a group.
     pub(super) async fn of_each_group(
         cluster: &Cluster,
         table: &RoutingTable,
@@ -39,7 +36,7 @@ impl Probe {
             let group = group.id.0;
             let key = table
                 .key_in("probe", |shard| shard.group.0 == group)
-                .with_context(|| format!("no key of group {group}"))?;
+                .with_context(|| format!("found no key in group {group}"))?;
             let client = cluster.client().await?;
             let mut register = Register::default();
             let number = register.begin();
@@ -58,7 +55,7 @@ impl Probe {
             let sent_us = self.shared.env.clock.monotonic_us();
             let put = self.client.put(self.key.clone(), number.to_string());
             let written = put.deadline(DEADLINE).await;
-            let at_us = self.shared.answered(sent_us);
+            let at_us = self.shared.record_response(sent_us);
             match written {
                 Ok(written) => {
                     let ack = super::ack_of(&written.receipt, sent_us, at_us);
@@ -66,25 +63,25 @@ impl Probe {
                     self.register.lock().acknowledged(number);
                 }
                 Err(error) => {
-                    if self.shared.failed("a write of a probe", &error) {
-                        self.register.lock().doubted(number);
+                    if self.shared.failed("a probe write", &error) {
+                        self.register.lock().record_unknown(number);
                     }
                 }
             }
         }
     }
 
-    /// Reads its key back and judges what is there.
+    /// Reads back and checks the probe's key.
     pub(super) async fn read_back(&self, reader: &Client) -> Result<()> {
         let found = reader.get(self.key.clone()).deadline(READY).await?;
         let text = found.value.as_deref().map(|value| std::str::from_utf8(value).ok());
         let verdict = match text.map(|text| text.and_then(|text| text.parse().ok())) {
-            None => self.register.lock().judge(None),
-            Some(Some(number)) => self.register.lock().judge(Some(number)),
+            None => self.register.lock().check(None),
+            Some(Some(number)) => self.register.lock().check(Some(number)),
             Some(None) => Verdict::Wrong,
         };
-        let told = || format!("{} when everything was read back", self.key);
-        self.shared.damage.lock().note(verdict, told);
+        let describe = || format!("{} during the read-back", self.key);
+        self.shared.anomalies.lock().note(verdict, describe);
         Ok(())
     }
 }

@@ -1,41 +1,41 @@
-//! The replicas in a node's folder, and those that the cluster means it to hold, as groups and replicas.
-//! Pure.
+//! Extracts from status replies the replicas that a node holds and the replicas assigned to it.
 //!
-//! A replica that stays closed (damaged, without its state, half destroyed) is held, and not open. One that
-//! nobody gave a seat to is an *orphan*, open or not. While moves are under way the two differ rightly: an
-//! old replica is there until it has retired, a new one before it has its seat.
+//! A closed replica (corrupt, missing its state, or partly destroyed) is held but not open. A replica that is held but
+//! not assigned is an *orphan*. The two sets legitimately differ during moves: the old replica remains until it is
+//! retired, and the new one exists before it becomes a member.
 
 use std::collections::BTreeSet;
 
 use annulus_client::{OverviewReply, StatusReply};
 
-/// Groups and replicas.
-pub(super) type Seats = BTreeSet<(u64, u64)>;
+/// A set of `(group, replica)` ids.
+pub(super) type ReplicaSet = BTreeSet<(u64, u64)>;
 
-/// What the node tells of its replicas, and whether they are open; nothing when it did not answer.
-fn told(status: &StatusReply, node: u32) -> impl Iterator<Item = ((u64, u64), bool)> {
+/// The replicas that a node reports, and whether each is open. Empty if the node did not respond.
+fn reported(status: &StatusReply, node: u32) -> impl Iterator<Item = ((u64, u64), bool)> {
     let mut nodes = status.nodes.iter();
     let own = nodes.find(|own| own.info.as_ref().is_some_and(|info| info.id == node));
     let replicas = own.into_iter().flat_map(|own| &own.replicas);
     replicas.map(|replica| ((replica.group, replica.replica), replica.halted.is_empty()))
 }
 
-/// Replicas that the node holds, closed ones too.
-pub(super) fn held(status: &StatusReply, node: u32) -> Seats {
-    told(status, node).map(|(seat, _)| seat).collect()
+/// The replicas that the node holds, including closed ones.
+pub(super) fn held(status: &StatusReply, node: u32) -> ReplicaSet {
+    reported(status, node).map(|(id, _)| id).collect()
 }
 
-/// Those of them that are open and have not halted.
-pub(super) fn open(status: &StatusReply, node: u32) -> Seats {
-    told(status, node).filter(|(_, is_open)| *is_open).map(|(seat, _)| seat).collect()
+/// The replicas that are open and have not halted.
+pub(super) fn open(status: &StatusReply, node: u32) -> ReplicaSet {
+    reported(status, node).filter(|(_, is_open)| *is_open).map(|(id, _)| id).collect()
 }
 
-/// Replicas that the routing table and the manager's group give the node.
-pub(super) fn meant(status: &StatusReply, overview: &OverviewReply, node: u32) -> Seats {
+/// The replicas that the routing table and the manager group assign to the node.
+pub(super) fn assigned(status: &StatusReply, overview: &OverviewReply, node: u32) -> ReplicaSet {
     let groups = status.table.iter().flat_map(|table| &table.groups);
-    let seats = groups.flat_map(|group| group.members.iter().map(move |member| (group.id, member)));
+    let members =
+        groups.flat_map(|group| group.members.iter().map(move |member| (group.id, member)));
     let manager = overview.manager.iter().map(|member| (0, member));
-    let own = seats.chain(manager).filter(|(_, member)| member.node == node);
+    let own = members.chain(manager).filter(|(_, member)| member.node == node);
     own.map(|(group, member)| (group, member.replica)).collect()
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_replica_is_held_and_not_open() {
+    fn closed_replica_is_held_but_not_open() {
         let mut status = StatusReply::default();
         for node in [1, 2] {
             status.nodes.push(Default::default());
@@ -58,13 +58,13 @@ mod tests {
                 replica.halted = halted.to_owned();
             }
         }
-        assert_eq!(held(&status, 1), Seats::from([(7, 71), (8, 81)]));
-        assert_eq!(open(&status, 1), Seats::from([(7, 71)]));
+        assert_eq!(held(&status, 1), ReplicaSet::from([(7, 71), (8, 81)]));
+        assert_eq!(open(&status, 1), ReplicaSet::from([(7, 71)]));
         assert!(held(&status, 3).is_empty());
     }
 
     #[test]
-    fn seats_are_those_of_the_table_and_of_the_manager() {
+    fn assigned_replicas_include_the_manager_group() {
         let mut status = StatusReply::default();
         let table = status.table.insert(Default::default());
         table.groups.push(Default::default());
@@ -79,7 +79,7 @@ mod tests {
         overview.manager.push(Default::default());
         let member = overview.manager.last_mut().unwrap();
         (member.node, member.replica) = (2, 92);
-        assert_eq!(meant(&status, &overview, 1), Seats::from([(7, 71)]));
-        assert_eq!(meant(&status, &overview, 2), Seats::from([(0, 92), (7, 72)]));
+        assert_eq!(assigned(&status, &overview, 1), ReplicaSet::from([(7, 71)]));
+        assert_eq!(assigned(&status, &overview, 2), ReplicaSet::from([(0, 92), (7, 72)]));
     }
 }

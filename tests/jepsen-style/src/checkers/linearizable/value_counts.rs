@@ -1,29 +1,29 @@
-//! The books of the search: for each value, who is still to come and has to do with it.
+//! Per-value counts of the operations that the search has not placed yet.
 //!
-//! They answer in constant time whether a value matters to anybody who is left and whether one is
-//! lost for good. The search keeps them: it takes an operation out when it places it and puts it
-//! back when it undoes that. Wrong books would make a good history look bad, or the reverse.
+//! The counts tell in constant time whether a remaining operation needs a value, and whether that value can still be
+//! written. The search removes an operation when it places it, and adds it back when it backtracks. Incorrect counts
+//! would produce wrong verdicts in either direction.
 
 use super::search::Step;
 
-/// For each value, the operations that are still to come and have to do with it.
-pub(super) struct Ledger {
-    /// Definite operations that must see the value.
+/// For each value, the number of unplaced operations that read or write it.
+pub(super) struct ValueCounts {
+    /// Definite operations that must observe the value.
     observers: Vec<usize>,
-    /// Operations of both kinds that leave it in the register.
+    /// Definite and optional operations that write the value.
     producers: Vec<usize>,
-    /// Optional compare-and-swaps that would start from the value. They need not happen.
-    hopefuls: Vec<usize>,
-    /// Values with observers and without producers.
+    /// Optional compare-and-swaps that expect the value.
+    optional_observers: Vec<usize>,
+    /// Number of values that have observers but no producers.
     orphans: usize,
 }
 
-impl Ledger {
+impl ValueCounts {
     pub(super) fn new(values: usize) -> Self {
         Self {
             observers: vec![0; values],
             producers: vec![0; values],
-            hopefuls: vec![0; values],
+            optional_observers: vec![0; values],
             orphans: 0,
         }
     }
@@ -32,37 +32,37 @@ impl Ledger {
         self.observers[value] > 0 && self.producers[value] == 0
     }
 
-    pub(super) fn is_sought(&self, value: usize) -> bool {
-        self.observers[value] > 0 || self.hopefuls[value] > 0
+    pub(super) fn is_needed(&self, value: usize) -> bool {
+        self.observers[value] > 0 || self.optional_observers[value] > 0
     }
 
-    /// Whether every orphan is in the register and can still be seen: else there is no order any
-    /// more.
+    /// Returns whether the only orphan, if there is one, is the current register value. Otherwise no linearization is
+    /// possible.
     pub(super) fn allows(&self, state: usize) -> bool {
         self.orphans == usize::from(self.is_orphan(state))
     }
 
-    /// An operation is to come (again).
+    /// Counts an operation as unplaced.
     pub(super) fn add(&mut self, step: Step<usize>, is_definite: bool) {
         self.change(step, is_definite, |count| *count += 1);
     }
 
-    /// An operation is placed.
+    /// Counts an operation as placed.
     pub(super) fn remove(&mut self, step: Step<usize>, is_definite: bool) {
         self.change(step, is_definite, |count| *count -= 1);
     }
 
     fn change(&mut self, step: Step<usize>, is_definite: bool, by_one: fn(&mut usize)) {
-        if let Some(value) = step.demands() {
+        if let Some(value) = step.expects() {
             if is_definite {
                 let was_orphan = self.is_orphan(value);
                 by_one(&mut self.observers[value]);
                 self.recount(value, was_orphan);
             } else {
-                by_one(&mut self.hopefuls[value]);
+                by_one(&mut self.optional_observers[value]);
             }
         }
-        if let Some(value) = step.yields() {
+        if let Some(value) = step.writes() {
             let was_orphan = self.is_orphan(value);
             by_one(&mut self.producers[value]);
             self.recount(value, was_orphan);
@@ -77,12 +77,12 @@ impl Ledger {
         }
     }
 
-    /// The values that an observer sees, also by way of optional compare-and-swaps.
+    /// Marks the values that an observer needs, directly or through a chain of optional compare-and-swaps.
     pub(super) fn useful(&self, optional: &[Step<usize>]) -> Vec<bool> {
         let mut useful: Vec<bool> = self.observers.iter().map(|&count| count > 0).collect();
         loop {
             let mut grew = false;
-            // Chains lead from early to late, so backwards one pass mostly does.
+            // Chains run forward in time, so one backward pass is usually enough.
             for &step in optional.iter().rev() {
                 if let Step::Swap { from, to } = step
                     && useful[to]
