@@ -1,4 +1,4 @@
-# Two more nodes, for a cluster that compose.yaml has begun: they join, and shards move to them.
+# Adds two nodes to a cluster started with compose.yaml. They join, and shards move to them.
 services:
   node4:
     image: ${ANNULUS_IMAGE:-annulus}

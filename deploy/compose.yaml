@@ -5,11 +5,11 @@ x-node: &node
   image: ${ANNULUS_IMAGE:-annulus}
   read_only: true
   restart: on-failure
-  # A node hands its leaderships over before it ends.
+  # Gives a node time to transfer leadership before it exits.
   stop_grace_period: 30s
 
 x-settings: &settings
-  # The network of this file is the only one that reaches the nodes, beside the ports on loopback below.
+  # The nodes are reachable only from the Compose network and through the loopback ports below.
   ANNULUS_INSECURE: "true"
   ANNULUS_JOIN: node1:7401,node2:7401,node3:7401
 
@@ -30,7 +30,7 @@ services:
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7422:7402"]
     volumes: [node3:/data]
 
-  # Creates the cluster, once; at later starts it finds it and ends.
+  # Creates the cluster on the first start. Later starts find the existing cluster and exit.
   init:
     image: ${ANNULUS_IMAGE:-annulus}
     command: [init, --endpoints, "node1:7400,node2:7400,node3:7400"]

@@ -1,30 +1,28 @@
-//! `cargo xtask bench`: figures of release builds, beside floors and other stores.
+//! `cargo xtask bench`: benchmarks a release build against baselines and other stores.
 //!
-//! Builds the binary and the program that measures (`benches`, with the feature `compare`) and hands the line
-//! over to it: what it can be told is its to know. Data lies in the build folder, which is on a disk even where
-//! the system's temporary folder is in memory.
+//! Builds `annulus` and the benchmark driver (`benches`, feature `compare`), and passes the arguments to the driver.
+//! Data goes to the build directory, because the system's temporary directory may be in memory.
 
 use anyhow::Context as _;
 
 use crate::step;
 
-/// Runs what the line names; `None` when it names nothing of the kind.
-pub fn run(line: &[&str]) -> Option<anyhow::Result<()>> {
-    matches!(line, ["compare" | "overload", ..]).then(|| measure(line))
+/// Runs the benchmark that the arguments name. Returns `None` if they name none.
+pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
+    matches!(args, ["compare" | "overload", ..]).then(|| measure(args))
 }
 
-#[expect(clippy::disallowed_methods, reason = "no part of the product, so there is no Disk")]
-fn measure(line: &[&str]) -> anyhow::Result<()> {
+#[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
+fn measure(args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
     let program = ["--release", "--package", "annulus", "--bin", "annulus"];
     step::run_cargo(&root, &[&["build"][..], &program].concat(), &[])?;
-    let folder = root.join("target").join("bench");
-    std::fs::create_dir_all(&folder)
-        .with_context(|| format!("cannot make {}", folder.display()))?;
+    let dir = root.join("target").join("bench");
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let program = root.join("target").join("release").join("annulus").display().to_string();
     let mut command = vec!["run", "--quiet", "--release", "--package", "annulus-benches"];
     command.extend(["--features", "compare", "--bin", "annulus-bench", "--"]);
-    command.extend(line);
+    command.extend(args);
     command.extend(["--program", &program]);
-    step::run_cargo(&root, &command, &[("TMPDIR", &folder.display().to_string())])
+    step::run_cargo(&root, &command, &[("TMPDIR", &dir.display().to_string())])
 }

@@ -1,12 +1,10 @@
-//! `cargo xtask check`: formatting, lints and documentation by cargo's own tools, then our own rules
-//! for files ([`tidy`]) and modules ([`circles`]).
+//! `cargo xtask check`: runs rustfmt, clippy and rustdoc, then the project's own checks of files ([`tidy`]) and modules
+//! ([`cycles`]).
 //!
-//! The steps stand in the order of what they cost when nothing is built; the first that fails ends
-//! the command.
+//! The command stops at the first step that fails.
 
-use crate::{circles, step, tidy};
+use crate::{cycles, step, tidy};
 
-/// Runs the steps.
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     step::run_cargo(&root, &["fmt", "--all", "--check"], &[])?;
@@ -15,5 +13,5 @@ pub fn run() -> anyhow::Result<()> {
     let strict = [("RUSTDOCFLAGS", "-D warnings")];
     step::run_cargo(&root, &[&["doc", "--no-deps"], step::EVERYTHING].concat(), &strict)?;
     step::timed("tidy", || step::report(&tidy::findings(&root)?))?;
-    step::timed("circles of imports", || step::report(&circles::findings(&root)?))
+    step::timed("import cycles", || step::report(&cycles::findings(&root)?))
 }

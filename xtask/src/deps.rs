@@ -1,15 +1,14 @@
-//! `cargo xtask deps`: the direction of dependencies, checked against what cargo reports.
+//! `cargo xtask deps`: checks cargo's dependency metadata against the project's layering rules.
 //!
-//! Three rules, each as data below: which of our packages may use which ([`EDGES`]), which external
-//! crates stay inside one package ([`HELD`]), and that openraft is pinned to one exact version
-//! ([`PINNED`]). Development dependencies may go anywhere, except to the packages of
-//! [`NEVER_USED`]. A package without a row fails, so that adding one is a decision.
+//! - [`EDGES`] lists the workspace packages that each package may use. A package without an entry fails the check, so
+//!   adding one is a deliberate decision. Dev-dependencies are exempt, but nothing may depend on [`NEVER_USED`].
+//! - [`CONFINED`] confines some external crates to one package.
+//! - [`PINNED`] crates must have an exact version.
 //!
-//! Two more rules protect programs that link our libraries, which inherit our features but not our
-//! lock file: only [`BINARIES`] set a static log level, and [`H2_USERS`] require a recent h2.
+//! Two more rules protect programs that link our libraries, which inherit our features but not our lock file: only
+//! [`BINARIES`] set a static log level, and [`H2_USERS`] require a recent h2.
 //!
-//! The checks are pure functions of cargo's metadata and of the text of the root manifest; when
-//! cargo does not answer, the step fails.
+//! The checks are pure functions of cargo's metadata and the text of the root manifest.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -19,36 +18,36 @@ use serde::Deserialize;
 
 use crate::step;
 
-/// What a package may use among ours.
-enum May {
-    Use(&'static [&'static str]),
-    UseAllBut(&'static [&'static str]),
+/// The workspace packages that a package may depend on.
+enum Allowed {
+    Only(&'static [&'static str]),
+    AllExcept(&'static [&'static str]),
 }
 
-impl May {
+impl Allowed {
     fn includes(&self, package: &str) -> bool {
         match self {
-            Self::Use(list) => list.contains(&package),
-            Self::UseAllBut(list) => !list.contains(&package),
+            Self::Only(list) => list.contains(&package),
+            Self::AllExcept(list) => !list.contains(&package),
         }
     }
 }
 
-/// The table of `docs/architecture.md`.
-const EDGES: &[(&str, May)] = &[
-    ("annulus-types", May::Use(&[])),
-    ("annulus-ring", May::Use(&["annulus-types"])),
-    ("annulus-runtime", May::Use(&["annulus-types"])),
-    ("annulus-wal", May::Use(&["annulus-types", "annulus-runtime"])),
-    ("annulus-engine", May::Use(&["annulus-types", "annulus-runtime"])),
-    ("annulus-proto", May::Use(&["annulus-types"])),
+/// Mirrors the dependency table in `docs/architecture.md`.
+const EDGES: &[(&str, Allowed)] = &[
+    ("annulus-types", Allowed::Only(&[])),
+    ("annulus-ring", Allowed::Only(&["annulus-types"])),
+    ("annulus-runtime", Allowed::Only(&["annulus-types"])),
+    ("annulus-wal", Allowed::Only(&["annulus-types", "annulus-runtime"])),
+    ("annulus-engine", Allowed::Only(&["annulus-types", "annulus-runtime"])),
+    ("annulus-proto", Allowed::Only(&["annulus-types"])),
     (
         "annulus-peers",
-        May::Use(&["annulus-types", "annulus-runtime", "annulus-wal", "annulus-proto"]),
+        Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-wal", "annulus-proto"]),
     ),
     (
         "annulus-raft",
-        May::Use(&[
+        Allowed::Only(&[
             "annulus-types",
             "annulus-runtime",
             "annulus-wal",
@@ -59,15 +58,15 @@ const EDGES: &[(&str, May)] = &[
     ),
     (
         "annulus-client",
-        May::Use(&["annulus-types", "annulus-ring", "annulus-runtime", "annulus-proto"]),
+        Allowed::Only(&["annulus-types", "annulus-ring", "annulus-runtime", "annulus-proto"]),
     ),
-    ("annulus-server", May::Use(ROLE)),
-    ("annulus-shard-manager", May::Use(ROLE)),
-    ("annulus-node", May::Use(NODE)),
-    ("annulus-harness", May::Use(&["annulus-client", "annulus-runtime", "annulus-types"])),
+    ("annulus-server", Allowed::Only(ROLE)),
+    ("annulus-shard-manager", Allowed::Only(ROLE)),
+    ("annulus-node", Allowed::Only(NODE)),
+    ("annulus-harness", Allowed::Only(&["annulus-client", "annulus-runtime", "annulus-types"])),
     (
         "annulus-kvctl",
-        May::Use(&[
+        Allowed::Only(&[
             "annulus-benches",
             "annulus-client",
             "annulus-proto",
@@ -77,7 +76,7 @@ const EDGES: &[(&str, May)] = &[
     ),
     (
         "annulus-benches",
-        May::Use(&[
+        Allowed::Only(&[
             "annulus-client",
             "annulus-harness",
             "annulus-proto",
@@ -85,13 +84,13 @@ const EDGES: &[(&str, May)] = &[
             "annulus-types",
         ]),
     ),
-    ("annulus", May::UseAllBut(&["annulus-xtask", "annulus-sim", "annulus-simulated"])),
-    ("annulus-simulated", May::Use(&["annulus-runtime"])),
-    ("annulus-sim", May::UseAllBut(&["annulus", "annulus-kvctl", "annulus-xtask"])),
-    ("annulus-xtask", May::Use(&[])),
+    ("annulus", Allowed::AllExcept(&["annulus-xtask", "annulus-sim", "annulus-simulated"])),
+    ("annulus-simulated", Allowed::Only(&["annulus-runtime"])),
+    ("annulus-sim", Allowed::AllExcept(&["annulus", "annulus-kvctl", "annulus-xtask"])),
+    ("annulus-xtask", Allowed::Only(&[])),
 ];
 
-/// What the two roles of a node may use.
+/// Allowed dependencies of a node's two roles, storage and manager.
 const ROLE: &[&str] = &[
     "annulus-types",
     "annulus-ring",
@@ -102,7 +101,7 @@ const ROLE: &[&str] = &[
     "annulus-raft",
 ];
 
-/// What a node is made of.
+/// Allowed dependencies of `annulus-node`.
 const NODE: &[&str] = &[
     "annulus-types",
     "annulus-ring",
@@ -117,19 +116,18 @@ const NODE: &[&str] = &[
     "annulus-client",
 ];
 
-/// Ends of the graph: nothing depends on them, not even a test.
+/// Packages that nothing may depend on, not even tests.
 const NEVER_USED: &[&str] = &["annulus-sim", "annulus-xtask"];
 
-/// Families of external crates, and the one package of ours that may name them.
-const HELD: &[(&str, &str)] = &[
+/// Families of external crates, each with the only package that may depend on it.
+const CONFINED: &[(&str, &str)] = &[
     ("openraft", "annulus-raft"),
     ("fjall", "annulus-engine"),
     ("lsm-tree", "annulus-engine"),
     ("sled", "annulus-engine"),
 ];
 
-/// Pre-releases whose parts ask for each other by caret: without an exact version of every part
-/// cargo may combine parts of different releases.
+/// Pre-release crates that depend on each other with caret requirements. Unless all are pinned, cargo may mix releases.
 const PINNED: &[&str] = &["openraft", "openraft-macros", "openraft-rt", "openraft-rt-tokio"];
 
 /// Packages that may compile log levels out. Such a feature applies to every crate in a build.
@@ -168,7 +166,7 @@ enum Kind {
     Build,
 }
 
-/// Asks cargo and checks.
+/// Runs `cargo metadata` and checks the result.
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     step::timed("dependency edges", || {
@@ -180,7 +178,7 @@ pub fn run() -> anyhow::Result<()> {
             anyhow::bail!("cargo metadata: {}", output.status);
         }
         let metadata: Metadata =
-            serde_json::from_slice(&output.stdout).context("cargo's metadata is not understood")?;
+            serde_json::from_slice(&output.stdout).context("cannot parse cargo's metadata")?;
         let manifest = std::fs::read_to_string(root.join("Cargo.toml"))
             .context("cannot read the root Cargo.toml")?;
         let mut found = forbidden(&metadata);
@@ -191,16 +189,18 @@ pub fn run() -> anyhow::Result<()> {
     })
 }
 
-/// Edges that no rule allows.
+/// Reports the dependencies that the rules do not allow.
 fn forbidden(metadata: &Metadata) -> Vec<String> {
     let ours: BTreeSet<&str> =
         metadata.packages.iter().map(|package| package.name.as_str()).collect();
     let mut found = Vec::new();
     for package in &metadata.packages {
         let from = package.name.as_str();
-        let row = EDGES.iter().find(|(name, _)| *name == from).map(|(_, may)| may);
+        let row = EDGES.iter().find(|(name, _)| *name == from).map(|(_, allowed)| allowed);
         if row.is_none() {
-            found.push(format!("{from}: no row in the table of edges; add one in xtask and docs"));
+            found.push(format!(
+                "{from}: no entry in EDGES; add one in xtask/src/deps.rs and docs/architecture.md"
+            ));
         }
         for dependency in &package.dependencies {
             let to = dependency.name.as_str();
@@ -208,13 +208,13 @@ fn forbidden(metadata: &Metadata) -> Vec<String> {
                 let is_dev = dependency.kind == Some(Kind::Dev);
                 if NEVER_USED.contains(&to) {
                     found.push(format!("{from} -> {to}: nothing may depend on {to}"));
-                } else if !is_dev && row.is_some_and(|may| !may.includes(to)) {
-                    found.push(format!("{from} -> {to}: not in the table of edges"));
+                } else if !is_dev && row.is_some_and(|allowed| !allowed.includes(to)) {
+                    found.push(format!("{from} -> {to}: not allowed by EDGES"));
                 }
             }
-            for (family, owner) in HELD {
+            for (family, owner) in CONFINED {
                 if belongs(to, family) && from != *owner {
-                    found.push(format!("{from} -> {to}: only {owner} may name {family}"));
+                    found.push(format!("{from} -> {to}: only {owner} may depend on {family}"));
                 }
             }
             if belongs(to, "openraft") && !dependency.req.starts_with('=') {
@@ -250,13 +250,13 @@ fn missing_h2_floor(package: &Package) -> Option<String> {
         .then(|| format!("{from}: must depend on h2 {major}.{minor}.{patch} or newer"))
 }
 
-/// Whether `name` is the crate `family` or one of its parts, `family-part`.
+/// Whether `name` is the crate `family` or starts with `family-`.
 fn belongs(name: &str, family: &str) -> bool {
     name.strip_prefix(family).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-/// Crates of [`PINNED`] that the root manifest does not pin, one line each in
-/// `[workspace.dependencies]`.
+/// Reports the [`PINNED`] crates that have no exact version in `[workspace.dependencies]`. Expects one dependency per
+/// line.
 fn unpinned(manifest: &str) -> Vec<String> {
     let table: Vec<(&str, &str)> = manifest
         .lines()
@@ -275,13 +275,15 @@ fn unpinned(manifest: &str) -> Vec<String> {
             .and_then(|(_, value)| version_of(value))
             .unwrap_or("nothing");
         if !version.starts_with('=') {
-            found.push(format!("Cargo.toml: {pinned} wants `=` and a version, has {version}"));
+            found.push(format!(
+                "Cargo.toml: {pinned} needs an exact (`=`) version, found {version}"
+            ));
         }
     }
     found
 }
 
-/// The version in `"1"` or in `{ version = "1", … }`.
+/// Extracts the version from `"1"` or `{ version = "1", … }`.
 fn version_of(value: &str) -> Option<&str> {
     let text = if value.starts_with('{') { value.split_once("version")?.1 } else { value };
     text.split('"').nth(1)
@@ -291,7 +293,7 @@ fn version_of(value: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// Cargo's answer for one package `from` with one dependency, in a workspace that has all rows.
+    /// Builds metadata for the whole workspace in which `from` has the only dependency.
     fn with_edge(from: &str, to: &str, kind: &str, req: &str) -> Metadata {
         let packages: Vec<String> = EDGES
             .iter()
@@ -311,7 +313,7 @@ mod tests {
     const BUILD: &str = r#""build""#;
 
     #[test]
-    fn a_forbidden_edge_is_found() {
+    fn reports_forbidden_edges() {
         for (from, to, kind) in [
             ("annulus-types", "annulus-ring", NORMAL),
             ("annulus-ring", "annulus-runtime", NORMAL),
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allowed_edge_is_not() {
+    fn accepts_allowed_edges() {
         for (from, to, kind) in [
             ("annulus-ring", "annulus-types", NORMAL),
             ("annulus-raft", "annulus-wal", NORMAL),
@@ -347,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn a_package_without_a_row_is_found() {
+    fn reports_a_package_without_an_entry() {
         let text = r#"{"packages":[{"name":"annulus-new","dependencies":[]}]}"#;
         let found = forbidden(&serde_json::from_str(text).unwrap());
-        assert!(found.len() == 1 && found[0].starts_with("annulus-new: no row"), "{found:?}");
+        assert!(found.len() == 1 && found[0].starts_with("annulus-new: no entry"), "{found:?}");
     }
 
     #[test]
-    fn external_crates_stay_where_they_are_held() {
+    fn external_crates_are_confined_to_their_package() {
         for (from, to, req, findings) in [
             ("annulus-raft", "openraft", "=0.10.0-alpha.37", 0),
             ("annulus-raft", "openraft-rt", "^0.10.0-alpha.37", 1),
@@ -392,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_requires_a_recent_h2() {
+    fn client_requires_a_recent_h2() {
         for (to, req, kind, is_reported) in [
             ("h2", "^0.4.20", NORMAL, false),
             ("h2", "^0.5", NORMAL, false),
@@ -409,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_is_not_exact_is_found() {
+    fn reports_unpinned_versions() {
         let pinned = r#"
             [workspace.dependencies]
             openraft = { version = "=0.10.0-alpha.37", default-features = false }

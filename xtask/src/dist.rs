@@ -1,8 +1,8 @@
-//! `cargo xtask dist`: static binaries, and the folder that a container image is built from.
+//! `cargo xtask dist`: builds static binaries and the build context for the container image.
 //!
-//! The binaries need nothing of the system that they run on, not even a C library. They are linked for a named
-//! target, because macros that run inside the compiler cannot be static. The flags of `.cargo/config.toml` do not
-//! count where `RUSTFLAGS` is set, so they are repeated here.
+//! The binaries have no runtime dependencies, not even libc. The build passes an explicit `--target`, because proc
+//! macros cannot be linked statically. Setting `RUSTFLAGS` overrides the flags in `.cargo/config.toml`, so they are
+//! repeated here.
 
 use std::path::{Path, PathBuf};
 
@@ -12,12 +12,12 @@ use crate::step;
 
 const RUSTFLAGS: &str = "-C target-feature=+crt-static -C strip=symbols --cfg tokio_unstable";
 
-/// Where the result lies, below the root of the workspace.
+/// The output directory, relative to the workspace root.
 const IMAGE: &str = "target/image";
 
 const PROGRAMS: [&str; 2] = ["annulus", "kvctl"];
 
-/// Builds both programs and puts them beside an empty folder `data`, which gives a volume its owner.
+/// Builds both binaries and puts them next to an empty `data` directory, which sets the owner of a container volume.
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     let target = host(&root)?;
@@ -31,19 +31,19 @@ pub fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The target that rustc builds for when it is not told another.
+/// Returns the host's target triple.
 fn host(root: &Path) -> anyhow::Result<String> {
-    let told = step::cargo(root, &["-vV"]).output().context("cargo could not be started")?;
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    let host = told.lines().find_map(|line| line.strip_prefix("host: "));
-    Ok(host.context("`cargo -vV` names no host")?.to_owned())
+    let output = step::cargo(root, &["-vV"]).output().context("cargo could not be started")?;
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let host = output.lines().find_map(|line| line.strip_prefix("host: "));
+    Ok(host.context("`cargo -vV` did not report a host")?.to_owned())
 }
 
-#[expect(clippy::disallowed_methods, reason = "no part of the product, so there is no Disk")]
+#[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
 fn collect(root: &Path, built: &Path) -> anyhow::Result<PathBuf> {
     let image = root.join(IMAGE);
     std::fs::create_dir_all(image.join("data"))
-        .with_context(|| format!("cannot make {}", image.display()))?;
+        .with_context(|| format!("cannot create {}", image.display()))?;
     for name in PROGRAMS {
         let bytes = std::fs::copy(built.join(name), image.join(name))
             .with_context(|| format!("cannot copy {name} to {}", image.display()))?;

@@ -1,12 +1,12 @@
-//! `cargo xtask jepsen`: real processes under a nemesis, and what clients saw judged afterwards.
+//! `cargo xtask jepsen`: runs real processes under injected faults, then checks the client history.
 //!
-//! Builds the binary with the dev profile and hands over to the harness (`tests/jepsen-style`), which
-//! prints the report folder. `cargo xtask load` is its sibling: a closed loop on a release build,
-//! figures and no verdict.
+//! Builds the binary with the dev profile and runs the harness (`tests/jepsen-style`), which prints the report
+//! directory. This module also implements `cargo xtask load`, which measures a closed-loop workload on a release build
+//! without checking it.
 
 use crate::step;
 
-/// Options of `jepsen` as they stand on the line, and what the harness calls them.
+/// Maps each option of `jepsen` to the harness's name for it.
 const OPTIONS: [(&str, &str); 6] = [
     ("--workload", "--workload"),
     ("--nemesis", "--nemesis"),
@@ -16,53 +16,53 @@ const OPTIONS: [(&str, &str); 6] = [
     ("--clients", "--clients"),
 ];
 
-/// The harness's own words; `None` when the line is not understood. Which workloads and nemeses there are
-/// is the harness's to know.
-fn words(line: &[&str]) -> Option<Vec<String>> {
-    let mut words = vec!["run".to_owned()];
-    for pair in line.chunks(2) {
+/// Translates the arguments for the harness, or returns `None` if they are invalid. The harness validates workload and
+/// nemesis names.
+fn harness_args(args: &[&str]) -> Option<Vec<String>> {
+    let mut harness_args = vec!["run".to_owned()];
+    for pair in args.chunks(2) {
         let [name, value] = pair else { return None };
         let (_, own) = OPTIONS.iter().find(|(known, _)| known == name)?;
         let value = match *name {
-            // Halves and tenths of a minute are fine.
+            // Fractional minutes are allowed.
             "--minutes" => {
                 let minutes = value.parse::<f64>().ok().filter(|minutes| *minutes > 0.0)?;
                 format!("{:.0}", minutes * 60.0)
             }
             _ => (*value).to_owned(),
         };
-        words.extend([(*own).to_owned(), value]);
+        harness_args.extend([(*own).to_owned(), value]);
     }
-    Some(words)
+    Some(harness_args)
 }
 
-/// One run of the harness; `None` when the line is not understood.
-pub fn run(line: &[&str]) -> Option<anyhow::Result<()>> {
-    let (line, is_tested) = step::tested(line);
-    let words = words(line)?;
-    Some(harness(None, is_tested, &words))
+/// Runs the harness once. Returns `None` if the arguments are invalid.
+pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
+    let (args, is_tested) = step::tested(args);
+    let harness_args = harness_args(args)?;
+    Some(harness(None, is_tested, &harness_args))
 }
 
-/// A closed loop on a release build.
-pub fn load(line: &[&str]) -> anyhow::Result<()> {
-    let mut words = vec!["load".to_owned()];
-    words.extend(line.iter().map(|word| (*word).to_owned()));
-    harness(Some("--release"), false, &words)
+/// Runs a closed-loop workload on a release build.
+pub fn load(args: &[&str]) -> anyhow::Result<()> {
+    let mut harness_args = vec!["load".to_owned()];
+    harness_args.extend(args.iter().map(|word| (*word).to_owned()));
+    harness(Some("--release"), false, &harness_args)
 }
 
-fn harness(profile: Option<&str>, is_tested: bool, words: &[String]) -> anyhow::Result<()> {
+fn harness(profile: Option<&str>, is_tested: bool, harness_args: &[String]) -> anyhow::Result<()> {
     let root = step::root()?;
     if !is_tested {
         let mut build = vec!["build", "--package", "annulus", "--bin", "annulus"];
         build.extend(profile);
         step::run_cargo(&root, &build, &[])?;
     }
-    let folder = if profile.is_some() { "release" } else { "debug" };
-    let program = step::binary(&root, folder, "annulus").display().to_string();
+    let dir = if profile.is_some() { "release" } else { "debug" };
+    let program = step::binary(&root, dir, "annulus").display().to_string();
     let mut command = vec!["run", "--quiet", "--package", "annulus-harness"];
     command.extend(profile);
     command.push("--");
-    command.extend(words.iter().map(String::as_str));
+    command.extend(harness_args.iter().map(String::as_str));
     command.extend(["--program", &program]);
     step::run_cargo(&root, &command, &[])
 }
@@ -72,12 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minutes_become_seconds_and_strangers_are_refused() {
-        let line = ["--workload", "bank", "--minutes", "0.5", "--nemesis", "kill,stop"];
+    fn converts_minutes_and_rejects_invalid_options() {
+        let args = ["--workload", "bank", "--minutes", "0.5", "--nemesis", "kill,stop"];
         let expected = ["run", "--workload", "bank", "--seconds", "30", "--nemesis", "kill,stop"];
-        assert_eq!(words(&line).unwrap(), expected);
+        assert_eq!(harness_args(&args).unwrap(), expected);
         for bad in [&["--minutes"][..], &["--minutes", "-1"], &["--x", "1"]] {
-            assert_eq!(words(bad), None, "{bad:?}");
+            assert_eq!(harness_args(bad), None, "{bad:?}");
         }
     }
 }

@@ -1,17 +1,16 @@
-//! `cargo xtask sim`: the deterministic simulation, one seed or many.
+//! `cargo xtask sim`: runs the deterministic simulation for one seed or a range of seeds.
 //!
-//! Runs the binary of `tests/sim`, whose standard output is ours: with `--trace` it is equal to the
-//! byte for equal seeds. A seed that fails is an error, with the command that replays it on
-//! standard error.
+//! The standard output of the `tests/sim` binary is passed through unchanged, so the `--trace` output of a seed is
+//! reproducible. A failing seed fails the command and prints a replay command to standard error.
 
 use crate::step;
 
-/// What the simulation is asked to run; `None` when the line names nothing of the kind.
-fn words<'a>(line: &[&'a str]) -> Option<Vec<&'a str>> {
+/// Returns the arguments for the simulation, or `None` if they are invalid.
+fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
     let is_number = |text: &str| text.parse::<u64>().is_ok();
-    let seeds = match line {
+    let seeds = match args {
         ["--voters", voters, rest @ ..] if is_number(voters) => rest,
-        _ => line,
+        _ => args,
     };
     let is_right = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
@@ -20,18 +19,20 @@ fn words<'a>(line: &[&'a str]) -> Option<Vec<&'a str>> {
         }
         _ => false,
     };
-    is_right.then(|| line.to_vec())
+    is_right.then(|| args.to_vec())
 }
 
-/// Runs the seeds that the line names; `None` when it names none.
-pub fn run(line: &[&str]) -> Option<anyhow::Result<()>> {
-    let (line, is_tested) = step::tested(line);
-    let words = words(line)?;
+/// Runs the requested seeds. Returns `None` if the arguments are invalid.
+pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
+    let (args, is_tested) = step::tested(args);
+    let sim_args = sim_args(args)?;
     if is_tested {
-        return Some(step::root().and_then(|root| step::run_binary(&root, "annulus-sim", &words)));
+        return Some(
+            step::root().and_then(|root| step::run_binary(&root, "annulus-sim", &sim_args)),
+        );
     }
     let mut command = vec!["run", "--quiet", "--package", "annulus-sim", "--"];
-    command.extend(words);
+    command.extend(sim_args);
     Some(step::root().and_then(|root| step::run_cargo(&root, &command, &[])))
 }
 
@@ -40,13 +41,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_documented_lines_are_taken() {
+    fn accepts_only_documented_arguments() {
         for good in [&["--seed", "7"][..], &["--seed", "7", "--trace"], &["--seeds", "0..20"]] {
-            assert_eq!(words(good).as_deref(), Some(good));
+            assert_eq!(sim_args(good).as_deref(), Some(good));
         }
-        assert!(words(&["--voters", "5", "--seeds", "0..20"]).is_some());
+        assert!(sim_args(&["--voters", "5", "--seeds", "0..20"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
-            assert_eq!(words(bad), None, "{bad:?}");
+            assert_eq!(sim_args(bad), None, "{bad:?}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! One step of a command: run a cargo command or a piece of work, say how long it took.
+//! Runs and times one step of a command: a child process or a closure.
 //!
-//! Children run in the workspace root, read nothing and write straight to our own stdout and stderr,
-//! so that what they print arrives unchanged. Our own lines go to stderr. A child that fails, or
-//! that cannot be started, is an error of the step.
+//! Child processes run in the workspace root without stdin, and inherit stdout and stderr. xtask's own messages go to
+//! stderr. A step fails if its child fails or cannot be started.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,20 +9,20 @@ use std::time::Instant;
 
 use anyhow::Context;
 
-/// All code of the workspace, for cargo: also what is built only when somebody asks for it.
+/// Cargo arguments that select all workspace code, including optional features.
 pub const EVERYTHING: &[&str] = &["--workspace", "--features", "annulus-benches/compare"];
 
-/// The root of the workspace that this package belongs to.
+/// Returns the workspace root.
 ///
-/// Read when it runs, not compiled in: a folder that is moved keeps working.
+/// The path is read at run time instead of compiled in, so that a moved checkout keeps working.
 pub fn root() -> anyhow::Result<PathBuf> {
     let own = std::env::var_os("CARGO_MANIFEST_DIR")
         .context("CARGO_MANIFEST_DIR is not set; run this as `cargo xtask`")?;
-    let root = Path::new(&own).parent().context("the folder of xtask has no parent")?;
+    let root = Path::new(&own).parent().context("the xtask directory has no parent")?;
     Ok(root.to_path_buf())
 }
 
-/// The cargo that runs us, about to run `args` in `root`.
+/// Builds a command that runs `args` in `root`, using the cargo that started xtask.
 pub fn cargo(root: &Path, args: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
@@ -31,7 +30,7 @@ pub fn cargo(root: &Path, args: &[&str]) -> Command {
     command
 }
 
-/// Runs cargo with `args` and these additional variables, as a step of its own.
+/// Runs cargo as a timed step, with additional environment variables.
 pub fn run_cargo(root: &Path, args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<()> {
     timed(&format!("cargo {}", args.join(" ")), || {
         let status = cargo(root, args)
@@ -45,8 +44,8 @@ pub fn run_cargo(root: &Path, args: &[&str], variables: &[(&str, &str)]) -> anyh
     })
 }
 
-/// Takes `--tested` off the end of a line: the binaries are to be used that `cargo xtask test` has left. Cargo builds
-/// them anew for anything else, as tests need other features of some dependencies.
+/// Strips a trailing `--tested`, which asks to reuse the binaries built by `cargo xtask test`. Any other cargo command
+/// would rebuild them, because tests enable different features of some dependencies.
 pub fn tested<'a, 'b>(line: &'b [&'a str]) -> (&'b [&'a str], bool) {
     match line {
         [rest @ .., "--tested"] => (rest, true),
@@ -54,12 +53,12 @@ pub fn tested<'a, 'b>(line: &'b [&'a str]) -> (&'b [&'a str], bool) {
     }
 }
 
-/// Where cargo leaves a binary of the workspace.
+/// The path of a built workspace binary.
 pub fn binary(root: &Path, profile: &str, name: &str) -> PathBuf {
     root.join("target").join(profile).join(name)
 }
 
-/// Runs a binary that is there, as a step of its own.
+/// Runs an already built binary as a timed step.
 pub fn run_binary(root: &Path, name: &str, args: &[&str]) -> anyhow::Result<()> {
     let program = binary(root, "debug", name);
     timed(&format!("{name} {}", args.join(" ")), || {
@@ -75,8 +74,8 @@ pub fn run_binary(root: &Path, name: &str, args: &[&str]) -> anyhow::Result<()> 
     })
 }
 
-/// Does `work` and prints the wall minutes that it took, whatever came of it.
-#[expect(clippy::disallowed_methods, reason = "no part of the product, so there is no Clock")]
+/// Runs `work` and prints its duration in minutes, whether or not it succeeds.
+#[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Clock")]
 pub fn timed(label: &str, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     eprintln!("xtask: {label}");
     let started = Instant::now();
@@ -87,14 +86,14 @@ pub fn timed(label: &str, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::
     outcome
 }
 
-/// Prints what a check found; an error when that is anything.
+/// Prints the findings of a check, and fails if there are any.
 pub fn report(found: &[String]) -> anyhow::Result<()> {
     for line in found {
         eprintln!("{line}");
     }
     match found.len() {
         0 => Ok(()),
-        count => anyhow::bail!("{count} found, see above"),
+        count => anyhow::bail!("{count} problem(s) found, see above"),
     }
 }
 
@@ -103,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_fail_a_step_and_their_absence_does_not() {
+    fn step_fails_only_with_findings() {
         assert!(timed("with a finding", || report(&["something".to_owned()])).is_err());
         assert!(timed("without", || report(&[])).is_ok());
     }

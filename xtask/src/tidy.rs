@@ -1,56 +1,57 @@
-//! The rules for project files that no cargo tool knows.
+//! Checks of project files that cargo's tools do not cover.
 //!
-//! - a `.rs` file has at most 800 lines: a longer one is split by the state that its parts own;
-//! - a module (a `.rs` file below a `src` folder) begins with `//!` and says what it is for. Build
-//!   scripts, integration tests and generated code are no modules in this sense: the first two lie
-//!   beside `src`, the last in the build folder;
-//! - some words stay out of every text: notes about work that is left, paths of one machine, and
-//!   names that mean something only outside the repository;
-//! - a comment cites nothing outside the repository: a page that it names is there, a safety rule such as
-//!   `(R1 a)` has a heading in `docs/rules.md`, and there are no web addresses.
+//! - A `.rs` file has at most 800 lines. Split a longer file by the state that its parts own.
+//! - Every `.rs` file under a `src` directory starts with a `//!` comment that states its purpose. Build scripts,
+//!   integration tests and generated code are exempt.
+//! - No file contains markers of unfinished work, machine-specific paths, or names that have a meaning only outside the
+//!   repository.
+//! - References in comments must resolve: a Markdown file must exist, and a safety rule such as `(R1 a)` must have a
+//!   heading in `docs/rules.md`. Web links are not allowed.
 //!
-//! The rules are pure functions of path and text; only [`findings`] touches the disk. A file that
-//! cannot be read as UTF-8 is an error, not a pass.
+//! The checks are pure functions of a file's path and text. A file that is not valid UTF-8 is an error.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-const LINES_MAX: usize = 800;
+const MAX_LINES: usize = 800;
 
-/// Folders of the workspace root that hold nothing of ours.
+/// Top-level directories that are not checked.
 const SKIPPED: &[&str] = &[".git", "target"];
 
-/// How the names of files end that people write.
-const WRITTEN: &[&str] = &["md", "proto", "rs", "sh", "toml", "txt", "yaml", "yml"];
+/// Extensions of hand-written files.
+const CHECKED_EXTENSIONS: &[&str] = &["md", "proto", "rs", "sh", "toml", "txt", "yaml", "yml"];
 
-/// Words that stay out, each with the reason. Spelled in two parts, or this list would find itself.
+/// Banned words, each with the reason. They are split in two so that this file passes its own check.
 const BANNED: &[(&str, &str)] = &[
-    (concat!("TO", "DO"), LEFT_OVER),
-    (concat!("FIX", "ME"), LEFT_OVER),
-    (concat!("XX", "X"), LEFT_OVER),
-    (concat!("HA", "CK"), LEFT_OVER),
-    (concat!("todo", "!("), LEFT_OVER),
-    (concat!("unimplemented", "!("), LEFT_OVER),
+    (concat!("TO", "DO"), UNFINISHED),
+    (concat!("FIX", "ME"), UNFINISHED),
+    (concat!("XX", "X"), UNFINISHED),
+    (concat!("HA", "CK"), UNFINISHED),
+    (concat!("todo", "!("), UNFINISHED),
+    (concat!("unimplemented", "!("), UNFINISHED),
     (concat!("#[ign", "ore"), "a test that never runs proves nothing"),
-    (concat!("/ho", "me/"), ONE_MACHINE),
-    (concat!("/ro", "ot/"), ONE_MACHINE),
-    (concat!("/wo", "rk/"), ONE_MACHINE),
-    (concat!("crates", ".io"), "a registry is named by cargo's configuration, not by the project"),
-    (concat!("iss", "ue #"), "a number means nothing without its tracker: tell the reason instead"),
+    (concat!("/ho", "me/"), LOCAL_PATH),
+    (concat!("/ro", "ot/"), LOCAL_PATH),
+    (concat!("/wo", "rk/"), LOCAL_PATH),
+    (concat!("crates", ".io"), "the registry belongs in cargo's configuration, not in the project"),
+    (
+        concat!("iss", "ue #"),
+        "an issue number is ambiguous without its tracker; state the reason instead",
+    ),
 ];
 
 /// The page with a heading for each safety rule.
 const RULES: &str = "docs/rules.md";
 
-/// The letters with which the names of safety rules begin; a number follows.
+/// A safety rule's name is one of these letters followed by a number.
 const RULE_LETTERS: &str = "WRHLNE";
 
-const LEFT_OVER: &str = "finish it, or leave it out";
-const ONE_MACHINE: &str = "a path of one machine";
+const UNFINISHED: &str = "finish the work or remove the note";
+const LOCAL_PATH: &str = "machine-specific path";
 
-/// Checks every file that people write below `root`.
+/// Checks every hand-written file under `root`.
 pub fn findings(root: &Path) -> anyhow::Result<Vec<String>> {
     let mut paths = Vec::new();
     collect(root, root, &mut paths)?;
@@ -63,12 +64,12 @@ pub fn findings(root: &Path) -> anyhow::Result<Vec<String>> {
         let text = std::fs::read_to_string(root.join(path))
             .with_context(|| format!("cannot read {}", path.display()))?;
         found.extend(file(path, &text));
-        found.extend(foreign(path, &text, &rules, &paths));
+        found.extend(broken_references(path, &text, &rules, &paths));
     }
     Ok(found)
 }
 
-/// The Rust files below a folder.
+/// Lists the Rust files under `dir`.
 pub fn sources(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     collect(dir, dir, &mut paths)?;
@@ -76,58 +77,63 @@ pub fn sources(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(sources.map(|path| dir.join(path)).collect())
 }
 
-/// The topmost folders with this name that hold Rust files.
-pub fn folders(root: &Path, name: &str) -> anyhow::Result<BTreeSet<PathBuf>> {
-    let mut folders = BTreeSet::new();
+/// Lists the outermost directories called `name` that contain Rust files.
+pub fn directories(root: &Path, name: &str) -> anyhow::Result<BTreeSet<PathBuf>> {
+    let mut directories = BTreeSet::new();
     for path in sources(root)? {
-        let inside = path.strip_prefix(root).context("a listing left its folder")?;
+        let inside = path.strip_prefix(root).context("listed path is outside the root")?;
         let above = inside.iter().take_while(|part| *part != name).collect::<PathBuf>();
         if above != inside {
-            folders.insert(root.join(above).join(name));
+            directories.insert(root.join(above).join(name));
         }
     }
-    Ok(folders)
+    Ok(directories)
 }
 
-/// Adds the written files below `dir` to `paths`, relative to `root`. Follows no symbolic links.
+/// Appends the hand-written files under `dir` to `paths`, relative to `root`. Does not follow symbolic links.
 fn collect(root: &Path, dir: &Path, paths: &mut Vec<PathBuf>) -> anyhow::Result<()> {
     let listing =
         std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
     for entry in listing {
         let entry = entry.with_context(|| format!("cannot list {}", dir.display()))?;
         let path = entry.path();
-        let relative = path.strip_prefix(root).context("a listing left its folder")?;
-        let kind =
-            entry.file_type().with_context(|| format!("cannot look at {}", path.display()))?;
+        let relative = path.strip_prefix(root).context("listed path is outside the root")?;
+        let kind = entry
+            .file_type()
+            .with_context(|| format!("cannot get the file type of {}", path.display()))?;
         if kind.is_dir() {
             if !SKIPPED.iter().any(|skipped| relative == Path::new(skipped)) {
                 collect(root, &path, paths)?;
             }
-        } else if kind.is_file() && is_written(relative) {
+        } else if kind.is_file() && is_hand_written(relative) {
             paths.push(relative.to_path_buf());
         }
     }
     Ok(())
 }
 
-fn is_written(path: &Path) -> bool {
-    // Scripts of the gate have no extension.
+fn is_hand_written(path: &Path) -> bool {
+    // CI scripts have no extension.
     path.starts_with(".ci")
-        || path.extension().is_some_and(|end| WRITTEN.iter().any(|written| end == *written))
+        || path
+            .extension()
+            .is_some_and(|end| CHECKED_EXTENSIONS.iter().any(|written| end == *written))
 }
 
-/// What is wrong with one file.
+/// Checks one file's length, module comment and use of banned words.
 fn file(path: &Path, text: &str) -> Vec<String> {
     let shown = path.display();
     let mut found = Vec::new();
     if path.extension().is_some_and(|end| end == "rs") {
         let lines = text.lines().count();
-        if lines > LINES_MAX {
-            found.push(format!("{shown}: {lines} lines, at most {LINES_MAX}"));
+        if lines > MAX_LINES {
+            found.push(format!("{shown}: {lines} lines, the maximum is {MAX_LINES}"));
         }
         let is_module = path.components().any(|part| part.as_os_str() == "src");
         if is_module && !text.starts_with("//!") {
-            found.push(format!("{shown}:1: a module begins with `//!`: what is it for?"));
+            found.push(format!(
+                "{shown}:1: start the module with a `//!` comment that states its purpose"
+            ));
         }
     }
     for (number, line) in text.lines().enumerate() {
@@ -146,9 +152,13 @@ fn rules_of(page: &str) -> BTreeSet<&str> {
     headings.flat_map(|line| line.split(' ').nth(1)?.strip_suffix(':')).collect()
 }
 
-/// What comments of one file cite and the repository does not have: safety rules beside `rules`, pages beside
-/// `paths`, web addresses.
-fn foreign(path: &Path, text: &str, rules: &BTreeSet<&str>, paths: &[PathBuf]) -> Vec<String> {
+/// Reports references in a file's comments that are not in `rules` or `paths`, and web links.
+fn broken_references(
+    path: &Path,
+    text: &str,
+    rules: &BTreeSet<&str>,
+    paths: &[PathBuf],
+) -> Vec<String> {
     let mark = match path.extension().and_then(|end| end.to_str()) {
         Some("rs" | "proto") => "//",
         Some("sh" | "toml" | "yaml" | "yml") => "#",
@@ -169,7 +179,7 @@ fn foreign(path: &Path, text: &str, rules: &BTreeSet<&str>, paths: &[PathBuf]) -
             let word = word.trim_end_matches('.');
             let is_page = word.ends_with(".md") && word.len() > ".md".len();
             if is_page && !paths.iter().any(|path| path == Path::new(word)) {
-                report(word, "no such page; name it from the root of the repository");
+                report(word, "no such file; use a path relative to the repository root");
             }
         }
         // Behind code the mark may be a part of a text, such as an address that the program uses.
@@ -180,13 +190,13 @@ fn foreign(path: &Path, text: &str, rules: &BTreeSet<&str>, paths: &[PathBuf]) -
     found
 }
 
-/// Whether `word` has the form of a safety rule's name: a letter and a number.
+/// Whether `word` looks like the name of a safety rule.
 fn is_rule(word: &str) -> bool {
     word.strip_prefix(|c| RULE_LETTERS.contains(c))
         .is_some_and(|number| !number.is_empty() && number.chars().all(|c| c.is_ascii_digit()))
 }
 
-/// Whether `line` holds `word` by itself, not as a part of a longer word.
+/// Whether `line` contains `word` as a whole word.
 fn has(line: &str, word: &str) -> bool {
     let is_wordy = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
@@ -206,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_needs_its_first_words() {
+    fn modules_need_a_doc_comment() {
         assert_eq!(findings_of("crates/wal/src/lib.rs", "//! The log.\n"), 0);
         assert_eq!(findings_of("crates/wal/src/lib.rs", "use std::fmt;\n"), 1);
         assert_eq!(findings_of("crates/wal/src/core/tests.rs", ""), 1);
@@ -215,8 +225,8 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_too_many_is_found() {
-        let full = "//! x\n".repeat(LINES_MAX);
+    fn reports_files_over_the_line_limit() {
+        let full = "//! x\n".repeat(MAX_LINES);
         assert_eq!(findings_of("ring/src/lib.rs", &full), 0);
         assert_eq!(findings_of("ring/src/lib.rs", &format!("{full}//! x\n")), 1);
         assert_eq!(findings_of("ring/tests/long.rs", &format!("{full}//! x\n")), 1);
@@ -224,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn every_banned_word_is_found_where_it_stands_alone() {
+    fn reports_banned_words_only_as_whole_words() {
         for (word, _) in BANNED {
             let found = file(Path::new("a.md"), &format!("fine\nsee {word}1 or {word} here\n"));
             assert!(found.len() == 1 && found[0].starts_with("a.md:2: "), "{word}: {found:?}");
@@ -233,13 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn comments_cite_only_the_repository() {
+    fn reports_broken_references_in_comments() {
         let rules =
             rules_of("# Rules\n\nL1: no heading.\n\n### R1: One leader\n\n### W4: One attempt\n");
         assert_eq!(rules, BTreeSet::from(["R1", "W4"]));
         let paths = [PathBuf::from("docs/rules.md")];
-        // Spelled in two parts where this file would be found itself.
-        for (path, line, foreign_ones) in [
+        // Some cases are split in two so that this file passes its own check.
+        for (path, line, expected) in [
             ("a.rs", "/// Counts votes (R1 a), see W4.", 0),
             ("a.rs", "//! Invariants (L1, W4, L2):", 2),
             ("a.rs", "let x = 1; // L1", 1),
@@ -253,14 +263,15 @@ mod tests {
             ("a.rs", concat!("// From https:", "//example.org."), 1),
             ("a.rs", "let url = \"http://{addr}/x\"; let other = \"http://{addr}/y\";", 0),
         ] {
-            let found = foreign(Path::new(path), &format!("//! x\n{line}\n"), &rules, &paths);
-            assert_eq!(found.len(), foreign_ones, "{path}: {line}: {found:?}");
+            let found =
+                broken_references(Path::new(path), &format!("//! x\n{line}\n"), &rules, &paths);
+            assert_eq!(found.len(), expected, "{path}: {line}: {found:?}");
             assert!(found.iter().all(|it| it.starts_with(&format!("{path}:2: "))), "{found:?}");
         }
     }
 
     #[test]
-    fn only_files_that_people_write_are_read() {
+    fn only_hand_written_files_are_checked() {
         for (path, written) in [
             ("README.md", true),
             (".ci/run", true),
@@ -269,7 +280,7 @@ mod tests {
             ("Cargo.lock", false),
             ("LICENSE", false),
         ] {
-            assert_eq!(is_written(Path::new(path)), written, "{path}");
+            assert_eq!(is_hand_written(Path::new(path)), written, "{path}");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The command line: one seed, or many with a summary.
+//! The command line: runs one seed, or a range of seeds with a summary.
 //!
-//! Standard output holds what a seed decides and nothing else, so that it can be compared byte for
-//! byte: the trace when asked for, and one line for each seed. Violations, the command that replays
-//! a seed, and the product's own log lines (`--log`) go to standard error. Exit code 0 when every
-//! seed held, 1 when one did not, 2 when the line is not understood.
+//! Standard output depends only on the seed, so that it can be compared byte for byte. It holds the trace, if
+//! requested, and one result line per seed. Violations, the replay command and node logs (`--log`) go to standard
+//! error. The exit code is 0 if every seed passed, 1 if any failed, and 2 for invalid arguments.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::routes::Size;
-use crate::story::Story;
+use crate::scenario::Scenario;
 use crate::{Options, Report, run};
 
 const USAGE: &str = "\
@@ -27,12 +26,12 @@ usage: annulus-sim [--voters V] --seed N [--trace] [--seconds S] [--log]
   --seeds A..B  run the seeds from A to B - 1, with a summary
   --trace       print every event
   --seconds S   simulated seconds under faults (default 24)
-  --log         the product's own log lines, on standard error
-  --story NAME  what a cluster says for one put, or to move a replica";
+  --log         print node and client logs to standard error
+  --story NAME  print the message trace of one put or one replica move";
 
-/// A line that was understood.
+/// Parsed arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Line {
+struct Args {
     first: u64,
     end: u64,
     prints: bool,
@@ -41,11 +40,11 @@ struct Line {
     logs: bool,
 }
 
-fn parse(words: &[&str]) -> Option<Line> {
+fn parse(argv: &[&str]) -> Option<Args> {
     let mut seeds = None;
     let mut voters = Size::DEFAULT.voters;
     let (mut prints, mut logs, mut active) = (false, false, Options::ACTIVE);
-    let mut rest = words.iter();
+    let mut rest = argv.iter();
     while let Some(word) = rest.next() {
         match *word {
             "--seed" => {
@@ -64,45 +63,45 @@ fn parse(words: &[&str]) -> Option<Line> {
         }
     }
     let (first, end) = seeds?;
-    (first < end).then_some(Line { first, end, prints, active, voters, logs })
+    (first < end).then_some(Args { first, end, prints, active, voters, logs })
 }
 
-/// Reads the command line of the process and does what it says.
+/// Parses the process arguments and runs the requested simulations.
 #[must_use]
 pub fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    if let ["--story", name] = words[..]
-        && let Some(story) = Story::named(name)
+    let argv: Vec<String> = std::env::args().skip(1).collect();
+    let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
+    if let ["--story", name] = argv[..]
+        && let Some(scenario) = Scenario::named(name)
     {
-        return tell(story);
+        return print_scenario(scenario);
     }
-    let Some(line) = parse(&words) else {
+    let Some(args) = parse(&argv) else {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    if line.logs {
-        begin_to_log();
+    if args.logs {
+        init_logging();
     }
     let mut failed = 0_u64;
     let at_once = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut seeds = line.first..line.end;
+    let mut seeds = args.first..args.end;
     while !seeds.is_empty() {
         let options =
-            |seed| Options { seed, active: line.active, voters: line.voters, prints: line.prints };
+            |seed| Options { seed, active: args.active, voters: args.voters, prints: args.prints };
         let some: Vec<Options> = seeds.by_ref().take(at_once).map(options).collect();
-        for (options, outcome) in some.iter().zip(run_together(&some)) {
-            failed += u64::from(!tell_outcome(options, outcome));
+        for (options, outcome) in some.iter().zip(run_in_parallel(&some)) {
+            failed += u64::from(!print_outcome(options, outcome));
         }
     }
-    if line.end - line.first > 1 {
-        println!("{} seeds, {failed} failed", line.end - line.first);
+    if args.end - args.first > 1 {
+        println!("{} seeds, {failed} failed", args.end - args.first);
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn tell(story: Story) -> ExitCode {
-    match story.tell() {
+fn print_scenario(scenario: Scenario) -> ExitCode {
+    match scenario.run() {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -114,21 +113,21 @@ fn tell(story: Story) -> ExitCode {
     }
 }
 
-/// Runs all of these at the same time; they have nothing in common.
-fn run_together(all: &[Options]) -> Vec<anyhow::Result<Report>> {
+/// Runs independent simulations in parallel, one thread each.
+fn run_in_parallel(all: &[Options]) -> Vec<anyhow::Result<Report>> {
     std::thread::scope(|scope| {
         let begun: Vec<_> = all.iter().map(|options| scope.spawn(|| run(options))).collect();
         let ended = begun.into_iter().map(|begun| match begun.join() {
             Ok(outcome) => outcome,
-            Err(_) => Err(anyhow::anyhow!("its thread has panicked, see above")),
+            Err(_) => Err(anyhow::anyhow!("simulation thread panicked, see above")),
         });
         ended.collect()
     })
 }
 
-/// Says what came of a run. Whether its seed held.
-fn tell_outcome(options: &Options, outcome: anyhow::Result<Report>) -> bool {
-    let held = match outcome {
+/// Prints the outcome of a run and returns whether it passed.
+fn print_outcome(options: &Options, outcome: anyhow::Result<Report>) -> bool {
+    let passed = match outcome {
         Ok(report) => {
             println!("{report}");
             for violation in &report.violations {
@@ -142,13 +141,13 @@ fn tell_outcome(options: &Options, outcome: anyhow::Result<Report>) -> bool {
             false
         }
     };
-    if !held {
+    if !passed {
         eprintln!("replay: {}", options.replay());
     }
-    held
+    passed
 }
 
-fn begin_to_log() {
+fn init_logging() {
     let targets = Targets::new()
         .with_default(Level::INFO)
         .with_target("openraft", Level::ERROR)
@@ -157,7 +156,7 @@ fn begin_to_log() {
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .without_time();
-    // Another subscriber is in place already.
+    // Fails only if a subscriber is already installed.
     drop(tracing_subscriber::registry().with(targets).with(layer).try_init());
 }
 
@@ -166,15 +165,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_understood_whole_or_not_at_all() {
-        let line = parse(&["--seed", "7", "--trace"]).unwrap();
-        assert_eq!((line.first, line.end, line.prints), (7, 8, true));
-        assert_eq!(line.active, Options::ACTIVE);
-        let line = parse(&["--seeds", "3..5", "--seconds", "2", "--log"]).unwrap();
-        assert_eq!((line.first, line.end, line.prints, line.logs), (3, 5, false, true));
-        assert_eq!(line.active, Duration::from_secs(2));
+    fn parses_valid_arguments_and_rejects_the_rest() {
+        let args = parse(&["--seed", "7", "--trace"]).unwrap();
+        assert_eq!((args.first, args.end, args.prints), (7, 8, true));
+        assert_eq!(args.active, Options::ACTIVE);
+        let args = parse(&["--seeds", "3..5", "--seconds", "2", "--log"]).unwrap();
+        assert_eq!((args.first, args.end, args.prints, args.logs), (3, 5, false, true));
+        assert_eq!(args.active, Duration::from_secs(2));
         assert_eq!(parse(&["--voters", "5", "--seed", "1"]).unwrap().voters, 5);
-        for words in [
+        for argv in [
             &["--trace"][..],
             &[],
             &["--seed"],
@@ -184,7 +183,7 @@ mod tests {
             &["--seeds", "5..5"],
             &["--seed", "1", "more"],
         ] {
-            assert_eq!(parse(words), None, "{words:?}");
+            assert_eq!(parse(argv), None, "{argv:?}");
         }
     }
 }

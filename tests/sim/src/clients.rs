@@ -1,10 +1,9 @@
-//! Clients: closed loops that write down what they did, in simulated time.
+//! Closed-loop clients that record their operations in the history.
 //!
-//! Each has the client library, over the simulated network, to itself; the second one makes two calls at a time
-//! with it. One in three turns off that mutations take
-//! effect at most once: then one whose outcome is unknown is not repeated.
+//! Each client has its own instance of the client library on the simulated network. Client 2 runs two loops on its
+//! instance. Every third client disables exactly-once mutations, so it does not retry after an unknown outcome.
 //!
-//! Invariant: values of registers are numbers that no two operations write. Tallies and leases are other keys.
+//! Invariant: no two operations write the same number to a register. Counters and TTL keys are separate from registers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,37 +18,37 @@ use annulus_types::{Revision, ShardId, token_of};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::ask::{Answer, Ended, Request, ask, body_of};
 use crate::invariants::Violation;
 use crate::plan::{LARGE_BYTES, LARGE_ODDS};
+use crate::requests::{Answer, OpResult, Request, body_of, execute};
 use crate::routes::client_addr;
 use crate::world::World;
 
-mod lease;
-mod tally;
+mod counter;
+mod ttl_key;
 
 /// Deadline of one operation.
-const LIMIT: Duration = Duration::from_millis(1500);
-/// To find the cluster, faults included.
-const CONNECT_LIMIT: Duration = Duration::from_secs(20);
-/// Between two attempts at that.
-const PAUSE: Duration = Duration::from_millis(15);
-/// From the id of a client to that of its twin.
-const TWIN: u64 = 10;
+const OP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time allowed for connecting to the cluster, even during faults.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay between retries.
+const RETRY_DELAY: Duration = Duration::from_millis(15);
+/// Added to a client's id to form the id of its second loop.
+const TWIN_ID_OFFSET: u64 = 10;
 
 pub(crate) struct Client {
     world: Arc<World>,
     id: u64,
     random: Random,
     library: Library,
-    /// What this client last saw of each key: number and version.
+    /// The number and version that this client last observed for each key.
     seen: BTreeMap<u64, (u64, Revision)>,
-    lease: Option<lease::Lease>,
+    ttl_key: Option<ttl_key::TtlKey>,
     written: u64,
 }
 
-pub(crate) fn key_name(place: u64) -> String {
-    format!("key-{place:02}")
+pub(crate) fn key_name(index: u64) -> String {
+    format!("key-{index:02}")
 }
 
 async fn find_cluster(world: &World, id: u64) -> Library {
@@ -59,17 +58,17 @@ async fn find_cluster(world: &World, id: u64) -> Library {
         let library = Library::builder().endpoints(endpoints).env(env.clone());
         match library.exactly_once(!id.is_multiple_of(3)).connect().await {
             Ok(library) => return library,
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }
 
 impl Client {
-    /// A client that has found the cluster; `None`, and a violation, when no node answers in time.
+    /// Connects to the cluster. Records a violation and returns `None` if no node responds in time.
     pub(crate) async fn connect(world: Arc<World>, id: u64, random: Random) -> Option<Self> {
-        let Ok(library) = tokio::time::timeout(CONNECT_LIMIT, find_cluster(&world, id)).await
+        let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, find_cluster(&world, id)).await
         else {
-            let what = format!("client {id} finds no node that answers");
+            let what = format!("client {id} could not connect to any node");
             world.violation(Violation::new("liveness", what));
             return None;
         };
@@ -77,15 +76,15 @@ impl Client {
     }
 
     fn new(world: Arc<World>, id: u64, random: Random, library: Library) -> Self {
-        Self { world, id, random, library, seen: BTreeMap::new(), lease: None, written: 0 }
+        Self { world, id, random, library, seen: BTreeMap::new(), ttl_key: None, written: 0 }
     }
 
-    /// Works until `stop`, and ends the operations that it is at.
+    /// Runs until `stop` is set, then finishes the operations in flight.
     pub(crate) async fn run(self, stop: &AtomicBool) {
         if self.id == 2 {
             let (world, library) = (Arc::clone(&self.world), self.library.clone());
             let random = Random::seeded(self.random.u64());
-            let twin = Self::new(world, self.id + TWIN, random, library);
+            let twin = Self::new(world, self.id + TWIN_ID_OFFSET, random, library);
             tokio::join!(self.work(stop), twin.work(stop));
         } else {
             self.work(stop).await;
@@ -96,38 +95,38 @@ impl Client {
         while !stop.load(Ordering::Relaxed) {
             match self.random.below(12) {
                 0 => self.increment().await,
-                1 => self.tend_lease().await,
-                _ => self.one().await,
+                1 => self.poll_ttl_key().await,
+                _ => self.register_op().await,
             }
             let think_ms = self.world.plan.think_ms.draw(&self.random);
             tokio::time::sleep(Duration::from_millis(think_ms)).await;
         }
     }
 
-    /// One operation on a register.
-    async fn one(&mut self) {
-        let place = self.random.below(self.world.plan.keys);
-        let known = self.seen.get(&place).copied();
+    /// Performs one random operation on a register.
+    async fn register_op(&mut self) {
+        let index = self.random.below(self.world.plan.keys);
+        let known = self.seen.get(&index).copied();
         let (call, request) = match (self.random.below(10), known) {
             (0..4, _) => {
                 let strict = self.random.below(4) == 0;
                 (Call::Read, Request::Read { strict })
             }
             (4..6, Some((from, version))) => {
-                let (to, body) = self.fresh();
+                let (to, body) = self.unique_value();
                 (Call::Cas { from, to }, Request::Cas { version, body })
             }
             (6, _) => (Call::Delete, Request::Delete),
             _ => {
-                let (number, body) = self.fresh();
+                let (number, body) = self.unique_value();
                 (Call::Write(number), Request::Put { body })
             }
         };
-        self.operate(place, call, request, LIMIT).await;
+        self.operate(index, call, request, OP_TIMEOUT).await;
     }
 
-    /// A number that nobody else writes, in a value.
-    fn fresh(&mut self) -> (u64, Bytes) {
+    /// Returns a unique number and a value that contains it.
+    fn unique_value(&mut self) -> (u64, Bytes) {
         self.written += 1;
         let number = self.id * 1_000_000 + self.written;
         let span = if self.random.below(LARGE_ODDS) == 0 {
@@ -138,45 +137,45 @@ impl Client {
         (number, body_of(number, span.draw(&self.random)))
     }
 
-    /// One operation, from its call to its outcome, with everything that is written down about it.
+    /// Performs one operation and records it in the history, the trace and the invariant checkers.
     pub(crate) async fn operate(
         &mut self,
-        place: u64,
+        index: u64,
         call: Call,
         request: Request,
         limit: Duration,
-    ) -> Ended {
+    ) -> OpResult {
         let world = Arc::clone(&self.world);
-        let name = key_name(place);
+        let name = key_name(index);
         let key = Bytes::from(name.clone());
         let shard = world.routes().shard_of(token_of(&key));
         let floor = world.seen.lock().revisions.floor(shard);
         let started = Instant::now();
         let operation = world.recorder.invoke(self.id, &name, call);
-        let ended = ask(&self.library, key, request, limit).await;
-        world.recorder.complete(operation, outcome_of(call, &ended));
-        self.tell(format_args!(
-            "{name} {}: {ended} after {} ms",
-            Words(call),
+        let result = execute(&self.library, key, request, limit).await;
+        world.recorder.complete(operation, outcome_of(call, &result));
+        self.trace(format_args!(
+            "{name} {}: {result} after {} ms",
+            CallDisplay(call),
             started.elapsed().as_millis()
         ));
-        self.remember(place, call, &ended);
-        self.count(Some(&ended));
-        self.report(note(&world, &name, shard, floor, call, &ended));
-        ended
+        self.remember(index, call, &result);
+        self.count(Some(&result));
+        self.report(check_reply(&world, &name, shard, floor, call, &result));
+        result
     }
 
-    fn tell(&self, what: impl fmt::Display) {
+    fn trace(&self, what: impl fmt::Display) {
         self.world.trace.line(format_args!("client {}", self.id), what);
     }
 
-    /// Counts an operation; `None` is one that was answered.
-    fn count(&self, ended: Option<&Ended>) {
+    /// Counts an operation. `None` means that it succeeded.
+    fn count(&self, result: Option<&OpResult>) {
         let counts = &mut self.world.seen.lock().counts;
-        match ended {
-            None | Some(Ended::Answered(_)) => counts.answered += 1,
-            Some(Ended::Failed) => counts.failed += 1,
-            Some(Ended::Unknown | Ended::Defect(_)) => counts.unknown += 1,
+        match result {
+            None | Some(OpResult::Answered(_)) => counts.answered += 1,
+            Some(OpResult::Failed) => counts.failed += 1,
+            Some(OpResult::Unknown | OpResult::Bug(_)) => counts.unknown += 1,
         }
     }
 
@@ -186,48 +185,48 @@ impl Client {
         }
     }
 
-    fn remember(&mut self, place: u64, call: Call, ended: &Ended) {
-        let known = match (call, ended) {
-            (_, Ended::Answered(Answer::Seen { value, .. })) => *value,
+    fn remember(&mut self, index: u64, call: Call, result: &OpResult) {
+        let known = match (call, result) {
+            (_, OpResult::Answered(Answer::Read { value, .. })) => *value,
             (
                 Call::Write(number) | Call::Cas { to: number, .. },
-                Ended::Answered(Answer::Done { version, .. }),
+                OpResult::Answered(Answer::Done { version, .. }),
             ) => Some((number, *version)),
             _ => None,
         };
         match known {
-            Some(known) => self.seen.insert(place, known),
-            None => self.seen.remove(&place),
+            Some(known) => self.seen.insert(index, known),
+            None => self.seen.remove(&index),
         };
     }
 }
 
-/// The outcome as the history has it.
-fn outcome_of(call: Call, ended: &Ended) -> Outcome {
-    match (call, ended) {
-        (_, Ended::Failed) => Outcome::Failed,
-        (_, Ended::Unknown | Ended::Defect(_)) => Outcome::Unknown,
-        (_, Ended::Answered(Answer::Seen { value, .. })) => {
+/// Converts a result into an outcome for the history.
+fn outcome_of(call: Call, result: &OpResult) -> Outcome {
+    match (call, result) {
+        (_, OpResult::Failed) => Outcome::Failed,
+        (_, OpResult::Unknown | OpResult::Bug(_)) => Outcome::Unknown,
+        (_, OpResult::Answered(Answer::Read { value, .. })) => {
             Outcome::Ok(Value::Read(value.map(|(number, _)| number)))
         }
-        (Call::Cas { .. }, Ended::Answered(Answer::Done { .. })) => {
+        (Call::Cas { .. }, OpResult::Answered(Answer::Done { .. })) => {
             Outcome::Ok(Value::Swapped(true))
         }
-        // Only a compare-and-swap is refused. Its version stood for its `from`, and a number is
-        // written once: at another version the key has another value.
-        (_, Ended::Answered(Answer::Refused)) => Outcome::Ok(Value::Swapped(false)),
-        (_, Ended::Answered(Answer::Done { .. })) => Outcome::Ok(Value::Done),
+        // Only a compare-and-swap can mismatch. Its expected version identifies `from`, and each number is written only
+        // once, so a different version implies a different value.
+        (_, OpResult::Answered(Answer::VersionMismatch)) => Outcome::Ok(Value::Swapped(false)),
+        (_, OpResult::Answered(Answer::Done { .. })) => Outcome::Ok(Value::Done),
     }
 }
 
-/// Hands the operation to the invariants that judge answers.
-fn note(
+/// Passes the operation to the invariants that check replies.
+fn check_reply(
     world: &World,
     key: &str,
     shard: ShardId,
     floor: Revision,
     call: Call,
-    ended: &Ended,
+    result: &OpResult,
 ) -> Option<Violation> {
     let mut guard = world.seen.lock();
     let seen = &mut *guard;
@@ -235,30 +234,30 @@ fn note(
         Call::Write(number) | Call::Cas { to: number, .. } => Some(number),
         Call::Read | Call::Delete => None,
     };
-    match ended {
-        Ended::Failed | Ended::Answered(Answer::Refused) => None,
-        Ended::Unknown => {
+    match result {
+        OpResult::Failed | OpResult::Answered(Answer::VersionMismatch) => None,
+        OpResult::Unknown => {
             if call != Call::Read {
                 seen.ledger.unknown(key, left);
             }
             None
         }
-        Ended::Defect(what) => Some(Violation::new("R3 what is stored is readable", what.clone())),
-        Ended::Answered(Answer::Seen { revision, .. }) => {
+        OpResult::Bug(what) => Some(Violation::new("R3 stored data is readable", what.clone())),
+        OpResult::Answered(Answer::Read { revision, .. }) => {
             seen.revisions.answered(shard, floor, *revision, false)
         }
-        Ended::Answered(Answer::Done { revision, .. }) => {
+        OpResult::Answered(Answer::Done { revision, .. }) => {
             seen.ledger.acknowledged(key, *revision, left);
-            // A delete may have found nothing to change.
+            // Deleting an absent key does not consume a revision.
             seen.revisions.answered(shard, floor, *revision, left.is_some())
         }
     }
 }
 
-/// A call in words.
-struct Words(Call);
+/// Formats a call for the trace.
+struct CallDisplay(Call);
 
-impl fmt::Display for Words {
+impl fmt::Display for CallDisplay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Call::Write(number) => write!(f, "put {number}"),

@@ -1,8 +1,8 @@
-//! The engine of a simulated machine: rows in memory that outlive its processes, as the files of a disk engine do.
+//! The storage engine of a simulated machine: in-memory rows that survive restarts, like the files of a disk engine.
 //!
-//! The end of a process takes the newest batches with it, a power cut more of them, but none that was applied before
-//! the last [`Engine::make_durable`], and never one out of the middle: so does the default engine (`annulus-harness
-//! power` shows it).
+//! A process kill loses the last few batches, and a power failure may lose more. Only a suffix is ever lost, and never
+//! a batch applied before the last [`Engine::make_durable`]. The default engine behaves the same way, as
+//! `annulus-harness power` verifies.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,15 +14,15 @@ use annulus_runtime::Random;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Batches that the end of a process takes, at most: what the engine had in its own memory.
-const UNWRITTEN_MOST: u64 = 8;
+/// Maximum number of batches lost in a process kill. Models the engine's write buffer.
+const MAX_BUFFERED_BATCHES: u64 = 8;
 
 #[derive(Default)]
 struct State {
-    /// Counts the ends of processes.
+    /// Incremented whenever a process exits, which invalidates its engine handle.
     process: u64,
     durable: BTreeMap<Bytes, Bytes>,
-    /// Applied since, in order.
+    /// Batches applied since the last sync, in order.
     since: Vec<Batch>,
 }
 
@@ -37,7 +37,7 @@ impl State {
     }
 }
 
-/// What is left of the engine between two processes.
+/// The engine state that survives between processes.
 pub(crate) struct EngineDisk {
     state: Arc<Mutex<State>>,
     random: Random,
@@ -48,16 +48,16 @@ impl EngineDisk {
         Self { state: Arc::default(), random }
     }
 
-    /// The process ends.
+    /// Simulates a process kill.
     pub(crate) fn kill(&self) {
         let mut state = self.state.lock();
         state.process += 1;
-        let lost = self.random.below(UNWRITTEN_MOST + 1) as usize;
+        let lost = self.random.below(MAX_BUFFERED_BATCHES + 1) as usize;
         let kept = state.since.len().saturating_sub(lost);
         state.since.truncate(kept);
     }
 
-    /// The power goes.
+    /// Simulates a power failure.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         state.process += 1;
@@ -66,13 +66,13 @@ impl EngineDisk {
         state.settle();
     }
 
-    /// Everything is gone, as with the data folder.
+    /// Discards all data, as when the data directory is wiped.
     pub(crate) fn wipe(&self) {
         let mut state = self.state.lock();
         *state = State { process: state.process + 1, ..State::default() };
     }
 
-    /// Opens it for the next process.
+    /// Opens the engine for a new process.
     pub(crate) fn open(&self) -> Arc<dyn Engine> {
         let state = self.state.lock();
         let rows = MemoryEngine::new();
@@ -80,39 +80,39 @@ impl EngineDisk {
         let durable = durable.map(|(key, value)| Change::Put(key.clone(), value.clone()));
         let batches = [Batch { changes: durable.collect() }].into_iter().chain(state.since.clone());
         for batch in batches {
-            rows.apply(batch).expect("it was applied before");
+            rows.apply(batch).expect("the batch was applied successfully before");
         }
-        Arc::new(KeptEngine { state: Arc::clone(&self.state), process: state.process, rows })
+        Arc::new(EngineHandle { state: Arc::clone(&self.state), process: state.process, rows })
     }
 }
 
-/// What a process has of it.
-struct KeptEngine {
+/// One process's handle to an [`EngineDisk`].
+struct EngineHandle {
     state: Arc<Mutex<State>>,
     process: u64,
     rows: MemoryEngine,
 }
 
-impl fmt::Debug for KeptEngine {
+impl fmt::Debug for EngineHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeptEngine").finish_non_exhaustive()
+        f.debug_struct("EngineHandle").finish_non_exhaustive()
     }
 }
 
-impl KeptEngine {
-    /// What is left of a process after its end changes nothing.
-    fn lasting<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, EngineError> {
+impl EngineHandle {
+    /// Runs `change` on the surviving state, or fails if this handle's process has exited.
+    fn if_alive<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, EngineError> {
         let mut state = self.state.lock();
         if state.process == self.process {
             return Ok(change(&mut state));
         }
-        Err(EngineError::Failed { action: "write", reason: "the process has ended".to_owned() })
+        Err(EngineError::Failed { action: "write", reason: "the process has exited".to_owned() })
     }
 }
 
-impl Engine for KeptEngine {
+impl Engine for EngineHandle {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
-        self.lasting(|state| {
+        self.if_alive(|state| {
             self.rows.apply(batch.clone())?;
             state.since.push(batch);
             Ok(())
@@ -158,7 +158,7 @@ impl Engine for KeptEngine {
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        self.lasting(State::settle)
+        self.if_alive(State::settle)
     }
 
     fn keeps_what_is_durable(&self) -> bool {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_durable_stays_and_the_rest_goes_from_its_end() {
+    fn crashes_lose_only_a_suffix_of_unsynced_batches() {
         for seed in 0..100 {
             let disk = EngineDisk::new(Random::seeded(seed));
             let first = disk.open();
@@ -200,8 +200,8 @@ mod tests {
             let after_cut = held(second.as_ref());
             assert!((10..=after_kill).contains(&after_cut), "{after_cut}");
             let last = second.get(&[&(after_cut as u64 - 1).to_be_bytes()]).unwrap();
-            assert!(last[0].is_some(), "none is missing before the last");
-            assert!(first.apply(Batch::default()).is_err(), "its process has ended");
+            assert!(last[0].is_some(), "the surviving batches must be a prefix");
+            assert!(first.apply(Batch::default()).is_err(), "a dead process must not write");
             disk.wipe();
             assert_eq!(held(disk.open().as_ref()), 0);
         }

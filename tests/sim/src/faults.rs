@@ -1,9 +1,9 @@
-//! The faults of a plan, each in a task of its own, so that they overlap.
+//! Injects the planned faults. Each runs in its own task, so that faults can overlap.
 //!
-//! Invariants: every fault ends, at the latest when the run becomes calm; a fault that finds
-//! nothing to hurt (a node that is down already) says so in the trace and does nothing. A process
-//! that a fault is about to end is *doomed* before anything is done to it, so that its own stop is
-//! no violation.
+//! Invariants:
+//! - Every fault ends, at the latest in the recovery phase.
+//! - A fault without a target, such as a kill of a node that is already down, is traced and skipped.
+//! - A process is marked as *doomed* before a fault can make it stop, so that stopping is not a violation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,46 +16,46 @@ use tokio::time::Instant;
 use crate::invariants::alive;
 use crate::plan::{Fault, Span};
 use crate::routes::host_of;
-use crate::world::{End, World};
+use crate::world::{Exit, World};
 
-/// A power cut that waits for the disk to work waits no longer than this.
-const DISK_WAIT: Duration = Duration::from_millis(300);
-/// A node whose log has failed stops within this.
-const STOP_LIMIT: Duration = Duration::from_secs(1);
-/// The time that the target of a transfer gets to catch up.
-const TRANSFER_LIMIT: Duration = Duration::from_millis(300);
+/// How long a mid-write power failure waits for disk activity.
+const DISK_ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
+/// A node must stop within this time after its log fails.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for the target of a leadership transfer to catch up.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// Inflicts the planned faults until the run is calm.
+/// Injects the planned faults until the recovery phase begins.
 pub(crate) async fn run(world: Arc<World>) {
     let began = Instant::now();
     for (at_ms, fault) in world.plan.faults.clone() {
         tokio::time::sleep_until(began + ms(at_ms)).await;
-        if world.is_calm() {
+        if world.faults_stopped() {
             return;
         }
         world.trace.line("fault", fault);
         world.seen.lock().counts.faults += 1;
-        world.tasks.spawn("fault", OnEnd::Ignore, inflict(Arc::clone(&world), fault));
+        world.tasks.spawn("fault", OnEnd::Ignore, inject(Arc::clone(&world), fault));
     }
 }
 
-async fn inflict(world: Arc<World>, fault: Fault) {
+async fn inject(world: Arc<World>, fault: Fault) {
     match fault {
-        Fault::Kill { node, down_ms } => end(&world, node, End::Kill, down_ms).await,
+        Fault::Kill { node, down_ms } => end(&world, node, Exit::Kill, down_ms).await,
         Fault::PowerCut { node, after_changes: None, down_ms } => {
-            end(&world, node, End::PowerCut, down_ms).await;
+            end(&world, node, Exit::PowerCut, down_ms).await;
         }
         Fault::PowerCut { node, after_changes: Some(count), down_ms } => {
-            cut_power_at_work(&world, node, count, down_ms).await;
+            cut_power_mid_write(&world, node, count, down_ms).await;
         }
         Fault::Blackout { down_ms } => {
             for node in world.node_ids() {
-                // Also at a machine whose process is down: its memory holds what was not synced.
-                if !world.end_process(node, None, End::PowerCut) {
+                // A machine whose process is down can still have unsynced data in its page cache.
+                if !world.end_process(node, None, Exit::PowerCut) {
                     world.machine(node).crash();
                 }
             }
@@ -98,58 +98,58 @@ async fn inflict(world: Arc<World>, fault: Fault) {
     }
 }
 
-fn nothing_to_hurt(world: &World, node: NodeId) {
-    world.trace.line(format_args!("node {node}"), "is down or doomed already");
+fn trace_skipped_fault(world: &World, node: NodeId) {
+    world.trace.line(format_args!("node {node}"), "is already down or about to fail");
 }
 
-async fn end(world: &Arc<World>, node: NodeId, how: End, down_ms: u64) {
+async fn end(world: &Arc<World>, node: NodeId, how: Exit, down_ms: u64) {
     if world.end_process(node, None, how) {
         restart(world, node, down_ms).await;
         return;
     }
-    nothing_to_hurt(world, node);
-    if how == End::PowerCut {
-        // The machine may still hold in its memory what its last process did not sync.
+    trace_skipped_fault(world, node);
+    if how == Exit::PowerCut {
+        // The page cache may still hold unsynced data from the previous process.
         world.machine(node).crash();
     }
 }
 
 async fn restart(world: &Arc<World>, node: NodeId, down_ms: u64) {
-    if !world.is_calm() {
+    if !world.faults_stopped() {
         tokio::time::sleep(ms(down_ms)).await;
     }
     world.boot(node).await;
 }
 
-/// A power cut between two steps of the disk: what is being written is torn (L3).
-async fn cut_power_at_work(world: &Arc<World>, node: NodeId, count: u64, down_ms: u64) {
+/// Cuts the power between two disk operations, which tears the write in progress (L3).
+async fn cut_power_mid_write(world: &Arc<World>, node: NodeId, count: u64, down_ms: u64) {
     let machine = world.machine(node);
     let Some(process) = machine.doom() else {
-        nothing_to_hurt(world, node);
+        trace_skipped_fault(world, node);
         return;
     };
     machine.disk.fail_after_changes(count);
-    // Without work in time the power goes all the same.
-    let _ = tokio::time::timeout(DISK_WAIT, process.env.tasks.stop_requested()).await;
-    if world.end_process(node, Some(&process), End::PowerCut) {
+    // Cut the power even if the disk stays idle.
+    let _ = tokio::time::timeout(DISK_ACTIVITY_TIMEOUT, process.env.tasks.stop_requested()).await;
+    if world.end_process(node, Some(&process), Exit::PowerCut) {
         restart(world, node, down_ms).await;
     }
 }
 
-/// A sync that fails: the node must stop, and starts again from what is really on the disk.
+/// Fails a log sync. The node must stop, and then restarts from the data that reached the disk.
 async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
     let machine = world.machine(node);
     let Some(process) = machine.doom() else {
-        nothing_to_hurt(world, node);
+        trace_skipped_fault(world, node);
         return;
     };
     let batches = || process.host().map(|host| host.wal().stats().batches);
     let before = batches();
     machine.fail_next_log_sync();
-    let stopped = tokio::time::timeout(STOP_LIMIT, process.env.tasks.stop_requested()).await;
-    // Every batch is synced: the first one fails, so that a further one must not exist.
+    let stopped = tokio::time::timeout(STOP_TIMEOUT, process.env.tasks.stop_requested()).await;
+    // Every batch is synced and the first sync fails, so no further batch may complete.
     let went_on = before.is_some() && batches() > before;
-    if !world.end_process(node, Some(&process), End::Kill) {
+    if !world.end_process(node, Some(&process), Exit::Kill) {
         return;
     }
     if stopped.is_err() && went_on {
@@ -158,7 +158,7 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
     restart(world, node, down_ms).await;
 }
 
-/// Holds the target's messages from the moment the leader latches, so its vote requests arrive late.
+/// Starts a transfer and holds the target's messages once the leader revokes its lease, to delay the vote requests.
 async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: u64) {
     let leader = world.processes().into_iter().find_map(|process| {
         let replica = process.group(group).filter(|replica| replica.status().gate_open)?;
@@ -169,16 +169,18 @@ async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: 
     };
     let transferring = Arc::clone(&replica);
     process.env.tasks.spawn("transfer", OnEnd::Ignore, async move {
-        // A refusal leaves the gate open, which is checked below.
-        let _ = transferring.transfer(to, TRANSFER_LIMIT).await;
+        // A rejected transfer leaves the lease valid, which is checked below.
+        let _ = transferring.transfer(to, TRANSFER_TIMEOUT).await;
     });
     drop(process);
-    let latched = async move {
+    let lease_revoked = async move {
         while replica.status().gate_open {
             tokio::time::sleep(ms(1)).await;
         }
     };
-    if tokio::time::timeout(TRANSFER_LIMIT, latched).await.is_err() || world.is_calm() {
+    if tokio::time::timeout(TRANSFER_TIMEOUT, lease_revoked).await.is_err()
+        || world.faults_stopped()
+    {
         return world.trace.line(format_args!("group {group}"), "has no transfer to stall");
     }
     world.trace.line(format_args!("group {group}"), "has a stalled transfer");
@@ -207,7 +209,7 @@ fn cut(world: &World, from: NodeId, to: NodeId, both: bool, how: Cut) {
     }
 }
 
-/// Once the run is calm every path is healed and may not be touched: a path healed twice is open.
+/// Heals the path between two nodes. This is harmless if the recovery phase has already healed it.
 fn heal(world: &World, from: NodeId, to: NodeId) {
     world.net.heal(host_of(from), host_of(to));
 }

@@ -1,64 +1,64 @@
-//! The deterministic simulation: a whole cluster in one thread, in simulated time, decided by a
-//! seed.
+//! The deterministic simulation: a whole cluster on one thread, in simulated time, driven by a seed.
 //!
-//! Nodes and the client library are those that ship, on a disk, a network, a clock and random numbers that a
-//! seed decides. Three nodes are made a cluster; a fourth one joins, one is drained, one is wiped and comes back, and a
-//! new manager takes the place of the former, while clients work, processes die, power goes, syncs fail and paths are
-//! cut; every 20 simulated milliseconds, and at the end, the invariants are asked. A seed that fails is replayed by
-//! one command, to the same microsecond. With `--voters N`, the cluster starts with N nodes and N replicas per group.
+//! The production node and client code runs on simulated disks, networks, clocks and random numbers. Three nodes form a
+//! cluster. Then a fourth joins, one is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile
+//! clients run, processes are killed, power and syncs fail, and the network is partitioned. Invariants are checked
+//! every 20 simulated milliseconds and at the end. One command replays a failing seed exactly. With `--voters N`, the
+//! cluster starts with N nodes and N replicas per group.
 //!
-//! # What makes two runs equal
+//! # Determinism
 //!
-//! One thread and tokio's paused clock, which moves only when no task can go on; tokio's own
-//! choices (`select!`) from the seed (`--cfg tokio_unstable`); openraft's random numbers from the
-//! node's (`crates/raft` scopes each group); every other number from sequences that the seed
-//! begins. The trace names no address, no thread and no id of the operating system.
+//! Everything runs on one thread with tokio's paused clock, which advances only when all tasks are idle. The seed
+//! determines tokio's `select!` order (`--cfg tokio_unstable`), openraft's random numbers (`crates/raft` scopes them
+//! per group) and all other random numbers. The trace contains no memory addresses, thread ids or process ids.
 //!
-//! Where else chance could come from, and why it does not:
-//! - *Hash maps with random keys*: in `server` (the keys of an entry), openraft (extensions) and
-//!   axum (routes). They are looked up by key; nothing is decided by an order of iteration. HTTP/2
-//!   keeps its streams in an index map, openraft and we use ordered maps.
-//! - *`std::time::Instant`* in h2: it forgets a stream that was given up after a second of real time, and then
-//!   answers what still comes for it. So two runs may differ when a path is held that long, on a machine that needs
-//!   a second for it: a hold of two simulated seconds takes less than one. hyper reads the clock for keep-alive and
-//!   adaptive windows, which are off.
-//! - *`SystemTime`* in hyper: the `date` of a response, whose packed length varies. Nodes set it by their own
-//!   clock, apart from the answer to a call that timed out.
-//! - *Counters of the process*, as for tokio's task ids: nothing is decided by their values.
-//! - *Threads*: none; the engines have none and the log is driven by a task.
+//! Other possible sources of nondeterminism:
+//! - *Randomly seeded hash maps* in `server` (the keys of an entry), openraft (extensions) and axum (routes) are used
+//!   only for lookups, so iteration order never matters. h2 keeps its streams in an index map, and all other maps in
+//!   openraft and Annulus are ordered.
+//! - *`std::time::Instant`*: h2 forgets a reset stream after one second of real time, and then responds to late frames
+//!   for it. Two runs could differ if a network hold took a second of real time, but a hold of two simulated seconds
+//!   normally takes less. hyper reads the clock only for keep-alive and adaptive windows, which are disabled.
+//! - *`SystemTime`*: hyper uses it for the `date` header, whose compressed length varies. Nodes set the header from
+//!   their own clock, except in the response to a call that timed out.
+//! - *Process-wide counters*, such as tokio's task ids, never influence a decision.
+//! - *Threads* are not used. The simulated engines need none, and a task drives the log.
 //!
-//! Timers of tokio have whole milliseconds, so everything here happens at one.
+//! tokio's timers have millisecond resolution, so every event happens on a whole millisecond.
 //!
-//! # What it does not show
+//! # Limitations
 //!
-//! - Disk engines do their own files and are not here, but one that comes back as they do (`engine`); neither is anything that needs threads to go wrong, the flags
-//!   of the binary or its signals. `tests/jepsen-style` runs real processes.
-//! - A new manager is made only while nothing is under way and all nodes are there.
-//! - No node is removed, no weight changes, no node stays down until it is replaced, and no group loses its
-//!   majority for good.
-//! - A writer that the client library has to replace is no violation, though nothing here should end one.
+//! - Real disk engines do their own file I/O, so `engine` models their crash behaviour instead. Races between threads,
+//!   command line flags and signals are not covered either; `tests/jepsen-style` runs real processes.
+//! - The manager is replaced only while all nodes are up and no move is in progress.
+//! - No node is removed, no weight changes, no node stays down long enough to be replaced, and no group loses its
+//!   majority permanently.
+//! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
-//! Reading order: [`cli`], `plan` (what a seed decides), `course` (what happens in a run), `world`, `machine` and `process` (a
-//! node), `operator` (what is asked of the cluster), `faults`, `clients` and `ask`, `observer`, `rest` and
-//! `judgement` (when the invariants are asked), `invariants` (what must hold, one file each). [`story`] and `wire`
-//! tell message by message what a cluster does.
+//! # Reading order
+//!
+//! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
+//! 2. `world`, `machine` and `process`: the simulated cluster.
+//! 3. `operator`, `faults`, `clients` and `requests`: the workload.
+//! 4. `observer`, `idle` and `final_checks`, which run the checks in `invariants`.
+//! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 
-mod ask;
 pub mod cli;
 mod clients;
-mod course;
 mod engine;
 mod faults;
+mod final_checks;
+mod idle;
 mod invariants;
-mod judgement;
 mod machine;
 mod observer;
 mod operator;
+mod phases;
 mod plan;
 mod process;
-mod rest;
+mod requests;
 mod routes;
-pub mod story;
+pub mod scenario;
 mod trace;
 mod wire;
 mod world;
@@ -74,33 +74,33 @@ use trace::Trace;
 
 pub use invariants::Violation;
 
-/// The stack of the thread that runs everything. Unoptimised futures are large.
+/// Stack size of the simulation thread. Unoptimised futures are large.
 const STACK_BYTES: usize = 32 << 20;
 
-/// One run.
+/// The parameters of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Decides everything.
+    /// Determines every random choice.
     pub seed: u64,
-    /// How long clients work under faults, in simulated time.
+    /// How long clients run under faults, in simulated time.
     pub active: Duration,
-    /// The replication factor, and the number of nodes at the start.
+    /// The replication factor and the initial number of nodes.
     pub voters: u32,
-    /// Print the trace as it grows.
+    /// Whether to print trace lines as they are recorded.
     pub prints: bool,
 }
 
 impl Options {
-    /// Clients work this long unless told otherwise.
+    /// The default duration of the fault phase.
     pub const ACTIVE: Duration = Duration::from_secs(24);
 
-    /// A run of the usual length.
+    /// Returns the default options for `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { seed, active: Self::ACTIVE, voters: Size::DEFAULT.voters, prints: false }
     }
 
-    /// The command that runs it again.
+    /// Returns the command that replays this run.
     #[must_use]
     pub fn replay(&self) -> String {
         let Self { seed, voters, .. } = self;
@@ -115,31 +115,29 @@ impl Options {
     }
 }
 
-/// What a run counted.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Operations that were answered.
+    /// Operations that got a definite reply.
     pub answered: u64,
-    /// Operations that were certainly not applied.
+    /// Operations that were definitely not applied.
     pub failed: u64,
-    /// Operations of which nobody can tell.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Faults that were inflicted.
+    /// Faults injected.
     pub faults: u64,
-    /// Moves of the manager that were done.
+    /// Moves completed by the manager.
     pub moves: u64,
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The run.
     pub options: Options,
-    /// Everything that must not be.
+    /// Empty if the run passed.
     pub violations: Vec<Violation>,
-    /// What was done.
     pub counts: Counts,
-    /// The simulated time that it took.
+    /// The simulated duration of the run.
     pub simulated: Duration,
     /// Every event, in order.
     pub trace: Vec<String>,
@@ -159,22 +157,22 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs one simulation to its end, on a thread and a runtime of its own.
+/// Runs one simulation on a dedicated thread and runtime.
 ///
 /// # Errors
-/// When the thread or the runtime cannot be made, or the run itself panicked. What is wrong with
-/// the product is in the report.
+/// Fails if the thread or runtime cannot be created, or if the simulation panics. Invariant violations are returned in
+/// the report instead.
 pub fn run(options: &Options) -> anyhow::Result<Report> {
     let options = options.clone();
-    on_a_thread(options.seed, move || async move {
-        course::simulate(&options, Trace::new(options.prints)).await
+    run_on_thread(options.seed, move || async move {
+        phases::simulate(&options, Trace::new(options.prints)).await
     })
 }
 
-/// Runs something in simulated time, on a thread and a runtime of its own.
-fn on_a_thread<T: Send + 'static, Course: Future<Output = T>>(
+/// Runs a future in simulated time, on a dedicated thread and runtime.
+fn run_on_thread<T: Send + 'static, Fut: Future<Output = T>>(
     seed: u64,
-    course: impl FnOnce() -> Course + Send + 'static,
+    make_future: impl FnOnce() -> Fut + Send + 'static,
 ) -> anyhow::Result<T> {
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -182,12 +180,12 @@ fn on_a_thread<T: Send + 'static, Course: Future<Output = T>>(
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
             .build()
-            .context("no runtime for the simulation")?;
-        Ok(runtime.block_on(Box::pin(course())))
+            .context("cannot create the simulation's runtime")?;
+        Ok(runtime.block_on(Box::pin(make_future())))
     };
     let thread = std::thread::Builder::new().name("simulation".to_owned()).stack_size(STACK_BYTES);
-    match thread.spawn(run).context("no thread for the simulation")?.join() {
+    match thread.spawn(run).context("cannot spawn the simulation's thread")?.join() {
         Ok(outcome) => outcome,
-        Err(_) => anyhow::bail!("the simulation has panicked, see above"),
+        Err(_) => anyhow::bail!("the simulation panicked, see above"),
     }
 }

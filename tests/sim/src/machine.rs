@@ -1,12 +1,10 @@
-//! A machine of the cluster: a disk that stays, and at most one process at a time.
+//! A simulated machine: a persistent disk and at most one process at a time.
 //!
-//! A machine is *in service* when processes may run on it: one that is still to join is not, nor is one
-//! that is being wiped. A wiped machine goes on with another data folder, which is another life of its
-//! node (N1).
+//! A machine is *in service* when it may run a process. It is out of service before it joins and while it is being
+//! wiped. A wiped machine restarts with a new data directory, and so with a new incarnation (N1).
 //!
-//! Invariants: only a machine in service boots. [`Machine::process`] is the process that runs now. Taking
-//! it away and ending its disk and network happen in one step of the simulation, in `world`; from that
-//! step on whatever parts of it still run reach nothing.
+//! Invariants: only a machine in service boots, and [`Machine::process`] is the current process. `world` removes a
+//! process and disconnects its disk and network in one simulation step, so its remaining tasks have no effect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,19 +25,19 @@ pub(crate) struct Machine {
     engine: EngineDisk,
     random: Random,
     slot: Mutex<Slot>,
-    /// What the log takes longer because of a fault.
+    /// Extra log latency injected by a fault.
     stall_ms: AtomicU64,
-    /// The log's next sync fails.
+    /// Whether the log's next sync will fail.
     sync_fails: AtomicBool,
 }
 
 /// One boot of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Boot {
-    /// Counts the processes of the machine.
+    /// The machine's boot count.
     pub(crate) count: u64,
-    /// Counts the lives of the data folder, from 0.
-    pub(crate) life: u64,
+    /// How many times the data directory has been wiped.
+    pub(crate) wipes: u64,
 }
 
 #[derive(Default)]
@@ -47,8 +45,8 @@ struct Slot {
     process: Option<Arc<Process>>,
     is_in_service: bool,
     boots: u64,
-    life: u64,
-    /// A fault will end the process, which may stop by itself before.
+    wipes: u64,
+    /// A fault is about to kill the process, so it is allowed to stop on its own.
     is_doomed: bool,
 }
 
@@ -68,24 +66,24 @@ impl Machine {
         }
     }
 
-    /// The process ends; what it had written stays.
+    /// Simulates a process kill. Data written to the disk survives.
     pub(crate) fn kill(&self) {
         self.disk.kill();
         self.engine.kill();
     }
 
-    /// The power goes: what was not synced may be lost.
+    /// Simulates a power failure. Unsynced data may be lost.
     pub(crate) fn crash(&self) {
         self.disk.crash();
         self.engine.crash();
     }
 
-    /// The engine that the next process finds; `None`: an empty one, whatever was in it.
+    /// Opens the persistent engine for the next process. `None` if this machine's engine starts empty on every boot.
     pub(crate) fn open_engine(&self) -> Option<Arc<dyn Engine>> {
         self.plan.keeps_engine.then(|| self.engine.open())
     }
 
-    /// A sequence of random numbers for a part of the machine.
+    /// Returns an independent random number generator derived from the machine's.
     pub(crate) fn sequence(&self) -> Random {
         Random::seeded(self.random.u64())
     }
@@ -102,33 +100,33 @@ impl Machine {
         self.slot.lock().is_in_service = is_in_service;
     }
 
-    /// Goes on with an empty data folder from its next boot on.
+    /// Switches to an empty data directory from the next boot on.
     pub(crate) fn wipe(&self) {
-        self.slot.lock().life += 1;
+        self.slot.lock().wipes += 1;
         self.engine.wipe();
     }
 
-    /// Begins a boot; `None` when there is a process already, or must not be one.
+    /// Starts a boot. Returns `None` if a process is already running or the machine is out of service.
     pub(crate) fn begin_boot(&self) -> Option<Boot> {
         let mut slot = self.slot.lock();
         if slot.process.is_some() || !slot.is_in_service {
             return None;
         }
         slot.boots += 1;
-        // It was meant for the process before.
+        // A pending sync failure was meant for the previous process.
         self.sync_fails.store(false, Ordering::Relaxed);
-        let Slot { boots: count, life, .. } = *slot;
-        Some(Boot { count, life })
+        let Slot { boots: count, wipes, .. } = *slot;
+        Some(Boot { count, wipes })
     }
 
-    /// The process of a boot that was begun in the same step of the simulation.
+    /// Installs the process. Must be called in the same simulation step as [`Machine::begin_boot`].
     pub(crate) fn run(&self, process: Arc<Process>) {
         let mut slot = self.slot.lock();
         slot.is_doomed = false;
         slot.process = Some(process);
     }
 
-    /// Takes the process away; with `only`, if it is this one.
+    /// Removes and returns the current process. With `only`, does so only if that process is the current one.
     pub(crate) fn take(&self, only: Option<&Arc<Process>>) -> Option<Arc<Process>> {
         let mut slot = self.slot.lock();
         let is_meant = match (&slot.process, only) {
@@ -139,8 +137,7 @@ impl Machine {
         if is_meant { slot.process.take() } else { None }
     }
 
-    /// Announces that a fault will end the process. `None` when there is none, or one that is
-    /// doomed already.
+    /// Marks the process as about to be killed by a fault. Returns `None` if there is none or it is already marked.
     pub(crate) fn doom(&self) -> Option<Arc<Process>> {
         let mut slot = self.slot.lock();
         if slot.is_doomed {
@@ -159,17 +156,17 @@ impl Machine {
         self.stall_ms.store(by_ms, Ordering::Relaxed);
     }
 
-    /// The next sync of the log fails, if there is one before the process ends.
+    /// Makes the current process's next log sync fail.
     pub(crate) fn fail_next_log_sync(&self) {
         self.sync_fails.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a sync of the log is to fail now; it is then no more.
-    pub(crate) fn takes_sync_failure(&self) -> bool {
+    /// Consumes a pending sync failure and returns whether there was one.
+    pub(crate) fn take_sync_failure(&self) -> bool {
         self.sync_fails.swap(false, Ordering::Relaxed)
     }
 
-    /// How long the next write and sync of the log take.
+    /// Draws the duration of the log's next write and sync.
     pub(crate) fn sync_time(&self, random: &Random) -> Duration {
         let stall_ms = self.stall_ms.load(Ordering::Relaxed);
         Duration::from_millis(self.plan.sync_ms.draw(random) + stall_ms)

@@ -1,4 +1,4 @@
-//! See `annulus_sim::cli`.
+//! The simulation binary. `annulus_sim::cli` implements its command line.
 
 use std::process::ExitCode;
 

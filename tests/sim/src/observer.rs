@@ -1,8 +1,8 @@
-//! Looks at every replica every 20 simulated milliseconds, on behalf of the invariants that must
-//! hold at every moment, and writes into the trace what changed.
+//! Samples every replica every 20 simulated milliseconds, checks the invariants that must always hold, and traces
+//! changes.
 //!
-//! A look is one step of the simulation: nothing happens between the first replica and the last.
-//! Processes that were ended are not seen, because nobody can ask them.
+//! A sample is taken in one simulation step, so it is consistent across replicas. Killed processes are skipped, because
+//! no client can reach them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,26 +14,26 @@ use annulus_raft::GroupStatus;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::StreamId;
 
-use crate::invariants::one_gate::{Holder, holders};
-use crate::invariants::{Violation, alive, current_gate, destroyed};
+use crate::idle;
+use crate::invariants::single_lease::{Holder, holders};
+use crate::invariants::{Violation, alive, destroyed, fresh_lease};
 use crate::process::Process;
-use crate::rest;
 use crate::world::World;
 
 const TICK: Duration = Duration::from_millis(20);
-/// Looks between two lines of counters.
-const COUNTERS_EVERY: u64 = 25;
+/// Counters are traced once per this many samples.
+const SAMPLES_PER_COUNTER_LINE: u64 = 25;
 
-/// Runs until it is aborted.
+/// Runs until the task is aborted.
 pub(crate) async fn run(world: Arc<World>) {
     let mut ticker = tokio::time::interval(TICK);
     let mut leads: BTreeMap<GroupId, Holder> = BTreeMap::new();
-    let mut looks = 0_u64;
-    let mut told = None;
+    let mut samples = 0_u64;
+    let mut last_traced = None;
     loop {
         ticker.tick().await;
-        tell_decisions(&world, &mut told);
-        let seen = look(&world);
+        trace_decisions(&world, &mut last_traced);
+        let seen = sample(&world);
         let mut open = Vec::new();
         for (process, statuses) in &seen {
             for status in statuses.iter().filter(|status| status.gate_open) {
@@ -42,53 +42,53 @@ pub(crate) async fn run(world: Arc<World>) {
         }
         match holders(&open) {
             Ok(now) => {
-                tell_changes(&world, &leads, &now);
+                trace_lease_changes(&world, &leads, &now);
                 leads = now;
             }
             Err(violation) => world.violation(violation),
         }
         for (process, statuses) in &seen {
-            for violation in judge(&world, process, statuses) {
+            for violation in check(&world, process, statuses) {
                 world.violation(violation);
             }
         }
-        for violation in judge_members(&world, &seen) {
+        for violation in check_members(&world, &seen) {
             world.violation(violation);
         }
-        if looks.is_multiple_of(COUNTERS_EVERY) {
-            tell_counters(&world, &seen);
+        if samples.is_multiple_of(SAMPLES_PER_COUNTER_LINE) {
+            trace_counters(&world, &seen);
         }
-        looks += 1;
+        samples += 1;
     }
 }
 
-/// One process and what its replicas say of themselves.
-type Look = (Arc<Process>, Vec<GroupStatus>);
+/// A process and the status of each of its replicas.
+type Sample = (Arc<Process>, Vec<GroupStatus>);
 
-fn look(world: &World) -> Vec<Look> {
+fn sample(world: &World) -> Vec<Sample> {
     let status_of = |process: Arc<Process>| {
         let statuses: Vec<GroupStatus> =
             process.host().iter().flat_map(|host| host.groups()).map(|it| it.status()).collect();
         (process, statuses)
     };
-    let mut seen: Vec<Look> = world.processes().into_iter().map(status_of).collect();
-    // A new manager has a group of its own, under the same id; the former one's has no say any more (H6).
-    let reigns = seen.iter().filter_map(|(process, _)| Some(process.host()?.reign()));
-    let reign = reigns.max().unwrap_or_default();
+    let mut seen: Vec<Sample> = world.processes().into_iter().map(status_of).collect();
+    // A new manager has a new group with the same id. Ignore the previous manager's replicas, which are fenced (H6).
+    let epochs = seen.iter().filter_map(|(process, _)| Some(process.host()?.reign()));
+    let epoch = epochs.max().unwrap_or_default();
     for (_, statuses) in &mut seen {
-        statuses.retain(|it| it.group != GroupId::MANAGER || reign.admits(it.replica));
+        statuses.retain(|it| it.group != GroupId::MANAGER || epoch.admits(it.replica));
     }
     seen
 }
 
-/// What is wrong in one process.
-fn judge(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Violation> {
+/// Checks the invariants that concern a single process.
+fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Violation> {
     let node = process.id;
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     if !process.env.tasks.is_stopping() && !world.machine(node).is_doomed() {
         let halted =
             statuses.iter().filter_map(|it| alive::halted(node, it.group, it.halted.as_deref()));
-        wrong.extend(halted);
+        violations.extend(halted);
     }
     let replicas: BTreeMap<GroupId, ReplicaId> =
         statuses.iter().map(|status| (status.group, status.replica)).collect();
@@ -103,14 +103,14 @@ fn judge(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
             Ok(None) => {}
             Err(error) => {
                 let what = format!("node {node}: {error}");
-                wrong.push(Violation::new("R3 what is stored is readable", what));
+                violations.push(Violation::new("R3 stored data is readable", what));
             }
         }
     }
     let mut guard = world.seen.lock();
     let revisions = &mut guard.revisions;
     for (shard, (replica, revision)) in &held {
-        wrong.extend(revisions.observed(*replica, process.boot.count, *shard, *revision));
+        violations.extend(revisions.observed(*replica, process.boot.count, *shard, *revision));
     }
     for status in statuses.iter().filter(|status| status.gate_open) {
         let Some(route) = world
@@ -124,14 +124,14 @@ fn judge(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
         for shard in &route.shards {
             let acknowledged = revisions.floor(*shard);
             let held = held.get(shard).map(|(_, revision)| *revision);
-            wrong.extend(current_gate::judge(node, *shard, held, acknowledged));
+            violations.extend(fresh_lease::check(node, *shard, held, acknowledged));
         }
     }
-    wrong
+    violations
 }
 
-/// What is wrong with who votes: by the leaders whose gates are open, who know what is committed.
-fn judge_members(world: &World, seen: &[Look]) -> Vec<Violation> {
+/// Checks the memberships of leaders with a valid lease, because only they are sure to know what is committed.
+fn check_members(world: &World, seen: &[Sample]) -> Vec<Violation> {
     let now_ms = world.clock.monotonic_us() / 1_000;
     let all = || seen.iter().flat_map(|(_, statuses)| statuses);
     let open: BTreeSet<ReplicaId> = all().map(|status| status.replica).collect();
@@ -141,38 +141,38 @@ fn judge_members(world: &World, seen: &[Look]) -> Vec<Violation> {
             Some((process.id, process.host()?.wal().tombstones().into_iter().collect()))
         })
         .collect();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let mut guard = world.seen.lock();
-    guard.voters.look(now_ms, &open);
+    guard.voters.sample(now_ms, &open);
     for status in all().filter(|status| status.gate_open) {
         let voters = || status.members.iter().filter(|member| member.voter);
-        let seats = voters().map(|member| (member.node, member.replica));
-        wrong.extend(destroyed::judge(status.group, seats, |node| tombstones.get(&node)));
+        let members = voters().map(|member| (member.node, member.replica));
+        violations.extend(destroyed::check(status.group, members, |node| tombstones.get(&node)));
         if status.membership_committed && !status.joint {
             let voting = voters().map(|member| member.replica).collect();
-            let told = (status.membership_index, voting);
-            wrong.extend(guard.voters.settled(status.group, told, now_ms));
+            let membership = (status.membership_index, voting);
+            violations.extend(guard.voters.settled(status.group, membership, now_ms));
         }
     }
-    wrong
+    violations
 }
 
-/// Writes down what the manager has decided since `told`, its last decision in the trace.
-fn tell_decisions(world: &World, told: &mut Option<v1::Decision>) {
-    let Some(state) = rest::manager(world).and_then(|(_, manager)| manager.state().ok()) else {
+/// Traces the manager's decisions after `last_traced`, the last one traced.
+fn trace_decisions(world: &World, last_traced: &mut Option<v1::Decision>) {
+    let Some(state) = idle::manager(world).and_then(|(_, manager)| manager.state().ok()) else {
         return;
     };
-    if state.history.last() == told.as_ref() {
+    if state.history.last() == last_traced.as_ref() {
         return;
     }
-    let known = state.history.iter().rposition(|decision| Some(decision) == told.as_ref());
+    let known = state.history.iter().rposition(|decision| Some(decision) == last_traced.as_ref());
     for v1::Decision { what, why, .. } in state.history.iter().skip(known.map_or(0, |at| at + 1)) {
         world.trace.line("manager", format_args!("{what} ({why})"));
     }
-    *told = state.history.last().cloned();
+    *last_traced = state.history.last().cloned();
 }
 
-fn tell_changes(
+fn trace_lease_changes(
     world: &World,
     before: &BTreeMap<GroupId, Holder>,
     now: &BTreeMap<GroupId, Holder>,
@@ -186,14 +186,14 @@ fn tell_changes(
         let who = format!("group {group}");
         match is {
             Some((node, term)) => {
-                world.trace.line(who, format_args!("gate open at node {node} in term {term}"));
+                world.trace.line(who, format_args!("lease valid at node {node} in term {term}"));
             }
-            None => world.trace.line(who, "no gate open"),
+            None => world.trace.line(who, "no valid lease"),
         }
     }
 }
 
-fn tell_counters(world: &World, seen: &[Look]) {
+fn trace_counters(world: &World, seen: &[Sample]) {
     for machine in world.machines().iter().filter(|machine| machine.is_in_service()) {
         let node = machine.plan.node;
         let disk = machine.disk.counters();

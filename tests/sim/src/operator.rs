@@ -1,16 +1,14 @@
-//! Takes the steps of a plan, one after another: machines come into service and are wiped, nodes are
-//! drained, and a new manager takes over.
+//! The simulated operator. It performs the plan's steps in order: it adds, drains and wipes nodes, and replaces the
+//! manager.
 //!
-//! A step begins at its time, whatever else is going on; it ends when the manager has taken it over, not when
-//! its consequences are over.
+//! A step starts at its planned time, regardless of faults. It completes when the change is accepted, not when the
+//! resulting moves finish. A step that times out is a violation.
 //!
-//! # A new manager
+//! # Replacing the manager
 //!
-//! A new manager takes the place of the one that works, as `annulus init --adopt --force` makes it: its state is put
-//! together from what the nodes tell. That is asked for at a moment at which all nodes are there and nothing is
-//! under way: what the former manager alone knew of would be nobody's.
-//!
-//! Failure: what cannot be done in time is a violation.
+//! A working manager is replaced as with `annulus init --adopt --force`, which rebuilds its state from the nodes'
+//! reports. The operator waits until all nodes are up and no move is running, because state that only the old manager
+//! knows would be lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,37 +22,34 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
+use crate::idle;
 use crate::invariants::Violation;
 use crate::plan::Step;
 use crate::process::Process;
-use crate::rest;
 use crate::routes::client_addr;
-use crate::world::{End, World};
+use crate::world::{Exit, World};
 
-/// Faults may last the whole time for which clients work.
-const LIMIT: Duration = Duration::from_secs(200);
-/// Between two looks or attempts.
-const AGAIN: Duration = Duration::from_millis(100);
-/// For one call.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// For a new manager.
-const ADOPT_LIMIT: Duration = Duration::from_secs(30);
+/// Timeout of one step. Faults can block a step for the whole fault phase.
+const STEP_TIMEOUT: Duration = Duration::from_secs(200);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Takes all steps.
+/// Performs all steps of the plan.
 pub(crate) async fn run(world: &Arc<World>) {
     let began = Instant::now();
     for (at_ms, step) in world.plan.steps.clone() {
         tokio::time::sleep_until(began + Duration::from_millis(at_ms)).await;
         world.trace.line("operator", step);
-        let taken = Box::pin(take(world, step));
-        if tokio::time::timeout(LIMIT, taken).await.is_err() {
-            world.violation(Violation::new("liveness", format!("not done in time: {step}")));
+        let taken = Box::pin(perform(world, step));
+        if tokio::time::timeout(STEP_TIMEOUT, taken).await.is_err() {
+            world.violation(Violation::new("liveness", format!("operator step timed out: {step}")));
         }
     }
-    world.trace.line("operator", "all steps are taken");
+    world.trace.line("operator", "all steps completed");
 }
 
-async fn take(world: &Arc<World>, step: Step) {
+async fn perform(world: &Arc<World>, step: Step) {
     match step {
         Step::Join { node } => {
             world.machine(node).set_in_service(true);
@@ -68,71 +63,77 @@ async fn take(world: &Arc<World>, step: Step) {
 
 async fn drain(world: &Arc<World>, node: NodeId) {
     loop {
-        if let Some((_, manager)) = rest::manager(world) {
+        if let Some((_, manager)) = idle::manager(world) {
             let change = Some(Change::Draining(true));
             let change = v1::NodeChange { node: node.0, change };
             let asked = Box::pin(manager.change_node(change, false));
-            if let Ok(Ok(_)) = tokio::time::timeout(CALL_LIMIT, asked).await {
+            if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, asked).await {
                 return;
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 async fn wipe(world: &Arc<World>, node: NodeId, down_ms: u64) {
     let machine = world.machine(node);
-    // From here on nobody else boots it.
+    // Keeps other tasks from booting the machine.
     machine.set_in_service(false);
-    world.end_process(node, None, End::Kill);
+    world.end_process(node, None, Exit::Kill);
     tokio::time::sleep(Duration::from_millis(down_ms)).await;
     machine.wipe();
     machine.set_in_service(true);
     world.boot(node).await;
 }
 
-/// `makers`: how many nodes are asked at once.
-async fn replace_manager(world: &Arc<World>, makers: usize) {
+/// Asks `coordinators` nodes concurrently to create a new manager, and retries until one succeeds.
+async fn replace_manager(world: &Arc<World>, coordinators: usize) {
     loop {
-        if let Some((_, manager)) = rest::manager(world)
+        if let Some((_, manager)) = idle::manager(world)
             && let Ok(former) = manager.state()
             && may_be_replaced(world, &former)
         {
             let endpoints: Vec<String> = world.node_ids().into_iter().map(client_addr).collect();
-            let asked = endpoints.iter().take(makers);
-            let made = join_all(asked.map(|maker| make_manager(world, maker, &endpoints))).await;
+            let asked = endpoints.iter().take(coordinators);
+            let made =
+                join_all(asked.map(|coordinator| make_manager(world, coordinator, &endpoints)))
+                    .await;
             for status in made.iter().filter_map(|made| made.as_ref().err()) {
-                let what = format_args!("no new manager: {}", status.message());
+                let what = format_args!("adoption failed: {}", status.message());
                 world.trace.line("operator", what);
             }
             if made.iter().any(Result::is_ok) {
                 return world.count_moves(&former);
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Asks a node to make a new manager.
-async fn make_manager(world: &World, maker: &str, endpoints: &[String]) -> Result<(), Status> {
-    let connecting = annulus_peers::channel(&world.env(), maker).await;
+/// Asks one node to coordinate an adoption.
+async fn make_manager(
+    world: &World,
+    coordinator: &str,
+    endpoints: &[String],
+) -> Result<(), Status> {
+    let connecting = annulus_peers::channel(&world.env(), coordinator).await;
     let channel = connecting.map_err(|error| Status::unavailable(error.to_string()))?;
     let mut request = Request::new(v1::AdoptNodesRequest {
         endpoints: endpoints.to_vec(),
         force: true,
         ..v1::AdoptNodesRequest::default()
     });
-    request.set_timeout(ADOPT_LIMIT);
+    request.set_timeout(ADOPT_TIMEOUT);
     AdminClient::new(channel).adopt_nodes(request).await.map(drop)
 }
 
-/// Whether nothing is under way that only the manager knows.
+/// Whether all nodes are healthy and no work is in progress that only the manager knows about.
 fn may_be_replaced(world: &World, state: &v1::ManagerState) -> bool {
     let processes = world.processes();
-    // One whose disk is about to fail could not store the era, and the others would have stored it for nothing.
+    // A node whose disk is about to fail could not store the new era, so the adoption would fail halfway.
     let is_here = |process: &Arc<Process>| process.host().is_some() && !process.is_ending(world);
     processes.len() == world.node_ids().len()
         && processes.iter().all(is_here)
         && state.running().next().is_none()
-        && rest::disorder(world, &processes).is_none()
+        && idle::membership_problem(world, &processes).is_none()
 }

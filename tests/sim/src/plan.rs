@@ -1,8 +1,7 @@
-//! The decisions of a seed before the run begins: sizes, speeds, what is asked of the cluster, and which
-//! faults come when.
+//! The plan that a seed determines before the run starts: sizes, latencies, operator steps and the fault schedule.
 //!
-//! Pure: a plan follows from random numbers and from how long the run lasts. Everything else is drawn
-//! during the run, from random sequences that the same seed begins.
+//! A plan is a pure function of the random numbers, the cluster size and the run's duration. All other choices are made
+//! during the run, by generators derived from the same seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,60 +12,60 @@ use annulus_types::NodeId;
 
 use crate::routes::Size;
 
-/// Numbers from `least` to `most`, both inclusive.
+/// An inclusive range to draw random numbers from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
-    pub(crate) least: u64,
-    pub(crate) most: u64,
+    pub(crate) min: u64,
+    pub(crate) max: u64,
 }
 
 impl Span {
     pub(crate) fn draw(self, random: &Random) -> u64 {
-        self.least + random.below(self.most.saturating_sub(self.least) + 1)
+        self.min + random.below(self.max.saturating_sub(self.min) + 1)
     }
 }
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}..{}", self.least, self.most)
+        write!(f, "{}..{}", self.min, self.max)
     }
 }
 
-/// One machine.
+/// The properties of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachinePlan {
     pub(crate) node: NodeId,
-    /// How fast its clock runs. The rules bear a factor of 4/3 between two clocks.
+    /// Clock rate in thousandths. The safety rules tolerate a ratio of 4/3 between two clocks.
     pub(crate) clock_per_mille: u64,
-    /// How long a write and sync of the log take.
+    /// Duration of one log write and sync.
     pub(crate) sync_ms: Span,
     pub(crate) segment_bytes: u64,
-    /// Its engine outlives its processes, and its log is cut.
+    /// Whether the engine survives restarts, which lets the node purge its log.
     pub(crate) keeps_engine: bool,
 }
 
-/// Something that goes wrong. Every one of them ends.
+/// An injected fault. Every fault is temporary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The process ends; its machine goes on.
+    /// Kills the process. The machine stays up.
     Kill { node: NodeId, down_ms: u64 },
-    /// The machine ends: what was not synced may be lost. With `after_changes`, in the middle of
-    /// what the disk is doing: after so many more of its steps.
+    /// Cuts the power, so unsynced data may be lost. With `after_changes`, the power fails after that many more disk
+    /// operations.
     PowerCut { node: NodeId, after_changes: Option<u64>, down_ms: u64 },
-    /// Power cuts of all machines at once.
+    /// Cuts the power of all machines at once.
     Blackout { down_ms: u64 },
-    /// The next sync fails: the node must stop by itself.
+    /// Fails the next log sync. The node must stop on its own.
     SyncFailure { node: NodeId, down_ms: u64 },
-    /// A path delivers nothing, or both directions do not.
+    /// Blocks the path between two nodes, in one direction or both.
     Cut { from: NodeId, to: NodeId, both: bool, how: Cut, for_ms: u64 },
-    /// All paths of a node.
+    /// Blocks all paths between a node and the other nodes.
     Isolate { node: NodeId, how: Cut, for_ms: u64 },
-    /// Messages take longer.
+    /// Increases network latency.
     SlowNetwork { latency_ms: Span, for_ms: u64 },
-    /// The log of a node takes longer.
+    /// Increases the log latency of one node.
     SlowDisk { node: NodeId, by_ms: u64, for_ms: u64 },
-    /// The leader of a group transfers leadership, and all messages of the target are delayed (R1 e).
-    /// `group_index` counts the data groups, then the manager's.
+    /// Transfers a group's leadership and delays all messages from the target (R1 e). `group_index` indexes the data
+    /// groups, followed by the manager group.
     StalledTransfer { group_index: usize, to: NodeId, for_ms: u64 },
 }
 
@@ -82,7 +81,7 @@ impl fmt::Display for Fault {
                 write!(f, "power cut at node {node} for {down_ms} ms")
             }
             Self::PowerCut { node, after_changes: Some(count), down_ms } => {
-                write!(f, "power cut at node {node} after {count} steps for {down_ms} ms")
+                write!(f, "power cut at node {node} after {count} disk operations for {down_ms} ms")
             }
             Self::Blackout { down_ms } => write!(f, "power cut at every node for {down_ms} ms"),
             Self::SyncFailure { node, down_ms } => {
@@ -108,17 +107,16 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Something that is asked of the cluster, or that befalls it whole.
+/// An action of the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A machine comes into service.
+    /// Adds a node to the cluster.
     Join { node: NodeId },
-    /// An operator wants a node empty.
+    /// Moves all replicas off a node.
     Drain { node: NodeId },
-    /// A machine loses its data folder, and comes back under its old id after a while.
+    /// Wipes a node's data directory and restarts the node under the same id.
     Wipe { node: NodeId, down_ms: u64 },
-    /// A new manager takes over, with a state put together from what the nodes tell. Of two rivals, made at
-    /// the same time by two nodes, one is left.
+    /// Replaces the manager by adoption. With `rivals`, two nodes start an adoption at once, and one must win.
     Replace { rivals: bool },
 }
 
@@ -126,7 +124,7 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Join { node } => write!(f, "node {node} joins"),
-            Self::Drain { node } => write!(f, "node {node} shall be empty"),
+            Self::Drain { node } => write!(f, "node {node} is drained"),
             Self::Wipe { node, down_ms } => {
                 write!(f, "node {node} is wiped, down for {down_ms} ms")
             }
@@ -141,29 +139,29 @@ impl fmt::Display for Step {
 pub(crate) struct Plan {
     pub(crate) size: Size,
     pub(crate) shards: u32,
-    /// Of messages between nodes.
+    /// Network latency.
     pub(crate) latency_ms: Span,
-    /// By node.
+    /// In node id order.
     pub(crate) machines: Vec<MachinePlan>,
     pub(crate) clients: u64,
     pub(crate) keys: u64,
-    /// Of most values; a few are [`LARGE_BYTES`] long.
+    /// Size of most values. A few use [`LARGE_BYTES`] instead.
     pub(crate) value_bytes: Span,
-    /// Between an answer and the client's next operation.
+    /// Delay between a reply and the client's next operation.
     pub(crate) think_ms: Span,
-    /// With milliseconds since the clients began, ascending.
+    /// Operator steps, sorted by their start time in milliseconds since the clients started.
     pub(crate) steps: Vec<(u64, Step)>,
-    /// The same.
+    /// Faults, timed and sorted like `steps`.
     pub(crate) faults: Vec<(u64, Fault)>,
-    /// The cluster goes over to the newest state machine version once all nodes are there (W8).
-    pub(crate) is_raised: bool,
-    /// What goes over the wire is kept.
-    pub(crate) is_heard: bool,
+    /// Whether the cluster upgrades to the newest state machine version once all nodes are up (W8).
+    pub(crate) upgrades_version: bool,
+    /// Whether to capture network traffic.
+    pub(crate) captures_traffic: bool,
 }
 
-/// Values that do not fit into one piece of a peer envelope, nor into a small segment.
-pub(crate) const LARGE_BYTES: Span = Span { least: 50_000, most: 90_000 };
-/// One in so many values is large.
+/// Size of values that exceed one piece of a peer envelope, or a small log segment.
+pub(crate) const LARGE_BYTES: Span = Span { min: 50_000, max: 90_000 };
+/// One value in this many is large.
 pub(crate) const LARGE_ODDS: u64 = 30;
 
 const CLIENTS: u64 = 3;
@@ -172,16 +170,16 @@ const KEYS: u64 = 20;
 impl Plan {
     pub(crate) fn draw(random: &Random, size: Size, active: Duration) -> Self {
         let shards = if random.below(2) == 0 { 8 } else { 16 };
-        let least = 1 + random.below(4);
-        let latency_ms = Span { least, most: least + random.below(16) };
+        let min = 1 + random.below(4);
+        let latency_ms = Span { min, max: min + random.below(16) };
         let machines = size.machine_ids().map(|node| draw_machine(node, random)).collect();
-        let value_bytes = Span { least: 12, most: 12 + random.below(1000) };
-        let think_ms = Span { least: 5, most: 30 + random.below(60) };
+        let value_bytes = Span { min: 12, max: 12 + random.below(1000) };
+        let think_ms = Span { min: 5, max: 30 + random.below(60) };
         let active_ms = u64::try_from(active.as_millis()).unwrap_or(u64::MAX);
         let steps = draw_steps(random, size, active_ms);
         let faults = draw_faults(random, size, active_ms);
         let (clients, keys) = (CLIENTS, KEYS);
-        let is_raised = random.below(2) == 0;
+        let upgrades_version = random.below(2) == 0;
         Self {
             size,
             shards,
@@ -193,14 +191,14 @@ impl Plan {
             think_ms,
             steps,
             faults,
-            is_raised,
-            is_heard: false,
+            upgrades_version,
+            captures_traffic: false,
         }
     }
 
-    /// Nothing goes wrong, nobody asks for anything, and every message and every sync takes a millisecond.
+    /// A plan without faults, steps or clients, in which every message and sync takes one millisecond.
     pub(crate) fn quiet() -> Self {
-        let one = Span { least: 1, most: 1 };
+        let one = Span { min: 1, max: 1 };
         let machine = |node| MachinePlan {
             node,
             clock_per_mille: 1000,
@@ -219,8 +217,8 @@ impl Plan {
             think_ms: one,
             steps: Vec::new(),
             faults: Vec::new(),
-            is_raised: false,
-            is_heard: true,
+            upgrades_version: false,
+            captures_traffic: true,
         }
     }
 }
@@ -234,8 +232,8 @@ impl fmt::Display for Plan {
              {value_bytes} bytes, think {think_ms} ms, {} faults",
             self.faults.len()
         )?;
-        if self.is_raised {
-            f.write_str("; goes over to the newest state machine version")?;
+        if self.upgrades_version {
+            f.write_str("; upgrades to the newest state machine version")?;
         }
         for (at_ms, step) in &self.steps {
             write!(f, "; after {at_ms} ms {step}")?;
@@ -255,23 +253,23 @@ impl fmt::Display for Plan {
 }
 
 fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
-    let clock_per_mille = Span { least: 900, most: 1100 }.draw(random);
-    let least = 1 + random.below(4);
-    let sync_ms = Span { least, most: least + random.below(8) };
+    let clock_per_mille = Span { min: 900, max: 1100 }.draw(random);
+    let min = 1 + random.below(4);
+    let sync_ms = Span { min, max: min + random.below(8) };
     let segment_bytes = 65_536_u64 << random.below(4);
     let keeps_engine = random.below(4) > 0;
     MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine }
 }
 
-/// In this order, some seconds apart: each meets a cluster that may still be busy with the one before.
-/// Those for which a short run has no time are left out.
+/// Draws the operator's steps in a fixed order, a few seconds apart, so that each may overlap the moves of the previous
+/// one. Omits steps that do not fit into a short run.
 fn draw_steps(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Step)> {
     let nodes = u64::from(size.nodes());
     let nth = |place: u64| NodeId(u32::try_from(place % nodes).unwrap_or(0) + 1);
     let drained = random.below(u64::from(size.voters));
-    // Not the drained one: what it is to lose would be gone.
+    // Do not wipe the drained node, which would have no data to lose.
     let wiped = nth(drained + 1 + random.below(nodes - 1));
-    let down_ms = Span { least: 200, most: 4000 }.draw(random);
+    let down_ms = Span { min: 200, max: 4000 }.draw(random);
     let mut steps = vec![
         (300 + random.below(700), Step::Join { node: NodeId(size.nodes()) }),
         (6_000 + random.below(2_000), Step::Drain { node: nth(drained) }),
@@ -285,7 +283,7 @@ fn draw_steps(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Step)> {
 fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
     let mut at_ms = 200 + random.below(600);
-    // The last ones leave some time to be felt.
+    // Leave time for the last fault to have an effect.
     while at_ms + 200 < active_ms {
         faults.push((at_ms, draw_fault(random, size)));
         at_ms += 100 + random.below(2400);
@@ -299,8 +297,8 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
     let place = random.below(nodes);
     let (node, other) = (nth(place), nth(place + 1 + random.below(nodes - 1)));
     let how = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
-    let down_ms = Span { least: 50, most: 2500 }.draw(random);
-    let for_ms = Span { least: 100, most: 2500 }.draw(random);
+    let down_ms = Span { min: 50, max: 2500 }.draw(random);
+    let for_ms = Span { min: 100, max: 2500 }.draw(random);
     // Larger groups get more transfers: they can elect a leader without the target and a second voter.
     let transfers = 2 * u64::from(size.voters.saturating_sub(2));
     match random.below(16 + transfers) {
@@ -313,13 +311,13 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
         11 => Fault::Cut { from: node, to: other, both: false, how, for_ms },
         12 | 13 => Fault::Isolate { node, how, for_ms },
         14 => {
-            let least = 5 + random.below(20);
-            let latency_ms = Span { least, most: least + random.below(100) };
+            let min = 5 + random.below(20);
+            let latency_ms = Span { min, max: min + random.below(100) };
             Fault::SlowNetwork { latency_ms, for_ms }
         }
         15 => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
         _ => {
-            // One group per founder, and the manager's.
+            // One group per initial node, plus the manager group.
             let group_index = usize::try_from(random.below(nodes)).unwrap_or(0);
             Fault::StalledTransfer { group_index, to: node, for_ms }
         }
@@ -335,13 +333,13 @@ mod tests {
     }
 
     #[test]
-    fn equal_seeds_give_equal_plans_and_others_do_not() {
+    fn plan_is_determined_by_the_seed() {
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7), plan(8));
     }
 
     #[test]
-    fn every_step_has_its_time_and_the_drained_node_is_not_wiped() {
+    fn steps_are_ordered_and_never_wipe_the_drained_node() {
         for seed in 0..100 {
             let steps = plan(seed).steps;
             assert!(steps.windows(2).all(|pair| pair[0].0 < pair[1].0));
@@ -357,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_fault_is_drawn_and_names_nodes_that_exist() {
+    fn every_fault_kind_is_drawn_with_valid_nodes() {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..100 {
             let faults = plan(seed).faults;

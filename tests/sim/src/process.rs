@@ -1,13 +1,12 @@
-//! A process of the simulated cluster: a node as it ships ([`Node`]), in a simulated environment.
+//! A simulated process: the production [`Node`] with a simulated clock, random numbers, disk, network and engine.
 //!
-//! Simulated are clock, randomness, disk, network and engine. Most machines have an engine that comes back without its
-//! last batches, and cut their logs. With the others a restart empties it, so that every boot replays the log, from the
-//! kept files of a snapshot on where it begins behind one.
+//! On most machines the engine survives a restart, minus its last batches, and the node purges its log. On the others a
+//! restart empties the engine, so every boot replays the log, starting from the retained snapshot files if there are
+//! any.
 //!
-//! The log's writer is driven by a task here, not by a thread, and takes simulated time before each
-//! step: what it is about to write and sync is acknowledged that much later.
+//! A task drives the log writer instead of a thread. It sleeps before each write and sync to simulate disk latency.
 //!
-//! Invariant: a process is on its machine before its node starts, so that faults reach it at any moment.
+//! Invariant: a process is installed on its machine before its node starts, so that faults can also hit startup.
 
 use std::fmt;
 use std::io;
@@ -31,15 +30,15 @@ use crate::routes::{CLIENT_PORT, HTTP_PORT, PEER_PORT, host_of};
 use crate::trace::Trace;
 use crate::world::World;
 
-/// Small, so that entries are read back from the disk.
+/// Kept small, so that entries have to be read back from disk.
 const LOG_TAIL_BYTES: usize = 64 << 10;
-/// Bytes a second: few, so that the small snapshots here pause, too.
+/// In bytes per second. Kept low, so that even small snapshots are throttled.
 const SNAPSHOT_RATE: u64 = 64 << 10;
-/// Replicas are compared often, so that faults meet that, too.
-const VERIFY_EVERY: Duration = Duration::from_secs(5);
-/// The least that is allowed.
+/// Kept short, so that verification overlaps with faults.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum that a node allows.
 const SEGMENTS_PER_BUDGET: u64 = 4;
-/// What people would read on the wall when the run begins.
+/// The wall clock time at the start of a run.
 const WALL_START_MS: u64 = 1_700_000_000_000;
 
 pub(crate) struct Process {
@@ -49,7 +48,7 @@ pub(crate) struct Process {
     node: OnceLock<Arc<Node>>,
 }
 
-/// Times of a simulated cluster: those of a real one, with less of what costs most here and is asked least.
+/// The default timing, with less frequent pings and polls, which are the most expensive part to simulate.
 fn timing() -> Timing {
     let (ping, poll) = (Duration::from_millis(200), Duration::from_millis(500));
     Timing { ping, poll, ..Timing::default() }
@@ -69,21 +68,21 @@ impl Process {
         Arc::new(Self { id, boot, env, node: OnceLock::new() })
     }
 
-    /// Starts the node, in a task that ends with the process.
+    /// Starts the node in a task that the process owns.
     pub(crate) fn start(self: &Arc<Self>, world: &Arc<World>, machine: &Arc<Machine>) {
         let options = self.options(world, machine);
         let (process, world) = (Arc::clone(self), Arc::clone(world));
         self.env.tasks.spawn("start", OnEnd::Ignore, async move {
             let error = match Node::start(process.env.clone(), options).await {
                 Ok(node) => {
-                    // Set once: a process starts one node.
+                    // A process starts only one node, so this cannot fail.
                     let _ = process.node.set(node);
-                    world.trace.line(format_args!("node {}", process.id), "has started");
+                    world.trace.line(format_args!("node {}", process.id), "started");
                     return;
                 }
                 Err(error) => error,
             };
-            // Whatever a process that ends, or is about to, could not do is no news.
+            // Startup errors are expected if the process is being killed.
             if !process.is_ending(&world) {
                 world.violation(alive::did_not_start(process.id, &format!("{error:#}")));
             }
@@ -92,11 +91,11 @@ impl Process {
 
     fn options(&self, world: &World, machine: &Arc<Machine>) -> Options {
         let at = |port| SocketAddr::new(host_of(self.id), port);
-        let others = world.plan.size.founder_ids().filter(|other| *other != self.id);
+        let others = world.plan.size.initial_node_ids().filter(|other| *other != self.id);
         Options {
             node_id: self.id,
-            // Of a former life nothing is found.
-            data_dir: PathBuf::from(format!("/life-{}", self.boot.life)),
+            // A new path hides the data of previous incarnations.
+            data_dir: PathBuf::from(format!("/data-{}", self.boot.wipes)),
             listen: at(CLIENT_PORT),
             peer_listen: at(PEER_PORT),
             http_listen: at(HTTP_PORT),
@@ -114,7 +113,7 @@ impl Process {
                 tail_bytes: LOG_TAIL_BYTES,
                 checked_bytes: if machine.plan.keeps_engine { 0 } else { u64::MAX },
             },
-            verify_every: machine.plan.keeps_engine.then_some(VERIFY_EVERY),
+            verify_every: machine.plan.keeps_engine.then_some(VERIFY_INTERVAL),
             log_driver: Arc::new(LogTask {
                 machine: Arc::clone(machine),
                 trace: world.trace.clone(),
@@ -124,7 +123,11 @@ impl Process {
             memory: Memory::usual(),
             engine_at_hand: machine.open_engine(),
             slow_apply: Duration::ZERO,
-            machine_goal: if world.plan.is_raised { MACHINE_NEWEST } else { MACHINE_PROPOSED },
+            machine_goal: if world.plan.upgrades_version {
+                MACHINE_NEWEST
+            } else {
+                MACHINE_PROPOSED
+            },
         }
     }
 
@@ -133,7 +136,7 @@ impl Process {
         self.node.get()
     }
 
-    /// Its Raft host, once it belongs to the cluster.
+    /// The Raft host, once the node has joined the cluster.
     pub(crate) fn host(&self) -> Option<Arc<Host>> {
         self.node()?.host()
     }
@@ -142,7 +145,7 @@ impl Process {
         self.host()?.group(id)
     }
 
-    /// Whether the process has ended, or a fault is about to end it.
+    /// Whether the process is stopping or a fault is about to kill it.
     pub(crate) fn is_ending(&self, world: &World) -> bool {
         self.env.tasks.is_stopping() || world.machine(self.id).is_doomed()
     }
@@ -165,7 +168,7 @@ impl LogDriver for LogTask {
         let work = Arc::new(Notify::new());
         let ring = Arc::clone(&work);
         log.on_work(Box::new(move || ring.notify_one()));
-        let writing = Writing {
+        let writing = WriterLoop {
             writer,
             work,
             machine: Arc::clone(&self.machine),
@@ -178,7 +181,7 @@ impl LogDriver for LogTask {
     }
 }
 
-struct Writing {
+struct WriterLoop {
     writer: Writer,
     work: Arc<Notify>,
     machine: Arc<Machine>,
@@ -187,9 +190,9 @@ struct Writing {
     trace: Trace,
 }
 
-impl Writing {
-    /// Writes until the log fails or the process ends, whichever comes first. With the writer goes
-    /// what waits for it: nobody waits for ever.
+impl WriterLoop {
+    /// Writes until the log fails or the process stops. Dropping the writer fails all pending writes, so no caller
+    /// hangs.
     async fn run(mut self) {
         loop {
             tokio::select! {
@@ -203,14 +206,15 @@ impl Writing {
                 _ = self.tasks.stop_requested() => return,
                 () = tokio::time::sleep(time) => {}
             }
-            // The log's own sync, not that of another file (N1's memory of peers).
-            let fails = self.machine.takes_sync_failure();
+            // Inject the failure here so that it hits the log, and not another file such as the peers' boot history
+            // (N1).
+            let fails = self.machine.take_sync_failure();
             if fails {
                 self.machine.disk.fail_next_syncs(1);
             }
             let stepped = self.writer.step();
             if fails && matches!(stepped, Ok(0)) {
-                // Nothing was synced: the next step then.
+                // Nothing was synced, so defer the failure to the next step.
                 self.machine.disk.fail_next_syncs(0);
                 self.machine.fail_next_log_sync();
             }

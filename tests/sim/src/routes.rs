@@ -1,29 +1,28 @@
-//! Where a simulated cluster lives, and which group has which shards.
+//! The addresses of the simulated cluster, and its mapping of shards to groups.
 //!
-//! Groups and shards are those of the birth during the whole run; who sits where changes, and is asked
-//! of the groups.
+//! The mapping is fixed at bootstrap. Replica placement changes during a run, so it is read from the groups instead.
 
 use std::net::{IpAddr, SocketAddr};
 
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardId, Token};
 
-/// Groups per founder.
+/// Groups per initial node.
 pub(crate) const LANES: u32 = 1;
 pub(crate) const CLIENT_PORT: u16 = 7400;
 pub(crate) const PEER_PORT: u16 = 7401;
 pub(crate) const HTTP_PORT: u16 = 7402;
 
-/// One group.
+/// A group and the shards that it hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupRoute {
     pub(crate) id: GroupId,
     pub(crate) shards: Vec<ShardId>,
 }
 
-/// The first table of a cluster.
+/// The cluster's initial routing table.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Routes {
-    /// By id, without the manager's.
+    /// Sorted by id. Excludes the manager group.
     pub(crate) groups: Vec<GroupRoute>,
     table: RoutingTable,
 }
@@ -46,22 +45,22 @@ impl Size {
         (1..=self.nodes()).map(NodeId)
     }
 
-    pub(crate) fn founder_ids(self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn initial_node_ids(self) -> impl Iterator<Item = NodeId> {
         (1..=self.voters).map(NodeId)
     }
 }
 
-/// The host of a node in the simulated network.
+/// The IP address of a node in the simulated network.
 pub(crate) fn host_of(node: NodeId) -> IpAddr {
     IpAddr::from([10, 0, 0, u8::try_from(node.0).unwrap_or(u8::MAX)])
 }
 
-/// The host of people and their tools.
-pub(crate) fn desk() -> IpAddr {
+/// The IP address of the clients and the operator.
+pub(crate) fn client_host() -> IpAddr {
     IpAddr::from([10, 0, 1, 1])
 }
 
-/// Where a node listens for clients.
+/// A node's client address.
 pub(crate) fn client_addr(node: NodeId) -> String {
     SocketAddr::new(host_of(node), CLIENT_PORT).to_string()
 }
@@ -79,7 +78,7 @@ impl Routes {
     /// The shard that owns `token`.
     ///
     /// # Panics
-    /// When the table has a gap: a defect of the product that no run could go on with.
+    /// Panics if the routing table has a gap, which is a bug that no run can continue from.
     pub(crate) fn shard_of(&self, token: Token) -> ShardId {
         self.table.shard_of(token).expect("every token has a shard").id
     }

@@ -1,8 +1,7 @@
-//! The traffic on the simulated wire, message by message.
+//! Captures the gRPC messages on the simulated network.
 //!
-//! A [`Tap`] hears the bytes of every connection that somebody begins through it, both ways; [`http2`] takes the
-//! gRPC messages out of them, and [`words`] says what they mean. A message has the time at which the one who began
-//! the connection sent or got it.
+//! A [`Tap`] records both directions of every connection opened through it. [`http2`] extracts the gRPC messages, and
+//! [`describe`] renders them as text. A message is timestamped when the connecting side sends or receives it.
 
 use std::fmt;
 use std::io;
@@ -14,11 +13,11 @@ use annulus_runtime::{Clock, Listener, Network, Stream};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
+mod describe;
 mod http2;
-mod words;
 
+pub(crate) use describe::{Described, Party};
 use http2::Connection;
-pub(crate) use words::{Party, Said};
 
 /// A gRPC message.
 #[derive(Clone, Debug)]
@@ -26,20 +25,20 @@ pub(crate) struct Message {
     pub(crate) at_us: u64,
     pub(crate) from: IpAddr,
     pub(crate) to: IpAddr,
-    /// The connection, counted by the tap, and the stream on it.
+    /// The tap's connection index and the HTTP/2 stream id.
     call: (usize, u32),
-    /// The method's path.
+    /// The gRPC method path.
     path: String,
-    /// Of the one who began the connection.
+    /// Whether the connecting side sent the message.
     is_request: bool,
     bytes: Vec<u8>,
 }
 
-/// Hears all connections that are begun through its networks.
+/// Records all connections opened through the networks that it wraps.
 #[derive(Clone)]
-pub(crate) struct Tap(Arc<Mutex<Heard>>);
+pub(crate) struct Tap(Arc<Mutex<Capture>>);
 
-struct Heard {
+struct Capture {
     clock: Clock,
     connections: Vec<Connection>,
     messages: Vec<Message>,
@@ -47,32 +46,32 @@ struct Heard {
 
 impl Tap {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self(Arc::new(Mutex::new(Heard { clock, connections: Vec::new(), messages: Vec::new() })))
+        Self(Arc::new(Mutex::new(Capture { clock, connections: Vec::new(), messages: Vec::new() })))
     }
 
-    /// A network that is heard.
+    /// Wraps a network so that its outgoing connections are recorded.
     pub(crate) fn on(&self, inner: Arc<dyn Network>, host: IpAddr) -> Arc<dyn Network> {
         Arc::new(TappedNetwork { inner, host, tap: self.clone() })
     }
 
-    /// All messages so far, in words.
-    pub(crate) fn said(&self) -> Vec<Said> {
-        words::say(&self.0.lock().messages)
+    /// Describes all messages captured so far.
+    pub(crate) fn messages(&self) -> Vec<Described> {
+        describe::describe_all(&self.0.lock().messages)
     }
 
     fn connected(&self, caller: IpAddr, target: IpAddr) -> usize {
-        let mut heard = self.0.lock();
-        heard.connections.push(Connection::new(caller, target));
-        heard.connections.len() - 1
+        let mut capture = self.0.lock();
+        capture.connections.push(Connection::new(caller, target));
+        capture.connections.len() - 1
     }
 
-    fn hear(&self, connection: usize, is_request: bool, bytes: &[u8]) {
-        let mut heard = self.0.lock();
-        let Heard { clock, connections, messages } = &mut *heard;
+    fn feed(&self, connection: usize, is_request: bool, bytes: &[u8]) {
+        let mut capture = self.0.lock();
+        let Capture { clock, connections, messages } = &mut *capture;
         let at_us = clock.monotonic_us();
         let Some(ends) = connections.get_mut(connection) else { return };
         let (from, to) = ends.ends(is_request);
-        for (stream, path, bytes) in ends.hear(is_request, bytes) {
+        for (stream, path, bytes) in ends.feed(is_request, bytes) {
             let call = (connection, stream);
             messages.push(Message { at_us, from, to, call, path, is_request, bytes });
         }
@@ -101,9 +100,9 @@ impl Network for TappedNetwork {
             let inner = self.inner.connect(addr).await?;
             let target = addr.parse::<SocketAddr>().map_err(io::Error::other)?.ip();
             let (connection, tap) = (self.tap.connected(self.host, target), self.tap.clone());
-            let hear =
-                move |is_written: bool, bytes: &[u8]| tap.hear(connection, is_written, bytes);
-            Ok(Box::new(Tapped::new(inner, hear)) as Stream)
+            let feed =
+                move |is_written: bool, bytes: &[u8]| tap.feed(connection, is_written, bytes);
+            Ok(Box::new(Tapped::new(inner, feed)) as Stream)
         })
     }
 }

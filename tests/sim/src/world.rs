@@ -1,11 +1,11 @@
-//! The world of one run: machines, network, clients, faults, and what was seen of them.
+//! The shared state of one run: machines, network, clock and observations.
 //!
 //! # Invariants of the simulation itself
 //!
-//! - One thread, one runtime, paused time: time moves only when every task waits for it.
-//! - A process ends in one step: its place on the machine, its disk, its network and its clients'
-//!   waiting. Tasks that it leaves running reach nothing, and are stopped.
-//! - A stage that does not come to its end in time is a violation, not a hang.
+//! - There is one thread and one runtime with paused time. Time advances only when all tasks are idle.
+//! - Killing a process removes it from its machine, detaches its disk and resets its connections in one step. Its
+//!   remaining tasks have no effect and are stopped.
+//! - Every phase has a timeout, so a stuck run reports a violation instead of hanging.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,39 +24,39 @@ use tokio::time::Instant;
 
 use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
-use crate::invariants::at_most_once::Tallies;
+use crate::invariants::at_most_once::Counters;
 use crate::invariants::revisions::Revisions;
 use crate::invariants::voters::Voters;
 use crate::invariants::{Violation, alive};
 use crate::machine::{Boot, Machine};
 use crate::plan::{Plan, Span};
 use crate::process::Process;
-use crate::routes::{Routes, desk, host_of};
+use crate::routes::{Routes, client_host, host_of};
 use crate::trace::Trace;
 use crate::wire::Tap;
 
-/// What is left of a process gets this long to end by itself.
-pub(crate) const BURIAL_LIMIT: Duration = Duration::from_secs(2);
-/// Before a process that stopped without a reason is started again.
+/// Time allowed for the tasks of a killed process to finish.
+pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before restarting a process that stopped unexpectedly.
 const RESTART_MS: u64 = 500;
 
-/// How a process ends.
+/// How a process exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
-    /// By itself or by a signal: nothing is lost but what was in its memory.
+pub(crate) enum Exit {
+    /// The process exits or is killed. Only its memory is lost.
     Kill,
-    /// With its machine.
+    /// The machine loses power.
     PowerCut,
 }
 
-/// What was seen so far.
+/// The observations so far.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct Observations {
     pub(crate) revisions: Revisions,
     pub(crate) ledger: Ledger,
-    pub(crate) tallies: Tallies,
-    /// Names of the keys that were set to end.
-    pub(crate) leases: Vec<String>,
+    pub(crate) counters: Counters,
+    /// Names of all keys written with a TTL.
+    pub(crate) ttl_keys: Vec<String>,
     pub(crate) voters: Voters,
     pub(crate) counts: Counts,
     pub(crate) violations: Vec<Violation>,
@@ -64,26 +64,26 @@ pub(crate) struct Seen {
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    /// Once the cluster is born.
+    /// Set after bootstrap.
     pub(crate) routes: OnceLock<Routes>,
     pub(crate) net: SimWorld,
-    /// When the plan wants to know what is said.
+    /// Set if the plan captures network traffic.
     pub(crate) tap: Option<Tap>,
     pub(crate) clock: Clock,
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
-    pub(crate) seen: Mutex<Seen>,
+    pub(crate) seen: Mutex<Observations>,
     pub(crate) machines: Vec<Arc<Machine>>,
-    /// The simulation's own: clients, operator, faults, observer, burials.
+    /// The simulation's own tasks: clients, operator, faults, observer and process cleanup.
     pub(crate) tasks: Tasks,
     pub(crate) random: Random,
-    pub(crate) is_calm: AtomicBool,
-    pub(crate) is_operated: AtomicBool,
+    pub(crate) faults_stopped: AtomicBool,
+    pub(crate) operator_done: AtomicBool,
     pub(crate) is_over: AtomicBool,
 }
 
 impl World {
-    /// A world in which nothing has happened, decided by the seed alone.
+    /// Creates the initial state, which depends only on the seed.
     pub(crate) fn new(seed: u64, trace: Trace, plan: impl FnOnce(&Random) -> Plan) -> Arc<Self> {
         let random = Random::seeded(seed);
         let clock = Clock::simulated(1000, 0);
@@ -95,12 +95,13 @@ impl World {
             .map(|machine| Arc::new(Machine::new(*machine, &Random::seeded(random.u64()))))
             .collect();
         for machine in &machines {
-            machine.set_in_service(plan.size.founder_ids().any(|node| node == machine.plan.node));
+            machine
+                .set_in_service(plan.size.initial_node_ids().any(|node| node == machine.plan.node));
         }
         let net = SimWorld::new(Random::seeded(random.u64()));
         let world = Self {
             routes: OnceLock::new(),
-            tap: plan.is_heard.then(|| Tap::new(clock.clone())),
+            tap: plan.captures_traffic.then(|| Tap::new(clock.clone())),
             net,
             recorder: Recorder::new(clock.clone()),
             clock,
@@ -109,8 +110,8 @@ impl World {
             machines,
             tasks: Tasks::new(),
             random,
-            is_calm: AtomicBool::new(false),
-            is_operated: AtomicBool::new(false),
+            faults_stopped: AtomicBool::new(false),
+            operator_done: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
             plan,
         };
@@ -121,7 +122,7 @@ impl World {
     /// The machine of a node.
     ///
     /// # Panics
-    /// For a node that is not in the plan: a defect of the simulation.
+    /// Panics if the node is not in the plan, which is a bug in the simulation.
     pub(crate) fn machine(&self, node: NodeId) -> &Arc<Machine> {
         let found = self.machines.iter().find(|machine| machine.plan.node == node);
         found.expect("every node has a machine")
@@ -131,34 +132,33 @@ impl World {
         &self.machines
     }
 
-    /// The processes that run now, by node.
+    /// The running processes, in node id order.
     pub(crate) fn processes(&self) -> Vec<Arc<Process>> {
         self.machines.iter().filter_map(|machine| machine.process()).collect()
     }
 
     pub(crate) fn set_latency(&self, span_ms: Span) {
-        let (least, most) =
-            (Duration::from_millis(span_ms.least), Duration::from_millis(span_ms.most));
-        self.net.set_latency(least..=most);
+        let (min, max) = (Duration::from_millis(span_ms.min), Duration::from_millis(span_ms.max));
+        self.net.set_latency(min..=max);
     }
 
-    /// Whether the operator has taken all of his steps.
-    pub(crate) fn is_operated(&self) -> bool {
-        self.is_operated.load(Ordering::Relaxed)
+    /// Whether the operator has completed all steps.
+    pub(crate) fn operator_done(&self) -> bool {
+        self.operator_done.load(Ordering::Relaxed)
     }
 
-    /// Counts what a manager has done, when another takes over or the run ends.
+    /// Adds a manager's completed moves to the statistics. Called when the manager is replaced or the run ends.
     pub(crate) fn count_moves(&self, state: &v1::ManagerState) {
         let done = state.moves.iter().filter(|it| it.state() == v1::MoveState::Done).count();
         self.seen.lock().counts.moves += u64::try_from(done).unwrap_or(u64::MAX);
     }
 
-    /// Whether the faults are over.
-    pub(crate) fn is_calm(&self) -> bool {
-        self.is_calm.load(Ordering::Relaxed)
+    /// Whether fault injection has stopped.
+    pub(crate) fn faults_stopped(&self) -> bool {
+        self.faults_stopped.load(Ordering::Relaxed)
     }
 
-    /// Notes what must not be; the same thing once.
+    /// Records a violation, ignoring duplicates.
     pub(crate) fn violation(&self, violation: Violation) {
         let mut seen = self.seen.lock();
         if !seen.violations.contains(&violation) {
@@ -167,8 +167,8 @@ impl World {
         }
     }
 
-    /// Starts a process on the machine of `node`, unless there is one or the run is over. Boxed
-    /// because a process that stops is started again by a task that this starts.
+    /// Starts a process on the machine of `node`, unless one is running or the run is over. The future is boxed because
+    /// it is recursive: its supervisor task restarts a process that stops.
     pub(crate) fn boot(self: &Arc<Self>, node: NodeId) -> BoxFuture<'static, ()> {
         let world = Arc::clone(self);
         Box::pin(async move {
@@ -179,11 +179,10 @@ impl World {
             let Some(boot) = machine.begin_boot() else { return };
             let process = Process::new(&world, &machine, boot);
             machine.run(Arc::clone(&process));
-            let Boot { count, life } = boot;
-            world.trace.line(
-                format_args!("node {node}"),
-                format_args!("boot {count}, life {life} of its folder"),
-            );
+            let Boot { count, wipes } = boot;
+            world
+                .trace
+                .line(format_args!("node {node}"), format_args!("boot {count}, wipes {wipes}"));
             process.start(&world, &machine);
             let watching = Arc::clone(&world);
             world.tasks.spawn("supervisor", OnEnd::Ignore, async move {
@@ -193,12 +192,12 @@ impl World {
         })
     }
 
-    /// A process shall stop. When nobody here ended it, and no fault is about to, it did so by
-    /// itself.
+    /// Handles a process's stop request. It is a violation unless the simulation killed the process or a fault is about
+    /// to.
     async fn stopped(self: &Arc<Self>, process: &Arc<Process>, reason: &str) {
         let node = process.id;
         let is_expected = self.machine(node).is_doomed();
-        if is_expected || !self.end_process(node, Some(process), End::Kill) {
+        if is_expected || !self.end_process(node, Some(process), Exit::Kill) {
             return;
         }
         self.violation(alive::stopped(node, reason));
@@ -206,28 +205,28 @@ impl World {
         self.boot(node).await;
     }
 
-    /// Ends the process of a node, in one step; with `only`, if it is this one. `false` when there
-    /// was none to end.
+    /// Kills the process of a node in one step. With `only`, does so only if that process is the current one. Returns
+    /// whether a process was killed.
     pub(crate) fn end_process(
         self: &Arc<Self>,
         node: NodeId,
         only: Option<&Arc<Process>>,
-        how: End,
+        how: Exit,
     ) -> bool {
         let machine = self.machine(node);
         let Some(process) = machine.take(only) else { return false };
         match how {
-            End::Kill => machine.kill(),
-            End::PowerCut => machine.crash(),
+            Exit::Kill => machine.kill(),
+            Exit::PowerCut => machine.crash(),
         }
         self.net.reset_host(host_of(node));
-        process.env.tasks.request_stop("its process was ended");
-        self.trace.line(format_args!("node {node}"), format_args!("ended by {how:?}"));
-        self.tasks.spawn("burial", OnEnd::Ignore, bury(process));
+        process.env.tasks.request_stop("the process was killed");
+        self.trace.line(format_args!("node {node}"), format_args!("stopped by {how:?}"));
+        self.tasks.spawn("cleanup", OnEnd::Ignore, clean_up(process));
         true
     }
 
-    /// Waits, `limit` at most, until `condition` holds. Returns whether it does.
+    /// Waits up to `limit` for `condition`, and returns whether it holds.
     pub(crate) async fn wait_until(
         &self,
         limit: Duration,
@@ -245,7 +244,7 @@ impl World {
         }
     }
 
-    /// The network as `host` has it.
+    /// The network as seen from `host`.
     pub(crate) fn network(&self, host: IpAddr) -> Arc<dyn Network> {
         let network = Arc::new(self.net.network(host));
         match &self.tap {
@@ -254,29 +253,29 @@ impl World {
         }
     }
 
-    /// The surroundings of somebody who asks the cluster from outside.
+    /// Creates an environment for a client outside the cluster.
     pub(crate) fn env(&self) -> Env {
         Env {
             clock: self.clock.clone(),
             random: Random::seeded(self.random.u64()),
-            network: self.network(desk()),
+            network: self.network(client_host()),
             disk: Arc::new(SimDisk::new(Random::seeded(self.random.u64()))),
             tasks: self.tasks.clone(),
             blocking: Blocking::Inline,
         }
     }
 
-    /// Which group has which shards; `None` before the birth.
+    /// The mapping of shards to groups, or `None` before bootstrap.
     pub(crate) fn known_routes(&self) -> Option<&Routes> {
         self.routes.get()
     }
 
-    /// The same, after the birth.
+    /// The mapping of shards to groups.
     ///
     /// # Panics
-    /// Before it: a defect of the simulation.
+    /// Panics before bootstrap, which is a bug in the simulation.
     pub(crate) fn routes(&self) -> &Routes {
-        self.routes.get().expect("the cluster is born")
+        self.routes.get().expect("the cluster is bootstrapped")
     }
 
     /// The nodes whose machines are in service.
@@ -286,11 +285,11 @@ impl World {
     }
 }
 
-/// Lets the groups of an ended process end in order, then whatever is left of it.
-async fn bury(process: Arc<Process>) {
-    // At the limit the tasks are aborted below.
+/// Shuts down the groups of a killed process, then aborts its remaining tasks.
+async fn clean_up(process: Arc<Process>) {
+    // After a timeout, `wind_down` below aborts the tasks.
     if let Some(host) = process.host() {
-        let _ = tokio::time::timeout(BURIAL_LIMIT, host.shut_down()).await;
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, host.shut_down()).await;
     }
     process.env.tasks.wind_down(Duration::ZERO).await;
 }

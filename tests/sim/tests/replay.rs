@@ -1,5 +1,5 @@
-//! The meta test: the simulation replays. Two runs of a seed give the same trace to the byte, in
-//! one process and in two, and another seed gives another. And a short run under faults holds.
+//! Tests of the simulation itself. A seed produces a byte-identical trace, within one process and across processes.
+//! Short runs under faults also pass all invariants.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,10 +10,10 @@ const SECONDS: u64 = 2;
 
 fn short(seed: u64) -> Report {
     let options = Options { active: Duration::from_secs(SECONDS), ..Options::new(seed) };
-    run(&options).expect("the simulation itself does not fail")
+    run(&options).expect("the simulation runs")
 }
 
-/// The standard output of a process that runs the seed.
+/// Runs the seed in a child process and returns its standard output.
 fn trace_of_process(seed: u64) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_annulus-sim"))
         .args(["--seed", &seed.to_string(), "--seconds", &SECONDS.to_string(), "--trace"])
@@ -21,15 +21,15 @@ fn trace_of_process(seed: u64) -> String {
         .expect("the simulation's binary starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
-    String::from_utf8(output.stdout).expect("a trace is text")
+    String::from_utf8(output.stdout).expect("the trace is UTF-8")
 }
 
-/// Fails with the first line in which two traces differ.
+/// Asserts that two traces are equal, and reports the first differing line.
 fn assert_equal(one: &str, two: &str) {
     for (number, (left, right)) in one.lines().zip(two.lines()).enumerate() {
         assert_eq!(left, right, "line {}", number + 1);
     }
-    assert_eq!(one, two, "one trace is the beginning of the other");
+    assert_eq!(one, two, "one trace is a prefix of the other");
 }
 
 fn printed(report: &Report) -> String {
@@ -39,9 +39,9 @@ fn printed(report: &Report) -> String {
 }
 
 #[test]
-fn a_seed_replays_byte_for_byte_and_another_seed_does_not() {
+fn trace_is_determined_by_the_seed() {
     let (first, second) = (short(7), short(7));
-    assert!(first.trace.len() > 100, "a trace that could not show a difference");
+    assert!(first.trace.len() > 100, "the trace is too short to compare");
     assert_equal(&printed(&first), &printed(&second));
 
     let process = trace_of_process(7);
@@ -53,22 +53,22 @@ fn a_seed_replays_byte_for_byte_and_another_seed_does_not() {
 }
 
 #[test]
-fn short_runs_under_faults_hold() {
+fn short_runs_under_faults_pass() {
     for seed in [1, 2] {
         let active = Duration::from_secs(4);
         let options = Options { active, ..Options::new(seed) };
-        let report = run(&options).expect("the simulation itself does not fail");
+        let report = run(&options).expect("the simulation runs");
         let shown: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
         assert!(shown.is_empty(), "{shown:#?}\nreplay: {}", options.replay());
         assert!(report.counts.answered > 0 && report.counts.faults > 0, "{report}");
-        assert!(report.counts.moves > 0, "a node has joined and got nothing: {report}");
+        assert!(report.counts.moves > 0, "the new node received no replica: {report}");
     }
 }
 
 #[test]
-fn five_voters_hold_under_stalled_transfers() {
+fn five_voters_survive_stalled_transfers() {
     let options = Options { active: Duration::from_secs(3), voters: 5, ..Options::new(100) };
-    let report = run(&options).expect("the simulation itself does not fail");
+    let report = run(&options).expect("the simulation runs");
     assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, options.replay());
     assert!(report.trace.iter().any(|line| line.ends_with("has a stalled transfer")), "{report}");
 }

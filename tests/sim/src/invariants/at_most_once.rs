@@ -1,8 +1,7 @@
-//! W3, W4: an increment takes effect once when it is acknowledged, at most once when nobody can tell, and never
-//! when it was refused.
+//! W3, W4: an increment is applied exactly once if acknowledged, at most once if its outcome is unknown, and never if
+//! rejected.
 //!
-//! A tally is a key that is only ever incremented by 1, so a sum says how many increments there were
-//! before it, and no two have the same.
+//! Counters are only ever incremented by 1. Each returned sum therefore counts the increments so far, and is unique.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,58 +9,58 @@ use super::Violation;
 
 const RULE: &str = "W3 exactly once";
 
-/// What clients did to all tallies.
+/// The increments that clients sent, by key.
 #[derive(Default)]
-pub(crate) struct Tallies(BTreeMap<String, Tally>);
+pub(crate) struct Counters(BTreeMap<String, Counter>);
 
 #[derive(Default)]
-struct Tally {
-    /// Increments that were sent, less those that were refused.
+struct Counter {
+    /// Increments sent, minus those rejected.
     possible: i64,
     sums: BTreeSet<i64>,
 }
 
-impl Tallies {
-    /// An increment is about to be sent. The highest sum that anybody was told: its own lies above.
+impl Counters {
+    /// Records an increment before it is sent. Returns the highest acknowledged sum, which its result must exceed.
     pub(crate) fn sent(&mut self, key: &str) -> i64 {
-        let tally = self.0.entry(key.to_owned()).or_default();
-        tally.possible += 1;
-        tally.sums.last().copied().unwrap_or_default()
+        let counter = self.0.entry(key.to_owned()).or_default();
+        counter.possible += 1;
+        counter.sums.last().copied().unwrap_or_default()
     }
 
-    /// An increment was not applied and never will be.
-    pub(crate) fn refused(&mut self, key: &str) {
+    /// Records that an increment was not applied and never will be.
+    pub(crate) fn rejected(&mut self, key: &str) {
         self.0.entry(key.to_owned()).or_default().possible -= 1;
     }
 
-    /// An increment was acknowledged with this sum; `floor` is from [`Tallies::sent`].
+    /// Records an acknowledged increment. `floor` comes from [`Counters::sent`].
     pub(crate) fn added(&mut self, key: &str, floor: i64, sum: i64) -> Option<Violation> {
-        let tally = self.0.entry(key.to_owned()).or_default();
-        let problem = if !tally.sums.insert(sum) {
-            "which another one had"
+        let counter = self.0.entry(key.to_owned()).or_default();
+        let problem = if !counter.sums.insert(sum) {
+            "which another increment also returned"
         } else if sum <= floor {
-            "which is not above those before it"
-        } else if sum > tally.possible {
-            "which is more than were sent"
+            "which does not exceed earlier sums"
+        } else if sum > counter.possible {
+            "which exceeds the number of increments sent"
         } else {
             return None;
         };
-        let Tally { possible, .. } = tally;
+        let Counter { possible, .. } = counter;
         let what = format!(
-            "{key}: an increment has sum {sum}, {problem}; {floor} before, {possible} sent"
+            "{key}: an increment returned {sum}, {problem}; previous sum {floor}, {possible} sent"
         );
         Some(Violation::new(RULE, what))
     }
 
-    /// Judges what a tally holds when nothing is under way any more.
-    pub(crate) fn judge(&self, key: &str, sum: i64) -> Option<Violation> {
-        let none = Tally::default();
-        let tally = self.0.get(key).unwrap_or(&none);
-        let acknowledged = i64::try_from(tally.sums.len()).unwrap_or(i64::MAX);
-        if (acknowledged..=tally.possible).contains(&sum) {
+    /// Checks a counter's final value. No increments may be in flight.
+    pub(crate) fn check(&self, key: &str, sum: i64) -> Option<Violation> {
+        let none = Counter::default();
+        let counter = self.0.get(key).unwrap_or(&none);
+        let acknowledged = i64::try_from(counter.sums.len()).unwrap_or(i64::MAX);
+        if (acknowledged..=counter.possible).contains(&sum) {
             return None;
         }
-        let possible = tally.possible;
+        let possible = counter.possible;
         let what = format!("{key} holds {sum}; {acknowledged} acknowledged, {possible} possible");
         Some(Violation::new(RULE, what))
     }
@@ -71,34 +70,34 @@ impl Tallies {
 mod tests {
     use super::*;
 
-    /// Two increments are sent, one of them is acknowledged with `sum`.
-    fn one_of_two(sum: i64) -> (Tallies, Option<Violation>) {
-        let mut tallies = Tallies::default();
-        tallies.sent("key");
-        let floor = tallies.sent("key");
-        let found = tallies.added("key", floor, sum);
-        (tallies, found)
+    /// Sends two increments and acknowledges one of them with `sum`.
+    fn one_of_two(sum: i64) -> (Counters, Option<Violation>) {
+        let mut counters = Counters::default();
+        counters.sent("key");
+        let floor = counters.sent("key");
+        let found = counters.added("key", floor, sum);
+        (counters, found)
     }
 
     #[test]
-    fn a_sum_counts_the_increments_before_it() {
-        for (sum, is_found) in [(0, true), (1, false), (2, false), (3, true)] {
-            assert_eq!(one_of_two(sum).1.is_some(), is_found, "{sum}");
+    fn detects_impossible_sums() {
+        for (sum, is_violation) in [(0, true), (1, false), (2, false), (3, true)] {
+            assert_eq!(one_of_two(sum).1.is_some(), is_violation, "{sum}");
         }
-        let (mut tallies, _) = one_of_two(2);
-        assert!(tallies.added("key", 0, 2).is_some(), "the same sum twice");
-        assert_eq!(tallies.sent("key"), 2);
-        assert!(tallies.added("key", 2, 1).is_some(), "it went back");
+        let (mut counters, _) = one_of_two(2);
+        assert!(counters.added("key", 0, 2).is_some(), "the same sum twice");
+        assert_eq!(counters.sent("key"), 2);
+        assert!(counters.added("key", 2, 1).is_some(), "the sum decreased");
     }
 
     #[test]
-    fn the_end_lies_between_what_was_acknowledged_and_what_was_possible() {
-        let (mut tallies, _) = one_of_two(1);
-        for (sum, is_found) in [(0, true), (1, false), (2, false), (3, true)] {
-            assert_eq!(tallies.judge("key", sum).is_some(), is_found, "{sum}");
+    fn final_value_is_between_acknowledged_and_sent() {
+        let (mut counters, _) = one_of_two(1);
+        for (sum, is_violation) in [(0, true), (1, false), (2, false), (3, true)] {
+            assert_eq!(counters.check("key", sum).is_some(), is_violation, "{sum}");
         }
-        tallies.refused("key");
-        assert!(tallies.judge("key", 2).is_some(), "a refused one was applied");
-        assert!(tallies.judge("other", 0).is_none());
+        counters.rejected("key");
+        assert!(counters.check("key", 2).is_some(), "a rejected increment was applied");
+        assert!(counters.check("other", 0).is_none());
     }
 }

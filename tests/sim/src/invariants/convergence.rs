@@ -1,6 +1,6 @@
-//! W8: replicas that have applied the same entries hold the same. Apply is deterministic, so with
-//! all faults over the copies of a group are equal in everything but the numbers that a node gives
-//! to itself.
+//! W8: replicas that have applied the same entries hold the same state.
+//!
+//! Apply is deterministic, so after recovery the replicas of a group may differ only in their node-local key prefixes.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use super::Violation;
 
 const RULE: &str = "W8 replicas are equal";
 
-/// A shard as one replica holds it.
+/// One replica's copy of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardCopy {
-    /// Without the node's own prefix.
+    /// The shard's head, with the node-local prefix zeroed.
     pub(crate) head: Head,
-    /// Keys without the prefix, and values, in order.
+    /// Key-value pairs in key order, with the prefix stripped.
     pub(crate) rows: Vec<(Bytes, Bytes)>,
-    /// What the shard's record holds beside the head, its writers first of all: keys and values, in order.
+    /// The other rows of the shard's record, mainly its writer table, in key order.
     pub(crate) record: Vec<(Bytes, Bytes)>,
 }
 
-/// A group as one replica holds it.
+/// One replica's copy of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupCopy {
     pub(crate) applied: u64,
@@ -40,7 +40,7 @@ impl GroupCopy {
             ));
         }
         if !self.shards.keys().eq(other.shards.keys()) {
-            return Some("not the same shards".to_owned());
+            return Some("different sets of shards".to_owned());
         }
         for ((shard, one), two) in self.shards.iter().zip(other.shards.values()) {
             if one.head != two.head {
@@ -64,11 +64,11 @@ fn first_difference(one: &[(Bytes, Bytes)], two: &[(Bytes, Bytes)]) -> Option<St
     }
     let differing = one.iter().zip(two).find(|(one, two)| one != two);
     let key = differing.map(|((key, _), _)| key.escape_ascii().to_string());
-    Some(key.unwrap_or_else(|| "their number".to_owned()))
+    Some(key.unwrap_or_else(|| "the end (different row counts)".to_owned()))
 }
 
 /// Compares the copies of a group.
-pub(crate) fn judge(group: GroupId, copies: &[(NodeId, GroupCopy)]) -> Option<Violation> {
+pub(crate) fn check(group: GroupId, copies: &[(NodeId, GroupCopy)]) -> Option<Violation> {
     let ((first, one), others) = copies.split_first()?;
     others.iter().find_map(|(node, two)| {
         let difference = one.difference(two)?;
@@ -102,10 +102,10 @@ mod tests {
     }
 
     #[test]
-    fn every_difference_is_found() {
-        let judged =
-            |other: GroupCopy| judge(GroupId(1), &[(NodeId(1), copy(4, "v")), (NodeId(2), other)]);
-        assert_eq!(judged(copy(4, "v")), None);
+    fn detects_every_kind_of_difference() {
+        let checked =
+            |other: GroupCopy| check(GroupId(1), &[(NodeId(1), copy(4, "v")), (NodeId(2), other)]);
+        assert_eq!(checked(copy(4, "v")), None);
         let mut late = copy(4, "v");
         late.applied = 8;
         let mut empty = copy(4, "v");
@@ -117,7 +117,7 @@ mod tests {
             shard.record[0].1 = Bytes::from_static(b"2");
         }
         for other in [copy(5, "v"), copy(4, "w"), late, empty, short, writer] {
-            assert!(judged(other).is_some());
+            assert!(checked(other).is_some());
         }
     }
 }

@@ -1,17 +1,18 @@
-//! R1 to R3, W4: what clients saw is a history of registers, one per key, each operation at one
-//! moment between its call and its answer. The checker is that of the harness for real processes; a
-//! history that it cannot decide is no pass.
+//! R1 to R3, W4: the client history is linearizable, with one register per key.
+//!
+//! Uses the same checker as the harness for real processes. A history that the checker cannot decide counts as a
+//! failure.
 
-use annulus_harness::checkers::linearizable::{STEP_LIMIT, check};
+use annulus_harness::checkers::linearizable::{self, STEP_LIMIT};
 use annulus_harness::history::History;
 
 use super::Violation;
 
 const RULE: &str = "R1 linearizable";
 
-/// Judges a whole history.
-pub(crate) fn judge(history: &History) -> Option<Violation> {
-    let verdict = check(history, STEP_LIMIT).into_result();
+/// Checks a complete history.
+pub(crate) fn check(history: &History) -> Option<Violation> {
+    let verdict = linearizable::check(history, STEP_LIMIT).into_result();
     verdict.err().map(|error| Violation::new(RULE, format!("{error:#}")))
 }
 
@@ -22,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn detects_a_stale_read() {
         let operation = |call, at_us, outcome| Operation {
             process: 1,
             key: "key".to_owned(),
@@ -33,7 +34,7 @@ mod tests {
         };
         let write = operation(Call::Write(4), 1, Outcome::Ok(Value::Done));
         let read = |value| operation(Call::Read, 3, Outcome::Ok(Value::Read(value)));
-        assert!(judge(&History::new(vec![write.clone(), read(Some(4))])).is_none());
-        assert!(judge(&History::new(vec![write, read(None)])).is_some());
+        assert!(check(&History::new(vec![write.clone(), read(Some(4))])).is_none());
+        assert!(check(&History::new(vec![write, read(None)])).is_some());
     }
 }

@@ -1,10 +1,11 @@
-//! Invariants of every run, whatever the seed: one file for each, named after what it says, with the rule
-//! that it stands for.
+//! The invariants of every run. Each has its own file, which names the safety rule that it checks.
 //!
-//! They are pure: they get what was seen and answer with what is wrong. While a run goes on,
-//! [`one_gate`], [`current_gate`], [`revisions`], [`voters`], [`destroyed`] and [`alive`] are asked every
-//! 20 simulated milliseconds or with every answer; after it, with all faults over, [`quotas`],
-//! [`convergence`], [`acknowledged`] and [`linearizable`]; [`at_most_once`] and [`time_to_live`] both times.
+//! The checks are pure: they take observations and return violations.
+//!
+//! - During a run, every 20 simulated milliseconds or on every reply: [`single_lease`], [`fresh_lease`], [`revisions`],
+//!   [`voters`], [`destroyed`] and [`alive`].
+//! - After recovery: [`quotas`], [`convergence`], [`acknowledged`] and [`linearizable`].
+//! - Both: [`at_most_once`] and [`time_to_live`].
 
 use std::fmt;
 
@@ -12,21 +13,21 @@ pub(crate) mod acknowledged;
 pub(crate) mod alive;
 pub(crate) mod at_most_once;
 pub(crate) mod convergence;
-pub(crate) mod current_gate;
 pub(crate) mod destroyed;
+pub(crate) mod fresh_lease;
 pub(crate) mod linearizable;
-pub(crate) mod one_gate;
 pub(crate) mod quotas;
 pub(crate) mod revisions;
+pub(crate) mod single_lease;
 pub(crate) mod time_to_live;
 pub(crate) mod voters;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The rule, by its name.
+    /// The name of the rule.
     pub rule: &'static str,
-    /// What was seen.
+    /// Describes the observation that violates the rule.
     pub what: String,
 }
 

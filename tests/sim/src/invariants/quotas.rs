@@ -1,5 +1,6 @@
-//! Placement rule 3: when nothing is under way, groups at home and seats of every node are its quota. Nodes
-//! of a simulated cluster weigh the same and have no zones; one that is drained takes nothing.
+//! Placement rule 3: in an idle cluster, each node's number of homes and replicas equals its quota.
+//!
+//! Simulated nodes have equal weights and no zones. A drained node has a quota of zero.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +11,18 @@ use super::Violation;
 
 const RULE: &str = "placement: nodes hold their quotas";
 
-/// What one node has.
+/// The number of homes and replicas on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) homes: u64,
-    pub(crate) seats: u64,
+    pub(crate) replicas: u64,
 }
 
-/// Judges what nodes have. `takers`: those that are not drained. `replication`: seats of a group, should
-/// there be as many takers.
-pub(crate) fn judge(
+/// Checks the load of every node. `active_nodes` are the nodes that are not drained. `replication` is the number of
+/// replicas per group, given enough nodes.
+pub(crate) fn check(
     loads: &BTreeMap<NodeId, Load>,
-    takers: &[NodeId],
+    active_nodes: &[NodeId],
     groups: u64,
     replication: u64,
 ) -> Option<Violation> {
@@ -31,42 +32,47 @@ pub(crate) fn judge(
         low,
         high: groups,
     };
-    let at_home: Vec<Candidate> = takers.iter().map(|node| candidate(node, 0)).collect();
+    let at_home: Vec<Candidate> = active_nodes.iter().map(|node| candidate(node, 0)).collect();
     let homes = quota(groups, &at_home);
-    let seated: Vec<Candidate> =
-        takers.iter().zip(&homes).map(|(node, homes)| candidate(node, *homes)).collect();
-    let size = replication.min(u64::try_from(takers.len()).unwrap_or(u64::MAX));
-    let seats = quota(groups * size, &seated);
-    let loads_meant = homes.into_iter().zip(seats).map(|(homes, seats)| Load { homes, seats });
-    let meant: BTreeMap<NodeId, Load> = takers.iter().copied().zip(loads_meant).collect();
+    let hosts: Vec<Candidate> =
+        active_nodes.iter().zip(&homes).map(|(node, homes)| candidate(node, *homes)).collect();
+    let size = replication.min(u64::try_from(active_nodes.len()).unwrap_or(u64::MAX));
+    let replicas = quota(groups * size, &hosts);
+    let expected_loads =
+        homes.into_iter().zip(replicas).map(|(homes, replicas)| Load { homes, replicas });
+    let expected: BTreeMap<NodeId, Load> =
+        active_nodes.iter().copied().zip(expected_loads).collect();
     let has = |load: &&Load| **load != Load::default();
-    let is_met =
-        meant.iter().filter(|(_, load)| has(load)).eq(loads.iter().filter(|(_, load)| has(load)));
-    (!is_met).then(|| Violation::new(RULE, format!("{loads:?}, and the quotas are {meant:?}")))
+    let is_met = expected
+        .iter()
+        .filter(|(_, load)| has(load))
+        .eq(loads.iter().filter(|(_, load)| has(load)));
+    (!is_met)
+        .then(|| Violation::new(RULE, format!("loads are {loads:?}, but quotas are {expected:?}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn is_found(loads: &[(u64, u64)], takers: &[u32]) -> bool {
-        let load = |(homes, seats): &(u64, u64)| Load { homes: *homes, seats: *seats };
+    fn is_violation(loads: &[(u64, u64)], active_nodes: &[u32]) -> bool {
+        let load = |(homes, replicas): &(u64, u64)| Load { homes: *homes, replicas: *replicas };
         let loads = (1..).map(NodeId).zip(loads.iter().map(load)).collect();
-        let takers: Vec<NodeId> = takers.iter().copied().map(NodeId).collect();
-        judge(&loads, &takers, 3, 3).is_some()
+        let active_nodes: Vec<NodeId> = active_nodes.iter().copied().map(NodeId).collect();
+        check(&loads, &active_nodes, 3, 3).is_some()
     }
 
     #[test]
-    fn another_load_than_the_quotas_is_found() {
-        assert!(!is_found(&[(1, 3), (1, 3), (1, 3)], &[1, 2, 3]));
-        assert!(is_found(&[(1, 3), (1, 3), (1, 2)], &[1, 2, 3]));
-        assert!(!is_found(&[(1, 3), (1, 2), (1, 2), (0, 2)], &[1, 2, 3, 4]));
-        assert!(is_found(&[(1, 3), (1, 3), (1, 3)], &[1, 2, 3, 4]), "the newcomer has nothing");
+    fn detects_loads_that_differ_from_quotas() {
+        assert!(!is_violation(&[(1, 3), (1, 3), (1, 3)], &[1, 2, 3]));
+        assert!(is_violation(&[(1, 3), (1, 3), (1, 2)], &[1, 2, 3]));
+        assert!(!is_violation(&[(1, 3), (1, 2), (1, 2), (0, 2)], &[1, 2, 3, 4]));
+        assert!(is_violation(&[(1, 3), (1, 3), (1, 3)], &[1, 2, 3, 4]), "the new node is empty");
         assert!(
-            is_found(&[(1, 2), (1, 3), (1, 2), (0, 2)], &[1, 2, 3, 4]),
-            "the lower id takes more"
+            is_violation(&[(1, 2), (1, 3), (1, 2), (0, 2)], &[1, 2, 3, 4]),
+            "ties go to the lower node id"
         );
-        assert!(!is_found(&[(1, 3), (0, 0), (1, 3), (1, 3)], &[1, 3, 4]), "drained");
-        assert!(is_found(&[(1, 3), (0, 1), (1, 2), (1, 3)], &[1, 3, 4]));
+        assert!(!is_violation(&[(1, 3), (0, 0), (1, 3), (1, 3)], &[1, 3, 4]), "drained");
+        assert!(is_violation(&[(1, 3), (0, 1), (1, 2), (1, 3)], &[1, 3, 4]));
     }
 }

@@ -1,6 +1,8 @@
-//! W1: a shard's revision never goes back. Not in the answers: what is answered to a request that
-//! was sent after another answer stands at or above it, and a mutation above it. Not in a replica:
-//! within one process what it holds only grows. A replica that comes back to a node is another one.
+//! W1: a shard's revision never decreases.
+//!
+//! - A reply's revision is at least that of every reply received before its request was sent. For a mutation it is
+//!   strictly higher.
+//! - A replica's revision never decreases within one boot. A replica that is re-created on a node has a new id.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +10,24 @@ use annulus_types::{ReplicaId, Revision, ShardId};
 
 use super::Violation;
 
-const RULE: &str = "W1 revisions never go back";
+const RULE: &str = "W1 revisions never decrease";
 
-/// The revisions seen so far.
+/// The revisions observed so far.
 #[derive(Default)]
 pub(crate) struct Revisions {
     answered: BTreeMap<ShardId, Revision>,
-    /// By replica, boot of its machine, and shard.
+    /// Keyed by replica, boot count and shard.
     held: BTreeMap<(ReplicaId, u64, ShardId), Revision>,
 }
 
 impl Revisions {
-    /// The newest revision that any client has been told: what is asked from now on must not be
-    /// answered from before it.
+    /// The highest revision returned to any client. Requests sent from now on must not get an older one.
     pub(crate) fn floor(&self, shard: ShardId) -> Revision {
         self.answered.get(&shard).copied().unwrap_or_default()
     }
 
-    /// An answer has arrived whose request was sent when [`Revisions::floor`] was `floor`. `is_new`
-    /// when the revision is that of the request's own change.
+    /// Checks a reply. `floor` is the value of [`Revisions::floor`] when the request was sent. `is_new` means that the
+    /// request itself created `revision`.
     pub(crate) fn answered(
         &mut self,
         shard: ShardId,
@@ -39,11 +40,11 @@ impl Revisions {
         if revision > floor || (revision == floor && !is_new) {
             return None;
         }
-        let what = format!("shard {shard}: {revision} was answered after {floor}");
+        let what = format!("shard {shard}: revision {revision} was returned after {floor}");
         Some(Violation::new(RULE, what))
     }
 
-    /// A replica holds this revision now.
+    /// Checks a replica's current revision.
     pub(crate) fn observed(
         &mut self,
         replica: ReplicaId,
@@ -65,7 +66,7 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     #[test]
-    fn an_answer_from_before_the_floor_is_found() {
+    fn detects_a_reply_below_the_floor() {
         let mut revisions = Revisions::default();
         assert_eq!(revisions.floor(SHARD), Revision(0));
         assert!(revisions.answered(SHARD, Revision(0), Revision(0), false).is_none());
@@ -73,15 +74,18 @@ mod tests {
         let floor = revisions.floor(SHARD);
         assert_eq!(floor, Revision(5));
         assert!(revisions.answered(SHARD, floor, Revision(5), false).is_none());
-        assert!(revisions.answered(SHARD, floor, Revision(5), true).is_some(), "given twice");
+        assert!(
+            revisions.answered(SHARD, floor, Revision(5), true).is_some(),
+            "revision used twice"
+        );
         assert!(revisions.answered(SHARD, floor, Revision(4), false).is_some());
         let concurrent = revisions.answered(SHARD, Revision(0), Revision(3), true);
-        assert!(concurrent.is_none(), "it was sent before the newer answer");
+        assert!(concurrent.is_none(), "the request was sent before the newer reply arrived");
         assert_eq!(revisions.floor(SHARD), Revision(5));
     }
 
     #[test]
-    fn a_replica_that_falls_back_is_found_and_a_restart_or_another_one_is_not() {
+    fn detects_regression_only_within_one_boot_of_a_replica() {
         let mut revisions = Revisions::default();
         assert!(revisions.observed(ReplicaId(1), 1, SHARD, Revision(5)).is_none());
         assert!(revisions.observed(ReplicaId(1), 2, SHARD, Revision(1)).is_none());

@@ -1,32 +1,32 @@
-//! W5: a key with a time to live never ends earlier than asked, and ends.
+//! W5: a key with a TTL never expires early, and does expire eventually.
 //!
-//! Each is written by one client alone, which reads it back. The group's time is that of its leader's
-//! clock, which may run faster than the clock here.
+//! Each key is written and read by a single client. Group time follows the leader's clock, which may run faster than
+//! the simulation's clock.
 
 use std::time::Duration;
 
 use super::Violation;
 
 const RULE: &str = "W5 time to live";
-/// What the fastest clock of a plan counts while 1,000 pass here.
+/// The highest clock rate in any plan, in thousandths of the simulation's clock rate.
 const FASTEST_PER_MILLE: u32 = 1100;
 
-/// Judges an absent key: it was set with `ttl` by a call that began `since` ago, and nobody deleted it.
-pub(crate) fn ended(key: &str, ttl: Duration, since: Duration) -> Option<Violation> {
+/// Checks a key that was found absent. Its put, with `ttl`, started `since` ago, and no client deleted it.
+pub(crate) fn check_expired(key: &str, ttl: Duration, since: Duration) -> Option<Violation> {
     if since * FASTEST_PER_MILLE / 1000 >= ttl {
         return None;
     }
     let what = format!(
-        "{key} ended {} ms after it was set to live {} ms",
+        "{key} expired after {} ms, but its TTL was {} ms",
         since.as_millis(),
         ttl.as_millis()
     );
     Some(Violation::new(RULE, what))
 }
 
-/// A key is there although everything that could put its end off has long been over.
-pub(crate) fn remains(key: &str) -> Violation {
-    Violation::new(RULE, format!("{key} does not end"))
+/// A key still exists long after its TTL and after all faults have ended.
+pub(crate) fn never_expired(key: &str) -> Violation {
+    Violation::new(RULE, format!("{key} never expired"))
 }
 
 #[cfg(test)]
@@ -34,12 +34,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_early_end_is_wrong() {
+    fn detects_only_early_expiry() {
         let ms = Duration::from_millis;
-        for (since, is_found) in
+        for (since, is_violation) in
             [(ms(0), true), (ms(900), true), (ms(910), false), (ms(5000), false)]
         {
-            assert_eq!(ended("key", ms(1000), since).is_some(), is_found, "{since:?}");
+            assert_eq!(check_expired("key", ms(1000), since).is_some(), is_violation, "{since:?}");
         }
     }
 }

@@ -1,9 +1,7 @@
-//! H3: a move takes one voter out and brings one in, and who comes lives: a change of voters never leaves a
-//! group with fewer live ones than it had.
+//! H3: a move replaces at most one voter, and never with a dead replica that reduces the number of live voters.
 //!
-//! Nobody can know at the moment of a change who has just died, the manager not for some seconds. So a voter
-//! counts as surely live when it was there at every look of the last [`WINDOW_MS`], and as possibly live when
-//! it was at any.
+//! The manager needs several seconds to detect a failure, so liveness is evaluated over a window. A voter is *surely
+//! live* if it was running in every sample of the last [`WINDOW_MS`], and *possibly live* if it was running in any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,23 +11,23 @@ use super::Violation;
 
 const RULE: &str = "H3 a move keeps the live voters";
 
-/// Longer than a node may be dead before the manager knows, and a command of its on the way after that.
+/// Exceeds the manager's failure detection time plus the time that a command can be in flight.
 const WINDOW_MS: u64 = 10_000;
 
-/// The voters seen so far.
+/// The voters and their liveness, as observed so far.
 #[derive(Default)]
 pub(crate) struct Voters {
-    /// Of the replicas that are there, since when they were at every look.
+    /// For each running replica, the time since which it has appeared in every sample.
     since_ms: BTreeMap<ReplicaId, u64>,
-    /// When each replica was there last.
+    /// When each replica was last seen running.
     last_ms: BTreeMap<ReplicaId, u64>,
-    /// The voters by the newest committed, uniform membership, and its index.
+    /// The index and voters of each group's latest committed, non-joint membership.
     settled: BTreeMap<GroupId, (u64, BTreeSet<ReplicaId>)>,
 }
 
 impl Voters {
-    /// One look: the replicas that are open in running processes.
-    pub(crate) fn look(&mut self, now_ms: u64, open: &BTreeSet<ReplicaId>) {
+    /// Records one sample of the replicas that are open in running processes.
+    pub(crate) fn sample(&mut self, now_ms: u64, open: &BTreeSet<ReplicaId>) {
         self.since_ms.retain(|replica, _| open.contains(replica));
         for replica in open {
             self.since_ms.entry(*replica).or_insert(now_ms);
@@ -37,7 +35,7 @@ impl Voters {
         }
     }
 
-    /// The committed, uniform membership of a group as its leader tells it at this look.
+    /// Checks a committed, non-joint membership that a leader reports in the current sample.
     pub(crate) fn settled(
         &mut self,
         group: GroupId,
@@ -45,7 +43,7 @@ impl Voters {
         now_ms: u64,
     ) -> Option<Violation> {
         let known = self.settled.get(&group).cloned();
-        // A new manager has a group of its own, under the same id.
+        // A new manager has a new group with the same id.
         let is_another =
             |former: &BTreeSet<ReplicaId>| group == GroupId::MANAGER && former.is_disjoint(&voters);
         let known = known.filter(|(_, former)| !is_another(former));
@@ -64,18 +62,20 @@ impl Voters {
             |replica: &&ReplicaId| self.last_ms.get(*replica).is_some_and(|at| *at >= begun_ms);
         let (had, has) =
             (former.iter().filter(surely).count(), voters.iter().filter(possibly).count());
-        let (gone, come) = (former.difference(&voters).count(), voters.difference(&former).count());
-        let problem = if gone > 1 || come > 1 {
-            format!("{gone} voters left and {come} came at once")
-        } else if come > 0 && has < had {
-            format!("of {had} live voters {has} are left")
+        let (removed, added) =
+            (former.difference(&voters).count(), voters.difference(&former).count());
+        let problem = if removed > 1 || added > 1 {
+            format!("{removed} voters were removed and {added} added at once")
+        } else if added > 0 && has < had {
+            format!("live voters dropped from {had} to {has}")
         } else if 2 * has <= voters.len() {
-            format!("of {} voters {has} live", voters.len())
+            format!("of {} voters, only {has} are live", voters.len())
         } else {
             return None;
         };
-        let what =
-            format!("group {group}, from {former:?} to {voters:?} by entry {index}: {problem}");
+        let what = format!(
+            "group {group} changed from {former:?} to {voters:?} at entry {index}: {problem}"
+        );
         Some(Violation::new(RULE, what))
     }
 }
@@ -88,36 +88,39 @@ mod tests {
         replicas.iter().copied().map(ReplicaId).collect()
     }
 
-    /// Three voters that live, and a fourth replica that does from `born_ms` to `dead_ms`; the membership
-    /// that is seen at 30 s.
-    fn judged(born_ms: u64, dead_ms: u64, to: &[u64]) -> Option<Violation> {
+    /// Checks a change to the voters `to` at 30 s. Replicas 1 to 3 are always live, and replica 4 is live from
+    /// `start_ms` to `end_ms`.
+    fn checked(start_ms: u64, end_ms: u64, to: &[u64]) -> Option<Violation> {
         let mut voters = Voters::default();
         assert!(voters.settled(GroupId(1), (4, set(&[1, 2, 3])), 0).is_none());
         for now_ms in (0..=30_000).step_by(1_000) {
-            let is_there = (born_ms..dead_ms).contains(&now_ms);
-            voters.look(now_ms, &if is_there { set(&[1, 2, 3, 4]) } else { set(&[1, 2, 3]) });
+            let is_there = (start_ms..end_ms).contains(&now_ms);
+            voters.sample(now_ms, &if is_there { set(&[1, 2, 3, 4]) } else { set(&[1, 2, 3]) });
         }
-        assert!(voters.settled(GroupId(1), (4, set(&[9])), 30_000).is_none(), "known already");
+        assert!(voters.settled(GroupId(1), (4, set(&[9])), 30_000).is_none(), "index already seen");
         voters.settled(GroupId(1), (5, set(to)), 30_000)
     }
 
     #[test]
-    fn a_move_to_a_dead_node_and_two_moves_at_once_are_found() {
-        assert!(judged(28_000, 99_000, &[1, 2, 4]).is_none());
-        assert!(judged(5_000, 29_000, &[1, 2, 4]).is_none(), "it may have died since");
-        assert!(judged(5_000, 6_000, &[1, 2, 4]).is_some());
-        assert!(judged(0, 0, &[1, 2, 4]).is_some(), "it never was");
-        assert!(judged(0, 99_000, &[1, 4, 5]).is_some());
-        assert!(judged(0, 99_000, &[1, 2]).is_none(), "one leaves");
-        assert!(judged(0, 99_000, &[1]).is_some());
+    fn detects_moves_to_dead_replicas_and_double_moves() {
+        assert!(checked(28_000, 99_000, &[1, 2, 4]).is_none());
+        assert!(
+            checked(5_000, 29_000, &[1, 2, 4]).is_none(),
+            "the failure is too recent to detect"
+        );
+        assert!(checked(5_000, 6_000, &[1, 2, 4]).is_some());
+        assert!(checked(0, 0, &[1, 2, 4]).is_some(), "the replica never ran");
+        assert!(checked(0, 99_000, &[1, 4, 5]).is_some());
+        assert!(checked(0, 99_000, &[1, 2]).is_none(), "removing one voter is allowed");
+        assert!(checked(0, 99_000, &[1]).is_some());
     }
 
     #[test]
-    fn a_dead_voter_is_replaced_by_a_live_one() {
+    fn replacing_a_dead_voter_is_allowed() {
         let mut voters = Voters::default();
         assert!(voters.settled(GroupId(1), (4, set(&[1, 2, 3])), 0).is_none());
         for now_ms in (0..=30_000).step_by(1_000) {
-            voters.look(now_ms, &set(&[1, 2, 5]));
+            voters.sample(now_ms, &set(&[1, 2, 5]));
         }
         assert!(voters.settled(GroupId(1), (6, set(&[1, 2, 5])), 30_000).is_none());
     }

@@ -1,31 +1,31 @@
-//! Takes gRPC messages out of the bytes of an HTTP/2 connection: frames of streams, and in them messages with a
-//! length before each. Everything else that HTTP/2 says is passed over.
+//! Extracts length-prefixed gRPC messages from the bytes of an HTTP/2 connection. Ignores all frames except HEADERS and
+//! DATA.
 //!
-//! Invariant: bytes are heard from the first one on, because headers are packed by what was said before.
+//! The parser must see the connection from its first byte, because HPACK header compression is stateful.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use loona_hpack::Decoder;
 
-/// What a client says before its first frame.
+/// Length of the client's connection preface.
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const WITH_PRIORITY: u8 = 0x20;
-/// Before each message: whether it is packed, and its length.
+/// Length of the gRPC message prefix: a compression flag and the message length.
 const MESSAGE_HEAD_BYTES: usize = 5;
 
 pub(super) struct Connection {
     caller: IpAddr,
     target: IpAddr,
-    /// Of requests and of answers: what does not make a frame yet.
+    /// Bytes of an incomplete frame, for the request and the response direction.
     rest: [Vec<u8>; 2],
     is_begun: bool,
     headers: Decoder<'static>,
-    /// By stream: the path, and of both ways what does not make a message yet.
+    /// For each stream, the method path and the bytes of an incomplete message in each direction.
     streams: BTreeMap<u32, (String, [Vec<u8>; 2])>,
 }
 
@@ -41,13 +41,13 @@ impl Connection {
         }
     }
 
-    /// Who sends to whom.
+    /// Returns the sender and the receiver for a direction.
     pub(super) fn ends(&self, is_request: bool) -> (IpAddr, IpAddr) {
         if is_request { (self.caller, self.target) } else { (self.target, self.caller) }
     }
 
-    /// The messages that these bytes complete, each with its stream and path.
-    pub(super) fn hear(&mut self, is_request: bool, bytes: &[u8]) -> Vec<(u32, String, Vec<u8>)> {
+    /// Consumes `bytes` and returns the messages that they complete, each with its stream id and path.
+    pub(super) fn feed(&mut self, is_request: bool, bytes: &[u8]) -> Vec<(u32, String, Vec<u8>)> {
         let way = usize::from(!is_request);
         self.rest[way].extend_from_slice(bytes);
         if is_request && !self.is_begun {
@@ -87,7 +87,7 @@ impl Connection {
     }
 }
 
-/// Kind, flags, stream and payload of the first frame, if it is whole.
+/// Removes the first frame, if it is complete, and returns its type, flags, stream id and payload.
 fn take_frame(bytes: &mut Vec<u8>) -> Option<(u8, u8, u32, Vec<u8>)> {
     let (head, _) = bytes.split_first_chunk::<FRAME_HEAD_BYTES>()?;
     let [long, longer, length, kind, flags, stream @ ..] = *head;

@@ -24,7 +24,7 @@ fn host(id: u8) -> IpAddr {
     IpAddr::from([10, 0, 0, id])
 }
 
-/// Where node `id` listens for clients.
+/// The client address of node `id`.
 pub fn addr(id: u8) -> String {
     format!("{}:7400", host(id))
 }
@@ -33,14 +33,17 @@ pub fn peer_addr(id: u8) -> String {
     format!("{}:7401", host(id))
 }
 
-/// Polls until `holds`, for at most a simulated minute.
+/// Polls until `holds` returns true. Panics after one simulated minute.
 pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let polling = async {
         while !holds().await {
             tokio::time::sleep(ms(500)).await;
         }
     };
-    assert!(tokio::time::timeout(ms(60_000), Box::pin(polling)).await.is_ok(), "never: {what}");
+    assert!(
+        tokio::time::timeout(ms(60_000), Box::pin(polling)).await.is_ok(),
+        "timed out waiting for: {what}"
+    );
 }
 
 pub struct Cluster {
@@ -48,12 +51,12 @@ pub struct Cluster {
     pub timing: Timing,
     /// The client address that a node advertises.
     pub advertise: fn(u8) -> String,
-    /// A key led by each of the nodes 1 to 3.
+    /// One key for each of nodes 1 to 3, in a group that the node leads.
     pub keys: Vec<String>,
 }
 
 impl Default for Cluster {
-    /// Rare heartbeats make simulated seconds cheap.
+    /// Uses infrequent heartbeats, which makes the simulation faster.
     fn default() -> Self {
         Self::with_timing(5)
     }
@@ -80,7 +83,7 @@ impl Cluster {
         }
         let client = self.client(1).await;
         until("bootstrap", async || client.init(8, 1, 3).await.is_ok()).await;
-        until("every home leads", async || {
+        until("every group is led by its home", async || {
             let table = client.routes().await;
             table.is_ok_and(|table| table.groups.iter().all(|it| it.leader == Some(it.home)))
         })
@@ -111,14 +114,14 @@ impl Cluster {
         builder.endpoints([addr(id)]).connect().await.unwrap()
     }
 
-    /// Node `id` falls silent for everybody; its connections stay open.
+    /// Holds all traffic to and from node `id`, without closing its connections.
     pub fn freeze(&self, id: u8) {
         for other in [1, 2, 3, 4, CLIENT] {
             self.world.cut(host(id), host(other), Cut::Hold);
         }
     }
 
-    /// Whether node `id` gets a status from `nodes` nodes, and the manager has as many up.
+    /// Whether the status from node `id` includes `nodes` nodes, and the manager considers that many up.
     pub async fn sees_all(&self, id: u8, nodes: usize) -> bool {
         let Ok(status) = self.client(id).await.status(false).await else { return false };
         let known = status.overview.iter().flat_map(|overview| &overview.nodes);
@@ -161,7 +164,7 @@ impl Cluster {
     }
 }
 
-/// Syncs the log in no simulated time.
+/// A log driver whose syncs take no simulated time.
 #[derive(Debug)]
 struct InstantLog;
 

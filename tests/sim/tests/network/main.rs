@@ -1,6 +1,6 @@
-//! Real nodes and the real client over slow links and misleading addresses, in simulated time.
+//! Tests of production nodes and clients over slow links and misdirected addresses, in simulated time.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap should fail the test")]
 
 mod cluster;
 mod reachability;

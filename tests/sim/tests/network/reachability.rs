@@ -1,4 +1,4 @@
-//! One reachable node is enough, whatever the advertised client addresses lead to.
+//! A client needs only one reachable node, even if the advertised client addresses are wrong.
 
 use annulus_client::{Consistency, ErrorKind, MayHaveApplied, NodeId};
 use annulus_proto::v1;
@@ -6,7 +6,7 @@ use annulus_proto::v1::kv_client::KvClient;
 
 use crate::cluster::{CLIENT, Cluster, addr, peer_addr, until};
 use crate::ms;
-use crate::wan::{Finds, Wan};
+use crate::wan::{Destination, Wan};
 
 #[tokio::test(start_paused = true)]
 async fn nodes_do_not_need_each_others_client_addresses() {
@@ -25,17 +25,17 @@ async fn nodes_do_not_need_each_others_client_addresses() {
             client.admin().verify(group.id.0).await.unwrap();
         }
     }
-    // The new node finds the manager's leader only in the routing table of the node that it knows.
+    // The new node has to find the manager's leader through the routing table of the node that it joins.
     let leader = cluster.client(1).await.admin().overview().await.unwrap().leader;
     cluster.start_node(4, &[if leader == 2 { 3 } else { 2 }]).await;
     until("node 4 joins", async || cluster.sees_all(4, 4).await).await;
 }
 
-/// Makes every kind of call while the addresses of nodes 2 and 3 lead to `finds`.
-async fn falls_back(cluster: &Cluster, finds: Finds) {
+/// Makes every kind of call while the addresses of nodes 2 and 3 behave as `destination`.
+async fn falls_back(cluster: &Cluster, destination: Destination) {
     for exactly_once in [true, false] {
         let wan = Wan::to(cluster);
-        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), finds.clone())));
+        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), destination.clone())));
         let builder = wan.client().exactly_once(exactly_once).deadline(ms(1_000));
         let client = builder.connect().await.unwrap();
         for key in &cluster.keys {
@@ -49,40 +49,40 @@ async fn falls_back(cluster: &Cluster, finds: Finds) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_falls_back_when_connections_are_refused() {
-    falls_back(&Cluster::default().start().await, Finds::Refusal).await;
+async fn client_falls_back_when_connections_are_refused() {
+    falls_back(&Cluster::default().start().await, Destination::Refusal).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_falls_back_from_a_black_hole() {
-    falls_back(&Cluster::default().start().await, Finds::BlackHole).await;
+async fn client_falls_back_from_a_black_hole() {
+    falls_back(&Cluster::default().start().await, Destination::BlackHole).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_falls_back_from_other_services() {
+async fn client_falls_back_from_other_services() {
     let cluster = Cluster::default().start().await;
-    falls_back(&cluster, Finds::Banner("HTTP/1.1 400 Bad Request\r\n\r\n")).await;
-    falls_back(&cluster, Finds::Banner("")).await;
-    falls_back(&cluster, Finds::Address(peer_addr(2))).await;
+    falls_back(&cluster, Destination::Banner("HTTP/1.1 400 Bad Request\r\n\r\n")).await;
+    falls_back(&cluster, Destination::Banner("")).await;
+    falls_back(&cluster, Destination::Address(peer_addr(2))).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_falls_back_from_a_node_outside_the_cluster() {
+async fn client_falls_back_from_a_node_outside_the_cluster() {
     let cluster = Cluster::default().start().await;
     cluster.start_node(9, &[]).await;
-    falls_back(&cluster, Finds::Address(addr(9))).await;
+    falls_back(&cluster, Destination::Address(addr(9))).await;
     cluster.client(9).await.init(1, 1, 1).await.unwrap();
-    falls_back(&cluster, Finds::Address(addr(9))).await;
+    falls_back(&cluster, Destination::Address(addr(9))).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tunnel_may_occupy_the_address_of_another_node() {
+async fn client_handles_a_tunnel_on_another_nodes_address() {
     let cluster = Cluster::default().start().await;
-    falls_back(&cluster, Finds::Address(addr(1))).await;
+    falls_back(&cluster, Destination::Address(addr(1))).await;
 
     let wan = Wan::to(&cluster);
-    wan.shape().addresses.insert(addr(1), Finds::Address(addr(2)));
-    wan.shape().addresses.extend([2, 3].map(|id| (addr(id), Finds::Refusal)));
+    wan.shape().addresses.insert(addr(1), Destination::Address(addr(2)));
+    wan.shape().addresses.extend([2, 3].map(|id| (addr(id), Destination::Refusal)));
     let client = wan.client().deadline(ms(1_000)).connect().await.unwrap();
     for key in &cluster.keys {
         client.put(key.clone(), "v").await.unwrap();
@@ -93,7 +93,7 @@ async fn a_tunnel_may_occupy_the_address_of_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_client_falls_back_from_an_address_that_stops_working() {
+async fn client_falls_back_from_an_address_that_stops_working() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     let client = wan.client().connect().await.unwrap();
@@ -104,31 +104,31 @@ async fn the_client_falls_back_from_an_address_that_stops_working() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_majority_is_still_reported_as_no_quorum() {
+async fn lost_majority_is_still_reported_as_no_quorum() {
     let cluster = Cluster::with_timing(1).start().await;
     for id in [2, 3] {
         cluster.freeze(id);
     }
-    for finds in [Finds::Refusal, Finds::BlackHole] {
+    for destination in [Destination::Refusal, Destination::BlackHole] {
         let wan = Wan::to(&cluster);
-        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), finds.clone())));
+        wan.shape().addresses.extend([2, 3].map(|id| (addr(id), destination.clone())));
         let put = async |key: &String| {
             let client = wan.client().connect().await.unwrap();
             let error = client.put(key.clone(), "v").await.unwrap_err();
-            let told = (error.kind, error.may_have_applied);
-            assert_eq!(told, (ErrorKind::NoQuorum, MayHaveApplied::No), "{finds:?} {key}");
+            let actual = (error.kind, error.may_have_applied);
+            assert_eq!(actual, (ErrorKind::NoQuorum, MayHaveApplied::No), "{destination:?} {key}");
             let error = client.get(key.clone()).deadline(ms(1_000)).await.unwrap_err();
-            assert_eq!(error.kind, ErrorKind::NoQuorum, "{finds:?} {key}");
+            assert_eq!(error.kind, ErrorKind::NoQuorum, "{destination:?} {key}");
         };
         futures_util::future::join_all(cluster.keys.iter().map(&put)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_address_is_used_again_once_it_leads_to_the_right_node() {
+async fn address_is_reused_once_it_reaches_the_right_node() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
-    wan.shape().addresses.insert(addr(2), Finds::Address(addr(3)));
+    wan.shape().addresses.insert(addr(2), Destination::Address(addr(3)));
     let client = wan.client().connect().await.unwrap();
     client.put(cluster.keys[1].clone(), "v").await.unwrap();
     wan.shape().addresses.clear();

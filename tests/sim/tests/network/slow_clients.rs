@@ -5,7 +5,7 @@ use futures_util::future::try_join_all;
 
 use crate::cluster::{Cluster, addr};
 use crate::ms;
-use crate::wan::{Bottleneck, Finds, Wan};
+use crate::wan::{Bottleneck, Destination, Wan};
 
 /// A client with a connection to every node and a writer for every key.
 async fn warm_client(cluster: &Cluster, wan: &Wan) -> Client {
@@ -46,7 +46,8 @@ async fn calls_survive_a_jump_in_latency() {
     }
 }
 
-/// Writes and reads `count` values at once, each way within a tenth more than the link needs.
+/// Writes, then reads, `count` values concurrently over a link that needs `seconds` for them. The deadline is 10%
+/// longer.
 async fn transfer(bottleneck: Bottleneck, is_shallow: bool, count: u32, bytes: u32, seconds: u32) {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
@@ -63,12 +64,12 @@ async fn transfer(bottleneck: Bottleneck, is_shallow: bool, count: u32, bytes: u
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_largest_value_crosses_a_thin_link() {
+async fn largest_value_crosses_a_low_bandwidth_link() {
     transfer(Bottleneck::Client, false, 1, 1 << 20, 6).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_may_take_half_a_minute() {
+async fn download_may_take_over_thirty_seconds() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     let (client, key) = (wan.client().connect().await.unwrap(), &cluster.keys[0]);
@@ -80,12 +81,12 @@ async fn a_download_may_take_half_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_value_crosses_a_link_with_small_buffers() {
+async fn large_value_crosses_a_link_with_small_buffers() {
     transfer(Bottleneck::Client, true, 1, 1 << 20, 3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_continues_while_other_nodes_answer_quickly() {
+async fn slow_upload_continues_while_other_nodes_respond_quickly() {
     transfer(Bottleneck::Node, false, 1, 200_000, 4).await;
 }
 
@@ -95,19 +96,19 @@ async fn many_calls_share_a_throttled_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_that_is_too_slow_is_not_reported_as_no_quorum() {
+async fn slow_link_is_not_reported_as_no_quorum() {
     let cluster = Cluster::default().start().await;
-    for finds in [Finds::Address(addr(2)), Finds::Refusal] {
+    for destination in [Destination::Address(addr(2)), Destination::Refusal] {
         for deadline in [200, 900, 1_500] {
             let wan = Wan::to(&cluster);
             wan.shape().round_trip = ms(1_000);
-            wan.shape().addresses.insert(addr(2), finds.clone());
+            wan.shape().addresses.insert(addr(2), destination.clone());
             let client = wan.client().connect().await.unwrap();
             let put = client.put(cluster.keys[1].clone(), "v").deadline(ms(deadline));
             let kind = put.await.unwrap_err().kind;
             assert!(
                 matches!(kind, ErrorKind::DeadlineExceeded { .. }),
-                "{finds:?} {deadline}: {kind:?}"
+                "{destination:?} {deadline}: {kind:?}"
             );
         }
     }
@@ -128,7 +129,7 @@ async fn failover_is_quick_again_after_a_slow_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_connection_to_a_live_node_is_replaced() {
+async fn dead_connection_to_a_live_node_is_replaced() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     let client = warm_client(&cluster, &wan).await;

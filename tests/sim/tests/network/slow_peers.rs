@@ -1,4 +1,4 @@
-//! The round trips between nodes that `docs/operations.md` promises.
+//! The cluster works at the peer round-trip times that `docs/operations.md` promises.
 
 use crate::cluster::{Cluster, until};
 use crate::ms;

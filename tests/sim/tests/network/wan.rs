@@ -1,4 +1,4 @@
-//! The network between a client and the cluster: latency, bandwidth, and where addresses lead.
+//! The network between a client and the cluster: latency, bandwidth and address redirection.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,17 +15,17 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{CLIENT, Cluster, addr};
 
-/// What the client finds at an address.
+/// The behaviour of an address when the client connects to it.
 #[derive(Clone, Debug)]
-pub enum Finds {
+pub enum Destination {
     Address(String),
     Refusal,
     BlackHole,
-    /// A server that accepts, sends this text and nothing more.
+    /// A server that accepts the connection, sends this text and then stays silent.
     Banner(&'static str),
 }
 
-/// Which connections share a queue and its bandwidth.
+/// Selects the connections that share one queue and its bandwidth.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Bottleneck {
     #[default]
@@ -43,9 +43,9 @@ pub struct Shape {
     pub bottleneck: Bottleneck,
     /// Buffers hold 16 KiB instead of a whole transfer.
     pub is_shallow: bool,
-    pub addresses: BTreeMap<String, Finds>,
+    pub addresses: BTreeMap<String, Destination>,
     pub connections: usize,
-    /// The first so many connections drop all data.
+    /// This many connections, starting with the first, drop all data.
     pub dead: usize,
     busy_until: BTreeMap<(String, bool), Instant>,
 }
@@ -127,13 +127,13 @@ impl Network for Wan {
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let (near, mut far) = tokio::io::duplex(4_096);
-            let finds = self.shape().addresses.get(addr).cloned();
-            let addr = match finds {
+            let destination = self.shape().addresses.get(addr).cloned();
+            let addr = match destination {
                 None => addr.to_owned(),
-                Some(Finds::Address(other)) => other,
-                Some(Finds::Refusal) => return Err(io::ErrorKind::ConnectionRefused.into()),
-                Some(Finds::BlackHole) => std::future::pending().await,
-                Some(Finds::Banner(text)) => {
+                Some(Destination::Address(other)) => other,
+                Some(Destination::Refusal) => return Err(io::ErrorKind::ConnectionRefused.into()),
+                Some(Destination::BlackHole) => std::future::pending().await,
+                Some(Destination::Banner(text)) => {
                     far.write_all(text.as_bytes()).await?;
                     self.env.tasks.spawn("ignore", OnEnd::Ignore, async move {
                         drop(tokio::io::copy(&mut far, &mut tokio::io::sink()).await);

@@ -1,5 +1,5 @@
-//! R1: at no moment do two replicas of a group have an open gate. Each of them would answer reads
-//! from its own state as the newest, and propose.
+//! R1: at most one replica of a group holds a valid leader lease at any time. Two holders would both serve linearizable
+//! reads from local state and propose writes.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,19 @@ use annulus_types::{GroupId, NodeId};
 
 use super::Violation;
 
-const RULE: &str = "R1 one open gate";
+const RULE: &str = "R1 one lease holder";
 
-/// The holder of an open gate: its node and the term in which it leads.
+/// The node and term of a leader with a valid lease.
 pub(crate) type Holder = (NodeId, u64);
 
-/// The holder of each group's open gate, from all that were seen open at one moment.
+/// Maps each group to its lease holder, given all leases that were valid at one instant. Fails if a group has two.
 pub(crate) fn holders(open: &[(GroupId, Holder)]) -> Result<BTreeMap<GroupId, Holder>, Violation> {
     let mut holders = BTreeMap::new();
     for (group, holder) in open {
         if let Some((node, term)) = holders.insert(*group, *holder) {
             let (other, later) = holder;
             let what = format!(
-                "group {group}: open at node {node} in term {term} and at node {other} in term \
-                 {later}"
+                "group {group}: lease valid at node {node} in term {term} and at node {other} in term {later}"
             );
             return Err(Violation::new(RULE, what));
         }
@@ -33,10 +32,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_open_gates_of_one_group_are_found() {
+    fn detects_two_lease_holders_in_one_group() {
         let open = |group, node| (GroupId(group), (NodeId(node), 5));
         assert_eq!(holders(&[open(1, 1), open(2, 2), open(3, 1)]).unwrap().len(), 3);
         let both = holders(&[open(1, 1), open(2, 2), open(1, 3)]).unwrap_err();
-        assert!(both.what.starts_with("group 1: open at node 1"), "{both}");
+        assert!(both.what.starts_with("group 1: lease valid at node 1"), "{both}");
     }
 }

@@ -1,11 +1,10 @@
-//! Circles of imports: modules that can only be read, tested and changed together.
+//! Finds import cycles, which force modules to be read, tested and changed together.
 //!
-//! In each folder of a package's `src` the modules are compared with their neighbours; a module counts with all
-//! that is in its own folder, and tests are left out. A package has no circle of more than [`MOST`] modules.
+//! The check compares sibling modules in each directory of a package's `src`. A module includes its submodules, and
+//! tests are ignored. A cycle may have at most [`MAX_CYCLE_MODULES`] modules.
 //!
-//! Imports are `use` declarations and paths that begin with `crate`, `self` or `super`; names that another module
-//! hands on by `pub use` are followed to where they are defined. A method that is written in another module than
-//! its type needs no import, and is not seen.
+//! Imports are `use` declarations and paths that start with `crate`, `self` or `super`. Re-exports are followed to the
+//! definition. Calls to a method defined outside its type's module need no import, so they are not detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,52 +13,55 @@ use anyhow::Context;
 use syn::visit::{self, Visit};
 use syn::{Attribute, ItemUse, UseTree, Visibility};
 
-/// Modules that may import each other in a circle.
-const MOST: usize = 3;
+/// Maximum number of modules in one import cycle.
+const MAX_CYCLE_MODULES: usize = 3;
 
-/// Where a module is, from the root of its package; empty for the root itself.
-type Place = Vec<String>;
+/// A module path relative to the crate root. Empty for the root itself.
+type ModulePath = Vec<String>;
 
-/// What one file names.
+/// The paths that one file refers to.
 #[derive(Default)]
 struct Names {
-    paths: Vec<Place>,
-    /// Handed on, by name.
-    passed: BTreeMap<String, Place>,
+    paths: Vec<ModulePath>,
+    /// Re-exports, by name.
+    reexports: BTreeMap<String, ModulePath>,
 }
 
-/// Circles in the packages below `root`, each a line.
+/// Returns one line for each oversized cycle in the packages under `root`.
 pub fn findings(root: &Path) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
-    for src in crate::tidy::folders(root, "src")? {
+    for src in crate::tidy::directories(root, "src")? {
         let mut files = BTreeMap::new();
         for path in crate::tidy::sources(&src)? {
-            let Some(place) = place_of(path.strip_prefix(&src)?) else { continue };
+            let Some(module) = module_path_of(path.strip_prefix(&src)?) else { continue };
             let text = std::fs::read_to_string(&path)
                 .with_context(|| format!("cannot read {}", path.display()))?;
-            files.insert(place, names_of(&text).with_context(|| path.display().to_string())?);
+            files.insert(module, names_of(&text).with_context(|| path.display().to_string())?);
         }
         let shown = src.strip_prefix(root).unwrap_or(&src).display().to_string();
-        for circle in circles(&files).into_iter().filter(|circle| circle.len() > MOST) {
-            let modules: Vec<&str> = circle.iter().map(String::as_str).collect();
+        for cycle in cycles(&files).into_iter().filter(|cycle| cycle.len() > MAX_CYCLE_MODULES) {
+            let modules: Vec<&str> = cycle.iter().map(String::as_str).collect();
             let modules = modules.join(", ");
-            found.push(format!("{shown}: a circle of more than {MOST} modules: {modules}"));
+            found.push(format!(
+                "{shown}: import cycle of more than {MAX_CYCLE_MODULES} modules: {modules}"
+            ));
         }
     }
     Ok(found)
 }
 
-/// `None` for tests.
-fn place_of(path: &Path) -> Option<Place> {
+/// Converts a file path to a module path. Returns `None` for test modules.
+fn module_path_of(path: &Path) -> Option<ModulePath> {
     let stem = path.with_extension("");
-    let mut place: Place = stem.iter().map(|part| part.to_string_lossy().into_owned()).collect();
-    if place.iter().any(|part| part == "tests" || part == "testing") {
+    let mut module: ModulePath =
+        stem.iter().map(|part| part.to_string_lossy().into_owned()).collect();
+    if module.iter().any(|part| part == "tests" || part == "testing") {
         return None;
     }
-    if matches!(place.last()?.as_str(), "mod" | "lib" | "main") {
-        place.pop();
+    if matches!(module.last()?.as_str(), "mod" | "lib" | "main") {
+        module.pop();
     }
-    Some(place)
+    Some(module)
 }
 
 fn names_of(text: &str) -> anyhow::Result<Names> {
@@ -77,20 +79,20 @@ fn is_test(attributes: &[Attribute]) -> bool {
 }
 
 impl Names {
-    fn follow(&mut self, before: &Place, tree: &UseTree, is_passed: bool) {
+    fn follow(&mut self, before: &ModulePath, tree: &UseTree, is_reexport: bool) {
         let join = |name: &syn::Ident| [&before[..], &[name.to_string()]].concat();
         let (path, name) = match tree {
-            UseTree::Path(path) => return self.follow(&join(&path.ident), &path.tree, is_passed),
+            UseTree::Path(path) => return self.follow(&join(&path.ident), &path.tree, is_reexport),
             UseTree::Group(group) => {
-                return group.items.iter().for_each(|item| self.follow(before, item, is_passed));
+                return group.items.iter().for_each(|item| self.follow(before, item, is_reexport));
             }
             UseTree::Name(name) if name.ident == "self" => (before.clone(), before.last().cloned()),
             UseTree::Name(name) => (join(&name.ident), Some(name.ident.to_string())),
             UseTree::Rename(rename) => (join(&rename.ident), Some(rename.rename.to_string())),
             UseTree::Glob(_) => (before.clone(), None),
         };
-        if let Some(name) = name.filter(|_| is_passed) {
-            self.passed.insert(name, path.clone());
+        if let Some(name) = name.filter(|_| is_reexport) {
+            self.reexports.insert(name, path.clone());
         }
         self.paths.push(path);
     }
@@ -111,7 +113,7 @@ impl<'ast> Visit<'ast> for Names {
     }
 
     fn visit_item_use(&mut self, item: &'ast ItemUse) {
-        self.follow(&Place::new(), &item.tree, !matches!(item.vis, Visibility::Inherited));
+        self.follow(&ModulePath::new(), &item.tree, !matches!(item.vis, Visibility::Inherited));
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
@@ -122,78 +124,82 @@ impl<'ast> Visit<'ast> for Names {
     }
 }
 
-/// The module in which `path`, as `from` writes it, ends; `None` for other packages.
-fn resolve(files: &BTreeMap<Place, Names>, from: &Place, path: &[String]) -> Option<Place> {
+/// Resolves `path`, as written in module `from`, to the module that defines it. Returns `None` for other crates.
+fn resolve(
+    files: &BTreeMap<ModulePath, Names>,
+    from: &ModulePath,
+    path: &[String],
+) -> Option<ModulePath> {
     let (first, mut rest) = path.split_first()?;
-    let mut place = from.clone();
+    let mut module = from.clone();
     match first.as_str() {
-        "crate" => place.clear(),
+        "crate" => module.clear(),
         "self" => {}
         "super" => {
-            place.pop()?;
+            module.pop()?;
             while let Some(("super", more)) =
                 rest.split_first().map(|(it, more)| (it.as_str(), more))
             {
-                place.pop()?;
+                module.pop()?;
                 rest = more;
             }
         }
         _ => {
-            place.push(first.clone());
-            files.get(&place)?;
+            module.push(first.clone());
+            files.get(&module)?;
         }
     }
     while let Some((next, more)) = rest.split_first() {
-        place.push(next.clone());
-        if files.contains_key(&place) {
+        module.push(next.clone());
+        if files.contains_key(&module) {
             rest = more;
             continue;
         }
-        place.pop();
-        let passed = files.get(&place).and_then(|names| names.passed.get(next));
-        let further = passed.filter(|passed| *passed != path);
-        return further.and_then(|passed| resolve(files, &place, passed)).or(Some(place));
+        module.pop();
+        let target = files.get(&module).and_then(|names| names.reexports.get(next));
+        let further = target.filter(|target| *target != path);
+        return further.and_then(|target| resolve(files, &module, target)).or(Some(module));
     }
-    Some(place)
+    Some(module)
 }
 
-/// Circles among neighbours.
-fn circles(files: &BTreeMap<Place, Names>) -> Vec<BTreeSet<String>> {
-    // By folder: which neighbours each module names.
-    let mut folders: BTreeMap<&[String], BTreeMap<&str, BTreeSet<String>>> = BTreeMap::new();
+/// Finds the cycles among sibling modules.
+fn cycles(files: &BTreeMap<ModulePath, Names>) -> Vec<BTreeSet<String>> {
+    // For each directory, the siblings that each module imports.
+    let mut directories: BTreeMap<&[String], BTreeMap<&str, BTreeSet<String>>> = BTreeMap::new();
     for (from, names) in files {
         for to in names.paths.iter().filter_map(|path| resolve(files, from, path)) {
             let common = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
             if let (Some(one), Some(other)) = (from.get(common), to.get(common)) {
-                let folder = folders.entry(&from[..common]).or_default();
-                folder.entry(one).or_default().insert(other.clone());
+                let dir = directories.entry(&from[..common]).or_default();
+                dir.entry(one).or_default().insert(other.clone());
             }
         }
     }
     let mut found = Vec::new();
-    for arrows in folders.values() {
+    for edges in directories.values() {
         let mut seen = BTreeSet::new();
-        for module in arrows.keys().copied() {
-            let circle = circle_of(arrows, module);
-            if circle.len() > 1 && seen.insert(circle.clone()) {
-                found.push(circle);
+        for module in edges.keys().copied() {
+            let cycle = cycle_of(edges, module);
+            if cycle.len() > 1 && seen.insert(cycle.clone()) {
+                found.push(cycle);
             }
         }
     }
     found
 }
 
-/// The modules that `module` reaches and that reach it.
-fn circle_of(arrows: &BTreeMap<&str, BTreeSet<String>>, module: &str) -> BTreeSet<String> {
-    let back = |from: &&String| reached(arrows, from).contains(module);
-    reached(arrows, module).iter().filter(back).cloned().collect()
+/// The strongly connected component of `module`.
+fn cycle_of(edges: &BTreeMap<&str, BTreeSet<String>>, module: &str) -> BTreeSet<String> {
+    let back = |from: &&String| reached(edges, from).contains(module);
+    reached(edges, module).iter().filter(back).cloned().collect()
 }
 
-fn reached(arrows: &BTreeMap<&str, BTreeSet<String>>, module: &str) -> BTreeSet<String> {
+fn reached(edges: &BTreeMap<&str, BTreeSet<String>>, module: &str) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     let mut next = vec![module.to_owned()];
     while let Some(module) = next.pop() {
-        for to in arrows.get(module.as_str()).into_iter().flatten() {
+        for to in edges.get(module.as_str()).into_iter().flatten() {
             if reached.insert(to.clone()) {
                 next.push(to.clone());
             }
@@ -208,15 +214,15 @@ mod tests {
 
     fn found(files: &[(&str, &str)]) -> Vec<String> {
         let read = |(path, text): &(&str, &str)| {
-            Some((place_of(Path::new(path))?, names_of(text).unwrap()))
+            Some((module_path_of(Path::new(path))?, names_of(text).unwrap()))
         };
         let files = files.iter().filter_map(read).collect();
-        let circles = circles(&files).into_iter();
-        circles.map(|circle| circle.into_iter().collect::<Vec<_>>().join(" ")).collect()
+        let cycles = cycles(&files).into_iter();
+        cycles.map(|cycle| cycle.into_iter().collect::<Vec<_>>().join(" ")).collect()
     }
 
     #[test]
-    fn circles_are_found_through_folders_and_names_that_are_handed_on() {
+    fn finds_cycles_through_submodules_and_re_exports() {
         let files = [
             ("lib.rs", "mod a; mod b; mod c; pub use c::C;"),
             ("a.rs", "use crate::b::{B, self};"),
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_and_a_parent_with_its_children_are_no_circle() {
+    fn ignores_tests_and_parent_child_imports() {
         let files = [
             ("a.rs", "mod inner; use inner::Inner; use std::fmt::Display;"),
             ("a/inner.rs", "use super::A; use crate::b::B;"),

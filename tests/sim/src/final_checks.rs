@@ -1,7 +1,8 @@
-//! The end of a run: with all faults over, the cluster comes to rest with every node at its quota, every
-//! key can be read, every replica comes to the same state, and what clients were told fits what is there.
+//! The checks at the end of a run, after all faults have ended.
 //!
-//! Time limits are generous: they are about whether, not about how fast.
+//! The cluster must become idle with every node at its quota, every key must be readable, all replicas must converge,
+//! and the stored data must match the replies that clients received. The timeouts are generous, because they test
+//! liveness and not speed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,131 +18,135 @@ use annulus_shard_manager::state::id_of;
 use annulus_types::{GroupId, NamespaceId, NodeId, Revision, token_of};
 use tokio::time::Instant;
 
-use crate::ask::{Ended, Request, number_of};
 use crate::clients::{Client, key_name};
-use crate::invariants::acknowledged::Held;
+use crate::idle;
+use crate::invariants::acknowledged::StoredKey;
 use crate::invariants::convergence::{self, GroupCopy, ShardCopy};
 use crate::invariants::quotas::{self, Load};
 use crate::invariants::{Violation, linearizable};
 use crate::process::Process;
-use crate::rest;
+use crate::requests::{OpResult, Request, number_of};
 use crate::world::World;
 
-/// For the operator to take his last steps, and for everything that follows from them: a move that failed is
-/// planned again after half a minute.
-const REST_LIMIT: Duration = Duration::from_secs(240);
-/// Between two looks at whether the cluster rests.
-const REST_LOOK: Duration = Duration::from_millis(200);
+/// Time allowed for the operator's remaining steps and the moves they cause. A failed move is retried after 30 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// For each of the last reads, the wait for a leader included.
-const READ_LIMIT: Duration = Duration::from_secs(20);
-/// For every key with a time to live to end: a group without traffic looks after its time every 10 s.
-const LEASES_LIMIT: Duration = Duration::from_secs(30);
-/// For all replicas to have applied everything.
-const CONVERGENCE_LIMIT: Duration = Duration::from_secs(30);
+/// Deadline of each final read, including the wait for a leader.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for all TTL keys to expire. An idle group advances its time every 10 s.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for all replicas to apply all entries.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of a data key that name the prefix, which every node chooses for itself.
+/// Length of the node-local prefix of a data key.
 const PREFIX_BYTES: usize = 9;
 
-/// Judges a run whose clients have stopped.
-pub(crate) async fn judge(world: &Arc<World>) {
-    come_to_rest(world).await;
+/// Checks a run after its clients have stopped.
+pub(crate) async fn check(world: &Arc<World>) {
+    await_idle(world).await;
     read_every_key(world).await;
-    let converged = world.wait_until(CONVERGENCE_LIMIT, || difference(world).is_none());
+    let converged = world.wait_until(CONVERGENCE_TIMEOUT, || difference(world).is_none());
     if !converged.await {
         let what = difference(world).unwrap_or_default();
         world.violation(Violation::new("liveness", format!("not converged: {what}")));
         return;
     }
-    // From here to the end nothing else happens: no task runs while this one does not wait.
+    // The rest of this function never awaits, so no other task can change the cluster.
     world.trace.line("world", "all replicas have applied everything");
     if let Err(error) = compare(world) {
-        world.violation(Violation::new("R3 what is stored is readable", error.to_string()));
+        world.violation(Violation::new("R3 stored data is readable", error.to_string()));
     }
     match world.recorder.history() {
         Ok(history) => {
-            if let Some(violation) = linearizable::judge(&history) {
+            if let Some(violation) = linearizable::check(&history) {
                 world.violation(violation);
             }
         }
         Err(error) => world.violation(Violation::new("simulation", error.to_string())),
     }
     if world.seen.lock().counts.answered == 0 {
-        world.violation(Violation::new("simulation", "nothing was answered, nothing is proved"));
+        world.violation(Violation::new(
+            "simulation",
+            "no operation completed, so the run proves nothing",
+        ));
     }
 }
 
-/// Waits until nothing is under way any more, then judges where everything is.
-async fn come_to_rest(world: &Arc<World>) {
-    let deadline = Instant::now() + REST_LIMIT;
+/// Waits until the cluster is idle, then checks the placement against the quotas.
+async fn await_idle(world: &Arc<World>) {
+    let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
-        let unrest = if world.is_operated() {
-            rest::unrest(world)
+        let pending_work = if world.operator_done() {
+            idle::pending_work(world)
         } else {
-            Some("the operator has more to do".to_owned())
+            Some("the operator has steps left".to_owned())
         };
-        let Some(what) = unrest else { break };
+        let Some(what) = pending_work else { break };
         if Instant::now() >= deadline {
-            world.violation(Violation::new("liveness", format!("no rest: {what}")));
+            world.violation(Violation::new(
+                "liveness",
+                format!("the cluster is still busy: {what}"),
+            ));
             break;
         }
-        tokio::time::sleep(REST_LOOK).await;
+        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
     }
-    let state = rest::manager(world).and_then(|(_, manager)| manager.state().ok());
+    let state = idle::manager(world).and_then(|(_, manager)| manager.state().ok());
     let Some(state) = state else { return };
-    world.trace.line("world", "the cluster rests");
+    world.trace.line("world", "the cluster is idle");
     world.count_moves(&state);
     let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
     for record in &state.groups {
         loads.entry(NodeId(record.home)).or_default().homes += 1;
     }
-    let leaders = rest::leaders(&world.processes());
+    let leaders = idle::leaders(&world.processes());
     for (_, leader) in leaders.iter().filter(|(group, _)| **group != GroupId::MANAGER) {
         for member in &leader.members {
-            loads.entry(member.node).or_default().seats += 1;
+            loads.entry(member.node).or_default().replicas += 1;
         }
     }
     let taking = state.nodes.iter().filter(|node| !node.draining);
-    let takers: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
+    let active_nodes: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
     let groups = u64::try_from(world.routes().groups.len()).unwrap_or(u64::MAX);
     if let Some(violation) =
-        quotas::judge(&loads, &takers, groups, u64::from(world.plan.size.voters))
+        quotas::check(&loads, &active_nodes, groups, u64::from(world.plan.size.voters))
     {
         world.violation(violation);
     }
 }
 
-/// The last operations of the history: what every key is at the end.
+/// Reads the final value of every key. These reads end the history.
 async fn read_every_key(world: &Arc<World>) {
     let id = world.plan.clients + 1;
     let reader = Client::connect(Arc::clone(world), id, Random::seeded(id)).await;
     let Some(mut reader) = reader else { return };
     for place in 0..world.plan.keys {
         let request = Request::Read { strict: true };
-        let ended = reader.operate(place, Call::Read, request, READ_LIMIT).await;
-        if !matches!(ended, Ended::Answered(_)) {
-            let what = format!("{} cannot be read although all is well", key_name(place));
+        let ended = reader.operate(place, Call::Read, request, READ_TIMEOUT).await;
+        if !matches!(ended, OpResult::Answered(_)) {
+            let what = format!("{} is unreadable after all faults ended", key_name(place));
             world.violation(Violation::new("liveness", what));
         }
     }
-    reader.read_tallies(READ_LIMIT).await;
-    reader.await_leases(LEASES_LIMIT).await;
+    reader.check_counters(READ_TIMEOUT).await;
+    reader.await_ttl_expiry(EXPIRY_TIMEOUT).await;
 }
 
-/// What a group's leader says, and the processes of all members.
+/// The status of a group's leader, and the processes of all members.
 type Members<'a> = (GroupStatus, Vec<&'a Arc<Process>>);
 
-/// All groups, the manager's too; or why there is a replica too much or one that is not there.
+/// Returns the members of every group, including the manager group. Fails if a replica is missing or orphaned.
 fn members<'a>(world: &World, processes: &'a [Arc<Process>]) -> Result<Vec<Members<'a>>, String> {
     if processes.len() < world.node_ids().len() {
         return Err("not every node is up".to_owned());
     }
-    if let Some(what) = rest::disorder(world, processes) {
+    if let Some(what) = idle::membership_problem(world, processes) {
         return Err(what);
     }
     let mut all = Vec::new();
-    for (id, leader) in rest::leaders(processes) {
-        let mut seated = Vec::new();
+    for (id, leader) in idle::leaders(processes) {
+        let mut hosts = Vec::new();
         for member in &leader.members {
             let open = processes.iter().find(|process| {
                 let group = process.group(id);
@@ -152,50 +157,51 @@ fn members<'a>(world: &World, processes: &'a [Arc<Process>]) -> Result<Vec<Membe
             let open = open.ok_or_else(|| {
                 format!("replica {replica} of group {id} is not open on node {node}")
             })?;
-            seated.push(open);
+            hosts.push(open);
         }
-        all.push((leader, seated));
+        all.push((leader, hosts));
     }
     Ok(all)
 }
 
-/// Why the replicas have not converged yet: a group without a leader or a replica that is behind.
+/// Describes why the replicas have not converged, such as a missing leader or a lagging replica. `None` if they have.
 fn difference(world: &World) -> Option<String> {
     let processes = world.processes();
     let members = match members(world, &processes) {
         Ok(members) => members,
         Err(what) => return Some(what),
     };
-    members.iter().find_map(|(leader, seated)| {
+    members.iter().find_map(|(leader, hosts)| {
         let status_of = |process: &&Arc<Process>| Some(process.group(leader.group)?.status());
-        let places: Vec<(u64, u64)> = seated
+        let places: Vec<(u64, u64)> = hosts
             .iter()
             .filter_map(status_of)
             .map(|status| (status.last_index, status.applied_index))
             .collect();
         let first = *places.first()?;
         let is_even = first.0 == first.1 && places.iter().all(|place| *place == first);
-        (!is_even).then(|| format!("group {}: last and applied {places:?}", leader.group))
+        (!is_even)
+            .then(|| format!("group {}: (last, applied) indexes are {places:?}", leader.group))
     })
 }
 
-/// Compares the replicas with each other, and one of each group with what clients were told.
+/// Compares the replicas with each other, and one replica per group with the acknowledged writes.
 fn compare(world: &World) -> Result<(), EngineError> {
     let processes = world.processes();
     let Ok(members) = members(world, &processes) else { return Ok(()) };
-    for (leader, seated) in &members {
+    for (leader, hosts) in &members {
         let mut copies: Vec<(NodeId, GroupCopy)> = Vec::new();
-        for process in seated {
+        for process in hosts {
             copies.extend(copy_of(leader.group, process)?.map(|copy| (process.id, copy)));
         }
-        if let Some(violation) = convergence::judge(leader.group, &copies) {
+        if let Some(violation) = convergence::check(leader.group, &copies) {
             world.violation(violation);
         }
         if leader.group == GroupId::MANAGER {
             let states: Vec<_> =
-                seated.iter().map(|process| process.node()?.manager()?.state().ok()).collect();
+                hosts.iter().map(|process| process.node()?.manager()?.state().ok()).collect();
             if states.windows(2).any(|pair| pair[0] != pair[1]) {
-                let what = "the manager's state is not the same everywhere";
+                let what = "the manager's state differs between replicas";
                 world.violation(Violation::new("W8 replicas are equal", what));
             }
         }
@@ -203,7 +209,7 @@ fn compare(world: &World) -> Result<(), EngineError> {
     for place in 0..world.plan.keys {
         let name = key_name(place);
         let found = held(world, &members, &name)?;
-        let violation = world.seen.lock().ledger.judge(&name, found);
+        let violation = world.seen.lock().ledger.check(&name, found);
         if let Some(violation) = violation {
             world.violation(violation);
         }
@@ -211,7 +217,7 @@ fn compare(world: &World) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// A group as one process holds it, read back from its engine.
+/// Reads one process's copy of a group from its engine.
 fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineError> {
     let Some(group) = process.group(id) else { return Ok(None) };
     let status = group.status();
@@ -224,7 +230,7 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
         let rows =
             rows.into_iter().map(|(key, value)| (key.slice(PREFIX_BYTES.min(key.len())..), value));
         let mut record = engine.rows(key::record_range(id, shard.id), usize::MAX)?;
-        // The head names the prefix, and is compared without it.
+        // The head row contains the node-local prefix, so it is compared separately.
         record.retain(|(row, _)| *row != key::record(id, shard.id, 0, &[]));
         let head = Head { prefix: Prefix(0), ..head };
         shards.insert(shard.id, ShardCopy { head, rows: rows.collect(), record });
@@ -233,18 +239,18 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
     Ok(Some(GroupCopy { applied, group_time_ms, shards }))
 }
 
-/// What one member of a key's group holds of it.
-fn held(world: &World, members: &[Members<'_>], name: &str) -> Result<Held, EngineError> {
-    let nothing = Held { revision: Revision(0), value: None };
+/// Reads a key from the engine of one member of its group.
+fn held(world: &World, members: &[Members<'_>], name: &str) -> Result<StoredKey, EngineError> {
+    let nothing = StoredKey { revision: Revision(0), value: None };
     let token = token_of(name.as_bytes());
     let route = world.routes().group_of(world.routes().shard_of(token));
     let found = members.iter().find(|(leader, _)| route.is_some_and(|it| it.id == leader.group));
-    let process = found.and_then(|(_, seated)| seated.first());
+    let process = found.and_then(|(_, hosts)| hosts.first());
     let Some(node) = process.and_then(|process| process.node()) else { return Ok(nothing) };
     let Some(shard) = node.shards().find(token) else { return Ok(nothing) };
     let Some(seen) = node.shards().read(&shard, NamespaceId::default(), name.as_bytes())? else {
         return Ok(nothing);
     };
     let value = seen.value.and_then(|value| Some((number_of(&value.value)?, value.revision)));
-    Ok(Held { revision: seen.head.revision, value })
+    Ok(StoredKey { revision: seen.head.revision, value })
 }

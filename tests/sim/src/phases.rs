@@ -1,11 +1,10 @@
-//! The course of a run:
+//! The phases of a run:
 //!
-//! 1. *Birth*: the founders boot, the manager makes the cluster, every shard comes to exist everywhere.
-//! 2. *Trouble*: clients work in closed loops and the operator takes his steps while the planned faults
-//!    come and go.
-//! 3. *Calm*: no new faults; paths are healed, machines boot, clients stop.
-//! 4. *Judgement*: the cluster comes to rest, every key can be read again, all replicas come to the same
-//!    state, and the invariants look at everything once more.
+//! 1. *Bootstrap*: the initial nodes boot and form a cluster, until every node holds every shard.
+//! 2. *Faults*: clients run and the operator performs its steps while the planned faults are injected.
+//! 3. *Recovery*: faults stop, the network heals, machines boot and clients finish.
+//! 4. *Final checks*: the cluster must become idle, serve every key, and converge. Then the remaining invariants are
+//!    checked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,58 +20,59 @@ use crate::plan::Plan;
 use crate::process::Process;
 use crate::routes::{LANES, Routes, Size, client_addr};
 use crate::trace::Trace;
-use crate::world::{BURIAL_LIMIT, End, World};
-use crate::{Options, Report, faults, judgement, observer, operator};
+use crate::world::{CLEANUP_TIMEOUT, Exit, World};
+use crate::{Options, Report, faults, final_checks, observer, operator};
 
-/// A cluster that takes longer than this to be born will not be.
-const BIRTH_LIMIT: Duration = Duration::from_secs(20);
-/// Between two attempts to found it.
-const FOUND_PAUSE: Duration = Duration::from_millis(50);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
+const INIT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Runs the simulation that `options` describe, on a runtime with paused time.
+/// Runs one simulation. Requires a runtime with paused time.
 pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     let size = Size { voters: options.voters };
     let world = World::new(options.seed, trace, |random| Plan::draw(random, size, options.active));
     world.trace.line("plan", &world.plan);
-    if world.birth().await {
-        world.trouble(options.active).await;
-        judgement::judge(&world).await;
+    if world.bootstrap().await {
+        world.run_fault_phase(options.active).await;
+        final_checks::check(&world).await;
     }
     world.end().await;
     world.report(options)
 }
 
 impl World {
-    pub(crate) async fn birth(self: &Arc<Self>) -> bool {
+    pub(crate) async fn bootstrap(self: &Arc<Self>) -> bool {
         self.tasks.spawn("observer", OnEnd::StopNode, observer::run(Arc::clone(self)));
         for node in self.node_ids() {
             self.boot(node).await;
         }
-        let founders = self.node_ids().len();
-        if tokio::time::timeout(BIRTH_LIMIT, self.found()).await.is_err() {
-            self.violation(Violation::new("H5 birth", "nobody could found the cluster in time"));
+        let initial_nodes = self.node_ids().len();
+        if tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.init_cluster()).await.is_err() {
+            self.violation(Violation::new("H5 bootstrap", "cluster initialisation timed out"));
             return false;
         }
         let shards = self.plan.shards as usize;
         let holds = |process: &Arc<Process>| {
             process.node().is_some_and(|node| node.shards().all().len() == shards)
         };
-        let born = self.wait_until(BIRTH_LIMIT, || {
+        let ready = self.wait_until(BOOTSTRAP_TIMEOUT, || {
             let processes = self.processes();
-            processes.len() == founders && processes.iter().all(holds)
+            processes.len() == initial_nodes && processes.iter().all(holds)
         });
-        let is_born = born.await;
-        if is_born {
-            self.trace.line("world", "every shard exists everywhere");
+        let is_ready = ready.await;
+        if is_ready {
+            self.trace.line("world", "every node holds every shard");
         } else {
-            self.violation(Violation::new("H5 birth", "the shards did not come to exist in time"));
+            self.violation(Violation::new(
+                "H5 bootstrap",
+                "timed out waiting for the shards to be created",
+            ));
         }
-        is_born
+        is_ready
     }
 
-    /// Asks the first node to found the cluster, as `annulus init` does, until it has.
-    async fn found(&self) {
-        let first = self.plan.size.founder_ids().next().map(client_addr);
+    /// Asks the first node to initialise the cluster, like `annulus init`, and retries until it succeeds.
+    async fn init_cluster(&self) {
+        let first = self.plan.size.initial_node_ids().next().map(client_addr);
         let env = self.env();
         loop {
             let library = Library::builder().endpoints(first.clone()).env(env.clone());
@@ -80,15 +80,15 @@ impl World {
                 && library.init(self.plan.shards, LANES, self.plan.size.voters).await.is_ok()
                 && let Ok(table) = library.routes().await
             {
-                // Set once: a run has one birth.
+                // A run bootstraps only once, so this cannot fail.
                 let _ = self.routes.set(Routes::new((*table).clone()));
                 return;
             }
-            tokio::time::sleep(FOUND_PAUSE).await;
+            tokio::time::sleep(INIT_RETRY_DELAY).await;
         }
     }
 
-    async fn trouble(self: &Arc<Self>, active: Duration) {
+    async fn run_fault_phase(self: &Arc<Self>, active: Duration) {
         let stop = Arc::new(AtomicBool::new(false));
         let (done, mut dones) = mpsc::channel(1);
         for id in 1..=self.plan.clients {
@@ -98,7 +98,7 @@ impl World {
                 if let Some(client) = client.await {
                     client.run(&stop).await;
                 }
-                // The receiver waits for every client.
+                // The receiver outlives every client.
                 let _ = done.send(()).await;
             });
         }
@@ -106,13 +106,13 @@ impl World {
         let operated = Arc::clone(self);
         self.tasks.spawn("operator", OnEnd::Ignore, async move {
             Box::pin(operator::run(&operated)).await;
-            operated.is_operated.store(true, Ordering::Relaxed);
+            operated.operator_done.store(true, Ordering::Relaxed);
         });
         self.tasks.spawn("faults", OnEnd::Ignore, faults::run(Arc::clone(self)));
         tokio::time::sleep(active).await;
 
-        self.is_calm.store(true, Ordering::Relaxed);
-        self.trace.line("world", "calm");
+        self.faults_stopped.store(true, Ordering::Relaxed);
+        self.trace.line("world", "faults stopped");
         self.net.heal_all();
         self.set_latency(self.plan.latency_ms);
         for machine in &self.machines {
@@ -123,24 +123,24 @@ impl World {
         }
         stop.store(true, Ordering::Relaxed);
         let mut ended = 0;
-        // Until the last client has dropped its sender; operations have deadlines.
+        // Ends when the last client drops its sender. Operations have deadlines, so this cannot hang.
         while dones.recv().await.is_some() {
             ended += 1;
         }
-        self.trace.line("world", format_args!("{ended} clients have ended"));
+        self.trace.line("world", format_args!("{ended} clients finished"));
         if ended < self.plan.clients || self.tasks.is_stopping() {
-            self.violation(Violation::new("simulation", "a client or the observer has panicked"));
+            self.violation(Violation::new("simulation", "a client or the observer panicked"));
         }
     }
 
-    /// Ends every process and every task.
+    /// Stops every process and task.
     pub(crate) async fn end(self: &Arc<Self>) {
         self.is_over.store(true, Ordering::Relaxed);
         for node in self.node_ids() {
-            self.end_process(node, None, End::Kill);
+            self.end_process(node, None, Exit::Kill);
         }
-        // Burials first: they end by themselves.
-        tokio::time::sleep(BURIAL_LIMIT).await;
+        // Let the cleanup tasks of the killed processes finish first.
+        tokio::time::sleep(CLEANUP_TIMEOUT).await;
         self.tasks.request_stop("the run is over");
         self.tasks.wind_down(Duration::ZERO).await;
     }

@@ -1,6 +1,6 @@
-//! Questions of clients about a key, through the client library.
+//! Executes single-key client requests through the client library and classifies their outcomes.
 //!
-//! Values carry a number, by which every write of a run can be told apart, and padding.
+//! Each value consists of a number that is unique within the run, followed by padding.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use annulus_client::{Client as Library, Error, ErrorKind, MayHaveApplied, Revision};
 use bytes::Bytes;
 
-/// What a client asks of a key.
+/// An operation on one key.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// With `strict`, not on the word of a gate.
+    /// A linearizable read. `strict` bypasses the leader lease.
     Read {
         strict: bool,
     },
@@ -25,50 +25,50 @@ pub(crate) enum Request {
     Delete,
 }
 
-/// What it is told.
+/// A definite reply to a [`Request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// The number in the value and its version, and the revision at which it was read.
-    Seen { value: Option<(u64, Revision)>, revision: Revision },
-    /// Applied; the version is 0 when the key does not exist now.
+    /// A read's result: the value's number and version, and the shard revision that was read.
+    Read { value: Option<(u64, Revision)>, revision: Revision },
+    /// The write was applied. `version` is 0 if the key no longer exists.
     Done { version: Revision, revision: Revision },
-    /// The key is at another version.
-    Refused,
+    /// The key is not at the expected version.
+    VersionMismatch,
 }
 
-/// How an operation ended, with all its attempts.
+/// The final outcome of an operation, after all retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub(crate) enum OpResult {
     Answered(Answer),
-    /// It was not and will not be applied.
+    /// The operation was not applied and never will be.
     Failed,
-    /// Nobody can tell.
+    /// The operation may or may not have been applied.
     Unknown,
-    /// Something was said that is never right.
-    Defect(String),
+    /// The cluster returned an internal error or a malformed value.
+    Bug(String),
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for OpResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Answered(Answer::Seen { value: Some((number, version)), revision }) => {
-                write!(f, "{number} of version {version} at revision {revision}")
+            Self::Answered(Answer::Read { value: Some((number, version)), revision }) => {
+                write!(f, "{number} (version {version}) at revision {revision}")
             }
-            Self::Answered(Answer::Seen { value: None, revision }) => {
+            Self::Answered(Answer::Read { value: None, revision }) => {
                 write!(f, "absent at revision {revision}")
             }
             Self::Answered(Answer::Done { revision, .. }) => {
                 write!(f, "done at revision {revision}")
             }
-            Self::Answered(Answer::Refused) => f.write_str("at another version"),
+            Self::Answered(Answer::VersionMismatch) => f.write_str("version mismatch"),
             Self::Failed => f.write_str("failed, not applied"),
             Self::Unknown => f.write_str("outcome unknown"),
-            Self::Defect(what) => write!(f, "a defect, {what}"),
+            Self::Bug(what) => write!(f, "bug: {what}"),
         }
     }
 }
 
-/// A value of `bytes` bytes, or a little more, that carries `number`.
+/// Builds a value that starts with `number` and is padded to at least `bytes` bytes.
 pub(crate) fn body_of(number: u64, bytes: u64) -> Bytes {
     let mut body = format!("{number}:").into_bytes();
     let padded = usize::try_from(bytes).unwrap_or(usize::MAX).max(body.len());
@@ -76,14 +76,19 @@ pub(crate) fn body_of(number: u64, bytes: u64) -> Bytes {
     Bytes::from(body)
 }
 
-/// The number in a value.
+/// Extracts the number from a value built by [`body_of`].
 pub(crate) fn number_of(body: &[u8]) -> Option<u64> {
     let digits = body.split(|byte| *byte == b':').next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Asks for one thing, within `limit`.
-pub(crate) async fn ask(library: &Library, key: Bytes, request: Request, limit: Duration) -> Ended {
+/// Executes one request with the deadline `limit`.
+pub(crate) async fn execute(
+    library: &Library,
+    key: Bytes,
+    request: Request,
+    limit: Duration,
+) -> OpResult {
     let written = match request {
         Request::Read { strict } => return read(library, key, strict, limit).await,
         Request::Put { body } => library.put(key, body).deadline(limit).await,
@@ -95,33 +100,33 @@ pub(crate) async fn ask(library: &Library, key: Bytes, request: Request, limit: 
     match written {
         Ok(written) => {
             let (version, revision) = (written.version, written.receipt.revision);
-            Ended::Answered(Answer::Done { version, revision })
+            OpResult::Answered(Answer::Done { version, revision })
         }
-        Err(error) => ended_by(&error),
+        Err(error) => classify_error(&error),
     }
 }
 
-async fn read(library: &Library, key: Bytes, strict: bool, limit: Duration) -> Ended {
+async fn read(library: &Library, key: Bytes, strict: bool, limit: Duration) -> OpResult {
     let found = match library.get(key).strict(strict).deadline(limit).await {
         Ok(found) => found,
-        Err(error) => return ended_by(&error),
+        Err(error) => return classify_error(&error),
     };
     let revision = found.receipt.revision;
     let value = match found.value.as_deref().map(number_of) {
         None => None,
         Some(Some(number)) => Some((number, found.version)),
-        Some(None) => return Ended::Defect("a value without its number".to_owned()),
+        Some(None) => return OpResult::Bug("value does not start with a number".to_owned()),
     };
-    Ended::Answered(Answer::Seen { value, revision })
+    OpResult::Answered(Answer::Read { value, revision })
 }
 
-/// How an operation ended that was answered with an error.
-pub(crate) fn ended_by(error: &Error) -> Ended {
+/// Classifies a client error.
+pub(crate) fn classify_error(error: &Error) -> OpResult {
     match (&error.kind, error.may_have_applied) {
-        (ErrorKind::PreconditionFailed { .. }, _) => Ended::Answered(Answer::Refused),
-        (ErrorKind::Internal { id }, _) => Ended::Defect(id.clone()),
-        (_, MayHaveApplied::No) => Ended::Failed,
-        (_, MayHaveApplied::Yes | MayHaveApplied::Unknown) => Ended::Unknown,
+        (ErrorKind::PreconditionFailed { .. }, _) => OpResult::Answered(Answer::VersionMismatch),
+        (ErrorKind::Internal { id }, _) => OpResult::Bug(id.clone()),
+        (_, MayHaveApplied::No) => OpResult::Failed,
+        (_, MayHaveApplied::Yes | MayHaveApplied::Unknown) => OpResult::Unknown,
     }
 }
 
@@ -130,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_carry_their_number_and_have_their_length() {
+    fn values_round_trip_their_number_and_are_padded() {
         for (number, bytes, length) in [(7, 0, 2), (7, 12, 12), (123_456, 3, 7)] {
             let body = body_of(number, bytes);
             assert_eq!((number_of(&body), body.len()), (Some(number), length));

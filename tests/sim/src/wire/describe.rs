@@ -1,5 +1,5 @@
-//! Messages in words, for people who read what a cluster does. Keepalives of links and leases are left out: pings,
-//! polls, heartbeats and the reports of nodes to the manager.
+//! Renders captured messages as readable text. Omits periodic traffic: pings, polls, Raft heartbeats and node
+//! heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,73 +17,73 @@ use prost::Message as _;
 
 use super::Message;
 
-/// Who speaks or is spoken to.
+/// The sender or receiver of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
-    /// A node, or a client.
+    /// A node or a client.
     Host(IpAddr),
-    /// The manager, which orders.
+    /// The manager, as the sender of commands.
     Manager,
 }
 
-/// A message in words.
+/// A message rendered as text.
 #[derive(Clone, Debug)]
-pub(crate) struct Said {
+pub(crate) struct Described {
     pub(crate) at_us: u64,
     pub(crate) from: Party,
     pub(crate) to: Party,
-    /// The group that it is about; `None`: the calls of clients.
+    /// The group that the message concerns. `None` for client calls.
     pub(crate) group: Option<u64>,
     pub(crate) what: String,
 }
 
-/// Ids are long; within one run their last part tells them apart.
+/// Shortens an id to its lower 32 bits, which are unique within a run.
 pub(crate) fn short(id: u64) -> u64 {
     id & u64::from(u32::MAX)
 }
 
-/// What was said, in order.
-pub(super) fn say(messages: &[Message]) -> Vec<Said> {
-    let mut teller = Teller::default();
-    let mut said = Vec::new();
+/// Describes the messages in order.
+pub(super) fn describe_all(messages: &[Message]) -> Vec<Described> {
+    let mut describer = Describer::default();
+    let mut described = Vec::new();
     for message in messages {
         let at_us = message.at_us;
         let (mut from, mut to) = (Party::Host(message.from), Party::Host(message.to));
         if message.path == "/annulus.v1.Peer/Command" {
             *(if message.is_request { &mut from } else { &mut to }) = Party::Manager;
         }
-        let tell = |(group, what)| Said { at_us, from, to, group, what };
-        said.extend(teller.tell(message).into_iter().map(tell));
+        let describe = |(group, what)| Described { at_us, from, to, group, what };
+        described.extend(describer.describe(message).into_iter().map(describe));
     }
-    said
+    described
 }
 
-/// What is needed of earlier messages to understand one.
+/// The context from earlier messages that is needed to describe later ones.
 #[derive(Default)]
-struct Teller {
-    /// Of both ways of a link.
+struct Describer {
+    /// One for each direction of each link.
     assemblers: BTreeMap<((usize, u32), bool), Assembler>,
-    /// The groups that commands and snapshots are about.
+    /// The group that each command or snapshot call concerns.
     about: BTreeMap<(usize, u32), u64>,
-    /// Requests on links that carried no entries: that they were heard is no news.
+    /// Heartbeats and appends without entries, whose replies are omitted.
     notices: BTreeSet<((usize, u32), u64)>,
 }
 
-impl Teller {
-    /// What a message says, with the group that it is about.
-    fn tell(&mut self, message: &Message) -> Vec<(Option<u64>, String)> {
+impl Describer {
+    /// Describes each item in a message, together with the group that it concerns.
+    fn describe(&mut self, message: &Message) -> Vec<(Option<u64>, String)> {
         let Message { call, path, is_request, bytes, .. } = message;
         let bytes = Bytes::from(bytes.clone());
         match (path.as_str(), is_request) {
             ("/annulus.v1.Kv/Pipeline", true) => {
                 let sections = v1::PipelineRequest::decode(bytes).unwrap_or_default().sections;
                 let calls = sections.into_iter().flat_map(|section| section.calls);
-                calls.filter_map(|call| Some((None, call_in_words(&call.call?)))).collect()
+                calls.filter_map(|call| Some((None, describe_call(&call.call?)))).collect()
             }
             ("/annulus.v1.Kv/Pipeline", false) => {
                 let answers = v1::PipelineReply::decode(bytes).unwrap_or_default().answers;
                 let answers = answers.into_iter().filter_map(|answer| answer.answer);
-                answers.map(|answer| (None, answer_in_words(&answer))).collect()
+                answers.map(|answer| (None, describe_answer(&answer))).collect()
             }
             ("/annulus.v1.Peer/Link", _) => {
                 let pieces = v1::Frame::decode(bytes).unwrap_or_default().pieces;
@@ -95,13 +95,13 @@ impl Teller {
             ("/annulus.v1.Peer/Command", true) => {
                 let request = v1::CommandRequest::decode(bytes).unwrap_or_default();
                 self.about.insert(*call, request.group);
-                let command = request.command.as_ref().map(command_in_words);
+                let command = request.command.as_ref().map(describe_command);
                 command.map(|what| (Some(request.group), what)).into_iter().collect()
             }
             ("/annulus.v1.Peer/Command", false) => {
                 let what = match v1::CommandReply::decode(bytes).unwrap_or_default() {
-                    v1::CommandReply { under_way: true, .. } => "it is under way already",
-                    v1::CommandReply { equal: true, .. } => "done: the digests are equal",
+                    v1::CommandReply { under_way: true, .. } => "already in progress",
+                    v1::CommandReply { equal: true, .. } => "done, digests match",
                     _ => "done",
                 };
                 vec![(self.about.get(call).copied(), what.to_owned())]
@@ -111,13 +111,13 @@ impl Teller {
                     Some(Part::Header(header)) => {
                         self.about.insert(*call, header.group);
                         let what = if header.probe {
-                            "is there room for the state?"
+                            "probe: is there room for a snapshot?"
                         } else {
-                            "the group's state, in files"
+                            "snapshot header"
                         };
                         what.to_owned()
                     }
-                    Some(Part::Data(data)) => format!("bytes of file {}", data.file),
+                    Some(Part::Data(data)) => format!("snapshot data, file {}", data.file),
                     None => return Vec::new(),
                 };
                 vec![(self.about.get(call).copied(), what)]
@@ -125,14 +125,14 @@ impl Teller {
             ("/annulus.v1.Peer/SendSnapshot", false) => {
                 let reply = v1::SnapshotReply::decode(bytes).unwrap_or_default();
                 let what =
-                    if reply.vote.is_some() { "the state is installed" } else { "there is room" };
+                    if reply.vote.is_some() { "snapshot installed" } else { "probe accepted" };
                 vec![(self.about.get(call).copied(), what.to_owned())]
             }
             _ => Vec::new(),
         }
     }
 
-    /// `None` for what is left out.
+    /// Returns `None` for envelopes that are omitted from the trace.
     fn envelope(
         &mut self,
         link: (usize, u32),
@@ -147,42 +147,42 @@ impl Teller {
             Body::AppendReply(_) if self.notices.remove(&call) => return None,
             _ => {}
         }
-        Some((Some(envelope.group), body_in_words(body)?))
+        Some((Some(envelope.group), describe_body(body)?))
     }
 }
 
-fn call_in_words(call: &Call) -> String {
+fn describe_call(call: &Call) -> String {
     let key = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
     match call {
         Call::Put(put) => format!("put {}", key(&put.key)),
         Call::Get(get) => format!("get {}", key(&get.key)),
-        Call::OpenWriter(_) => "open a writer".to_owned(),
-        _ => "another call".to_owned(),
+        Call::OpenWriter(_) => "open writer".to_owned(),
+        _ => "other call".to_owned(),
     }
 }
 
-fn answer_in_words(answer: &Answer) -> String {
+fn describe_answer(answer: &Answer) -> String {
     match answer {
         Answer::Written(written) => format!("written, version {}", written.version),
-        Answer::WriterOpened(opened) => format!("writer {} is open", opened.writer),
-        Answer::Error(_) => "an error".to_owned(),
-        _ => "another answer".to_owned(),
+        Answer::WriterOpened(opened) => format!("writer {} opened", opened.writer),
+        Answer::Error(_) => "error".to_owned(),
+        _ => "other reply".to_owned(),
     }
 }
 
-fn command_in_words(command: &Command) -> String {
+fn describe_command(command: &Command) -> String {
     let replica = |seat: Option<v1::Seat>| seat.map_or(0, |seat| short(seat.replica));
     match command {
-        Command::Create(create) => format!("create replica {}, empty", short(create.replica)),
-        Command::Seed(seed) => format!("send the state to replica {}", replica(seed.to)),
-        Command::Verify(verify) => format!("compare with replica {}", replica(verify.seat)),
-        Command::Transfer(transfer) => format!("give the leadership to node {}", transfer.to),
+        Command::Create(create) => format!("create empty replica {}", short(create.replica)),
+        Command::Seed(seed) => format!("seed replica {} with a snapshot", replica(seed.to)),
+        Command::Verify(verify) => format!("verify replica {}", replica(verify.seat)),
+        Command::Transfer(transfer) => format!("transfer leadership to node {}", transfer.to),
         Command::Retire(retire) => format!("destroy replica {}", short(retire.replica)),
-        Command::Cancel(cancel) => format!("undo replica {}", short(cancel.replica)),
+        Command::Cancel(cancel) => format!("cancel replica {}", short(cancel.replica)),
         Command::Change(change) => {
             let parts = [
                 ("add learner", change.add_learner),
-                ("give a vote to", change.promote),
+                ("promote", change.promote),
                 ("remove", change.remove),
             ];
             let parts = parts.into_iter().filter(|(_, seat)| seat.is_some());
@@ -193,8 +193,8 @@ fn command_in_words(command: &Command) -> String {
     }
 }
 
-/// `None` for what is left out.
-fn body_in_words(body: &Body) -> Option<String> {
+/// Returns `None` for messages that are omitted from the trace.
+fn describe_body(body: &Body) -> Option<String> {
     use v1::append_reply::Result as Appended;
     Some(match body {
         Body::Append(append) => {
@@ -203,63 +203,63 @@ fn body_in_words(body: &Body) -> Option<String> {
                 return None;
             }
             if append.entries.is_empty() {
-                return Some(format!("entry {commit} is committed"));
+                return Some(format!("commit index {commit}"));
             }
-            let entries: Vec<String> = append.entries.iter().map(entry_in_words).collect();
-            format!("append {}; entry {commit} is committed", entries.join(", "))
+            let entries: Vec<String> = append.entries.iter().map(describe_entry).collect();
+            format!("append {}; commit index {commit}", entries.join(", "))
         }
         Body::AppendReply(v1::AppendReply { result: Some(result) }) => match result {
-            Appended::Ok(_) => "it is on disk".to_owned(),
-            Appended::Partial(id) => format!("up to entry {} it is on disk", id.index),
-            Appended::Conflict(_) => "the entry before it is missing here".to_owned(),
-            Appended::HigherVote(vote) => format!("term {} has begun", vote.term),
-            Appended::Failed(why) => format!("not taken: {why}"),
+            Appended::Ok(_) => "ack (durable)".to_owned(),
+            Appended::Partial(id) => format!("ack (durable up to entry {})", id.index),
+            Appended::Conflict(_) => "conflict: previous entry is missing".to_owned(),
+            Appended::HigherVote(vote) => format!("rejected: higher term {}", vote.term),
+            Appended::Failed(why) => format!("failed: {why}"),
         },
         Body::Vote(vote) => {
             let term = vote.vote.map_or(0, |vote| vote.term);
-            let how = if vote.pre { "would you vote" } else { "vote" };
-            format!("{how} for me in term {term}?")
+            let how = if vote.pre { "pre-vote" } else { "vote" };
+            format!("request {how} for term {term}")
         }
-        Body::VoteReply(reply) => if reply.granted { "yes" } else { "no" }.to_owned(),
-        Body::Transfer(_) => "lead this group from now on".to_owned(),
+        Body::VoteReply(reply) => {
+            if reply.granted { "vote granted" } else { "vote denied" }.to_owned()
+        }
+        Body::Transfer(_) => "take over leadership".to_owned(),
         Body::TransferReply(reply) => {
-            if reply.accepted { "I will" } else { "I will not" }.to_owned()
+            if reply.accepted { "accepted" } else { "rejected" }.to_owned()
         }
-        Body::Membership(_) => "what do you know of the group?".to_owned(),
+        Body::Membership(_) => "get membership".to_owned(),
         Body::MembershipReply(reply) => {
             if reply.seats.is_empty() {
-                return Some("nothing".to_owned());
+                return Some("no membership yet".to_owned());
             }
-            let seats: Vec<String> = reply.seats.iter().map(|seat| seat.node.to_string()).collect();
-            format!("its members are nodes {}, since entry {}", seats.join(", "), reply.index)
+            let nodes: Vec<String> = reply.seats.iter().map(|seat| seat.node.to_string()).collect();
+            format!("members are nodes {}, as of entry {}", nodes.join(", "), reply.index)
         }
         Body::Digest(digest) => {
-            format!("your digest at entry {}?", digest.entry.map_or(0, |id| id.index))
+            format!("get digest at entry {}", digest.entry.map_or(0, |id| id.index))
         }
         Body::DigestReply(v1::DigestReply { result: Some(result), .. }) => match result {
-            v1::digest_reply::Result::Digest(_) => "here it is".to_owned(),
-            v1::digest_reply::Result::Pending(_) => "not ready, ask again".to_owned(),
-            v1::digest_reply::Result::Missed(_) => "I took none at that entry".to_owned(),
-            v1::digest_reply::Result::Unreadable(why) => format!("my rows do not read: {why}"),
+            v1::digest_reply::Result::Digest(_) => "digest".to_owned(),
+            v1::digest_reply::Result::Pending(_) => "digest pending, retry".to_owned(),
+            v1::digest_reply::Result::Missed(_) => "no digest for that entry".to_owned(),
+            v1::digest_reply::Result::Unreadable(why) => format!("data is unreadable: {why}"),
         },
         _ => return None,
     })
 }
 
-fn entry_in_words(entry: &v1::LogEntry) -> String {
+fn describe_entry(entry: &v1::LogEntry) -> String {
     let index = entry.id.map_or(0, |id| id.index);
     let what = match entry.payload.split_first() {
-        Some((0, _)) => "the leader's first".to_owned(),
+        Some((0, _)) => "new leader's no-op".to_owned(),
         Some((1, command)) => match Decoded::read(Bytes::copy_from_slice(command)) {
             Ok(Decoded::Operations(body)) => format!("operations: {}", body.operations.len()),
-            Ok(Decoded::Digest(_)) => "take a digest".to_owned(),
-            Ok(Decoded::Raise(_)) => "a higher state machine version".to_owned(),
+            Ok(Decoded::Digest(_)) => "compute digest".to_owned(),
+            Ok(Decoded::Raise(_)) => "state machine version upgrade".to_owned(),
             Err(error) => error.to_string(),
         },
-        Some((2, [configs, ..])) if *configs > 1 => {
-            "a joint membership, of old and new voters".to_owned()
-        }
-        _ => "a membership".to_owned(),
+        Some((2, [configs, ..])) if *configs > 1 => "joint membership".to_owned(),
+        _ => "membership".to_owned(),
     };
     format!("entry {index} ({what})")
 }
