@@ -6,7 +6,7 @@
 //! - No file contains markers of unfinished work, machine-specific paths, or names that have a meaning only outside the
 //!   repository.
 //! - References in comments must resolve: a Markdown file must exist, and a safety rule such as `(R1 a)` must have a
-//!   heading in `docs/rules.md`. Web links are not allowed.
+//!   heading in `docs/rules.md`. Web links are allowed, but not checked.
 //!
 //! The checks are pure functions of a file's path and text. A file that is not valid UTF-8 is an error.
 
@@ -152,7 +152,7 @@ fn rules_of(page: &str) -> BTreeSet<&str> {
     headings.flat_map(|line| line.split(' ').nth(1)?.strip_suffix(':')).collect()
 }
 
-/// Reports references in a file's comments that are not in `rules` or `paths`, and web links.
+/// Reports references in a file's comments that are not in `rules` or `paths`. Ignores web links.
 fn broken_references(
     path: &Path,
     text: &str,
@@ -166,7 +166,10 @@ fn broken_references(
     };
     let mut found = Vec::new();
     for (number, line) in text.lines().enumerate() {
-        let Some((code, comment)) = line.split_once(mark) else { continue };
+        // Drop links, whose parts can look like a comment mark, a Markdown file or a rule name.
+        let words: Vec<&str> = line.split_whitespace().filter(|it| !it.contains("://")).collect();
+        let line = words.join(" ");
+        let Some((_, comment)) = line.split_once(mark) else { continue };
         let mut report = |cited: &str, reason: &str| {
             found.push(format!("{}:{}: `{cited}`: {reason}", path.display(), number + 1));
         };
@@ -181,10 +184,6 @@ fn broken_references(
             if is_page && !paths.iter().any(|path| path == Path::new(word)) {
                 report(word, "no such file; use a path relative to the repository root");
             }
-        }
-        // Behind code the mark may be a part of a text, such as an address that the program uses.
-        if code.trim().is_empty() && comment.contains("://") {
-            report("://", "tell the reason instead of citing a web page");
         }
     }
     found
@@ -260,7 +259,10 @@ mod tests {
             ("a.md", "// L1", 0),
             ("a.rs", "/// See `docs/rules.md`.", 0),
             ("a.rs", concat!("/// See `docs/nowhere", ".md`, or design", ".md."), 2),
-            ("a.rs", concat!("// From https:", "//example.org."), 1),
+            ("a.rs", "// From https://example.org.", 0),
+            ("a.rs", "/// See <https://example.org/design.md#L10>.", 0),
+            ("a.toml", "# See https://example.org/spec.md.", 0),
+            ("a.rs", "// See https://example.org and rule L1.", 1),
             ("a.rs", "let url = \"http://{addr}/x\"; let other = \"http://{addr}/y\";", 0),
         ] {
             let found =
