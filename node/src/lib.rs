@@ -1,34 +1,32 @@
-//! One node: it has a data folder, three listeners, and, once it belongs to a cluster, a
-//! Raft host with the storage and manager roles on it.
+//! An Annulus node. It has a data directory, three listeners and, once it belongs to a cluster, a Raft host that runs
+//! the storage and manager roles.
 //!
-//! # Life
+//! # Lifecycle
 //!
-//! A node starts *unborn*: it can describe itself, be adopted by a founder, or be admitted by the
-//! manager of a cluster that it knocks at, nothing else. Either way it stores the cluster id, synced, and
-//! starts the host. Replicas come with the table of a new cluster and by the manager's commands, or are
-//! held by the folder from before. The routing table on disk makes a node serve after a restart without
-//! the manager.
+//! A new node belongs to no cluster. It can only describe itself, take part in a bootstrap, or ask an existing
+//! cluster's manager for admission. In both cases it then persists the cluster id and starts the Raft host. Its
+//! replicas are created by a new cluster's first routing table or by manager commands, or reopened from the data
+//! directory. The routing table is stored on disk, so a restarted node can serve without the manager.
 //!
-//! The manager tells a node its table and commands (`obey`), and answers its heartbeats (`report`).
-//! Requests of operators go through `services` to the manager's leader, wherever that is. A manager that has
-//! lost its state is made anew by one of the nodes (`birth::adoption`), and what others hold of the former one is
-//! put aside (`obey::eras`).
+//! The node receives routing tables and commands from the manager (`control`) and sends heartbeats to it (`report`).
+//! `services` forwards operator requests to the manager's leader. If the manager loses its state, one node creates a
+//! new one (`bootstrap::adoption`), and all nodes remove their replicas of the previous one (`control::manager_epoch`).
 //!
 //! # Failure
 //!
-//! A node whose data folder is refused by a peer as an older one (N1) marks the folder dead and stops.
+//! If a peer rejects the data directory as outdated (N1), the node marks the directory dead and stops.
 //!
-//! A vital task that ends (the log's writer after a failed sync, first of all) stops the process:
-//! what was not acknowledged is lost, nothing else, and the next start begins from the disk.
+//! If a critical task exits, such as the log writer after a failed sync, the process stops. Only unacknowledged writes
+//! are lost, and the next start recovers from disk.
 
-mod birth;
-mod folder;
+mod bootstrap;
+mod control;
+mod data_dir;
 mod forward;
 mod log;
 mod machines;
 mod memory;
 mod node;
-mod obey;
 mod options;
 mod process;
 mod relay;
@@ -38,10 +36,10 @@ mod sizes;
 mod space;
 mod start;
 
-pub use folder::identity::{Folder, Identity, IdentityError};
+pub use data_dir::identity::{Folder, Identity, IdentityError};
 pub use log::{LogDriver, LogThread};
 pub use memory::Memory;
-pub(crate) use node::Lead;
+pub(crate) use node::ManagerLeader;
 pub use node::Node;
 pub use options::Options;
 pub use process::export_dropped_log_lines;

@@ -1,7 +1,8 @@
-//! The log's writer waits for the disk, so it runs on a thread, or in a task of a simulation.
+//! Runs the log writer. It blocks on disk I/O, so it gets its own thread, or a task in simulations.
 //!
-//! A disk that hangs holds up all groups of the node. Heartbeats go on without it, so nobody else would notice: the node
-//! ends when one batch takes longer than [`PATIENCE_US`], as it does for its engine.
+//! A stalled disk blocks all groups of the node, but peers would not notice because heartbeats do not touch the disk. A
+//! watchdog therefore stops the node if one log batch takes longer than [`STALL_TIMEOUT_US`]. The engine has a similar
+//! watchdog.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,54 +11,52 @@ use std::time::Duration;
 use annulus_runtime::{Env, OnEnd};
 use annulus_wal::{Wal, Writer};
 
-/// See the module.
+/// A strategy for running the log writer.
 pub trait LogDriver: Debug + Send + Sync {
-    /// Has the writer run until the node stops. The node stops when it ends before.
-    ///
-    /// # Errors
-    /// When it cannot begin.
+    /// Starts the writer and keeps it running until shutdown. If the writer exits earlier, the node stops.
     fn drive(&self, env: &Env, log: &Wal, writer: Writer) -> io::Result<()>;
 }
 
-/// A thread of its own.
+/// Runs the log writer on a dedicated thread.
 #[derive(Clone, Copy, Debug)]
 pub struct LogThread;
 
 impl LogDriver for LogThread {
     fn drive(&self, env: &Env, log: &Wal, writer: Writer) -> io::Result<()> {
         env.tasks.spawn_thread("wal", OnEnd::StopNode, move || writer.run())?;
-        env.tasks.spawn("log watch", OnEnd::StopNode, watch(env.clone(), log.clone()));
+        env.tasks.spawn("log watchdog", OnEnd::StopNode, watch(env.clone(), log.clone()));
         Ok(())
     }
 }
 
-/// Between two looks at the writer.
-const LOOK: Duration = Duration::from_secs(1);
-const PATIENCE_US: u64 = 30_000_000;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT_US: u64 = 30_000_000;
 
 async fn watch(env: Env, log: Wal) {
-    let mut pace = Pace::default();
+    let mut detector = StallDetector::default();
     while !env.tasks.is_stopping() {
-        tokio::time::sleep(LOOK).await;
-        if pace.is_stuck(log.busy_with(), env.clock.monotonic_us()) {
-            env.tasks.request_stop("the disk of the log hangs: a batch takes longer than 30 s");
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if detector.is_stuck(log.busy_with(), env.clock.monotonic_us()) {
+            env.tasks.request_stop(
+                "the log's disk has stalled: a write has been pending for more than 30 s",
+            );
         }
     }
 }
 
-/// The batch that was seen last, and since when.
+/// Tracks the batch being written and when it was first observed.
 #[derive(Default)]
-struct Pace {
+struct StallDetector {
     batch: Option<u64>,
     since_us: u64,
 }
 
-impl Pace {
+impl StallDetector {
     fn is_stuck(&mut self, batch: Option<u64>, now_us: u64) -> bool {
         if batch.is_none() || batch != self.batch {
             *self = Self { batch, since_us: now_us };
         }
-        now_us - self.since_us >= PATIENCE_US
+        now_us - self.since_us >= STALL_TIMEOUT_US
     }
 }
 
@@ -66,14 +65,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_batch_that_takes_too_long_means_a_disk_that_hangs() {
-        let mut pace = Pace::default();
+    fn stall_is_reported_only_when_one_batch_exceeds_the_timeout() {
+        let mut detector = StallDetector::default();
         for second in 0..100 {
             let now_us = second * 1_000_000;
-            assert!(!pace.is_stuck(Some(second / 20 + 1), now_us), "others follow");
+            assert!(
+                !detector.is_stuck(Some(second / 20 + 1), now_us),
+                "the writer is making progress"
+            );
         }
-        assert!(!pace.is_stuck(None, 200_000_000) && !pace.is_stuck(None, 300_000_000));
-        assert!(!pace.is_stuck(Some(9), 300_000_000) && !pace.is_stuck(Some(9), 329_999_999));
-        assert!(pace.is_stuck(Some(9), 330_000_000));
+        assert!(!detector.is_stuck(None, 200_000_000) && !detector.is_stuck(None, 300_000_000));
+        assert!(
+            !detector.is_stuck(Some(9), 300_000_000) && !detector.is_stuck(Some(9), 329_999_999)
+        );
+        assert!(detector.is_stuck(Some(9), 330_000_000));
     }
 }

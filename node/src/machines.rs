@@ -1,4 +1,4 @@
-//! The machines behind the replicas of this node: one for each group with shards, and the manager's.
+//! The state machines of this node's replicas: one per data group, plus that of the manager.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use annulus_shard_manager::{Manager, ManagerMachine};
 use annulus_types::{GroupId, ReplicaId};
 use parking_lot::Mutex;
 
-/// See the module.
+/// The registry of open state machines.
 #[derive(Default)]
 pub(crate) struct Machines {
-    of_shards: Mutex<BTreeMap<GroupId, Arc<ShardMachine>>>,
-    of_manager: Mutex<Option<Arc<ManagerMachine>>>,
-    /// The manager, on this node's replica of its group.
-    managing: Mutex<Option<(ReplicaId, Arc<Manager>)>>,
+    shard_machine: Mutex<BTreeMap<GroupId, Arc<ShardMachine>>>,
+    manager_machine: Mutex<Option<Arc<ManagerMachine>>>,
+    /// The manager running on this node's replica of the manager group.
+    manager_handle: Mutex<Option<(ReplicaId, Arc<Manager>)>>,
 }
 
 impl Machines {
-    /// That of a group with shards, made if there is none.
-    pub(crate) fn of_shards(
+    /// Returns the state machine of a data group, opening it if necessary.
+    pub(crate) fn shard_machine(
         &self,
         group: GroupId,
         shards: &Arc<Shards>,
     ) -> Result<Arc<ShardMachine>, EngineError> {
-        let mut machines = self.of_shards.lock();
+        let mut machines = self.shard_machine.lock();
         if let Some(machine) = machines.get(&group) {
             return Ok(Arc::clone(machine));
         }
@@ -35,54 +35,54 @@ impl Machines {
         Ok(machine)
     }
 
-    /// All of groups with shards.
+    /// Returns the state machines of all data groups.
     pub(crate) fn all(&self) -> Vec<(GroupId, Arc<ShardMachine>)> {
-        let machines = self.of_shards.lock();
+        let machines = self.shard_machine.lock();
         machines.iter().map(|(id, machine)| (*id, Arc::clone(machine))).collect()
     }
 
-    /// That of the manager's group, made if there is none.
-    pub(crate) fn of_manager(
+    /// Returns the manager's state machine, opening it if necessary.
+    pub(crate) fn manager_machine(
         &self,
         engine: &dyn Engine,
     ) -> Result<Arc<ManagerMachine>, EngineError> {
-        let mut kept = self.of_manager.lock();
-        if let Some(machine) = &*kept {
+        let mut cached = self.manager_machine.lock();
+        if let Some(machine) = &*cached {
             return Ok(Arc::clone(machine));
         }
         let machine = ManagerMachine::open(engine)?;
-        *kept = Some(Arc::clone(&machine));
+        *cached = Some(Arc::clone(&machine));
         Ok(machine)
     }
 
-    /// The manager's state that this node holds, if any, also of a replica that is not open.
+    /// Returns the manager state stored on this node, if any, even if its replica is closed.
     pub(crate) fn state(
         &self,
         engine: &dyn Engine,
     ) -> Result<Option<Arc<v1::ManagerState>>, EngineError> {
-        let kept = self.of_manager.lock().clone();
-        let machine = kept.map_or_else(|| ManagerMachine::open(engine), Ok)?;
+        let cached = self.manager_machine.lock().clone();
+        let machine = cached.map_or_else(|| ManagerMachine::open(engine), Ok)?;
         Ok(machine.state())
     }
 
-    /// Has a manager begin on a replica of its group, unless it has.
-    pub(crate) fn manage(&self, replica: ReplicaId, begin: impl FnOnce() -> Arc<Manager>) {
-        let mut managing = self.managing.lock();
-        if managing.as_ref().is_none_or(|(known, _)| *known != replica) {
-            *managing = Some((replica, begin()));
+    /// Starts a manager on `replica`, unless one is already running on it.
+    pub(crate) fn start_manager(&self, replica: ReplicaId, begin: impl FnOnce() -> Arc<Manager>) {
+        let mut manager_handle = self.manager_handle.lock();
+        if manager_handle.as_ref().is_none_or(|(known, _)| *known != replica) {
+            *manager_handle = Some((replica, begin()));
         }
     }
 
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
-        self.managing.lock().as_ref().map(|(_, manager)| Arc::clone(manager))
+        self.manager_handle.lock().as_ref().map(|(_, manager)| Arc::clone(manager))
     }
 
-    /// Lets go of what served a group.
+    /// Drops the state machine of `group`, and the manager too if it is the manager group.
     pub(crate) fn forget(&self, group: GroupId) {
-        self.of_shards.lock().remove(&group);
+        self.shard_machine.lock().remove(&group);
         if group == GroupId::MANAGER {
-            *self.of_manager.lock() = None;
-            *self.managing.lock() = None;
+            *self.manager_machine.lock() = None;
+            *self.manager_handle.lock() = None;
         }
     }
 }

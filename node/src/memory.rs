@@ -1,25 +1,25 @@
-//! How the memory of a node is shared out.
+//! Divides a node's memory budget among its components.
 //!
-//! One number bounds what it keeps: caches, entries of the log, changes on their way to the engine, operations that
-//! wait, unsent replies. Memory of connections in use comes on top, as does the allocator's own.
+//! One setting bounds caches, log entries, unwritten engine changes, queued operations and unsent replies. Connection
+//! buffers and allocator overhead are not included.
 
-/// Bytes for each part.
+/// The memory budget of each component, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// Caches and memtables of the engine.
+    /// The engine's caches and memtables.
     pub engine: u64,
-    /// Changes that the engine has not written.
+    /// Changes that the engine has not written yet.
     pub backlog: usize,
-    /// Entries of the log that need not be read back for followers.
+    /// Recent log entries, cached for replication to followers.
     pub log_tail: usize,
-    /// Operations that wait for their groups.
+    /// Operations queued for their groups.
     pub queues: usize,
-    /// Unsent replies, on the client port and again on the peer port.
+    /// Unsent replies. The client port and the peer port each get this amount.
     pub replies: usize,
 }
 
 impl Memory {
-    /// Of a node that may keep so many bytes.
+    /// Divides a total budget of `bytes`.
     #[must_use]
     pub fn of(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX);
@@ -32,7 +32,7 @@ impl Memory {
         }
     }
 
-    /// Of one of which nobody said anything.
+    /// Returns the default budget of 512 MiB.
     #[must_use]
     pub fn usual() -> Self {
         Self::of(512 << 20)

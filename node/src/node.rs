@@ -1,4 +1,4 @@
-//! A running node: what its parts share.
+//! The state shared by the components of a running node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +14,9 @@ use annulus_types::{Error, ErrorKind, NodeId, NodeInfo};
 use annulus_wal::{Wal, Writer};
 use parking_lot::Mutex;
 
+use crate::control::command::RunningCommands;
+use crate::control::fences::Fences;
 use crate::machines::Machines;
-use crate::obey::command::Running;
-use crate::obey::fences::Fences;
 use crate::sizes::Sizes;
 use crate::{Folder, Options};
 
@@ -25,116 +25,115 @@ pub struct Node {
     pub(crate) env: Env,
     pub(crate) options: Options,
     pub(crate) info: NodeInfo,
-    pub(crate) folder: Mutex<Folder>,
+    pub(crate) data_dir: Mutex<Folder>,
     pub(crate) tables: Arc<Tables>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) book: Arc<AddressBook>,
     pub(crate) serving: Arc<ServingCell>,
     pub(crate) health: tonic_health::server::HealthReporter,
-    /// Until the host starts.
+    /// Holds the log until the Raft host starts and takes it.
     pub(crate) log: Mutex<Option<(Wal, Writer)>>,
-    /// One at a time: adoption, founding, pushes.
-    pub(crate) changing: tokio::sync::Mutex<()>,
-    /// What was obeyed.
+    /// Serializes bootstrap, adoption, replica creation and routing table updates.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
+    /// The highest fences of the accepted manager commands.
     pub(crate) fences: Arc<Fences>,
-    /// Commands of the manager under way.
-    pub(crate) running: Arc<Running>,
+    /// The manager commands in progress.
+    pub(crate) running: Arc<RunningCommands>,
     pub(crate) sizes: Sizes,
     /// The node that answered the last heartbeat as the manager's leader.
-    pub(crate) heard: Mutex<Option<NodeId>>,
+    pub(crate) last_manager_leader: Mutex<Option<NodeId>>,
     pub(crate) machines: Machines,
-    /// Every replica that the folder held was opened, or stays closed.
-    pub(crate) is_whole: AtomicBool,
+    /// Whether startup has tried to open every stored replica.
+    pub(crate) has_opened_replicas: AtomicBool,
     /// Readiness is waiting for replicas to catch up after the start.
     pub(crate) is_catching_up: AtomicBool,
-    /// It is about to stop.
+    /// Whether a graceful shutdown has started.
     pub(crate) is_leaving: AtomicBool,
 }
 
-/// Where the manager's leader is, as far as this node knows.
-pub(crate) enum Lead {
-    /// On this node.
+/// The location of the manager's leader, as far as this node knows.
+pub(crate) enum ManagerLeader {
     Here(Arc<Manager>),
-    /// On another one.
     At(NodeId),
-    /// Nobody told.
     Unknown,
 }
 
 impl Node {
-    /// Who this node is, with the addresses that it tells others.
+    /// Returns this node's id, roles and advertised addresses.
     #[must_use]
     pub fn info(&self) -> &NodeInfo {
         &self.info
     }
 
-    /// The shards that this node holds.
+    /// Returns the shards stored on this node.
     #[must_use]
     pub fn shards(&self) -> &Arc<Shards> {
         &self.shards
     }
 
-    /// The engine that holds them.
+    /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }
 
-    /// The routing tables that the manager has told.
+    /// Returns the store of the routing table received from the manager.
     #[must_use]
     pub fn tables(&self) -> &Arc<Tables> {
         &self.tables
     }
 
-    /// The host, once the node belongs to a cluster and every replica of its folder was opened: before that nobody
-    /// can tell what is missing here.
+    /// Returns the Raft host once the node belongs to a cluster and has tried to open all stored replicas. Before that,
+    /// a replica that is still opening would appear to be missing.
     #[must_use]
     pub fn host(&self) -> Option<Arc<Host>> {
-        self.opening_host().filter(|_| self.is_whole.load(Ordering::Relaxed))
+        self.opening_host().filter(|_| self.has_opened_replicas.load(Ordering::Relaxed))
     }
 
-    /// The host, also while it opens its replicas one after another.
+    /// Returns the Raft host, even while it is still opening replicas.
     pub(crate) fn opening_host(&self) -> Option<Arc<Host>> {
         self.serving.peek().map(|serving| Arc::clone(&serving.host))
     }
 
-    /// The manager on this node's replica of its group, if it has one.
+    /// Returns the manager, if this node has a replica of the manager group.
     #[must_use]
     pub fn manager(&self) -> Option<Arc<Manager>> {
         self.machines.manager()
     }
 
-    /// Where the manager's leader is.
-    pub(crate) fn lead(&self) -> Lead {
-        let heard = || self.heard.lock().filter(|node| *node != self.info.id);
+    /// Locates the manager's leader.
+    pub(crate) fn manager_leader(&self) -> ManagerLeader {
+        let last_manager_leader =
+            || self.last_manager_leader.lock().filter(|node| *node != self.info.id);
         let told = match self.manager() {
             None => None,
             Some(manager) => match manager.leading() {
-                Ok(_) => return Lead::Here(manager),
+                Ok(_) => return ManagerLeader::Here(manager),
                 Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => leader,
                 Err(_) => None,
             },
         };
-        told.or_else(heard).map_or(Lead::Unknown, Lead::At)
+        told.or_else(last_manager_leader).map_or(ManagerLeader::Unknown, ManagerLeader::At)
     }
 
-    /// A peer has refused the data folder for good (N1): no later start may count past its check.
-    pub(crate) fn die(&self, reason: &str) {
+    /// Marks the data directory as dead and stops the node, after a permanent rejection (N1). The marker keeps restarts
+    /// from raising the boot count until peers accept the directory again.
+    pub(crate) fn mark_dead_and_stop(&self, reason: &str) {
         let folder = self.options.data_dir.display();
-        let marked = self.folder.lock().mark_dead(reason);
+        let marked = self.data_dir.lock().mark_dead(reason);
         match marked {
             Ok(()) => tracing::error!(
                 %folder, reason,
-                "the data folder is dead: it is older than what a peer has seen of this node; the node \
-                 stops and must not be started on it again"
+                "the data directory is dead: a peer has seen a newer state of this node; the node is stopping and \
+                    must not be restarted with this directory"
             ),
             Err(error) => tracing::error!(
                 %folder, reason, %error,
-                "the data folder is dead and could not be marked: it must not be started again, and \
-                 nothing but this line says so"
+                "the data directory is dead, but writing the marker file failed: never start it again, even though \
+                    nothing on disk prevents that"
             ),
         }
-        self.env.tasks.request_stop("a peer refused the data folder for good");
+        self.env.tasks.request_stop("a peer permanently rejected the data directory");
     }
 }

@@ -1,4 +1,4 @@
-//! The settings with which a node starts.
+//! The startup settings of a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,53 +11,52 @@ use annulus_types::NodeId;
 
 use crate::{LogDriver, Memory};
 
-/// See the module. Nothing here is checked: whoever reads settings from people does that.
+/// The settings of a node. They are not validated here; the code that parses user input must do that.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// No other node of the cluster ever has the same one.
+    /// Must be unique within the cluster, including past nodes.
     pub node_id: NodeId,
-    /// Folder of everything that the node stores.
+    /// The directory for all of the node's data.
     pub data_dir: PathBuf,
-    /// Where clients connect.
+    /// The listen address for clients.
     pub listen: SocketAddr,
-    /// Where other nodes connect.
+    /// The listen address for other nodes.
     pub peer_listen: SocketAddr,
-    /// Where health checks and metrics are served.
+    /// The listen address for health checks and metrics.
     pub http_listen: SocketAddr,
-    /// Where clients are told to connect, `host:port`; empty: where the node listens.
+    /// The address advertised to clients, as `host:port`. If empty, the listen address is used.
     pub advertise: String,
-    /// Where other nodes are told to connect, `host:port`; empty: where the node listens.
+    /// The address advertised to other nodes, as `host:port`. If empty, the listen address is used.
     pub peer_advertise: String,
-    /// Peer addresses of nodes by which this one finds its cluster.
+    /// The peer addresses through which this node finds its cluster.
     pub join: Vec<String>,
     /// Failure domain; empty for none.
     pub zone: String,
-    /// Share of the data, in hundredths.
+    /// The node's relative share of the data, in hundredths.
     pub weight: u32,
-    /// The node holds data.
+    /// Whether the node stores data.
     pub is_storage: bool,
-    /// The node takes part in managing the cluster.
+    /// Whether the node may host a replica of the manager.
     pub is_manager: bool,
-    /// The storage engine.
     pub engine: EngineKind,
-    /// Times that all nodes of a cluster have in common.
+    /// The cluster-wide intervals and timeouts.
     pub timing: Timing,
-    /// Memory for the parts of the node.
+    /// The memory budget.
     pub memory: Memory,
-    /// An engine that is there already, as in a simulation; `None`: the one in the data folder.
+    /// An already open engine, as used by simulations. If `None`, the engine in the data directory is opened.
     pub engine_at_hand: Option<Arc<dyn Engine>>,
-    /// Of the log that all replicas share.
+    /// The options of the write-ahead log that all replicas share.
     pub log: annulus_wal::Options,
-    /// That log is cut when it is longer, bytes; `u64::MAX`: never.
+    /// The log size in bytes above which the log is purged; `u64::MAX` disables this.
     pub log_budget: u64,
-    /// The speed limit of snapshots, bytes a second; 0 for none.
+    /// The snapshot rate limit in bytes per second; 0 means unlimited.
     pub snapshot_rate: u64,
-    /// Runs that log's writer.
+    /// Runs the log writer.
     pub log_driver: Arc<dyn LogDriver>,
-    /// How often the replicas of a group are compared, at most; `None`: never by themselves.
+    /// The minimum interval between background replica comparisons; `None` disables them.
     pub verify_every: Option<Duration>,
-    /// Longest random delay before this node applies entries as a leader, to try late leaders; zero for none.
+    /// For fault injection: the maximum random delay before this node applies entries as a leader. Zero disables it.
     pub slow_apply: Duration,
-    /// The state machine version to which this node lets the cluster go over.
+    /// The highest state machine version that this node lets the cluster upgrade to.
     pub machine_goal: u16,
 }

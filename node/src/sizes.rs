@@ -1,4 +1,5 @@
-//! Live bytes of the groups on this node: for planning only, so they are read every few seconds and kept.
+//! The live data size of each group on this node. Sizes are only used for planning, so they are cached for a few
+//! seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,15 +10,14 @@ use annulus_server::Shards;
 use annulus_types::GroupId;
 use parking_lot::Mutex;
 
-/// Older ones are read again, microseconds.
-const KEPT_US: u64 = 5_000_000;
+const CACHE_TTL_US: u64 = 5_000_000;
 
-/// See the module.
+/// A cache of the live bytes per group.
 #[derive(Debug, Default)]
-pub(crate) struct Sizes(Mutex<Read>);
+pub(crate) struct Sizes(Mutex<Measurement>);
 
 #[derive(Debug, Default)]
-struct Read {
+struct Measurement {
     at_us: u64,
     by_group: BTreeMap<GroupId, u64>,
 }
@@ -27,12 +27,12 @@ impl Sizes {
         self.0.lock().by_group.get(&group).copied().unwrap_or(0)
     }
 
-    /// Reads them again if that is due.
+    /// Refreshes the sizes if they have expired or a group is missing.
     pub(crate) async fn measure(&self, env: &Env, shards: &Arc<Shards>, groups: &[Arc<Group>]) {
         let now_us = env.clock.monotonic_us();
         let is_due = {
             let read = self.0.lock();
-            now_us.saturating_sub(read.at_us) >= KEPT_US
+            now_us.saturating_sub(read.at_us) >= CACHE_TTL_US
                 || !groups.iter().all(|group| read.by_group.contains_key(&group.id()))
         };
         if !is_due {
@@ -43,7 +43,7 @@ impl Sizes {
         let shards = Arc::clone(shards);
         let read = env.blocking.run(move || {
             for shard in shards.all() {
-                // One that cannot be read says so where it is served.
+                // Skip unreadable shards. The serving path reports their errors.
                 if let Ok(Some(head)) = shards.head(&shard) {
                     *by_group.entry(shard.group).or_default() += head.bytes;
                 }
@@ -51,7 +51,7 @@ impl Sizes {
             by_group
         });
         if let Ok(by_group) = read.await {
-            *self.0.lock() = Read { at_us: now_us, by_group };
+            *self.0.lock() = Measurement { at_us: now_us, by_group };
         }
     }
 }

@@ -1,4 +1,4 @@
-//! gRPC channels over the network seam.
+//! Opens gRPC channels over the [`Network`] abstraction.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Opens connections through the seam; what tonic calls a connector.
+/// A tonic connector backed by a [`Network`].
 #[derive(Clone, Debug)]
 struct Connector {
     network: Arc<dyn Network>,
@@ -30,14 +30,14 @@ impl tower_service::Service<Uri> for Connector {
     }
 }
 
-/// Connects to `addr` (`host:port`). Dropping the future gives up.
+/// Connects to `addr` (`host:port`). Dropping the future cancels the attempt.
 ///
 /// # Errors
-/// When the address is malformed or nobody answers.
+/// Fails if the address is malformed or unreachable.
 pub async fn channel(env: &Env, addr: &str) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        // One frame of 256 KiB in flight per stream and more for the connection; not adaptive: its
-        // probes compete with heartbeats.
+        // The windows leave room for several 256 KiB frames in flight. They are fixed because the probes of adaptive
+        // flow control compete with heartbeats.
         .initial_stream_window_size(4 * 1024 * 1024)
         .initial_connection_window_size(8 * 1024 * 1024)
         .user_agent(annulus_proto::metadata::NODE_AGENT)?

@@ -1,9 +1,8 @@
-//! Envelopes in pieces (N2): how one stream of frames carries small urgent messages and large ones
-//! without the second delaying the first.
+//! Framing (N2): multiplexes small urgent messages and large ones over one stream without head-of-line blocking.
 //!
-//! An encoded envelope is cut into pieces of at most 64 KiB. Pieces of one lane stay in order; a
-//! waiting control message goes between two pieces of a bulk one. A receiver puts each lane together
-//! on its own and refuses an envelope above the decode limit.
+//! An encoded envelope is split into pieces of at most 64 KiB. Pieces of one lane stay in order, but a control message
+//! can be sent between two pieces of a bulk message. The receiver reassembles each lane separately and rejects
+//! envelopes above the decode limit.
 
 use annulus_proto::v1;
 use annulus_types::limits::{DECODE_BYTES, PEER_PIECE_BYTES};
@@ -14,7 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::Malformed;
 
-/// Which queue a message takes.
+/// The send queue of a message. `Control` has priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Votes, heartbeats, pings and replies.
@@ -23,32 +22,29 @@ pub enum Lane {
     Bulk = 1,
 }
 
-/// A frame carries at most this many bytes of pieces.
+/// A frame accepts no more pieces once it holds this many bytes.
 const FRAME_BYTES: usize = 4 * PEER_PIECE_BYTES;
 
-/// Who a frame is from; in the head of each.
+/// The sender's identity, included in every frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender {
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its node.
     pub node: NodeId,
-    /// The life of its folder.
+    /// The incarnation of the sender's data directory.
     pub incarnation: u64,
 }
 
-/// Turns two queues of envelopes into frames.
+/// Encodes the envelopes of the control and bulk queues into frames.
 #[derive(Debug)]
 pub struct Packer {
     sender: Sender,
     control: mpsc::Receiver<v1::Envelope>,
     bulk: mpsc::Receiver<v1::Envelope>,
-    /// What is left of a bulk envelope that has begun.
+    /// The unsent remainder of the current bulk envelope.
     rest: Bytes,
 }
 
 impl Packer {
-    /// From `sender`, with what the two queues bring.
     #[must_use]
     pub fn new(
         sender: Sender,
@@ -75,7 +71,7 @@ impl Packer {
         size
     }
 
-    /// The next frame; `None` once both queues are closed and empty. Not cancel-safe.
+    /// Returns the next frame, or `None` once both queues are closed and empty. Not cancel-safe.
     pub async fn next(&mut self) -> Option<v1::Frame> {
         let mut pieces = Vec::new();
         let mut size = 0;
@@ -115,15 +111,15 @@ impl Packer {
     }
 }
 
-/// The pieces of an envelope that have come.
+/// The pieces of an envelope received so far.
 #[derive(Debug, Default)]
-struct Parts {
+struct PartialEnvelope {
     pieces: Vec<Bytes>,
     bytes: usize,
 }
 
-impl Parts {
-    /// All of them in memory of just their length: entries of the log lie there for long.
+impl PartialEnvelope {
+    /// Joins the pieces into an exactly sized buffer, because log entries keep that buffer alive for a long time.
     fn join(self) -> Bytes {
         let mut whole = BytesMut::with_capacity(self.bytes);
         self.pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
@@ -131,17 +127,17 @@ impl Parts {
     }
 }
 
-/// Puts the pieces of each lane together again.
+/// Reassembles envelopes from pieces, separately for each lane.
 #[derive(Debug, Default)]
 pub struct Assembler {
-    lanes: [Parts; 2],
+    lanes: [PartialEnvelope; 2],
 }
 
 impl Assembler {
-    /// Takes one piece; returns the envelope that it completes.
+    /// Adds a piece, and returns the envelope if it is now complete.
     ///
     /// # Errors
-    /// When it is of no lane, too large, or completes what is no envelope.
+    /// Fails on an unknown lane, an oversized or empty piece, or an oversized or undecodable envelope.
     pub fn take(&mut self, piece: v1::Piece) -> Result<Option<v1::Envelope>, Malformed> {
         let lane = usize::try_from(piece.lane).ok().and_then(|lane| self.lanes.get_mut(lane));
         let lane = lane.ok_or(Malformed("lane"))?;
@@ -149,7 +145,7 @@ impl Assembler {
             return Err(Malformed("piece or envelope is too large"));
         }
         if piece.data.is_empty() && !piece.last {
-            return Err(Malformed("a piece without content"));
+            return Err(Malformed("empty piece"));
         }
         let whole = if piece.last && lane.pieces.is_empty() {
             piece.data
@@ -165,21 +161,15 @@ impl Assembler {
     }
 }
 
-/// Checks the head of a frame (N2).
-///
-/// # Errors
-/// When it is of another cluster, or of a protocol that is not spoken here.
+/// Validates a frame header with [`check_sender`].
 pub fn check(frame: &v1::Frame, cluster: ClusterId) -> Result<(), Malformed> {
     check_sender(&frame.cluster_id, frame.protocol, cluster)
 }
 
-/// Checks what every message between nodes says of its sender (N2).
-///
-/// # Errors
-/// As [`check`].
+/// Checks that a peer message comes from this cluster and uses a supported protocol version (N2).
 pub fn check_sender(cluster_id: &[u8], protocol: u32, cluster: ClusterId) -> Result<(), Malformed> {
     if *cluster_id != cluster.0 {
-        return Err(Malformed("message of another cluster"));
+        return Err(Malformed("message from another cluster"));
     }
     if protocol < annulus_proto::PROTOCOL_OLDEST || protocol > annulus_proto::PROTOCOL {
         return Err(Malformed("protocol version"));
@@ -199,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_heartbeat_overtakes_a_large_message_and_both_arrive_whole() {
+    async fn heartbeat_overtakes_large_message_and_both_arrive_intact() {
         let (control_in, control) = mpsc::channel(8);
         let (bulk_in, bulk) = mpsc::channel(8);
         let sender = Sender { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: 2 };
@@ -231,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_others_are_refused() {
+    fn rejects_wrong_cluster_protocol_or_lane() {
         let mine = ClusterId([1; 16]);
         let mut frame = v1::Frame {
             cluster_id: Bytes::copy_from_slice(&mine.0),

@@ -1,35 +1,34 @@
-//! How nodes reach each other: addresses, connections, one link to each other node, and what is remembered of
-//! the others' lives.
+//! Node-to-node communication: addresses, connections, one link per peer, and the boot history of peers.
 //!
-//! Takes no part in Raft: a link carries requests of whoever has any, and their answers. [`Options::about`] makes
-//! what a node tells of itself with every ping.
+//! This crate knows nothing about Raft. A link carries requests and replies for any caller. [`Options::about`] builds
+//! the self-description that a node sends with every ping.
 //!
-//! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (what travels), [`Link`] and
-//! [`Links`], [`Lives`] (who is not heard), [`Reign`] (which manager a node goes by), `versions` (what the programs
-//! of nodes know).
+//! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), [`Link`] and
+//! [`Links`], [`Lives`] (rejects rolled-back peers), [`Reign`] (identifies the current manager), `versions` (the
+//! capabilities of each node).
 
-mod book;
+mod address_book;
+mod boot_history;
 mod connect;
 pub mod frames;
 mod link;
 mod links;
-mod lives;
+mod manager_epoch;
 mod options;
-mod reign;
 mod versions;
 
-pub use book::AddressBook;
+pub use address_book::AddressBook;
+pub use boot_history::{Life, Lives, NotHeard, Unreadable};
 pub use connect::channel;
 pub use link::{Link, LinkError, OnPromise, OnReply, Route};
 pub use links::Links;
-pub use lives::{Life, Lives, NotHeard, Unreadable};
+pub use manager_epoch::{Reign, UNKNOWN_INCARNATION};
 pub use options::{BadTiming, OnDead, Options, Timing};
-pub use reign::{Reign, UNKNOWN_INCARNATION};
 pub use versions::{
     Abilities, MACHINE_NEWEST, MACHINE_OLDEST, MACHINE_PROPOSED, PEER_FORWARDING, lease_ms,
 };
 
-/// A peer's message lacks a field or holds one that makes no sense.
+/// A peer message has a missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed peer message: {0}")]
 pub struct Malformed(pub &'static str);

@@ -1,24 +1,22 @@
-//! One link to one other node: a bidirectional gRPC stream over which this node sends requests of
-//! all its groups and gets the replies (N2).
+//! A link to one peer: a bidirectional gRPC stream that carries the requests of all groups and their replies (N2).
 //!
-//! Calls are callbacks, not futures: a reply does its work (a confirm, R1 a) also when whoever asked
-//! has given up. A link that breaks fails every call that waits on it; nothing is sent again.
+//! Calls use callbacks instead of futures, so that a reply takes effect (such as confirming leadership, R1 a) even if
+//! the caller has given up. When a link breaks, all its pending calls fail. Nothing is resent.
 //!
-//! The link pings its peer every 100 ms. A broken connection, or three pings without an answer, make
-//! the peer *suspected*; suspicion starts elections early and decides nothing else.
+//! The link pings its peer every 100 ms. After a broken connection or three unanswered pings, the peer is *suspected*.
+//! The only effect of suspicion is to start elections early.
 //!
 //! # Invariants
 //!
-//! - Nothing but pings leaves before the peer has told who it is and its life was found to be one that
-//!   is heard (N1); what a refused peer sends is not looked at, and ends the link.
-//! - Every frame of a connection is of the node and the incarnation that the first answer came from.
-//! - A peer with another `timing.lease` is no peer (R1).
-//! - An answer must not tell less of the peer's log than was known when the ping left (N1).
-//! - A peer that is silent for 30 pings loses its link, whether or not it ever spoke.
+//! - Only pings are sent until the peer has identified itself and passed the boot history check (N1). If the peer is
+//!   rejected, the connection is closed and its messages are ignored.
+//! - All frames of a connection come from the same node and incarnation as the first reply.
+//! - A peer with a different `timing.lease` is rejected (R1).
+//! - A pong must not report a lower log position than was known when its ping was sent (N1).
+//! - The connection is closed after 30 ping intervals of silence, even if the peer has never replied.
 //!
-//! When the peer refuses *this* node, the link breaks and is tried again like any other; when it says
-//! that this node's folder is dead, whoever made the [`Options`] is told. A peer that is refused itself is
-//! not believed.
+//! If the peer rejects *this* node, the link reconnects as usual. If the peer also declares this node's data directory
+//! dead, [`Options::on_dead`] is called, unless that peer fails the boot history check itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,20 +34,20 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
 
-use crate::book::AddressBook;
+use crate::address_book::AddressBook;
+use crate::boot_history::{KnownBoot, Life, Lives, NotHeard};
 use crate::connect;
 use crate::frames::{self, Assembler, Lane, Packer};
-use crate::lives::{Known, Life, Lives, NotHeard};
+use crate::manager_epoch::Reign;
 use crate::options::Options;
-use crate::reign::Reign;
 use crate::versions::Abilities;
 
-/// Requests of one lane that may wait for the link.
-const QUEUE: usize = 1024;
-/// Requests that may wait for their replies.
-const PENDING: usize = 8192;
-/// Of a refusal's reason, characters: the rest is not for people.
-const REASON_MOST: usize = 1024;
+/// The maximum number of queued requests per lane.
+const QUEUE_CAPACITY: usize = 1024;
+/// The maximum number of requests awaiting a reply.
+const MAX_PENDING_CALLS: usize = 8192;
+/// The reason that a peer gives for a rejection is truncated to this many characters.
+const MAX_REASON_CHARS: usize = 1024;
 
 /// Why a call got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,73 +55,71 @@ pub enum LinkError {
     /// There is no connection, or it broke.
     #[error("the link is down")]
     Down,
-    /// Too much waits for it already.
+    /// Too many requests are queued or pending.
     #[error("the link's queue is full")]
     Full,
-    /// Whom it was for is not there.
-    #[error("the peer could not deliver it")]
+    /// The peer does not have the target replica.
+    #[error("the peer could not deliver the request")]
     Undeliverable,
-    /// It answers another question.
-    #[error("the peer's reply makes no sense")]
+    /// The reply is empty or does not match the request.
+    #[error("unexpected reply from the peer")]
     Malformed,
 }
 
-/// The link calls it with the reply. It must not wait.
+/// Called with the reply. Must not block.
 pub type OnReply = Box<dyn FnOnce(Result<Body, LinkError>) + Send>;
-/// The link calls it when a promise comes before the reply. It must not wait.
+/// Called if a vote promise arrives ahead of the reply. Must not block.
 pub type OnPromise = Box<dyn FnOnce() + Send>;
 
-/// Calls to one replica that a promise may answer first and that wait for their replies: some seconds of heartbeats. The
-/// oldest one is given up for the next, so that a disk that hangs does not fill the link.
-const PROMISED_MOST: usize = 64;
+/// The maximum number of pending [`Link::call_promised`] calls per replica, enough for a few seconds of heartbeats.
+/// Beyond that the oldest call fails, so that a peer with a stalled disk cannot fill the link.
+const MAX_PROMISED_CALLS: usize = 64;
 
-/// By group and replica, the last of these calls, oldest first. Some may be answered since.
+/// The most recent [`Link::call_promised`] calls per group and replica, oldest first. Some may have completed.
 #[derive(Default)]
-struct Promised(BTreeMap<(GroupId, ReplicaId), VecDeque<u64>>);
+struct PromisedCalls(BTreeMap<(GroupId, ReplicaId), VecDeque<u64>>);
 
-impl Promised {
-    /// Takes note of a call. Returns the one to give up for it.
+impl PromisedCalls {
+    /// Records a call, and returns the call to evict if the limit is exceeded.
     fn add(&mut self, route: Route, call: u64) -> Option<u64> {
         let calls = self.0.entry((route.group, route.to)).or_default();
         calls.push_back(call);
-        if calls.len() > PROMISED_MOST { calls.pop_front() } else { None }
+        if calls.len() > MAX_PROMISED_CALLS { calls.pop_front() } else { None }
     }
 }
 
-/// Who waits for the reply to a call.
-struct Waiting {
+/// The callbacks of a pending call.
+struct PendingCall {
     on_promise: Option<OnPromise>,
     on_reply: OnReply,
 }
 
-/// Who talks to whom.
+/// The source and target replica of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// The group of both.
     pub group: GroupId,
-    /// Who asks.
     pub from: ReplicaId,
-    /// Who is asked; 0 for whichever replica the node has.
+    /// The target replica, or 0 for whichever replica of the group the node has.
     pub to: ReplicaId,
 }
 
-/// The pings of a connection that have no answer yet, with when each left and what was known of the peer then.
-type Asked = BTreeMap<u64, (BootTime, Option<Known>)>;
+/// Unanswered pings by call id, each with its send time and the peer's boot as known at that time.
+type PendingPings = BTreeMap<u64, (BootTime, Option<KnownBoot>)>;
 
 struct Queues {
     control: mpsc::Sender<v1::Envelope>,
     bulk: mpsc::Sender<v1::Envelope>,
 }
 
-/// How a connection ended.
-enum Ended {
-    /// Something broke: another one may work at once.
+/// The reason why a connection closed.
+enum CloseReason {
+    /// The connection failed. Reconnecting may succeed immediately.
     Broken(&'static str),
-    /// One of the two nodes refuses the other (N1): another one will most likely end the same way.
+    /// One node rejected the other (N1). Reconnecting will probably fail the same way.
     Refused(&'static str),
 }
 
-/// See the module.
+/// A connection to one peer that reconnects automatically.
 pub struct Link {
     peer: NodeId,
     env: Env,
@@ -132,26 +128,26 @@ pub struct Link {
     wal: Wal,
     lives: Arc<Lives>,
     queues: Mutex<Option<Queues>>,
-    pending: Mutex<BTreeMap<u64, Waiting>>,
-    promised: Mutex<Promised>,
+    pending: Mutex<BTreeMap<u64, PendingCall>>,
+    promised: Mutex<PromisedCalls>,
     next_call: AtomicU64,
     last_pong: AtomicU64,
-    /// Follows faster pings at once and slower ones gradually, so that a short stall barely moves it.
+    /// Drops immediately after a faster ping but rises gradually, so that a short stall barely moves it.
     round_trip_us: AtomicU64,
     broken: AtomicBool,
     up: AtomicBool,
-    /// What the peer's program knows, while the link is up: the next start may be of another program.
+    /// The peer's capabilities. Cleared on disconnect, because the peer may restart with another release.
     abilities: Mutex<Option<Abilities>>,
-    /// As the peer told last.
+    /// Whether the peer last reported low disk space.
     is_short_of_disk: AtomicBool,
-    /// The peer refused this node since the link was up last.
-    is_unwanted: AtomicBool,
-    /// Frames sent, for people.
+    /// Whether a rejection has been logged since the link was last up.
+    is_rejection_logged: AtomicBool,
+    /// The number of frames sent, for metrics.
     frames: Arc<AtomicU64>,
 }
 
 impl Link {
-    /// Starts the link; it connects, and connects again, until the node stops.
+    /// Spawns the link's task, which keeps reconnecting until the node stops.
     pub(crate) fn spawn(
         peer: NodeId,
         env: &Env,
@@ -177,7 +173,7 @@ impl Link {
             up: AtomicBool::new(false),
             abilities: Mutex::new(None),
             is_short_of_disk: AtomicBool::new(false),
-            is_unwanted: AtomicBool::new(false),
+            is_rejection_logged: AtomicBool::new(false),
             frames: Arc::default(),
         });
         let running = Arc::clone(&link);
@@ -187,23 +183,23 @@ impl Link {
         link
     }
 
-    /// Whether the peer answers, and is one that is heard.
+    /// Returns whether the peer is connected and accepted.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.up.load(Ordering::Relaxed)
     }
 
-    /// What the peer's program knows; `None` while the link is down.
+    /// Returns the peer's capabilities, or `None` while the link is down.
     pub(crate) fn abilities(&self) -> Option<Abilities> {
         *self.abilities.lock()
     }
 
-    /// Whether the peer's disk is nearly full. While the link is down nobody knows.
+    /// Returns whether the peer's disk is nearly full. Always false while the link is down.
     pub(crate) fn is_short_of_disk(&self) -> bool {
         self.is_up() && self.is_short_of_disk.load(Ordering::Relaxed)
     }
 
-    /// Frames sent so far.
+    /// Returns the number of frames sent.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
     }
@@ -212,7 +208,7 @@ impl Link {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
-    /// Whether the peer may be gone.
+    /// Returns whether the peer may have failed.
     pub(crate) fn is_suspected(&self, now: BootTime) -> bool {
         let last = BootTime(self.last_pong.load(Ordering::Relaxed));
         self.broken.load(Ordering::Relaxed) || now.since(last) > self.options.timing.ping * 3
@@ -220,10 +216,11 @@ impl Link {
 
     /// Sends a request; `on_reply` is called exactly once, perhaps before this returns.
     pub fn call(&self, route: Route, lane: Lane, body: Body, on_reply: OnReply) {
-        self.call_for(route, lane, body, Waiting { on_promise: None, on_reply });
+        self.call_for(route, lane, body, PendingCall { on_promise: None, on_reply });
     }
 
-    /// The same for a request that a promise may answer first; `on_promise` is called at most once.
+    /// Like [`Self::call`], for a request whose reply may be preceded by a vote promise. `on_promise` is called at most
+    /// once.
     pub fn call_promised(
         &self,
         route: Route,
@@ -232,7 +229,7 @@ impl Link {
         on_promise: OnPromise,
         on_reply: OnReply,
     ) {
-        let waiting = Waiting { on_promise: Some(on_promise), on_reply };
+        let waiting = PendingCall { on_promise: Some(on_promise), on_reply };
         let call = self.call_for(route, lane, body, waiting);
         let given_up = self.promised.lock().add(route, call);
         if let Some(call) = given_up {
@@ -240,8 +237,8 @@ impl Link {
         }
     }
 
-    /// Returns the number of the call.
-    fn call_for(&self, route: Route, lane: Lane, body: Body, waiting: Waiting) -> u64 {
+    /// Sends the request and returns its call id.
+    fn call_for(&self, route: Route, lane: Lane, body: Body, waiting: PendingCall) -> u64 {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let envelope = v1::Envelope {
             group: route.group.0,
@@ -250,8 +247,8 @@ impl Link {
             call,
             body: Some(body),
         };
-        // Held until the call is both pending and queued: `disconnect` clears the queues before it
-        // fails what is pending, so that no call slips in behind it and waits for ever.
+        // Hold the lock until the call is both pending and queued. `disconnect` clears the queues before it fails the
+        // pending calls, so no call can slip in afterwards and wait forever.
         let queues = self.queues.lock();
         let Some(open) = queues.as_ref() else {
             drop(queues);
@@ -260,7 +257,7 @@ impl Link {
         };
         {
             let mut pending = self.pending.lock();
-            if pending.len() >= PENDING {
+            if pending.len() >= MAX_PENDING_CALLS {
                 drop(pending);
                 drop(queues);
                 (waiting.on_reply)(Err(LinkError::Full));
@@ -299,26 +296,26 @@ impl Link {
 
     async fn run(self: Arc<Self>) {
         let mut wait = self.options.reconnect;
-        let mut said = None;
+        let mut logged = None;
         while !self.env.tasks.is_stopping() {
             if let Some(channel) = self.connect().await {
                 let ended = self.serve(channel).await;
                 let was_up = self.is_up();
                 self.disconnect();
                 let why = match ended {
-                    Ended::Broken(why) => {
+                    CloseReason::Broken(why) => {
                         wait = self.options.reconnect;
                         why
                     }
-                    Ended::Refused(why) => why,
+                    CloseReason::Refused(why) => why,
                 };
-                // One that does not come up is tried again and again, and mostly ends the same way.
-                if was_up || said != Some(why) {
+                // A link that cannot come up usually fails for the same reason on every retry. Log that reason once.
+                if was_up || logged != Some(why) {
                     tracing::info!(peer = %self.peer, why, "peer link lost");
                 }
-                said = Some(why);
+                logged = Some(why);
             }
-            // A little randomness, so that restarted nodes do not dial in step.
+            // Add jitter, so that restarted nodes do not reconnect in lockstep.
             let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
             let jitter = Duration::from_millis(self.env.random.below(millis / 2 + 1));
             tokio::time::sleep(wait + jitter).await;
@@ -338,10 +335,10 @@ impl Link {
         }
     }
 
-    /// Runs one connection; returns how it ended.
-    async fn serve(&self, channel: Channel) -> Ended {
-        let (control, control_out) = mpsc::channel(QUEUE);
-        let (bulk, bulk_out) = mpsc::channel(QUEUE);
+    /// Drives one connection until it closes.
+    async fn serve(&self, channel: Channel) -> CloseReason {
+        let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
+        let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
         let packer = Packer::new(self.options.sender(), control_out, bulk_out);
         let sent = Arc::clone(&self.frames);
         let frames =
@@ -354,17 +351,17 @@ impl Link {
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
         let connection = client.link(frames);
-        let mut asked = Asked::new();
-        if !self.ask(&control, &mut asked) {
-            return Ended::Broken("the queue closed");
+        let mut pings = PendingPings::new();
+        if !self.send_ping(&control, &mut pings) {
+            return CloseReason::Broken("the queue closed");
         }
         let Ok(replies) = tokio::time::timeout(self.options.connect_timeout, connection).await
         else {
-            return Ended::Broken("no answer to the hello");
+            return CloseReason::Broken("the handshake timed out");
         };
         let mut replies = match replies {
             Ok(replies) => replies.into_inner(),
-            Err(_) => return Ended::Broken("the peer refused the link"),
+            Err(_) => return CloseReason::Broken("the peer refused the link"),
         };
         let mut assembler = Assembler::default();
         let mut incarnation = None;
@@ -376,93 +373,93 @@ impl Link {
                 biased;
                 frame = replies.message() => {
                     let Ok(Some(frame)) = frame else {
-                        return Ended::Broken("the connection broke");
+                        return CloseReason::Broken("the connection broke");
                     };
                     if frame.node != self.peer.0 {
-                        return Ended::Broken("another node answered at this address");
+                        return CloseReason::Broken("another node answered at this address");
                     }
-                    let life = *incarnation.get_or_insert(frame.incarnation);
-                    if frame.incarnation != life {
-                        return Ended::Broken("another life of the peer speaks");
+                    let first = *incarnation.get_or_insert(frame.incarnation);
+                    if frame.incarnation != first {
+                        return CloseReason::Broken("the peer's incarnation changed");
                     }
-                    // Before the link is up only what tells of the life is taken, which is judged.
-                    if self.is_up() && self.lives.is_replaced(self.peer, life) {
-                        return Ended::Refused("the manager admits another life of the peer");
+                    // Until the link is up, only ping replies are processed, and those are validated below.
+                    if self.is_up() && self.lives.is_replaced(self.peer, first) {
+                        return CloseReason::Refused("the manager admitted another incarnation of the peer");
                     }
-                    let Some(told) = self.take(frame, &mut assembler) else {
-                        return Ended::Broken("the peer sent what makes no sense");
+                    let Some(pongs) = self.take(frame, &mut assembler) else {
+                        return CloseReason::Broken("the peer sent a malformed frame");
                     };
-                    for (call, body) in told {
-                        match self.hear(life, body, call, &mut asked).await {
-                            // The queues go up only now: what is sent before could reach another
-                            // node, or one that must not be heard.
-                            Ok(true) => self.go_up(&control, &bulk),
+                    for (call, body) in pongs {
+                        match self.handle_pong(first, body, call, &mut pings).await {
+                            // Open the queues only now. An earlier request could have reached the wrong node or a
+                            // rejected one.
+                            Ok(true) => self.mark_up(&control, &bulk),
                             Ok(false) => {}
                             Err(ended) => return ended,
                         }
                     }
                 }
                 _ = ticker.tick() => {
-                    self.ask(&control, &mut asked);
+                    self.send_ping(&control, &mut pings);
                     let last_pong = BootTime(self.last_pong.load(Ordering::Relaxed));
                     let silent = self.env.clock.boot().since(connected.max(last_pong));
                     if silent > self.options.silent {
-                        return Ended::Broken("the peer is silent");
+                        return CloseReason::Broken("the peer stopped answering pings");
                     }
                 }
             }
         }
     }
 
-    /// Opens the queues, unless they are open.
-    fn go_up(&self, control: &mpsc::Sender<v1::Envelope>, bulk: &mpsc::Sender<v1::Envelope>) {
+    /// Opens the send queues and marks the link as up. Idempotent.
+    fn mark_up(&self, control: &mpsc::Sender<v1::Envelope>, bulk: &mpsc::Sender<v1::Envelope>) {
         if self.is_up() {
             return;
         }
         *self.queues.lock() = Some(Queues { control: control.clone(), bulk: bulk.clone() });
         self.broken.store(false, Ordering::Relaxed);
-        self.is_unwanted.store(false, Ordering::Relaxed);
+        self.is_rejection_logged.store(false, Ordering::Relaxed);
         self.up.store(true, Ordering::Relaxed);
         tracing::info!(peer = %self.peer, "peer link up");
     }
 
-    /// Takes what the peer answers to a ping (N1). Returns whether the peer is one that is heard.
-    async fn hear(
+    /// Handles the reply to a ping (N1), and returns whether the peer is accepted.
+    async fn handle_pong(
         &self,
         incarnation: u64,
         body: Body,
         call: u64,
-        asked: &mut Asked,
-    ) -> Result<bool, Ended> {
+        pings: &mut PendingPings,
+    ) -> Result<bool, CloseReason> {
         let now = self.env.clock.boot();
         let (about, refusal) = match body {
             Body::Pong(pong) => (pong.about, None),
             Body::Refused(mut refusal) => (refusal.about.take(), Some(refusal)),
             _ => return Ok(false),
         };
-        let Some((sent_at, known)) = asked.remove(&call) else {
-            return Err(Ended::Broken("the peer answers what it was not asked"));
+        let Some((sent_at, known)) = pings.remove(&call) else {
+            return Err(CloseReason::Broken("the peer replied to an unknown ping"));
         };
-        // Answers come in the order of the pings: the earlier ones get none any more.
-        *asked = asked.split_off(&call);
+        // Replies arrive in order, so earlier pings will never be answered.
+        *pings = pings.split_off(&call);
         let Some(about) = about else {
-            return Err(Ended::Broken("the peer does not say who it is"));
+            return Err(CloseReason::Broken("the peer did not identify itself"));
         };
-        let (life, reign) = (Life::told(incarnation, &about), Reign::told(&about));
+        let (boot, reign) = (Life::told(incarnation, &about), Reign::told(&about));
         let abilities = Abilities::from(&about);
         let other_lease = self.options.other_lease(self.peer, about.lease_ms);
         let is_short_of_disk = about.is_short_of_disk;
         let Some(info) = about.info.map(NodeInfo::from) else { return Ok(false) };
         if info.id != self.peer {
-            return Err(Ended::Broken("another node answered at this address"));
+            return Err(CloseReason::Broken("another node answered at this address"));
         }
-        match (self.lives.hear_answer(self.peer, life, known).await, refusal) {
+        match (self.lives.check_pong(self.peer, boot, known).await, refusal) {
             (Ok(()), None) if other_lease.is_some() => {
                 let reason = other_lease.unwrap_or_default();
-                if !self.is_unwanted.swap(true, Ordering::Relaxed) {
-                    tracing::error!(peer = %self.peer, reason, "a peer is refused");
+                if !self.is_rejection_logged.swap(true, Ordering::Relaxed) {
+                    tracing::error!(peer = %self.peer, reason, "rejected a peer");
                 }
-                Err(Ended::Refused("the peer has another lease"))
+                Err(CloseReason::Refused("the peer has a different timing.lease"))
             }
             (Ok(()), None) => {
                 self.options.hear_reign(reign);
@@ -477,25 +474,27 @@ impl Link {
             }
             (Ok(()), Some(refusal)) => {
                 self.refused(refusal).await;
-                Err(Ended::Refused("the peer refuses this node"))
+                Err(CloseReason::Refused("the peer rejected this node"))
             }
-            // Also when it refuses this node: it may be the one that was set back.
-            (Err(NotHeard::Refused { .. }), _) => Err(Ended::Refused("the peer is refused")),
-            // Said where it failed; the next answer tries again.
+            // Ignore the peer's own rejection of this node, if any: the peer may be the one that was rolled back.
+            (Err(NotHeard::Refused { .. }), _) => {
+                Err(CloseReason::Refused("this node rejected the peer"))
+            }
+            // The write error is already logged, and the next pong retries the write.
             (Err(NotHeard::NotRemembered(_)), None) => Ok(false),
-            (Err(NotHeard::NotRemembered(_)), Some(_)) => {
-                Err(Ended::Refused("the peer refuses this node and cannot be judged yet"))
-            }
+            (Err(NotHeard::NotRemembered(_)), Some(_)) => Err(CloseReason::Refused(
+                "the peer rejected this node, and its own boot cannot be recorded yet",
+            )),
         }
     }
 
     async fn refused(&self, refused: v1::Refused) {
-        let reason: String = refused.reason.chars().take(REASON_MOST).collect();
+        let reason: String = refused.reason.chars().take(MAX_REASON_CHARS).collect();
         if refused.dead {
-            self.lives.told_dead(self.peer, &reason).await;
-        } else if !self.is_unwanted.swap(true, Ordering::Relaxed) {
-            // Once for each time that it begins: the link is tried again and again.
-            tracing::error!(peer = %self.peer, reason, "a peer refuses this node");
+            self.lives.on_declared_dead(self.peer, &reason).await;
+        } else if !self.is_rejection_logged.swap(true, Ordering::Relaxed) {
+            // The link keeps reconnecting, so log only the first rejection.
+            tracing::error!(peer = %self.peer, reason, "a peer rejected this node");
         }
     }
 
@@ -511,16 +510,16 @@ impl Link {
         }
     }
 
-    /// Hands replies to those who wait for them. Returns what concerns the link itself, with the calls
-    /// that it answers, or `None` when the frame makes no sense.
+    /// Passes the replies in a frame to their callbacks. Returns the ping replies with their call ids, or `None` if the
+    /// frame is malformed.
     fn take(&self, frame: v1::Frame, assembler: &mut Assembler) -> Option<Vec<(u64, Body)>> {
         frames::check(&frame, self.options.cluster).ok()?;
-        let mut told = Vec::new();
+        let mut pongs = Vec::new();
         for piece in frame.pieces {
             let Some(envelope) = assembler.take(piece).ok()? else { continue };
             let result = match envelope.body {
                 Some(body @ (Body::Pong(_) | Body::Refused(_))) => {
-                    told.push((envelope.call, body));
+                    pongs.push((envelope.call, body));
                     continue;
                 }
                 Some(Body::Promise(_)) => {
@@ -533,19 +532,20 @@ impl Link {
             };
             self.answer(envelope.call, result);
         }
-        Some(told)
+        Some(pongs)
     }
 
-    /// Queues a ping. In a queue that is full there is enough that asks for an answer.
-    fn ask(&self, control: &mpsc::Sender<v1::Envelope>, asked: &mut Asked) -> bool {
+    /// Queues a ping, and returns false if that fails. A full queue needs no ping: the queued requests will get
+    /// replies.
+    fn send_ping(&self, control: &mpsc::Sender<v1::Envelope>, pings: &mut PendingPings) -> bool {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        // Before the ping leaves, and so before its answer is made.
-        let known = self.lives.remembered(self.peer);
+        // Read this before sending the ping, so that it predates the pong.
+        let known = self.lives.known_boot(self.peer);
         let body = Some(Body::Ping(self.options.about(&self.wal)));
         let ping = v1::Envelope { call, body, ..Default::default() };
         let is_queued = control.try_send(ping).is_ok();
         if is_queued {
-            asked.insert(call, (self.env.clock.boot(), known));
+            pings.insert(call, (self.env.clock.boot(), known));
         }
         is_queued
     }
@@ -556,10 +556,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_call_to_a_replica_is_given_up_for_one_too_many() {
+    fn oldest_promised_call_is_evicted_at_the_limit() {
         let to = |id| Route { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(id) };
-        let mut promised = Promised::default();
-        for call in 0..PROMISED_MOST as u64 {
+        let mut promised = PromisedCalls::default();
+        for call in 0..MAX_PROMISED_CALLS as u64 {
             assert_eq!(
                 (promised.add(to(2), call), promised.add(to(3), 1_000 + call)),
                 (None, None)

@@ -1,4 +1,4 @@
-//! The links of one node, one per other node, made when a node is first needed.
+//! The links of a node: one per peer, created on first use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
-use crate::book::AddressBook;
+use crate::address_book::AddressBook;
+use crate::boot_history::{Lives, Unreadable};
 use crate::connect;
 use crate::frames::{Lane, Sender};
 use crate::link::{Link, LinkError, Route};
-use crate::lives::{Lives, Unreadable};
 use crate::options::Options;
 use crate::versions::Abilities;
 
@@ -25,19 +25,18 @@ use crate::versions::Abilities;
 pub struct Links {
     env: Env,
     options: Arc<Options>,
-    /// Where they are.
     pub book: Arc<AddressBook>,
     wal: Wal,
-    /// What is remembered of other nodes.
+    /// The boot history of the peers.
     pub lives: Arc<Lives>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
 impl Links {
-    /// Reads what an earlier process remembered of other nodes; links come as they are needed. Blocks.
+    /// Loads the boot history from disk. Links are created on demand. Blocking.
     ///
     /// # Errors
-    /// When that cannot be read, or is of another version.
+    /// Fails if the history file is unreadable or has an unsupported version.
     pub fn open(
         env: Env,
         options: Arc<Options>,
@@ -48,8 +47,7 @@ impl Links {
         Ok(Self { env, options, book, wal, lives, links: Mutex::new(BTreeMap::new()) })
     }
 
-    /// The link to `node`, started now if it is new; `None` for this node itself and while the node
-    /// stops.
+    /// Returns the link to `node`, starting it if necessary. Returns `None` for the local node and during shutdown.
     #[must_use]
     pub fn find(&self, node: NodeId) -> Option<Arc<Link>> {
         if node == self.options.info.id || self.env.tasks.is_stopping() {
@@ -63,48 +61,45 @@ impl Links {
         Some(Arc::clone(link))
     }
 
-    /// Asks a replica on `node` and waits for its answer, or for the link to break. Dropping the future
-    /// gives up the answer.
-    ///
-    /// # Errors
-    /// Why there is none.
+    /// Sends a request to a replica on `node`, and waits until it replies or the link breaks. Dropping the future
+    /// discards the reply.
     pub async fn ask(&self, node: NodeId, route: Route, question: Body) -> Result<Body, LinkError> {
         let link = self.find(node).ok_or(LinkError::Down)?;
         let (answered, answer) = oneshot::channel();
-        // Who asked may have given up.
+        // The caller may have given up.
         let on_reply = Box::new(move |reply| drop(answered.send(reply)));
         link.call(route, Lane::Control, question, on_reply);
         answer.await.unwrap_or(Err(LinkError::Down))
     }
 
-    /// A connection of its own to `node`, for what would hold up its link. Dropping the future gives
-    /// up.
+    /// Opens a dedicated connection to `node`, for transfers that would stall the link. Dropping the future cancels the
+    /// attempt.
     pub async fn dial(&self, node: NodeId) -> Option<Channel> {
         let info = self.book.find(node)?;
         let connecting = connect::channel(&self.env, &info.peer_addr);
         tokio::time::timeout(self.options.connect_timeout, connecting).await.ok()?.ok()
     }
 
-    /// What this node tells of itself and its log.
+    /// Builds a ping that describes this node and its log position.
     #[must_use]
     pub fn about(&self) -> v1::Ping {
         self.options.about(&self.wal)
     }
 
-    /// Who this node is, for what it sends.
+    /// Returns this node's identity for frame headers.
     #[must_use]
     pub fn sender(&self) -> Sender {
         self.options.sender()
     }
 
-    /// Whether `node` may be gone. A node without a link is not suspected: nobody asked it yet.
+    /// Returns whether `node` may have failed. A node without a link has not been pinged and is not suspected.
     #[must_use]
     pub fn is_suspected(&self, node: NodeId, now: BootTime) -> bool {
         let link = self.links.lock().get(&node).cloned();
         link.is_some_and(|link| link.is_suspected(now))
     }
 
-    /// The longest round trip to a peer that is not suspected, at most one lease.
+    /// Returns the longest round-trip time to any unsuspected peer, capped at one lease.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         let (links, now) = (self.links.lock(), self.env.clock.boot());
@@ -112,19 +107,18 @@ impl Links {
         live.map(|link| link.round_trip()).max().unwrap_or_default().min(self.options.timing.lease)
     }
 
-    /// Frames that all links have sent so far.
+    /// Returns the total number of frames sent over all links.
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.links.lock().values().map(|link| link.frames()).sum()
     }
 
-    /// Whether the link to `node` is up.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.links.lock().get(&node).is_some_and(|link| link.is_up())
     }
 
-    /// Whether the disk of `node` is nearly full, as far as is known; of this one, too.
+    /// Returns whether `node`, which may be the local node, is known to be low on disk space.
     #[must_use]
     pub fn is_short_of_disk(&self, node: NodeId) -> bool {
         if node == self.options.info.id {
@@ -133,13 +127,13 @@ impl Links {
         self.links.lock().get(&node).is_some_and(|link| link.is_short_of_disk())
     }
 
-    /// What this program knows.
+    /// Returns the capabilities of this node.
     #[must_use]
     pub fn own_abilities(&self) -> Abilities {
         self.options.abilities
     }
 
-    /// What the program of `node` knows, this one included; `None` while the link to it is down.
+    /// Returns the capabilities of `node`, which may be the local node, or `None` while its link is down.
     #[must_use]
     pub fn abilities(&self, node: NodeId) -> Option<Abilities> {
         if node == self.options.info.id {
@@ -148,7 +142,7 @@ impl Links {
         self.links.lock().get(&node)?.abilities()
     }
 
-    /// The nodes whose links are up.
+    /// Returns the nodes whose links are up.
     #[must_use]
     pub fn up(&self) -> BTreeSet<NodeId> {
         let links = self.links.lock();

@@ -1,4 +1,4 @@
-//! The settings of a node that its peers see: its identity, and the times that the cluster shares.
+//! The settings that affect a node's peers: its identity and the cluster-wide timing.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,26 +12,26 @@ use annulus_wal::{Position, Wal};
 use tokio::sync::watch;
 
 use crate::frames::Sender;
-use crate::reign::{Reign, Reigns};
+use crate::manager_epoch::{Epochs, Reign};
 use crate::versions::{Abilities, lease_ms};
 
-/// An inequality of [`Timing`] that does not hold.
+/// A violated constraint of [`Timing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadTiming(pub &'static str);
 
-/// Times that a whole cluster shares. [`Timing::validate`] states how they depend on each other.
+/// Cluster-wide intervals and timeouts. [`Timing::validate`] checks the constraints between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between heartbeats of a leader. Default 100 ms.
+    /// The interval between leader heartbeats. Default 100 ms.
     pub heartbeat: Duration,
-    /// Shortest election timeout. Default 400 ms.
+    /// The minimum election timeout. Default 400 ms.
     pub election_min: Duration,
-    /// Longest election timeout, and the lease. Default 600 ms.
+    /// The maximum election timeout, which is also the duration of a follower's vote promise. Default 600 ms.
     pub lease: Duration,
-    /// Between pings of a link. Default 100 ms; three misses make a peer suspected.
+    /// The interval between pings on a link. A peer is suspected after three missed pings. Default 100 ms.
     pub ping: Duration,
-    /// Between the questions from which replicas know how old their state may be (R4). Default 50 ms.
+    /// The interval at which replicas poll their leader to bound their staleness (R4). Default 50 ms.
     pub poll: Duration,
 }
 
@@ -48,17 +48,14 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Checks the inequalities.
-    ///
-    /// # Errors
-    /// Names the first that does not hold.
+    /// Checks the constraints between the values, and reports the first violation.
     pub fn validate(&self) -> Result<(), BadTiming> {
         let problem = if self.heartbeat.is_zero() || self.ping.is_zero() || self.poll.is_zero() {
-            "heartbeat, ping and poll must be above zero"
+            "heartbeat, ping and poll must be greater than zero"
         } else if self.heartbeat * 3 > self.election_min {
             "election-min must be at least three heartbeats"
         } else if self.election_min >= self.lease {
-            "lease must be above election-min"
+            "lease must be greater than election-min"
         } else {
             return Ok(());
         };
@@ -66,26 +63,26 @@ impl Timing {
     }
 }
 
-/// What a node does when a peer tells it that its data folder is dead (N1): an older copy of what the
-/// peer has seen. Clones share that it was done.
+/// A callback for when a peer declares this node's data directory dead because it was rolled back or cloned (N1). It
+/// runs at most once across all clones.
 #[derive(Clone)]
 pub struct OnDead {
-    act: Arc<dyn Fn(&str) + Send + Sync>,
+    callback: Arc<dyn Fn(&str) + Send + Sync>,
     is_done: Arc<AtomicBool>,
 }
 
 impl OnDead {
-    /// `act` is given the peer's reason, once, whichever peers say it how often. It may wait for a disk.
-    /// It is to see to it that no process is ever started on the folder again, and that this one ends.
+    /// `callback` receives the peer's reason and may block on disk I/O. It must stop this process and prevent the data
+    /// directory from being opened again.
     #[must_use]
-    pub fn new(act: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self { act: Arc::new(act), is_done: Arc::new(AtomicBool::new(false)) }
+    pub fn new(callback: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { callback: Arc::new(callback), is_done: Arc::new(AtomicBool::new(false)) }
     }
 
-    /// Blocks.
-    pub(crate) fn act(&self, reason: &str) {
+    /// Runs the callback unless it has already run. Blocking.
+    pub(crate) fn run(&self, reason: &str) {
         if !self.is_done.swap(true, Ordering::SeqCst) {
-            (self.act)(reason);
+            (self.callback)(reason);
         }
     }
 }
@@ -96,41 +93,38 @@ impl fmt::Debug for OnDead {
     }
 }
 
-/// What a node tells of itself to others, and how its links go.
+/// The identity that a node reports to its peers, and the settings of its links.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The cluster; frames of others are refused.
+    /// Frames from other clusters are rejected.
     pub cluster: ClusterId,
-    /// This node.
+    /// The id, addresses and roles of this node.
     pub info: NodeInfo,
-    /// This folder's life (N1).
+    /// The incarnation of the data directory (N1).
     pub incarnation: u64,
-    /// Counts the starts of the folder's process, and a random id of this one. Both are durable in the
-    /// folder (N1).
+    /// The boot count and the random id of this boot. Both must already be durable (N1).
     pub boot: (u64, u64),
-    /// Shared times.
     pub timing: Timing,
-    /// The node's data folder, which exists. The file `peers` in it is of this package.
+    /// The data directory, which must exist. This crate owns the file `peers` in it.
     pub dir: PathBuf,
-    /// For the day on which a peer refuses the data folder for good.
+    /// Called when a peer permanently rejects the data directory.
     pub on_dead: OnDead,
-    /// What it tells that its program knows, and goes by. Differs from the truth only in tests.
+    /// The capabilities that this node advertises and uses. Only tests override them.
     pub abilities: Abilities,
-    /// It remembers nothing of other nodes, and hears everybody (N1). False by default; anything else is for
-    /// tests that show what the memory is for.
+    /// Disables the boot history, so that every peer is accepted. Only for tests that show why N1 is needed.
     pub is_forgetful: bool,
-    /// A peer that says nothing for so long loses its link.
+    /// A connection is closed if the peer is silent for this long.
     pub silent: Duration,
     pub(crate) reconnect: Duration,
     pub(crate) connect_timeout: Duration,
     /// Shared by all clones.
-    reigns: Arc<Reigns>,
-    /// The same.
+    epochs: Arc<Epochs>,
+    /// Shared by all clones.
     is_short_of_disk: Arc<AtomicBool>,
 }
 
 impl Options {
-    /// Options with the links' own times derived from `timing`.
+    /// Creates options, deriving the link timeouts from `timing`.
     #[must_use]
     pub fn new(
         cluster: ClusterId,
@@ -151,85 +145,84 @@ impl Options {
             on_dead,
             abilities: Abilities::OWN,
             is_forgetful: false,
-            // Well above suspicion: a reconnection helps only when the connection itself is stuck.
+            // Much longer than it takes to suspect a peer: reconnecting helps only if the connection is stuck.
             silent: timing.ping * 30,
             reconnect: Duration::from_millis(50),
             connect_timeout: Duration::from_millis(1_500).max(timing.lease),
-            reigns: Arc::default(),
+            epochs: Arc::default(),
             is_short_of_disk: Arc::default(),
         }
     }
 
-    /// With the manager's reign that the folder has stored; without it none is known (H6).
+    /// Sets the initial manager epoch to the one stored in the data directory (H6).
     #[must_use]
     pub fn in_reign(self, reign: Reign) -> Self {
-        self.reigns.enter(reign);
+        self.epochs.enter(reign);
         self
     }
 
-    /// The reign that the node goes by; of era 0 before the first.
+    /// Returns the current manager epoch. Its era is 0 until a manager is known.
     #[must_use]
     pub fn reign(&self) -> Reign {
-        self.reigns.own()
+        self.epochs.own()
     }
 
-    /// Whether the node's disk is nearly full, as it tells others.
+    /// Returns whether this node reports its disk as nearly full.
     #[must_use]
     pub fn is_short_of_disk(&self) -> bool {
         self.is_short_of_disk.load(Ordering::Relaxed)
     }
 
-    /// It is, or is no more.
     pub fn set_short_of_disk(&self, is_short: bool) {
         self.is_short_of_disk.store(is_short, Ordering::Relaxed);
     }
 
-    /// Goes by this reign from now on, unless it is an earlier one. The caller has stored it.
+    /// Advances to this manager epoch, ignoring an earlier one. The caller must have persisted it.
     pub fn enter_reign(&self, reign: Reign) {
-        self.reigns.enter(reign);
+        self.epochs.enter(reign);
     }
 
-    /// A peer that is heard told this one.
-    pub fn hear_reign(&self, told: Reign) {
-        self.reigns.hear(told);
+    /// Records a manager epoch reported by an accepted peer.
+    pub fn hear_reign(&self, reported: Reign) {
+        self.epochs.hear(reported);
     }
 
-    /// The latest reign that a peer has told of.
+    /// Subscribes to the highest manager epoch reported by any peer.
     #[must_use]
     pub fn heard_reign(&self) -> watch::Receiver<Reign> {
-        self.reigns.heard.subscribe()
+        self.epochs.heard.subscribe()
     }
 
-    /// Who this node is, for what it sends.
+    /// Returns this node's identity for frame headers.
     #[must_use]
     pub fn sender(&self) -> Sender {
         Sender { cluster: self.cluster, node: self.info.id, incarnation: self.incarnation }
     }
 
-    /// Why a node that tells this lease must not be heard; `None`: it may be. A follower that accepted a leader
-    /// votes for nobody else for its own lease, and the leader counts on that for *its* lease (R1): with a
-    /// longer one it would answer reads after another leader was elected.
+    /// Returns the reason to reject `node` if it reports a different lease duration. A follower's vote promise lasts
+    /// for its own `timing.lease`, but the leader relies on it for the *leader's* value (R1). A leader with a longer
+    /// lease could serve reads after another leader was elected.
     #[must_use]
-    pub fn other_lease(&self, node: NodeId, told_ms: Option<u64>) -> Option<String> {
+    pub fn other_lease(&self, node: NodeId, reported_ms: Option<u64>) -> Option<String> {
         let (own, own_ms) = (self.info.id, lease_ms(self.timing.lease));
-        let told_ms = told_ms.filter(|told_ms| *told_ms != own_ms)?;
+        let reported_ms = reported_ms.filter(|reported_ms| *reported_ms != own_ms)?;
         Some(format!(
-            "timing.lease is {own_ms} ms on node {own} and {told_ms} ms on node {node}; stop all nodes of the \
-             cluster, and start them with one value"
+            "timing.lease is {own_ms} ms on node {own} and {reported_ms} ms on node {node}; stop all nodes \
+                of the cluster and restart them with the same value"
         ))
     }
 
-    /// What a ping or its answer tells of the node and its log.
+    /// Builds the description of this node and its log that pings and pongs carry.
     #[must_use]
     pub fn about(&self, wal: &Wal) -> v1::Ping {
-        let told = |Position { segment, offset }| v1::LogPosition { segment, offset };
-        let Reign { era, incarnation } = self.reigns.own();
+        let to_wire = |Position { segment, offset }| v1::LogPosition { segment, offset };
+        let Reign { era, incarnation } = self.epochs.own();
         v1::Ping {
             boot_counter: self.boot.0,
             boot_id: self.boot.1,
-            position: Some(told(wal.durable_position())),
+            position: Some(to_wire(wal.durable_position())),
             info: Some(v1::NodeInfo::from(&self.info)),
-            recovered: Some(told(wal.recovered_end())),
+            recovered: Some(to_wire(wal.recovered_end())),
             era,
             manager_incarnation: incarnation,
             lease_ms: Some(lease_ms(self.timing.lease)),

@@ -1,52 +1,51 @@
-//! Which versions and features this program knows, and what other nodes have told of theirs.
+//! The versions and features that this release supports, and those that peers advertise.
 //!
-//! Nodes of several releases work in one cluster while it is upgraded. So each node tells what its program
-//! knows, in every ping and every heartbeat, and nothing is used that the other side has not told:
+//! Different releases run side by side during a rolling upgrade. Each node therefore advertises its capabilities in
+//! every ping and heartbeat, and uses only what the other side has advertised:
 //!
-//! - a *peer feature* is a message, or a way to send one, that concerns two nodes. It is used towards a node
-//!   that has told it over the present link;
-//! - a *state machine version* concerns all replicas of a group: they must apply an entry by the same rules
-//!   (W8). A group goes over to a higher one by an entry, see `crates/raft/src/raise.rs`.
+//! - A *peer feature* is a message or transport between two nodes. It is used only with a peer that advertised it on
+//!   the current connection.
+//! - A *state machine version* applies to all replicas of a group, which must apply each entry by the same rules (W8).
+//!   A group upgrades by committing a log entry; see `annulus-raft`.
 //!
 //! State machine versions:
 //!
 //! | version | adds |
 //! | --- | --- |
 //! | 1 | the rules of the first release |
-//! | 2 | the manager's group admits no node whose program knows less than the version of the entry |
+//! | 2 | the manager does not admit a node that lacks support for the entry's version |
 //!
-//! A node that tells nothing runs a program of the first release: it knows version 1 and no features.
+//! A node that advertises nothing runs the first release, which has version 1 and no features.
 
 use std::time::Duration;
 
 use annulus_proto::v1;
 
-/// The oldest state machine version whose entries this program applies.
+/// The oldest state machine version that this release can apply.
 pub const MACHINE_OLDEST: u16 = 1;
-/// The newest one, below 2^12.
+/// The newest state machine version that this release can apply. Must be below 2^12.
 pub const MACHINE_NEWEST: u16 = 2;
-/// The version to which a cluster goes over by itself, once all of its nodes know it. The versions above it wait for
-/// an operator.
+/// A cluster upgrades to this version automatically once all its nodes support it. Higher versions require an operator.
 pub const MACHINE_PROPOSED: u16 = 1;
 /// Peer feature: the peer port serves `Kv`, `Routes` and `Admin` to other nodes.
 pub const PEER_FORWARDING: u64 = 1 << 0;
-/// The peer features that this program understands, one bit each.
+/// The bit set of peer features that this release supports.
 const FEATURES: u64 = PEER_FORWARDING;
 
-/// What a node's program knows.
+/// The capabilities of a node's release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
-    /// The highest state machine version.
+    /// The highest supported state machine version.
     pub machine_version: u16,
-    /// Peer features, one bit each.
+    /// The bit set of supported peer features.
     pub features: u64,
 }
 
 impl Abilities {
-    /// Those of this program.
+    /// The capabilities of this release.
     pub const OWN: Self = Self { machine_version: MACHINE_NEWEST, features: FEATURES };
 
-    /// What a ping or a heartbeat told. A version beyond all that can be counts as the highest that can be.
+    /// Converts the values from a ping or heartbeat, clamping the version to the valid range.
     #[must_use]
     pub fn told(machine_version: u32, features: u64) -> Self {
         let machine_version = u16::try_from(machine_version).unwrap_or(u16::MAX);
@@ -54,7 +53,7 @@ impl Abilities {
     }
 }
 
-/// A lease as nodes tell it.
+/// Converts a lease duration to milliseconds, as sent on the wire.
 #[must_use]
 pub fn lease_ms(lease: Duration) -> u64 {
     u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_stands_for_the_first_release() {
+    fn missing_capabilities_mean_the_first_release() {
         let silent = Abilities::from(&v1::Ping::default());
         assert_eq!(silent, Abilities { machine_version: 1, features: 0 });
         assert_eq!(Abilities::told(7, 5), Abilities { machine_version: 7, features: 5 });

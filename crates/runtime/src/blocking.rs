@@ -1,12 +1,12 @@
-//! Where work is done that waits on a disk or keeps a processor busy: never in a task that others wait for.
+//! Runs disk I/O and CPU-heavy work without stalling other async tasks.
 
 use std::io;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
 
-/// Runs work that may take long in the task that asks, while the other tasks of its thread go on elsewhere. Without a
-/// runtime, or in one whose only thread this is, it is just run.
+/// Runs blocking work in the calling task, after moving the thread's other tasks to another worker. Outside a
+/// multi-threaded runtime, it simply calls `work`.
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
@@ -14,21 +14,20 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// See the module.
+/// Selects where blocking work runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blocking {
-    /// On threads that are there for it.
+    /// On tokio's blocking thread pool.
     Aside,
-    /// In the task that asks: in a simulation, whose time no thread may share.
+    /// In the calling task. Simulations use this because other threads cannot follow simulated time.
     Inline,
 }
 
 impl Blocking {
-    /// Runs a piece of work. Dropping the future does not end work that has begun, only what would
-    /// have come after it.
+    /// Runs `work`. Dropping the future does not cancel work that has started.
     ///
     /// # Errors
-    /// When the work panicked, or did not begin because the runtime ends.
+    /// Fails if `work` panicked, or never started because the runtime is shutting down.
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -37,17 +36,14 @@ impl Blocking {
             Self::Aside => spawn_blocking(work).await,
             Self::Inline => {
                 let done = work();
-                // Others have their turn between two pieces of work.
+                // Let other tasks run between two jobs.
                 yield_now().await;
                 Ok(done)
             }
         }
     }
 
-    /// As [`Blocking::run`], for work that may fail itself.
-    ///
-    /// # Errors
-    /// The work's own, too.
+    /// Like [`Blocking::run`], but flattens the I/O result of `work`.
     pub async fn run_io<T: Send + 'static>(
         self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -55,7 +51,7 @@ impl Blocking {
         self.run(work).await.map_err(io::Error::other).flatten()
     }
 
-    /// Runs a piece of work that nobody waits for. Without a runtime it is done on return.
+    /// Runs `work` without waiting for it. Runs it synchronously if inline or outside a runtime.
     pub fn run_detached(self, work: impl FnOnce() + Send + 'static) {
         match Handle::try_current() {
             Ok(runtime) if self == Self::Aside => drop(runtime.spawn_blocking(work)),

@@ -1,29 +1,29 @@
-//! Three clocks, each with one use.
+//! Three clocks, each with its own purpose:
 //!
-//! - *monotonic*: timers and a leader's group time (W5); stands still while the machine sleeps;
-//! - *boot time*: the gate and the staleness bounds (R1, R4); goes on while the machine sleeps;
-//! - *wall*: information for people, never a decision.
+//! - *Monotonic* time drives timers and a leader's group time (W5). It stops while the machine is suspended.
+//! - *Boot time* measures leader leases and staleness bounds (R1, R4). It keeps running during suspend.
+//! - *Wall* time is only displayed, and never used for decisions.
 //!
-//! Readings of different process runs are never compared. A simulated clock follows tokio's paused
-//! time, so that timers and readings agree; each simulated node may run fast or slow and may have
-//! been "asleep" (boot time ahead of monotonic time).
+//! Readings from different process runs are never compared. A simulated clock follows tokio's paused time, so that
+//! timers and readings agree. Each simulated node can run fast or slow, and can be suspended, which moves boot time
+//! ahead of monotonic time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A reading of the boot-time clock of this process run, microseconds.
+/// A reading of the boot-time clock, in microseconds. Valid only within one process run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootTime(pub u64);
 
 impl BootTime {
-    /// Time passed since `earlier`, zero when `earlier` is later.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// This reading and `span` more.
+    /// Adds `span`, saturating on overflow.
     #[must_use]
     pub fn plus(self, span: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(span.as_micros()).unwrap_or(u64::MAX)))
@@ -44,7 +44,7 @@ enum Kind {
 struct SimulatedClock {
     start: tokio::time::Instant,
     wall_start_ms: u64,
-    /// Time that passes here per 1,000 units of simulated time.
+    /// The clock rate in thousandths of the simulation's rate.
     rate_per_mille: u64,
     slept_us: AtomicU64,
 }
@@ -57,13 +57,13 @@ impl SimulatedClock {
 }
 
 impl Clock {
-    /// The clocks of the operating system.
+    /// Returns the operating system's clocks.
     #[must_use]
     pub fn real() -> Self {
         Self(Kind::Real)
     }
 
-    /// A clock that follows tokio's time, `rate_per_mille` / 1000 as fast, from now on.
+    /// Creates a clock that starts now and runs at `rate_per_mille` / 1000 times the speed of tokio's time.
     #[must_use]
     pub fn simulated(rate_per_mille: u64, wall_start_ms: u64) -> Self {
         Self(Kind::Simulated(Arc::new(SimulatedClock {
@@ -74,7 +74,7 @@ impl Clock {
         })))
     }
 
-    /// Microseconds of the monotonic clock; the origin means nothing.
+    /// Reads the monotonic clock, in microseconds since an arbitrary origin.
     #[must_use]
     pub fn monotonic_us(&self) -> u64 {
         match &self.0 {
@@ -83,7 +83,7 @@ impl Clock {
         }
     }
 
-    /// The boot-time clock.
+    /// Reads the boot-time clock.
     #[must_use]
     pub fn boot(&self) -> BootTime {
         BootTime(match &self.0 {
@@ -92,7 +92,7 @@ impl Clock {
         })
     }
 
-    /// Milliseconds since 1970, for people.
+    /// Reads the wall clock, in milliseconds since the Unix epoch. For display only.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         match &self.0 {
@@ -104,7 +104,7 @@ impl Clock {
         }
     }
 
-    /// Simulated only: the machine slept this long; real clocks ignore the call.
+    /// Simulates a machine suspend that lasts `span`. Has no effect on real clocks.
     pub fn sleep_machine(&self, span: Duration) {
         if let Kind::Simulated(clock) = &self.0 {
             let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_clock_falls_behind_and_sleep_moves_boot_time_only() {
+    async fn simulated_clock_drifts_and_suspend_advances_only_boot_time() {
         let (exact, slow) = (Clock::simulated(1000, 5), Clock::simulated(750, 5));
         tokio::time::advance(Duration::from_secs(4)).await;
         assert_eq!((exact.monotonic_us(), slow.monotonic_us()), (4_000_000, 3_000_000));

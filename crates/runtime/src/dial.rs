@@ -1,8 +1,8 @@
-//! Which addresses of a name are tried, and when.
+//! Connects to a host name that resolves to several addresses, in the style of Happy Eyeballs.
 //!
-//! A name may stand for several addresses, of which some answer nobody: a container that is gone, a protocol that the
-//! way there does not speak. Each address gets [`ANSWER`] of its own. If one has not answered after [`NEXT`], the next
-//! one is tried beside it, and the first connection wins.
+//! Some addresses may never respond, such as that of a removed container or of an unroutable IP version. Each attempt
+//! has its own [`CONNECT_TIMEOUT`]. If an attempt is still pending after [`STAGGER_DELAY`], the next address is tried
+//! concurrently. The first connection wins.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-/// Long enough for any link; callers that cannot wait set their own limit.
-const ANSWER: Duration = Duration::from_secs(30);
-const NEXT: Duration = Duration::from_millis(250);
+/// Long enough for any network. Callers that need a shorter timeout apply their own.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
-/// The first connection to one of `addrs`, else the last failure.
+/// Returns the first successful connection to one of `addrs`, or the last error.
 pub(crate) async fn first<T, F>(
     addrs: impl IntoIterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
@@ -26,10 +26,11 @@ where
 {
     let mut addrs = addrs.into_iter().peekable();
     let mut trying = FuturesUnordered::new();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failure =
+        io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no address");
     loop {
         match addrs.next() {
-            Some(addr) => trying.push(timeout(ANSWER, connect(addr))),
+            Some(addr) => trying.push(timeout(CONNECT_TIMEOUT, connect(addr))),
             None if trying.is_empty() => return Err(failure),
             None => {}
         }
@@ -40,7 +41,7 @@ where
                 Ok(Err(error)) => failure = error,
                 Err(_) => failure = io::ErrorKind::TimedOut.into(),
             },
-            () = sleep(NEXT), if has_next => {}
+            () = sleep(STAGGER_DELAY), if has_next => {}
         }
     }
 }
@@ -51,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    /// Port 1 answers nobody, port 2 refuses at once, port 3 refuses late, others take a connection.
+    /// Simulates dialing: port 1 hangs, port 2 fails immediately, port 3 fails after a second, and others connect.
     async fn dial(ports: &[u16]) -> (io::Result<u16>, Duration) {
         let began = Instant::now();
         let addrs = ports.iter().map(|port| SocketAddr::from(([10, 0, 0, 1], *port)));
@@ -70,17 +71,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_does_not_answer_holds_up_no_other() {
+    async fn unresponsive_address_does_not_block_others() {
         let (connected, took) = dial(&[1, 2, 1, 7, 8]).await;
-        assert_eq!((connected.unwrap(), took), (7, 2 * NEXT));
+        assert_eq!((connected.unwrap(), took), (7, 2 * STAGGER_DELAY));
         let (connected, took) = dial(&[2, 8]).await;
         assert_eq!((connected.unwrap(), took), (8, Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_failure_is_told_when_none_answers() {
+    async fn last_error_is_returned_when_all_addresses_fail() {
         let (failed, took) = dial(&[1, 3]).await;
-        assert_eq!((failed.unwrap_err().kind(), took), (io::ErrorKind::TimedOut, ANSWER));
+        assert_eq!((failed.unwrap_err().kind(), took), (io::ErrorKind::TimedOut, CONNECT_TIMEOUT));
         assert_eq!(dial(&[2]).await.0.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         assert_eq!(dial(&[]).await.0.unwrap_err().kind(), io::ErrorKind::NotFound);
     }

@@ -1,91 +1,84 @@
-//! The disk seam: files and folders, as small object-safe traits.
+//! The disk abstraction: small object-safe traits for files and directories.
 //!
-//! Every implementation guarantees:
-//! - a write that returned is visible to later reads of the same process;
-//! - it survives a crash of the machine only after [`DiskFile::sync_data`] returned `Ok`;
-//! - a created, renamed or removed name survives only after [`Disk::sync_dir`] of its folder;
-//! - after a failed sync nothing is known about what is on disk, and a second sync proves nothing:
-//!   the caller must stop.
+//! Every implementation follows this contract:
+//! - A completed write is visible to later reads of the same process.
+//! - A write is guaranteed to survive a machine crash only after [`DiskFile::sync_data`] returns `Ok`.
+//! - Creating, renaming or removing a file is durable only after [`Disk::sync_dir`] on its directory.
+//! - After a failed sync the state on disk is unknown and a retry proves nothing, so the caller must stop.
 //!
-//! Every call may block on the device; callers run on threads of their own.
+//! Every call may block, so callers must not run on the async runtime's threads.
 
 use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// An open file. Offsets and lengths in bytes.
+/// An open file. Offsets and lengths are in bytes.
 pub trait DiskFile: Send + Sync + Debug {
-    /// Fills `buf` from `offset`; an error of kind `UnexpectedEof` when the file ends before.
+    /// Fills `buf` from `offset`. Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `data` at `offset`, extending the file when needed.
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes all earlier writes of this file, and its length, survive a power cut.
+    /// Makes all earlier writes to this file, and its length, durable.
     fn sync_data(&self) -> io::Result<()>;
-    /// The length of the file.
     fn len(&self) -> io::Result<u64>;
-    /// Whether the file holds nothing.
     fn is_empty(&self) -> io::Result<bool> {
         self.len().map(|len| len == 0)
     }
 }
 
-/// How [`Disk::open`] treats a name.
+/// The mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// Must exist; reading only.
+    /// Opens an existing file read-only.
     Read,
-    /// Must exist; reading and writing.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// Must not exist; reading and writing.
+    /// Creates a file for reading and writing. Fails if it exists.
     CreateNew,
 }
 
-/// Held for the life of the process that owns a folder; dropping it lets go.
+/// An exclusive directory lock, released on drop.
 pub trait DiskLock: Send + Sync + Debug {}
 
-/// A disk. Paths are used as given; folders are never created implicitly.
+/// A file system. Paths are used as given, and directories are never created implicitly.
 pub trait Disk: Send + Sync + Debug {
-    /// Opens a file.
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a folder and its missing parents.
+    /// Creates a directory and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// The names in a folder, sorted. Hidden files, which only other programs create, may be left out.
+    /// Returns the sorted names in a directory. May omit hidden files, which only other programs create.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Whether the path names a file or folder.
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    /// Renames; an existing target file is replaced.
+    /// Renames a file or directory, replacing an existing target file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a folder with all that it holds.
+    /// Removes a directory and all its contents.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a folder survive a power cut.
+    /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Takes the exclusive lock of a folder; an error of kind `WouldBlock` when another process
-    /// holds it.
+    /// Locks a directory exclusively. Fails with `WouldBlock` if another process holds the lock.
     fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DiskLock>>;
-    /// Bytes of the device that are free, and its size.
+    /// Returns the free and total space of the device that holds `dir`.
     fn space(&self, dir: &Path) -> io::Result<Space>;
-    /// A hint that the first `bytes` of a file will be read soon. Does not wait for them.
+    /// Hints that the first `bytes` of a file will be read soon. Does not wait for the read.
     fn read_ahead(&self, _path: &Path, _bytes: u64) {}
-    /// A hint that the next reads of a synced file should reach the device.
+    /// Hints that a synced file should be evicted from the page cache, so that the next reads reach the device.
     fn drop_cached(&self, _path: &Path) {}
 }
 
-/// Room on a device, bytes.
+/// The space on a device, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Free for this process.
+    /// The space available to this process.
     pub free: u64,
-    /// In all.
     pub total: u64,
 }
 
-/// Reads a whole file of at most `limit` bytes.
+/// Reads a whole file.
 ///
 /// # Errors
-/// As the disk says, or `InvalidData` when the file is longer than `limit`.
+/// Fails on I/O errors, and with `InvalidData` if the file is longer than `limit` bytes.
 pub fn read_file(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
@@ -98,11 +91,8 @@ pub fn read_file(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>
     Ok(data)
 }
 
-/// Replaces the file `dir/name` by `data` so that a power cut leaves the old content or the new
-/// one, whole. Both the file and its name are durable on return.
-///
-/// # Errors
-/// As the disk says; the old content is then still in place, or the new one whole.
+/// Atomically and durably replaces the contents of `dir/name` with `data`. After an error or a power failure, the file
+/// holds either the old or the new contents in full.
 pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, data: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     if disk.exists(&temporary)? {
@@ -115,18 +105,16 @@ pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, data: &[u8]) -> io:
     disk.sync_dir(dir)
 }
 
-/// Makes a folder, and those above it that are missing, so that a power cut does not take them away again.
-///
-/// # Errors
-/// As the disk says.
+/// Durably creates a directory and its missing parents.
 pub fn create_folder(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir)?;
-    // Also those that were there: perhaps they were made by a process that ended before its sync.
-    for folder in dir.ancestors().filter(|folder| !folder.as_os_str().is_empty()) {
-        let above = folder.parent().unwrap_or(folder);
-        let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-        match disk.sync_dir(above) {
-            // Somebody else's folder, or a file system that has no such sync.
+    // Sync existing ancestors too: an earlier process may have created them and exited before its sync.
+    for ancestor in dir.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
+        let parent_dir = ancestor.parent().unwrap_or(ancestor);
+        let parent_dir =
+            if parent_dir.as_os_str().is_empty() { Path::new(".") } else { parent_dir };
+        match disk.sync_dir(parent_dir) {
+            // The directory belongs to another user, or its file system cannot sync directories.
             Err(error) if may_not_be_synced(&error) => {}
             synced => synced?,
         }
@@ -144,7 +132,7 @@ fn may_not_be_synced(error: &io::Error) -> bool {
         )
 }
 
-/// A disk of the operating system.
+/// The operating system's file system.
 #[derive(Debug, Default)]
 pub struct RealDisk;
 
@@ -177,13 +165,13 @@ impl DiskFile for RealFile {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is the seam that the ban points to")]
+#[expect(clippy::disallowed_methods, reason = "this is the wrapper that all other code must use")]
 impl Disk for RealDisk {
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, path: &Path, bytes: u64) {
         use rustix::fs::{Advice, fadvise};
         if let Ok(file) = std::fs::File::open(path) {
-            // The read itself reports what is wrong.
+            // This is only a hint. The actual read reports any error.
             let _ = fadvise(file, 0, std::num::NonZero::new(bytes), Advice::WillNeed);
         }
     }
@@ -211,7 +199,8 @@ impl Disk for RealDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // Our names are ASCII and never hidden. Others, such as the Finder's `.DS_Store`, must not pass for data.
+            // Our file names are ASCII and never hidden. Skip others, such as the Finder's `.DS_Store`, so that they
+            // are not mistaken for data.
             if let Ok(name) = entry?.file_name().into_string()
                 && !name.starts_with('.')
             {

@@ -1,8 +1,9 @@
-//! The seams between Annulus and the world: [`Env`] bundles clock, randomness, network, disk and
-//! tasks. It is made once, in `main` or by a simulation, and handed down as `Arc<Env>`.
+//! Abstractions over the operating system. [`Env`] bundles the clock, randomness, network, disk and tasks. It is
+//! created once, in `main` or by a simulation, and passed to every component.
 //!
-//! No type elsewhere is generic over a seam and no cargo feature swaps an implementation: one build serves product
-//! and simulation. `clippy.toml` bans the ways around it. Simulated disks and networks are in `tests/simulated`.
+//! Implementations are chosen at run time rather than by generics or cargo features, so one build serves both
+//! production and simulation. `clippy.toml` bans the APIs that would bypass them. The simulated disk and network are in
+//! `tests/simulated`.
 
 pub mod blocking;
 pub mod clock;
@@ -22,28 +23,23 @@ pub use network::{ByteStream, Listener, Network, RealNetwork, Stream};
 pub use random::Random;
 pub use tasks::{OnEnd, Tasks};
 
-/// Everything that a component may ask of the world.
+/// A component's only access to the operating system.
 #[derive(Clone, Debug)]
 pub struct Env {
-    /// Time.
     pub clock: Clock,
-    /// Randomness.
     pub random: Random,
-    /// Connections.
     pub network: Arc<dyn Network>,
-    /// Files.
     pub disk: Arc<dyn Disk>,
-    /// Tasks.
     pub tasks: Tasks,
-    /// Work that no task may do itself.
+    /// Runs work that would block an async task.
     pub blocking: Blocking,
 }
 
 impl Env {
-    /// The operating system.
+    /// Creates an environment backed by the operating system.
     ///
     /// # Errors
-    /// When it gives no randomness.
+    /// Fails if the operating system provides no randomness.
     pub fn real() -> std::io::Result<Self> {
         Ok(Self {
             clock: Clock::real(),

@@ -1,7 +1,7 @@
-//! The network seam: listening and connecting, as small object-safe traits over byte streams.
+//! The network abstraction: small object-safe traits for listening and connecting, over byte streams.
 //!
-//! tonic runs on the streams handed out here, so that the same code serves production, the
-//! simulation and a fault proxy. Connecting bounds each address of a name (`dial`); callers bound the whole.
+//! tonic runs on these streams, so the same code serves production, the simulation and a fault-injecting proxy.
+//! Connecting has a timeout per resolved address (see `dial`); callers apply the overall timeout.
 
 use std::fmt::Debug;
 use std::io;
@@ -27,19 +27,19 @@ pub type Stream = Box<dyn ByteStream>;
 pub trait Listener: Send + Sync + Debug {
     /// Waits for the next connection. Cancel-safe.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
-    /// The address listened on; with port 0 asked for, the port that was given.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     fn local_addr(&self) -> SocketAddr;
 }
 
-/// A network.
+/// A real or simulated network.
 pub trait Network: Send + Sync + Debug {
-    /// Starts to listen.
+    /// Binds a listener to `addr`.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>>;
-    /// Connects to `addr`, `host:port`. Dropping the future gives up.
+    /// Connects to `addr` (`host:port`). Dropping the future cancels the attempt.
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
 }
 
-/// TCP of the operating system.
+/// The operating system's TCP stack.
 #[derive(Debug, Default)]
 pub struct RealNetwork;
 
@@ -47,14 +47,15 @@ pub struct RealNetwork;
 struct RealListener {
     listener: tokio::net::TcpListener,
     addr: SocketAddr,
-    /// The last connection could not be taken for want of files or memory.
+    /// Whether the last accept failed for lack of file descriptors or memory.
     is_short: AtomicBool,
 }
 
-/// Between two tries to take a connection for which there is no room.
-const SHORTAGE_PAUSE: Duration = Duration::from_millis(100);
+/// The delay before retrying an accept that failed for lack of resources.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Whether the process or the machine has no room for another connection now; the caller waits in line meanwhile.
+/// Returns whether an accept failed for lack of file descriptors or memory. The connection then stays in the listen
+/// backlog.
 fn is_shortage(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let short = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
@@ -70,14 +71,14 @@ impl Listener for RealListener {
                     && is_shortage(error)
                 {
                     if !self.is_short.swap(true, Ordering::Relaxed) {
-                        tracing::warn!(addr = %self.addr, %error, "connections have to wait: raise the limit of open files");
+                        tracing::warn!(addr = %self.addr, %error, "cannot accept connections: raise the open file limit");
                     }
-                    tokio::time::sleep(SHORTAGE_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
                 let (stream, peer) = accepted?;
                 self.is_short.store(false, Ordering::Relaxed);
-                // Frames are written whole; waiting for more would only add latency.
+                // Frames are written in one piece, so Nagle's algorithm would only add latency.
                 stream.set_nodelay(true)?;
                 return Ok((Box::new(stream) as Stream, peer));
             }
@@ -89,7 +90,7 @@ impl Listener for RealListener {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is the seam that the ban points to")]
+#[expect(clippy::disallowed_methods, reason = "this is the wrapper that all other code must use")]
 impl Network for RealNetwork {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
         Box::pin(async move {
@@ -102,7 +103,7 @@ impl Network for RealNetwork {
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            // Resolved anew each time: a name outlives its addresses.
+            // Resolve on every attempt, because the addresses of a host name can change.
             let addrs = tokio::net::lookup_host(addr).await?;
             let stream = dial::first(addrs, tokio::net::TcpStream::connect).await?;
             stream.set_nodelay(true)?;

@@ -1,6 +1,6 @@
-//! Randomness: from the operating system in production, from a seed in the simulation.
+//! Random numbers, seeded by the operating system in production and by a fixed seed in simulations.
 //!
-//! Not for secrets: identities and jitter only.
+//! Use them only for ids and jitter. They are not cryptographically secure.
 
 use std::sync::Arc;
 
@@ -11,37 +11,39 @@ use parking_lot::Mutex;
 pub struct Random(Arc<Mutex<fastrand::Rng>>);
 
 impl Random {
-    /// Seeded by the operating system.
+    /// Creates a generator seeded by the operating system.
     ///
     /// # Errors
-    /// When the operating system gives no randomness: identities drawn then could collide.
+    /// Fails if the operating system provides no randomness. There is no fallback, because ids could then collide.
     pub fn from_os() -> std::io::Result<Self> {
         let mut seed = [0; 8];
-        #[expect(clippy::disallowed_methods, reason = "this is the seam that the ban points to")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "this is the wrapper that all other code must use"
+        )]
         getrandom::fill(&mut seed).map_err(std::io::Error::other)?;
         Ok(Self::seeded(u64::from_le_bytes(seed)))
     }
 
-    /// The sequence that belongs to `seed`.
+    /// Creates a deterministic generator.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(fastrand::Rng::with_seed(seed))))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     #[must_use]
     pub fn u64(&self) -> u64 {
         self.0.lock().u64(..)
     }
 
-    /// A number from 0 to `below` - 1; 0 when `below` is 0.
+    /// Returns a number in `0..below`, or 0 if `below` is 0.
     #[must_use]
     pub fn below(&self, below: u64) -> u64 {
         if below == 0 { 0 } else { self.0.lock().u64(..below) }
     }
 
-    /// Sixteen random bytes, for identities. Two draws of 64 bits from a generator seeded with 64
-    /// bits: as many identities as seeds.
+    /// Returns 16 random bytes for an id. They have only the 64 bits of entropy of the seed.
     #[must_use]
     pub fn identity(&self) -> [u8; 16] {
         let mut rng = self.0.lock();

@@ -1,9 +1,7 @@
-//! Supervised tasks: every task of the process is spawned here, under a name, with an owner and a
-//! stated answer to the question what its end means.
+//! Task supervision. Every task of the process is spawned here, with a name, an owner and an exit policy.
 //!
-//! Invariant: no task outlives its [`Tasks`]: dropping the last clone aborts what still runs.
-//! A panic of a [`OnEnd::StopNode`] task cancels the node's shutdown token, so that the process
-//! ends instead of serving with a part missing.
+//! No task outlives its [`Tasks`]: dropping the last clone aborts all running tasks. If an [`OnEnd::StopNode`] task
+//! exits or panics, the node shuts down instead of serving with a component missing.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,12 +12,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// What the end of a task means for its node.
+/// The effect of a task's exit on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnEnd {
-    /// Nothing: a connection, a request, a bounded job.
+    /// The node keeps running. For connections, requests and finite jobs.
     Ignore,
-    /// A part is missing: the node must stop. Also when it returns before shutdown began.
+    /// The task is critical: the node stops if it returns or panics.
     StopNode,
 }
 
@@ -34,7 +32,7 @@ struct Inner {
     stop: watch::Sender<Option<String>>,
 }
 
-/// How many of each name have not ended, threads too.
+/// The number of running tasks and threads, by name.
 type Alive = Arc<Mutex<BTreeMap<&'static str, usize>>>;
 
 impl Default for Tasks {
@@ -44,14 +42,13 @@ impl Default for Tasks {
 }
 
 impl Tasks {
-    /// An owner without tasks.
     #[must_use]
     pub fn new() -> Self {
         let stop = watch::Sender::new(None);
         Self(Arc::new(Inner { set: Mutex::new(JoinSet::new()), alive: Alive::default(), stop }))
     }
 
-    /// Runs `task` until it ends, or until the last clone of `self` is dropped.
+    /// Runs `task` until it finishes or the last clone of `self` is dropped.
     pub fn spawn<F>(&self, name: &'static str, on_end: OnEnd, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -65,8 +62,7 @@ impl Tasks {
         });
     }
 
-    /// Runs `task`, which has no end of its own, until the node shall stop. Its end before that stops
-    /// the node.
+    /// Runs an endless `task` and cancels it at shutdown. If it exits earlier, the node stops.
     pub fn spawn_until_stop<F>(&self, name: &'static str, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -75,17 +71,17 @@ impl Tasks {
         self.spawn(name, OnEnd::StopNode, async move {
             tokio::select! {
                 () = task => {}
-                // Nor does it outlive its owner.
+                // Also resolves if the sender is dropped.
                 _ = stop.wait_for(Option::is_some) => {}
             }
         });
     }
 
-    /// Runs `work`, which may wait on a disk, on a named thread. Its end means the same as a
-    /// task's; threads cannot be aborted, so `work` must end when its input does.
+    /// Runs blocking `work` on a named thread, with the same exit policy as a task. Threads cannot be aborted, so
+    /// `work` must return when its input is closed.
     ///
     /// # Errors
-    /// When the operating system gives no thread.
+    /// Fails if the operating system cannot create a thread.
     pub fn spawn_thread<F>(&self, name: &'static str, on_end: OnEnd, work: F) -> std::io::Result<()>
     where
         F: FnOnce() + Send + 'static,
@@ -103,18 +99,18 @@ impl Tasks {
         EndGuard { name, on_end, alive: Arc::clone(&self.0.alive), stop: self.0.stop.clone() }
     }
 
-    /// Asks the node to stop. The first reason is kept.
+    /// Requests shutdown. Only the first reason is kept.
     pub fn request_stop(&self, reason: &str) {
         request_stop(&self.0.stop, reason);
     }
 
-    /// As [`Self::request_stop`], for whoever may outlive the tasks and must not keep them.
+    /// Returns a function that requests shutdown like [`Self::request_stop`], without keeping the tasks alive.
     pub fn stopper(&self) -> impl Fn(&str) + Send + Sync + 'static {
         let stop = self.0.stop.clone();
         move |reason| request_stop(&stop, reason)
     }
 
-    /// Resolves with the reason once the node shall stop. Cancel-safe.
+    /// Waits for a shutdown request and returns its reason. Cancel-safe.
     pub async fn stop_requested(&self) -> String {
         let mut stop = self.0.stop.subscribe();
         loop {
@@ -122,25 +118,27 @@ impl Tasks {
                 return reason;
             }
             if stop.changed().await.is_err() {
-                // Unreachable while `self` holds the sender; waiting is the safe answer.
+                // Unreachable while `self` holds the sender. Never resolving is the safe fallback.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Whether the node shall stop.
+    /// Returns whether shutdown has been requested.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.0.stop.borrow().is_some()
     }
 
-    /// Waits until every task has ended, `limit` at most, then aborts the rest and says which they
-    /// were. Call after [`Self::request_stop`].
+    /// Waits up to `limit` for all tasks to exit, then logs and aborts the rest. Call it after [`Self::request_stop`].
     pub async fn wind_down(&self, limit: Duration) {
         let mut set = std::mem::take(&mut *self.0.set.lock());
         let ended = async { while set.join_next().await.is_some() {} };
         if tokio::time::timeout(limit, ended).await.is_err() {
-            tracing::warn!(tasks = ?self.0.alive.lock().iter().filter(|(_, count)| **count > 0).collect::<Vec<_>>(), "tasks did not end in time and are aborted");
+            tracing::warn!(
+                tasks = ?self.0.alive.lock().iter().filter(|(_, count)| **count > 0).collect::<Vec<_>>(),
+                "aborting tasks that did not exit in time"
+            );
             set.abort_all();
         }
     }
@@ -184,7 +182,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_vital_task_that_ends_stops_the_node() {
+    async fn critical_task_exit_stops_the_node() {
         let tasks = Tasks::new();
         tasks.spawn("bystander", OnEnd::Ignore, async {});
         tasks.spawn("vital", OnEnd::StopNode, async {});
@@ -194,11 +192,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_no_end_ends_with_the_node() {
+    async fn endless_task_is_cancelled_at_shutdown() {
         let tasks = Tasks::new();
         tasks.spawn_until_stop("forever", std::future::pending());
         tasks.request_stop("enough");
-        // Would abort it after an hour.
+        // If the task were not cancelled, this would wait for the full hour.
         tokio::time::pause();
         let began = tokio::time::Instant::now();
         tasks.wind_down(Duration::from_secs(3600)).await;

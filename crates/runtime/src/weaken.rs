@@ -1,15 +1,14 @@
-//! Switches that turn single safety rules off, so that tests can show that each rule is needed: a rule's test must
-//! fail without its rule.
+//! Test switches that disable one safety rule at a time. Each rule's test must fail with the rule disabled, which shows
+//! that the rule is needed.
 
-/// Makes the type `Weakened` of a crate: at most one rule that is off, of its own enum `Weaken`, which is `Copy`
-/// and can be compared.
+/// Defines a crate-local `Weakened` type that holds at most one disabled rule. The rules are the variants of the
+/// caller's `Weaken` enum, which must be `Copy` and `Eq`.
 ///
-/// Only the tests of that crate can build one that weakens anything. Elsewhere it has no state, and every question is
-/// answered `false`.
+/// Only that crate's unit tests can disable a rule. In other builds the type is empty and `is` always returns `false`.
 #[macro_export]
 macro_rules! weakened {
     () => {
-        /// At most one rule that is off.
+        /// The safety rule that a test has disabled, if any.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub(crate) struct Weakened(#[cfg(test)] Option<Weaken>);
 

@@ -1,5 +1,5 @@
-//! The promises of every disk to its callers, checked for the real and the simulated one. A check that
-//! only one of them can pass shows that simulations test something else than what runs.
+//! Checks the `Disk` contract against both the real and the simulated disk. If only one passes a check, the simulation
+//! does not match production.
 
 use std::io;
 use std::path::Path;
@@ -15,8 +15,8 @@ macro_rules! conformance {
             $(
                 #[test]
                 fn $check() -> io::Result<()> {
-                    let folder = tempfile::tempdir()?;
-                    super::$check(&RealDisk, folder.path())
+                    let root = tempfile::tempdir()?;
+                    super::$check(&RealDisk, root.path())
                 }
             )+
         }
@@ -27,9 +27,9 @@ macro_rules! conformance {
                 #[test]
                 fn $check() -> io::Result<()> {
                     let disk = SimDisk::new(Random::seeded(1));
-                    let folder = Path::new("/data/node");
-                    disk.create_dir_all(folder)?;
-                    super::$check(&disk, folder)
+                    let root = Path::new("/data/node");
+                    disk.create_dir_all(root)?;
+                    super::$check(&disk, root)
                 }
             )+
         }
@@ -42,13 +42,13 @@ conformance!(
     reads_beyond_the_end_fail,
     opening_follows_the_mode,
     names_are_created_listed_renamed_and_removed,
-    missing_and_misplaced_names_are_errors,
-    a_renamed_file_replaces_the_target,
-    folders_move_and_go_with_all_that_they_hold,
-    open_files_outlive_their_names,
-    syncs_of_sound_disks_succeed,
-    a_folder_has_one_lock,
-    space_is_within_the_device,
+    missing_paths_and_wrong_file_types_fail,
+    rename_replaces_the_target,
+    directories_are_renamed_and_removed_recursively,
+    open_files_survive_removal,
+    syncs_succeed_on_a_healthy_disk,
+    directory_lock_is_exclusive,
+    free_space_does_not_exceed_total,
     whole_files_are_replaced_and_read,
 );
 
@@ -61,7 +61,7 @@ fn reads_show_earlier_writes(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let other = disk.open(&dir.join("file"), Open::Read)?;
     let mut expected: Vec<u8> = (0..=255).cycle().take(5000).collect();
     file.write_all_at(&expected, 0)?;
-    // Within a sector, across several, and none at all.
+    // Write within a sector, across several sectors, and zero bytes.
     for (offset, data) in [(700_usize, vec![1_u8; 20]), (1000, vec![2; 2000]), (3, vec![])] {
         file.write_all_at(&data, offset as u64)?;
         expected[offset..offset + data.len()].copy_from_slice(&data);
@@ -134,7 +134,7 @@ fn names_are_created_listed_renamed_and_removed(disk: &dyn Disk, dir: &Path) -> 
     Ok(())
 }
 
-fn missing_and_misplaced_names_are_errors(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn missing_paths_and_wrong_file_types_fail(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let (file, none) = (dir.join("file"), dir.join("none"));
     disk.open(&file, Open::CreateNew)?;
     let not_found = Some(io::ErrorKind::NotFound);
@@ -147,18 +147,18 @@ fn missing_and_misplaced_names_are_errors(disk: &dyn Disk, dir: &Path) -> io::Re
     assert_eq!(kind(disk.sync_dir(&none)), not_found);
     assert_eq!(kind(disk.lock_dir(&none)), not_found);
     assert_eq!(kind(disk.space(&none)), not_found);
-    let not_a_folder = Some(io::ErrorKind::NotADirectory);
-    assert_eq!(kind(disk.open(&file.join("x"), Open::CreateNew)), not_a_folder);
-    assert_eq!(kind(disk.list(&file)), not_a_folder);
-    assert_eq!(kind(disk.exists(&file.join("x"))), not_a_folder);
-    assert_eq!(kind(disk.create_dir_all(&file.join("x"))), not_a_folder);
+    let not_a_directory = Some(io::ErrorKind::NotADirectory);
+    assert_eq!(kind(disk.open(&file.join("x"), Open::CreateNew)), not_a_directory);
+    assert_eq!(kind(disk.list(&file)), not_a_directory);
+    assert_eq!(kind(disk.exists(&file.join("x"))), not_a_directory);
+    assert_eq!(kind(disk.create_dir_all(&file.join("x"))), not_a_directory);
     assert_eq!(kind(disk.create_dir_all(&file)), Some(io::ErrorKind::AlreadyExists));
     assert_eq!(kind(disk.remove_file(dir)), Some(io::ErrorKind::IsADirectory));
-    assert_eq!(disk.list(dir)?, ["file"], "a refused call changes nothing");
+    assert_eq!(disk.list(dir)?, ["file"], "a failed call must not change anything");
     Ok(())
 }
 
-fn a_renamed_file_replaces_the_target(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn rename_replaces_the_target(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let (from, to) = (dir.join("from"), dir.join("folder/to"));
     disk.create_dir_all(&dir.join("folder"))?;
     disk.open(&from, Open::CreateNew)?.write_all_at(b"new", 0)?;
@@ -166,12 +166,12 @@ fn a_renamed_file_replaces_the_target(disk: &dyn Disk, dir: &Path) -> io::Result
     let replaced = disk.open(&to, Open::Read)?;
     disk.rename(&from, &to)?;
     assert_eq!(read_file(disk, &to, 10)?, b"new");
-    assert_eq!(replaced.len()?, 7, "whoever has the old file open keeps it");
+    assert_eq!(replaced.len()?, 7, "an open handle keeps the replaced file");
     assert_eq!(disk.list(dir)?, ["folder"]);
     Ok(())
 }
 
-fn folders_move_and_go_with_all_that_they_hold(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn directories_are_renamed_and_removed_recursively(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let (from, to) = (dir.join("from"), dir.join("to"));
     disk.create_dir_all(&from.join("inner"))?;
     disk.open(&from.join("inner/file"), Open::CreateNew)?.write_all_at(b"abc", 0)?;
@@ -191,7 +191,7 @@ fn folders_move_and_go_with_all_that_they_hold(disk: &dyn Disk, dir: &Path) -> i
     Ok(())
 }
 
-fn open_files_outlive_their_names(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn open_files_survive_removal(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join("file");
     let file = disk.open(&path, Open::CreateNew)?;
     file.write_all_at(b"abc", 0)?;
@@ -206,7 +206,7 @@ fn open_files_outlive_their_names(disk: &dyn Disk, dir: &Path) -> io::Result<()>
     Ok(())
 }
 
-fn syncs_of_sound_disks_succeed(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn syncs_succeed_on_a_healthy_disk(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let file = disk.open(&dir.join("file"), Open::CreateNew)?;
     file.write_all_at(b"abc", 0)?;
     file.sync_data()?;
@@ -216,7 +216,7 @@ fn syncs_of_sound_disks_succeed(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-fn a_folder_has_one_lock(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn directory_lock_is_exclusive(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(&dir.join("other"))?;
     let lock = disk.lock_dir(dir)?;
     assert_eq!(kind(disk.lock_dir(dir)), Some(io::ErrorKind::WouldBlock));
@@ -228,7 +228,7 @@ fn a_folder_has_one_lock(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn space_is_within_the_device(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+fn free_space_does_not_exceed_total(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let space = disk.space(dir)?;
     assert!(space.free > 0 && space.free <= space.total, "{space:?}");
     Ok(())

@@ -1,9 +1,9 @@
-//! One error for every layer above the replicas: what happened, whether it may have been applied,
-//! and what lets the caller repair itself.
+//! The error type of all layers above the replicas. It says what failed, whether the operation may have been applied,
+//! and how the caller can recover.
 //!
-//! Invariant (W4): `may_have_applied` speaks of *one attempt*. [`MayHaveApplied::No`] is a promise:
-//! it is set only before the entry can have reached any log, or after the log proves that it never
-//! will. A client that retries adds attempts up with [`MayHaveApplied::and_then`].
+//! Invariant (W4): `may_have_applied` describes *one attempt*. [`MayHaveApplied::No`] is a guarantee: it is set only if
+//! the entry cannot have reached any log, or if the log proves that it will never be applied. A client that retries
+//! combines its attempts with [`MayHaveApplied::and_then`].
 
 use std::fmt;
 
@@ -12,16 +12,16 @@ use crate::{ClusterId, NodeId, Revision, RoutingTable};
 /// Whether an attempt changed, or may yet change, anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MayHaveApplied {
-    /// It did not and never will.
+    /// The attempt was not applied and never will be.
     No,
-    /// It did.
+    /// The attempt was applied.
     Yes,
-    /// Nobody can tell yet.
+    /// The attempt may have been applied, or may still be.
     Unknown,
 }
 
 impl MayHaveApplied {
-    /// The verdict over an earlier attempt and this later one of the same operation.
+    /// Combines the outcome of this attempt with that of a later attempt of the same operation.
     #[must_use]
     pub fn and_then(self, later: Self) -> Self {
         match (self, later) {
@@ -31,7 +31,7 @@ impl MayHaveApplied {
         }
     }
 
-    /// The word used in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -42,113 +42,110 @@ impl MayHaveApplied {
     }
 }
 
-/// What went wrong.
+/// The cause of an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// This replica does not lead the group; perhaps it knows who does.
+    /// This replica is not the leader of its group.
     NotLeader {
-        /// The node to ask instead.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The shard is not served here; newer routes if the node has any.
+    /// This node does not serve the shard.
     StaleRoute {
-        /// The table that the node knows.
+        /// The node's routing table, if it has a newer one.
         routes: Option<Box<RoutingTable>>,
     },
-    /// The shard is being handed to another group.
+    /// The shard is moving to another group.
     Moving {
-        /// The node that takes it over.
+        /// The destination node.
         to: Option<NodeId>,
     },
     /// No majority confirmed within the deadline.
     NoQuorum,
-    /// The operation was proposed and its fate is not known.
+    /// The operation was proposed, but its outcome is unknown.
     OutcomeUnknown,
     /// A queue is full.
     Overloaded,
-    /// The replica's data may be older than asked.
+    /// The replica's data may be staler than the request allows.
     TooStale {
-        /// The limit asked for, microseconds.
+        /// The requested maximum staleness, in microseconds.
         limit_us: u64,
-        /// The bound that the replica can vouch for, microseconds.
+        /// The replica's staleness bound in microseconds, if known.
         actual_us: Option<u64>,
     },
-    /// The key is not at the version that was asked for.
+    /// The key does not have the expected version.
     PreconditionFailed {
-        /// The version found; `None` when the key is absent.
+        /// The current version, or `None` if the key is absent.
         current: Option<Revision>,
     },
-    /// The lock's token is not this one.
+    /// The fencing token does not match that of the lock.
     Fenced {
-        /// The token found.
+        /// The current token.
         current: Option<Revision>,
     },
-    /// The writer is not known.
+    /// The shard does not know the writer, because it has expired or was closed.
     WriterExpired,
-    /// The operation id was used for something else, or is settled.
+    /// The operation id was used for a different mutation, or its result was already acknowledged.
     OpIdReused,
-    /// The session token is ahead of everything that exists.
+    /// The session token is newer than the shard, even on the leader.
     HistoryLost,
-    /// The position is older than the history kept.
+    /// The requested position is older than the retained history.
     Compacted {
-        /// The oldest position kept.
+        /// The oldest retained position.
         oldest: Revision,
     },
     /// The watcher fell behind.
     Lagged {
-        /// Where to go on.
+        /// The position to resume from.
         resume: String,
     },
-    /// The replica cannot vouch for its state yet.
-    NotReady {
-        /// Why.
-        reason: String,
-    },
-    /// The shard stopped on damage that no copy can mend.
+    /// The node or replica cannot serve the request yet.
+    NotReady { reason: String },
+    /// The shard has halted on corruption that no other replica can repair.
     ShardHalted {
-        /// The damaged file.
+        /// The corrupt file.
         file: String,
-        /// Where in it, bytes.
+        /// The byte offset of the corruption.
         offset: u64,
     },
-    /// A majority of the group is short of disk.
+    /// A majority of the group is low on disk space.
     DiskFull,
-    /// The request itself is wrong.
+    /// The request is invalid.
     BadRequest {
-        /// The field, by its wire name.
+        /// The wire name of the invalid field.
         field: String,
-        /// What is wrong with it, with the limit.
+        /// The problem, including the limit if one was exceeded.
         message: String,
     },
-    /// The request names another cluster.
+    /// The request is addressed to another cluster.
     WrongCluster {
-        /// The cluster of this node.
+        /// The cluster that this node belongs to.
         actual: ClusterId,
     },
-    /// The protocol version is not spoken here.
+    /// This node does not support the protocol version.
     UnsupportedVersion,
-    /// The deadline passed.
+    /// The deadline expired.
     DeadlineExceeded {
-        /// Where the request was.
+        /// The stage that the request had reached.
         stage: String,
     },
-    /// The caller gave up.
+    /// The caller cancelled the request.
     Cancelled,
-    /// Who are you?
+    /// The caller is not authenticated.
     Unauthenticated,
-    /// You may not.
+    /// The caller is not authorized.
     Forbidden,
-    /// Not in this version.
+    /// This version does not implement the operation.
     Unimplemented,
-    /// A defect; the id finds the log line.
+    /// An internal error, which indicates a bug.
     Internal {
-        /// The id in the node's log.
+        /// The id under which the node logged the details.
         id: String,
     },
 }
 
 impl ErrorKind {
-    /// The name used on the wire, in JSON and in metrics.
+    /// Returns the name used on the wire, in JSON and in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -185,10 +182,12 @@ impl ErrorKind {
 impl fmt::Display for ErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotLeader { leader: Some(node) } => write!(f, "not the leader; node {node} is"),
+            Self::NotLeader { leader: Some(node) } => {
+                write!(f, "not the leader; the leader is node {node}")
+            }
             Self::NotLeader { leader: None } => f.write_str("no leader is known here"),
             Self::StaleRoute { .. } => f.write_str("the shard is not served here"),
-            Self::Moving { .. } => f.write_str("the shard is being handed over"),
+            Self::Moving { .. } => f.write_str("the shard is moving to another group"),
             Self::NoQuorum => f.write_str("no majority of replicas answered in time"),
             Self::OutcomeUnknown => f.write_str("the outcome is not known"),
             Self::Overloaded => f.write_str("the queue is full"),
@@ -203,47 +202,48 @@ impl fmt::Display for ErrorKind {
             }
             Self::PreconditionFailed { current: None } => f.write_str("the key is absent"),
             Self::Fenced { .. } => f.write_str("the fencing token is not current"),
-            Self::WriterExpired => f.write_str("the writer has ended"),
+            Self::WriterExpired => f.write_str("the writer has expired"),
             Self::OpIdReused => f.write_str("the operation id was already used"),
-            Self::HistoryLost => f.write_str("the position is ahead of all that exists"),
+            Self::HistoryLost => f.write_str("the session token is newer than the shard"),
             Self::Compacted { oldest } => write!(f, "history starts at {oldest}"),
             Self::Lagged { .. } => f.write_str("the watcher fell behind"),
             Self::NotReady { reason } => write!(f, "the replica is not ready: {reason}"),
-            Self::ShardHalted { file, offset } => write!(f, "damage in {file} at byte {offset}"),
-            Self::DiskFull => f.write_str("a majority of replicas is short of disk"),
+            Self::ShardHalted { file, offset } => {
+                write!(f, "corruption in {file} at byte {offset}")
+            }
+            Self::DiskFull => f.write_str("a majority of replicas is low on disk space"),
             Self::BadRequest { field, message } => write!(f, "{field}: {message}"),
             Self::WrongCluster { actual } => write!(f, "this node belongs to cluster {actual}"),
             Self::UnsupportedVersion => f.write_str("the protocol version is not supported"),
             Self::DeadlineExceeded { stage } => write!(f, "the deadline passed while {stage}"),
             Self::Cancelled => f.write_str("cancelled by the caller"),
-            Self::Unauthenticated => f.write_str("the caller is not known"),
-            Self::Forbidden => f.write_str("the caller may not do this"),
-            Self::Unimplemented => f.write_str("not part of this version"),
+            Self::Unauthenticated => f.write_str("the caller is not authenticated"),
+            Self::Forbidden => f.write_str("permission denied"),
+            Self::Unimplemented => f.write_str("not implemented in this version"),
             Self::Internal { id } => write!(f, "internal error {id}; see the node's log"),
         }
     }
 }
 
-/// A failure as a caller sees it.
+/// The error of one attempt, as reported to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind}")]
 pub struct Error {
-    /// What went wrong.
     pub kind: ErrorKind,
     /// Whether this attempt may have changed anything.
     pub may_have_applied: MayHaveApplied,
-    /// Milliseconds to wait before another attempt makes sense; 0 means at once.
+    /// The suggested delay before a retry, in milliseconds; 0 means immediately.
     pub retry_after_ms: u32,
 }
 
 impl Error {
-    /// A failure before anything could be applied.
+    /// Creates an error for an attempt that was definitely not applied.
     #[must_use]
     pub fn refused(kind: ErrorKind) -> Self {
         Self { kind, may_have_applied: MayHaveApplied::No, retry_after_ms: 0 }
     }
 
-    /// A failure after the operation was handed to the log.
+    /// Creates an error for an attempt that may have reached the log.
     #[must_use]
     pub fn unknown(kind: ErrorKind) -> Self {
         Self { kind, may_have_applied: MayHaveApplied::Unknown, retry_after_ms: 0 }
@@ -261,9 +261,8 @@ impl Error {
         Self::refused(ErrorKind::NotReady { reason: reason.into() })
     }
 
-    /// Whether another attempt may succeed. Whether it is *allowed* is another question: a
-    /// mutation without an operation id must not be repeated after
-    /// [`MayHaveApplied::Unknown`] (W3).
+    /// Returns whether a retry may succeed. This does not mean that a retry is *safe*: a mutation without an operation
+    /// id must not be retried after [`MayHaveApplied::Unknown`] (W3).
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         matches!(
@@ -283,7 +282,7 @@ mod tests {
     use super::MayHaveApplied::{No, Unknown, Yes};
 
     #[test]
-    fn only_a_row_of_noes_is_a_no() {
+    fn combined_outcome_is_no_only_if_every_attempt_is_no() {
         assert_eq!(No.and_then(No), No);
         assert_eq!(No.and_then(Unknown), Unknown);
         assert_eq!(Unknown.and_then(No), Unknown);

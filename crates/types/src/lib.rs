@@ -1,10 +1,8 @@
-//! The vocabulary of Annulus: ids, tokens, the words for order, consistency modes, receipts,
-//! routes, errors and limits.
+//! The core types of Annulus: ids, tokens, revisions, consistency modes, receipts, routes, errors and limits.
 //!
-//! Pure data. This crate does no I/O, spawns nothing and reads no clock, so that every other crate
-//! may depend on it. Wire conversions live in `annulus-proto`, on-disk encodings beside the code
-//! that owns the file. The one exception is the session token ([`session`]), whose bytes are its
-//! meaning: client and server read the same ones, and nobody between them looks inside.
+//! This crate does no I/O, spawns no tasks and reads no clock, so every other crate can depend on it. Wire conversions
+//! are in `annulus-proto`, and disk encodings are next to the code that owns each file. The exception is the session
+//! token ([`session`]): client and server share its encoding, and it is opaque to everything in between.
 
 pub mod error;
 pub mod ids;

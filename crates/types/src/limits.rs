@@ -1,62 +1,62 @@
-//! Limits that are part of the contract, with their units.
+//! The limits that are part of the public contract.
 
 use std::time::Duration;
 
-/// Longest key, bytes. A key is never empty.
+/// The maximum key size. Keys must not be empty.
 pub const KEY_BYTES: usize = 4 * 1024;
-/// Longest value by default, bytes.
+/// The default maximum value size.
 pub const VALUE_BYTES: usize = 1024 * 1024;
-/// Largest gRPC message that is decoded, bytes.
+/// The maximum size of a gRPC message to decode.
 pub const DECODE_BYTES: usize = 16 * 1024 * 1024;
-/// A peer envelope travels in pieces of at most this many bytes (N2).
+/// The maximum size of the pieces into which a peer message is split (N2).
 pub const PEER_PIECE_BYTES: usize = 64 * 1024;
-/// One Raft entry holds at most this many bytes of operations, or one operation if it is larger (W9).
+/// The maximum size of the operations in one Raft entry. A larger operation gets an entry of its own (W9).
 pub const ENTRY_BYTES: usize = 1024 * 1024;
-/// One replication frame holds at most this many bytes of entries, at least one entry (W9).
+/// The maximum size of the entries in one replication frame. A frame always holds at least one entry (W9).
 pub const FRAME_BYTES: usize = 1024 * 1024;
-/// Operations that may wait for one group.
+/// The maximum number of operations queued for one group.
 pub const GROUP_QUEUE_OPERATIONS: usize = 8 * 1024;
-/// Bytes of operations that may wait for one group.
+/// The maximum total size of the operations queued for one group.
 pub const GROUP_QUEUE_BYTES: usize = 32 * 1024 * 1024;
-/// Operations of one batch, and guards of one batch: at least one of the former.
+/// The maximum number of operations in a batch, and separately of its guards. A batch needs at least one operation.
 pub const BATCH_ITEMS: usize = 1_000;
-/// Bytes of all keys and values of one batch, its guards included.
+/// The maximum total size of the keys and values in a batch, including its guards.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// How far a writer may run ahead of its oldest operation without an answer: `seq - lowest_unacked`
-/// is below this (W3). Replicas apply by it: another number takes another state machine version
-/// (W8), and so do the four below.
+/// Limits how far a writer may run ahead of its oldest unacknowledged operation: `seq - lowest_unacked` must be below
+/// this (W3). This limit and the next four affect how entries are applied, so changing one requires a new state machine
+/// version (W8).
 pub const WRITER_WINDOW: u64 = 1_024;
-/// Writers of one shard; further ones are refused (W3).
+/// The maximum number of open writers per shard. Further writers are rejected (W3).
 pub const SHARD_WRITERS: usize = 8 * 1024;
-/// Bytes of results that one shard keeps, as they are stored; above it no writer is opened (W3).
+/// The maximum stored size of the results that a shard retains. Above it, new writers are rejected (W3).
 pub const SHARD_RESULT_BYTES: u64 = 64 * 1024 * 1024;
-/// A writer that is not used for so much shard time ends (W3).
+/// A writer expires after being idle for this long, measured in shard time (W3).
 pub const WRITER_IDLE: Duration = Duration::from_secs(10 * 60);
-/// Keys, locks and writers that end by time before the operations of one entry (W5), or twice as many as
-/// its operations name, if that is more.
+/// The maximum number of keys, locks and writers that expire before an entry's operations are applied (W5). The limit
+/// rises to twice the number of keys that those operations name, if that is higher.
 pub const ENDS_PER_ENTRY: usize = 1_000;
-/// Longest time to live of a key, milliseconds: a hundred years. The shortest is one millisecond.
+/// The maximum TTL of a key: 100 years. The minimum is one millisecond.
 pub const TTL_MS_MOST: u64 = 36_525 * 24 * 60 * 60 * 1_000;
-/// Keys of one multi-get.
+/// The maximum number of keys in a multi-get.
 pub const MULTI_GET_KEYS: usize = 1_000;
-/// A multi-get ends with the value with which its values have so many bytes together.
+/// A multi-get stops after the value that brings the total value size to this limit.
 pub const MULTI_GET_BYTES: usize = 8 * 1024 * 1024;
-/// Calls of one pipeline that may be unanswered.
+/// The maximum number of calls in flight on one pipeline.
 pub const PIPELINE_CALLS: usize = 8 * 1024;
-/// Bytes that the unanswered calls of one pipeline may have together.
+/// The maximum total size of the calls in flight on one pipeline.
 pub const PIPELINE_BYTES: usize = 8 * 1024 * 1024;
-/// A message of a pipeline ends with the call or answer with which it has so many bytes.
+/// A pipeline message accepts no more calls or replies once it reaches this size.
 pub const PIPELINE_MESSAGE_BYTES: usize = 256 * 1024;
-/// While calls of a pipeline are unanswered, the node says something at least this often.
+/// While a pipeline has calls in flight, the node sends a message at least this often.
 pub const PIPELINE_BEAT: Duration = Duration::from_millis(100);
-/// What either side of a client's connection takes before anybody has read it, bytes. h2 ends a connection
-/// with many small frames, and allows more of them where this is larger.
+/// The HTTP/2 receive window on both sides of a client connection. h2 closes connections that buffer many small frames,
+/// and a larger window raises that threshold.
 pub const CLIENT_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Longest session token, bytes.
+/// The maximum size of a session token.
 pub const SESSION_TOKEN_BYTES: usize = 64 * 1024;
-/// Shards of a cluster: a power of two from 1 to this.
+/// The maximum number of shards in a cluster. The shard count must be a power of two.
 pub const SHARDS: u32 = 1024;
-/// Deadline of a request that names none.
+/// The deadline of a request that does not set one.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
-/// Longest deadline; longer ones are shortened to it.
+/// The maximum deadline. Longer deadlines are clamped to it.
 pub const DEADLINE_MOST: Duration = Duration::from_secs(60);

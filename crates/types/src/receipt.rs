@@ -1,25 +1,25 @@
-//! The consistency that a read asks for, and the receipt that every answer carries.
+//! The consistency levels of reads, and the receipt that every response carries.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::{Epoch, NodeId, ReplicaId, Revision, ShardId, TableVersion};
 
-/// The consistency that a read asks for.
+/// The consistency level requested by a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The newest acknowledged state, or an error.
+    /// Returns the latest acknowledged state, or fails.
     #[default]
     Linearizable,
-    /// At least what this session has seen, by its token.
+    /// Returns a state at least as new as the session token.
     Session,
-    /// Not older than the limit, or `TooStale`.
+    /// Returns a state no staler than the limit, or fails with `TooStale`.
     Bounded(Duration),
-    /// Whatever a whole and verified replica has.
+    /// Returns the state of any replica that has caught up at least once and has no known corruption.
     Any,
 }
 
-/// How an answer was obtained.
+/// The mode in which a request was served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// A mutation.
@@ -34,34 +34,34 @@ pub enum Mode {
     Any,
 }
 
-/// The part that the answering replica plays in its group.
+/// The Raft role of the replica that served a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Leads the group.
     Leader,
-    /// Votes, does not lead.
+    /// Votes, but is not the leader.
     Follower,
-    /// Receives the log, does not vote.
+    /// Receives the log, but does not vote.
     Learner,
 }
 
-/// What vouched for the answer.
+/// The mechanism that guarantees the consistency of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServedBy {
-    /// The leader's gate (R1 b).
+    /// The leader lease (R1 b).
     Lease,
-    /// A confirmation round that began after the request arrived (R1 d).
+    /// A round of heartbeats that started after the request arrived (R1 d).
     ReadIndex,
-    /// Local state alone.
+    /// Local state only.
     Local,
-    /// An applied log entry: every mutation.
+    /// An applied log entry. Used for all mutations.
     Log,
 }
 
 macro_rules! words {
     ($type:ident { $($variant:ident => $word:literal),* $(,)? }) => {
         impl $type {
-            /// The word used in JSON, logs and metrics.
+            /// Returns the name used in JSON, logs and metrics.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $word),* }
@@ -80,31 +80,31 @@ words!(Mode { Write => "write", Linearizable => "linearizable", Session => "sess
 words!(Role { Leader => "leader", Follower => "follower", Learner => "learner" });
 words!(ServedBy { Lease => "lease", ReadIndex => "read_index", Local => "local", Log => "log" });
 
-/// Where, when and on whose word an answer was given. Once per shard and message.
+/// Describes which replica served a request, how, and from which state. A message has one receipt per shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// How the answer was obtained.
+    /// The mode in which the request was served.
     pub mode: Mode,
     /// The shard that was read or changed.
     pub shard: ShardId,
-    /// The shard's epoch at that point.
+    /// The shard's epoch in that state.
     pub epoch: Epoch,
-    /// The node that answered.
+    /// The node that served the request.
     pub node: NodeId,
-    /// Its replica.
+    /// The replica that served the request.
     pub replica: ReplicaId,
-    /// That replica's part.
+    /// The replica's Raft role.
     pub role: Role,
-    /// What vouched for the answer.
+    /// The mechanism that guarantees the consistency of the response.
     pub served_by: ServedBy,
-    /// Raft term of the group.
+    /// The group's Raft term.
     pub term: u64,
-    /// The shard's revision at exactly the state that was read or made (R3).
+    /// The shard's revision in exactly the state that was read or written (R3).
     pub revision: Revision,
-    /// The data is no older than this many microseconds; `None` means unknown.
+    /// The maximum age of the data in microseconds, or `None` if unknown.
     pub staleness_bound_us: Option<u64>,
-    /// The shard's time at that point, milliseconds (W5).
+    /// The shard time in that state, in milliseconds (W5).
     pub shard_time_ms: u64,
-    /// The routing table that the node knows.
+    /// The version of the node's routing table.
     pub table_version: TableVersion,
 }

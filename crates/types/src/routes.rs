@@ -1,74 +1,70 @@
-//! The routing table: shard to group to members, and the address book.
+//! The routing table, which maps shards to groups, groups to members, and nodes to addresses.
 //!
-//! A table decides nothing (H7): a wrong route costs one redirect. For shards the higher epoch
-//! wins, for groups the higher (membership log index, then term).
+//! The table is only a hint (H7): a wrong route costs one redirect. Of two shard routes, the one with the higher epoch
+//! is newer. Group routes are compared by membership log index, then by term.
 
 use std::collections::BTreeMap;
 
 use crate::token::slice_bounds;
 use crate::{ClusterId, Epoch, GroupId, NodeId, ReplicaId, ShardId, TableVersion, Token, token_of};
 
-/// Names tried in the search for a key: one in each of 1,024 shards takes some ten thousand.
-const NAMES_TRIED: u32 = 1_000_000;
+/// The maximum number of candidates when searching for a key. Covering 1,024 shards takes about ten thousand.
+const MAX_KEY_CANDIDATES: u32 = 1_000_000;
 
-/// What a member may do in its group.
+/// The role of a member in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberRole {
-    /// Counts in quorums.
+    /// Counts towards quorums.
     Voter,
     /// Only receives the log.
     Learner,
 }
 
-/// One seat of a group.
+/// One member of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRoute {
-    /// The node that holds the seat.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// The replica on it.
     pub replica: ReplicaId,
-    /// What it may do.
     pub role: MemberRole,
 }
 
-/// One group and its members, home first.
+/// The placement and leader of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupRoute {
-    /// The group.
     pub id: GroupId,
-    /// The node that is meant to lead it.
+    /// The preferred leader.
     pub home: NodeId,
-    /// Its lane among the groups of its home.
+    /// The index of this group among the groups with the same home.
     pub lane: u32,
-    /// Its members, home first.
+    /// The members, with the home first.
     pub members: Vec<MemberRoute>,
-    /// The node believed to lead now.
+    /// The last known leader.
     pub leader: Option<NodeId>,
-    /// The term in which it leads.
+    /// The term of that leader.
     pub term: u64,
-    /// Index of the membership entry that this was read from; 0 before the first is known.
+    /// The log index of the membership entry that `members` reflects, or 0 if none is known yet.
     pub membership_index: u64,
 }
 
-/// One shard.
+/// The placement of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRoute {
-    /// Its id; equals the slice in a new cluster.
+    /// Equals `slice` in a new cluster.
     pub id: ShardId,
-    /// Its slice of the token space.
+    /// The shard's slice of the token space.
     pub slice: u32,
-    /// The shard that it was split from.
+    /// The shard that this one was split from.
     pub parent: Option<ShardId>,
-    /// Counts changes of group or slice.
+    /// Counts the changes to `group` or `slice`.
     pub epoch: Epoch,
-    /// The group that hosts it.
+    /// The group that hosts the shard.
     pub group: GroupId,
 }
 
-/// A node as the table knows it.
+/// The addresses, placement settings and roles of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// The node.
     pub id: NodeId,
     /// Client address, `host:port`.
     pub addr: String,
@@ -80,29 +76,28 @@ pub struct NodeInfo {
     pub zone: String,
     /// Weight in hundredths, at least 1.
     pub weight: u32,
-    /// Whether the node takes the storage role.
+    /// Whether the node has the storage role.
     pub storage: bool,
-    /// Whether the node takes the manager role.
+    /// Whether the node has the manager role.
     pub manager: bool,
 }
 
-/// The whole table.
+/// The routes of all shards, groups and nodes of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutingTable {
-    /// The cluster that it belongs to.
     pub cluster: ClusterId,
-    /// Grows with every change.
+    /// Increases with every change.
     pub version: TableVersion,
-    /// Shards in slice order; as many as slices.
+    /// One shard per slice, in slice order.
     pub shards: Vec<ShardRoute>,
-    /// Groups by id, without the manager's.
+    /// The groups ordered by id, excluding the manager group.
     pub groups: Vec<GroupRoute>,
-    /// Nodes by id.
+    /// The nodes ordered by id.
     pub nodes: Vec<NodeInfo>,
 }
 
 impl RoutingTable {
-    /// The shard that owns `token`; `None` while the table is empty.
+    /// Returns the shard that owns `token`, or `None` if the table is empty.
     #[must_use]
     pub fn shard_of(&self, token: Token) -> Option<&ShardRoute> {
         let shards = u32::try_from(self.shards.len()).ok()?;
@@ -112,31 +107,29 @@ impl RoutingTable {
         self.shards.get(token.slice(shards) as usize)
     }
 
-    /// The group with this id.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<&GroupRoute> {
         self.groups.iter().find(|group| group.id == id)
     }
 
-    /// The node with this id.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// First and last token of a shard, both inclusive.
+    /// Returns the first and last token of a shard, both inclusive.
     #[must_use]
     pub fn bounds(&self, shard: &ShardRoute) -> (Token, Token) {
         slice_bounds(shard.slice, u32::try_from(self.shards.len()).unwrap_or(1).max(1))
     }
 
-    /// The first of the keys `prefix-0`, `prefix-1`, … that lies in a shard as wanted.
+    /// Returns the first key of the form `prefix-0`, `prefix-1`, … whose shard satisfies `wanted`.
     #[must_use]
     pub fn key_in(&self, prefix: &str, wanted: impl Fn(&ShardRoute) -> bool) -> Option<String> {
         self.keys(prefix).find(|(shard, _)| wanted(shard)).map(|(_, key)| key)
     }
 
-    /// For each shard, in their order, the first of these keys that lies in it. Empty when the table is.
+    /// Returns one key of the form `prefix-N` for each shard, in slice order.
     #[must_use]
     pub fn key_in_each_shard(&self, prefix: &str) -> Vec<String> {
         let mut found = BTreeMap::new();
@@ -150,7 +143,7 @@ impl RoutingTable {
     }
 
     fn keys(&self, prefix: &str) -> impl Iterator<Item = (&ShardRoute, String)> {
-        (0..NAMES_TRIED).map_while(move |number| {
+        (0..MAX_KEY_CANDIDATES).map_while(move |number| {
             let key = format!("{prefix}-{number}");
             Some((self.shard_of(token_of(key.as_bytes()))?, key))
         })
@@ -183,12 +176,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_where_it_is_wanted() {
+    fn key_in_finds_a_key_in_a_matching_shard() {
         let table = table(128);
         let key = table.key_in("tag", |shard| shard.group == GroupId(2)).unwrap();
         let shard = table.shard_of(token_of(key.as_bytes())).unwrap();
         assert_eq!(shard.group, GroupId(2));
-        // A key with the name as its tag goes to the same shard.
+        // Using the key as a routing key selects the same shard.
         assert_eq!(table.shard_of(token_of(format!("{{{key}}}:7").as_bytes())), Some(shard));
         assert_eq!(RoutingTable::default().key_in("tag", |_| true), None);
     }

@@ -1,26 +1,25 @@
-//! The memory of a session (R5): for each shard the highest revision that any answer told.
+//! Session tokens (R5), which record the highest revision that a session has seen of each shard.
 //!
-//! A client keeps one token per session, adds every receipt to it, and sends it with each read of mode
-//! `session`; a replica answers from a state that is at least as new. To everybody else the token is
-//! opaque bytes:
+//! A client keeps one token per session, updates it from every receipt, and sends it with each `session` read. A
+//! replica serves that read only from a state that is at least as new. To all other code the token is opaque bytes:
 //!
 //! ```text
-//! version u8 = 1 | cluster 16 bytes | per shard: shard u64, revision u64 | CRC-32 of all before, u32
+//! version u8 = 1 | cluster 16 bytes | per shard: shard u64, revision u64 | CRC-32 of all preceding bytes u32
 //! ```
 //!
-//! Numbers are big-endian, shards ascend, and a shard of which nothing was seen is left out: equal
-//! tokens have equal bytes. The checksum finds what was mangled on the way; it is no protection against
-//! somebody who makes tokens up, and such a token can only cost its own session a wait.
+//! Numbers are big-endian, shards are in ascending order, and unseen shards are omitted, so equal tokens have equal
+//! bytes. The checksum detects accidental corruption. It does not prevent forgery, but a forged token can only delay
+//! its own session.
 //!
 //! # Invariants
 //!
-//! - A token never forgets and never goes back: [`SessionToken::merge`] is a join (the higher revision
-//!   of every shard), [`SessionToken::observe`] the join with one receipt.
-//! - A token has at most [`limits::SESSION_TOKEN_BYTES`], so it can always be sent. That is room for
-//!   [`SHARDS_MOST`], 4,094 shards. A cluster has at most 1,024 shards at once, for which 16,405 bytes are
-//!   enough; only a session that lives through several divisions of all shards could fill its token, and
-//!   it is then told so ([`SessionError::Full`]). Dropping a shard instead would break its promise.
-//! - A token belongs to one cluster: revisions of another one mean nothing (W2).
+//! - Revisions in a token never decrease. [`SessionToken::merge`] takes the maximum per shard, and
+//!   [`SessionToken::observe`] does the same for one receipt.
+//! - A token never exceeds [`limits::SESSION_TOKEN_BYTES`], so it can always be sent. That fits [`SHARDS_MOST`] (4,094)
+//!   shards. A cluster has at most 1,024 shards at a time (16,405 bytes), so only a session that outlives several
+//!   splits of all shards could fill its token. It then gets [`SessionError::Full`], because dropping a shard would
+//!   break the session guarantee.
+//! - A token belongs to one cluster, because revisions are meaningless in any other (W2).
 
 use std::collections::BTreeMap;
 
@@ -33,88 +32,88 @@ const VERSION: u8 = 1;
 const CLUSTER_BYTES: usize = 16;
 const CRC_BYTES: usize = 4;
 const SHARD_BYTES: usize = 16;
-/// Bytes of a token that has seen nothing.
+/// The encoded size of an empty token.
 const EMPTY_BYTES: usize = 1 + CLUSTER_BYTES + CRC_BYTES;
 
-/// Shards that one token has room for.
+/// The maximum number of shards in a token.
 pub const SHARDS_MOST: usize = (SESSION_TOKEN_BYTES - EMPTY_BYTES) / SHARD_BYTES;
 
-// Every shard of a cluster fits, whatever the limits are changed to.
+// All shards of a cluster must fit, even if the limits change.
 const _: () = assert!(limits::SHARDS as usize <= SHARDS_MOST);
 
-/// Something that a token cannot take in. It is left as it was.
+/// An error from updating a session token. The token is left unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// The other one belongs to another cluster.
-    #[error("a session of cluster {own} cannot take in one of cluster {other}")]
+    /// The tokens belong to different clusters.
+    #[error("cannot merge a session of cluster {other} into a session of cluster {own}")]
     OtherCluster {
         /// The cluster of this token.
         own: ClusterId,
-        /// The cluster of the other one.
+        /// The cluster of the other token.
         other: ClusterId,
     },
     /// There is no room for another shard.
-    #[error("a session has room for {most} shards, and has seen as many", most = SHARDS_MOST)]
+    #[error("the session token is full: it can track at most {most} shards", most = SHARDS_MOST)]
     Full,
 }
 
-/// Bytes that are no session token.
+/// An error from decoding a session token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSessionToken {
-    /// Longer than a token may be.
-    #[error("must have at most {most} bytes, has {0}", most = SESSION_TOKEN_BYTES)]
+    /// The token exceeds the maximum size.
+    #[error("must be at most {most} bytes, got {0}", most = SESSION_TOKEN_BYTES)]
     TooLong(usize),
-    /// Of no length that a token can have.
-    #[error("is cut short")]
+    /// The token has an invalid length.
+    #[error("is truncated")]
     CutShort,
-    /// Made by a version that is not known here.
-    #[error("has version {0}, which is not known here")]
+    /// The format version is not supported.
+    #[error("has unsupported version {0}")]
     Version(u8),
-    /// Changed since it was made.
+    /// The token is corrupt.
     #[error("does not match its checksum")]
     Checksum,
-    /// Shards out of order, or one of which nothing was seen.
-    #[error("is not in order")]
+    /// The shards are not in ascending order, or a revision is 0.
+    #[error("has unsorted shards or a zero revision")]
     Order,
 }
 
-/// See the module.
+/// The highest revision that a session has seen of each shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionToken {
     cluster: ClusterId,
-    /// No revision is 0.
+    /// Never contains revision 0.
     seen: BTreeMap<ShardId, Revision>,
 }
 
 impl SessionToken {
-    /// The token of a session that has seen nothing.
+    /// Creates an empty token.
     #[must_use]
     pub fn new(cluster: ClusterId) -> Self {
         Self { cluster, seen: BTreeMap::new() }
     }
 
-    /// The cluster that it belongs to.
+    /// Returns the cluster that the token belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The revision that the session has seen of a shard; 0 for none.
+    /// Returns the highest revision seen of `shard`, or 0 if there is none.
     #[must_use]
     pub fn get(&self, shard: ShardId) -> Revision {
         self.seen.get(&shard).copied().unwrap_or_default()
     }
 
-    /// Shards of which it has seen anything.
+    /// Returns the number of shards that the token tracks.
     #[must_use]
     pub fn shards(&self) -> usize {
         self.seen.len()
     }
 
-    /// Takes in an answer, which must be one of this token's cluster.
+    /// Records the revision of a receipt, which must come from the token's cluster.
     ///
     /// # Errors
-    /// [`SessionError::Full`].
+    /// Returns [`SessionError::Full`] if there is no room for the shard.
     pub fn observe(&mut self, receipt: &Receipt) -> Result<(), SessionError> {
         let Receipt { shard, revision, .. } = *receipt;
         if revision == Revision(0) {
@@ -123,14 +122,11 @@ impl SessionToken {
         if !self.seen.contains_key(&shard) && self.seen.len() >= SHARDS_MOST {
             return Err(SessionError::Full);
         }
-        self.raise(shard, revision);
+        self.advance(shard, revision);
         Ok(())
     }
 
-    /// Takes in everything that another session has seen.
-    ///
-    /// # Errors
-    /// See [`SessionError`].
+    /// Merges another token into this one, keeping the higher revision of each shard.
     pub fn merge(&mut self, other: &Self) -> Result<(), SessionError> {
         if self.cluster != other.cluster {
             return Err(SessionError::OtherCluster { own: self.cluster, other: other.cluster });
@@ -140,17 +136,16 @@ impl SessionToken {
             return Err(SessionError::Full);
         }
         for (shard, revision) in &other.seen {
-            self.raise(*shard, *revision);
+            self.advance(*shard, *revision);
         }
         Ok(())
     }
 
-    fn raise(&mut self, shard: ShardId, revision: Revision) {
+    fn advance(&mut self, shard: ShardId, revision: Revision) {
         let seen = self.seen.entry(shard).or_default();
         *seen = revision.max(*seen);
     }
 
-    /// The bytes of the token.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(EMPTY_BYTES + SHARD_BYTES * self.seen.len());
@@ -164,15 +159,12 @@ impl SessionToken {
         out.freeze()
     }
 
-    /// Reads the bytes of a token.
-    ///
-    /// # Errors
-    /// When they are none.
+    /// Decodes and validates a token.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadSessionToken> {
         if bytes.len() > SESSION_TOKEN_BYTES {
             return Err(BadSessionToken::TooLong(bytes.len()));
         }
-        // First, because a later version may end differently.
+        // Check the version first, because a later format may have a different trailer.
         match bytes.first() {
             Some(&VERSION) => {}
             Some(version) => return Err(BadSessionToken::Version(*version)),

@@ -1,9 +1,9 @@
-//! From a key to its token, and from a token to its slice.
+//! Maps keys to tokens, and tokens to slices.
 //!
-//! `token = murmur3_x86_32(routing key, seed 0)`. The routing key is the whole key, or, when the
-//! key contains `{` and a later `}` with something between them, only that part: keys that share
-//! it share a shard. The micro-slice (the upper ten bits) is what is stored in physical keys, so
-//! that a shard is a run of micro-slices for every shard count up to 1,024.
+//! `token = murmur3_x86_32(routing key, seed 0)`. The routing key is the text between the first `{` and the next `}` if
+//! that is not empty, and otherwise the whole key. Keys with the same routing key share a shard. Physical keys store
+//! the micro-slice (the token's upper ten bits), so a shard is a contiguous range of micro-slices for every shard count
+//! up to 1,024.
 
 use std::fmt;
 
@@ -17,10 +17,10 @@ impl fmt::Display for Token {
     }
 }
 
-/// Micro-slices in the token space: the finest division that shards may reach.
+/// The number of micro-slices in the token space, which is the finest possible sharding.
 pub const MICRO_SLICES: u32 = 1024;
 
-/// The part of `key` that decides where it lives.
+/// Returns the part of `key` that determines its shard.
 #[must_use]
 pub fn routing_key(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
@@ -46,7 +46,7 @@ pub fn token_of(key: &[u8]) -> Token {
 }
 
 impl Token {
-    /// The slice that holds this token when the space is cut into `shards` equal slices.
+    /// Returns the slice that contains this token when the token space is divided into `shards` equal slices.
     ///
     /// # Panics
     /// If `shards` is not a power of two from 1 to 1,024.
@@ -56,7 +56,7 @@ impl Token {
             shards.is_power_of_two() && shards <= MICRO_SLICES,
             "shards must be a power of two from 1 to 1024, got {shards}"
         );
-        // In u64: for one shard the shift is 32, which a u32 cannot be shifted by.
+        // Widen to u64, because a single shard needs a shift by 32, which overflows a u32.
         (u64::from(self.0) >> (32 - shards.ilog2())) as u32
     }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tag_is_between_the_first_brace_and_the_first_closing_one_after_it() {
+    fn routing_key_is_the_text_in_the_first_braces() {
         for (key, routed) in [
             ("plain", "plain"),
             ("{user}:1", "user"),

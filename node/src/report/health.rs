@@ -1,8 +1,8 @@
-//! Whether this node can serve anything, for those who choose between nodes: `/readyz`, and gRPC health.
+//! Readiness for load balancers, exposed through `/readyz` and gRPC health.
 //!
-//! A node is ready while at least one of its replicas can answer, or while it holds none and can tell where others are.
-//! One replica that has failed does not make it unready: the others are served, and the manager replaces that one.
-//! After a start, readiness also waits for the replicas to [catch up](super::catch_up).
+//! A node is ready if at least one of its replicas can serve, or if it has no replicas but can route requests. One
+//! failed replica does not make it unready: the others keep serving while the manager replaces that one. After a start,
+//! readiness also waits for the replicas to [catch up](super::catch_up).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,10 +15,9 @@ use tonic_health::ServingStatus;
 use super::catch_up::CatchUp;
 use crate::Node;
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why the node can serve nothing now, if so.
+/// Returns the reason why the node is not ready, or `None` if it is ready.
 pub(crate) fn not_ready(node: &Node) -> Option<String> {
     if node.is_leaving.load(Ordering::Relaxed) || node.env.tasks.is_stopping() {
         return Some("is stopping".to_owned());
@@ -34,11 +33,11 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     }
     let mut groups = host.groups();
     if groups.len() > 1 || host.held().len() > 1 {
-        // It serves no data.
+        // The manager group serves no data.
         groups.retain(|group| group.id() != GroupId::MANAGER);
     }
     if groups.is_empty() {
-        // Those that stay closed have reasons of their own.
+        // A node without replicas is ready. A node whose replicas are all closed is not.
         return (!host.held().is_empty()).then(|| "none of its replicas is open".to_owned());
     }
     let mut reasons = Vec::new();
@@ -51,21 +50,21 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     reasons.into_iter().next()
 }
 
-/// Has gRPC health say how the node is, as a whole and by the name of the service that clients use.
-pub(crate) async fn tell(node: &Node) {
-    tell_that(node, not_ready(node).is_none()).await;
+/// Updates the gRPC health status of the whole server and of the `Kv` service.
+pub(crate) async fn publish(node: &Node) {
+    set_status(node, not_ready(node).is_none()).await;
 }
 
-async fn tell_that(node: &Node, is_ready: bool) {
+async fn set_status(node: &Node, is_ready: bool) {
     let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
     for service in ["", SERVICE_NAME] {
         node.health.set_service_status(service, status).await;
     }
 }
 
-/// Keeps it up to date until the node stops.
+/// Keeps the health status up to date until the node stops.
 pub(crate) async fn watch(node: Arc<Node>) {
-    let mut told = None;
+    let mut published = None;
     let is_restart = node.is_catching_up.load(Ordering::Relaxed);
     let mut catch_up = None;
     while !node.env.tasks.is_stopping() {
@@ -74,10 +73,10 @@ pub(crate) async fn watch(node: Arc<Node>) {
             node.is_catching_up.store(is_pending, Ordering::Relaxed);
         }
         let is_ready = not_ready(&node).is_none();
-        // Who watches hears every word.
-        if told.replace(is_ready) != Some(is_ready) {
-            tell_that(&node, is_ready).await;
+        // Publish only changes, because health watchers are notified of every update.
+        if published.replace(is_ready) != Some(is_ready) {
+            set_status(&node, is_ready).await;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

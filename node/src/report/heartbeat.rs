@@ -1,22 +1,22 @@
-//! Telling the manager that this node is there, every half second: who it is, and how its replicas are.
+//! Sends a heartbeat with the node's identity and replica reports to the manager every half second.
 //!
-//! The manager's leader is found by asking: whoever answered last, else whom another names, else the
-//! nodes with the manager role one after another ([`Search`]). All of this is repeated for ever, and an
-//! attempt has a short deadline, so a lost answer costs nothing but time.
+//! To find the manager's leader, the node follows a redirect if it has one, then tries the last known leader, and
+//! otherwise cycles through the nodes with the manager role ([`LeaderSearch`]). Attempts have a short timeout and are
+//! retried forever, so a lost reply only causes a delay.
 //!
-//! # Coming in
+//! # Joining
 //!
-//! A node with an empty folder belongs to no cluster. If a node of its join list belongs to one, it
-//! knocks there: the same heartbeat, with nothing in it. *Only when the manager has admitted it* it
-//! stores the cluster id, and begins. So does a node whose folder was wiped: a new life of a known id
-//! (N1), which the manager lets in when the former is down or silent, and the former is then refused for
-//! ever. Until then nothing is stored, and an `annulus init` that names this node still finds it free.
+//! A node with an empty data directory belongs to no cluster. If a node in its join list has one, it asks that cluster
+//! for admission by sending a heartbeat without reports. It persists the cluster id and starts its Raft host *only
+//! after the manager admits it*, so until then it can still take part in an `annulus init`. A wiped node joins the same
+//! way, as a new incarnation of a known node id (N1). The manager admits it once the previous incarnation is down or
+//! silent, and rejects that incarnation from then on.
 //!
 //! # Failure
 //!
-//! A node that is not admitted says why, once for each reason, and goes on asking: the reason may pass.
-//! Replicas that it holds from before go on, for the data path never needs the manager. A node that is
-//! told that its life is over marks its folder dead and stops.
+//! A node that is not admitted logs each new reason once and keeps retrying, because the reason may be temporary. Its
+//! existing replicas keep serving, since the data path never needs the manager. If the manager declares its incarnation
+//! dead, the node marks its data directory and stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,45 +29,45 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
-use crate::{Node, birth};
+use crate::{Node, bootstrap};
 
-/// Between two heartbeats that are answered.
-const EVERY: Duration = Duration::from_millis(500);
-/// For connecting, and again for the call, unless `timing.election-min` is longer.
-const LIMIT: Duration = Duration::from_millis(400);
-/// After a first attempt that failed; doubles up to [`EVERY`].
-const PAUSE_LEAST: Duration = Duration::from_millis(50);
-/// Rounds in which nobody on the join list answers before that is said: nodes may start together.
-const IN_VAIN: u32 = 6;
-/// Redirects in a row that are followed at once.
-const REDIRECTS: u32 = 2;
+/// The interval between successful heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout for connecting, and again for the call, unless `timing.election-min` is longer.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
+/// The delay after the first failed attempt. It doubles up to [`HEARTBEAT_INTERVAL`].
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// The number of failed rounds over the join list before a warning is logged. The other nodes may still be starting.
+const JOIN_FAILURES_BEFORE_WARNING: u32 = 6;
+/// The maximum number of consecutive redirects to follow without a delay.
+const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
 
-/// How an attempt ended.
+/// The outcome of a heartbeat attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attempt {
-    /// By the manager's leader, whatever it said.
+    /// The manager's leader replied, whether or not it admitted the node.
     Answered,
-    /// By a node that does not lead it, and perhaps knows who does.
-    Elsewhere(Option<NodeId>),
-    /// Not at all, or by a node that can say nothing.
+    /// The target is not the leader, but may have named it.
+    Redirected(Option<NodeId>),
+    /// The target was unreachable or returned another error.
     Failed,
 }
 
-/// Whom to ask. Pure.
+/// Chooses the target of the next heartbeat. Does no I/O.
 #[derive(Debug, Default)]
-struct Search {
-    /// Answered last.
+struct LeaderSearch {
+    /// The leader that answered the last attempt.
     known: Option<NodeId>,
-    /// Named by another.
+    /// The target of the last redirect.
     hint: Option<NodeId>,
-    /// Asked last.
+    /// The target of the last attempt.
     last: Option<NodeId>,
-    /// Attempts since the last answer.
+    /// The number of attempts since the last success.
     failures: u32,
 }
 
-impl Search {
-    /// The node to ask next, of `managers`, by id. A hint may name others.
+impl LeaderSearch {
+    /// Returns the next target. `managers` must be sorted by id. A redirect may point to a node outside that list.
     fn next(&mut self, managers: &[NodeId]) -> Option<NodeId> {
         let in_turn = || {
             let is_later = |id: &&NodeId| self.last.is_none_or(|last| **id > last);
@@ -79,90 +79,96 @@ impl Search {
         next
     }
 
-    /// Takes note of how that went; returns how long to wait before the next attempt.
-    fn ended(&mut self, asked: NodeId, attempt: Attempt) -> Duration {
+    /// Records the outcome of an attempt, and returns the delay before the next one.
+    fn record(&mut self, asked: NodeId, attempt: Attempt) -> Duration {
         if attempt == Attempt::Answered {
             *self = Self { known: Some(asked), last: Some(asked), ..Self::default() };
-            return EVERY;
+            return HEARTBEAT_INTERVAL;
         }
         self.known = None;
         self.failures = self.failures.saturating_add(1);
-        if let Attempt::Elsewhere(hint) = attempt {
+        if let Attempt::Redirected(hint) = attempt {
             self.hint = hint.filter(|hint| *hint != asked);
-            if self.hint.is_some() && self.failures <= REDIRECTS {
+            if self.hint.is_some() && self.failures <= MAX_IMMEDIATE_REDIRECTS {
                 return Duration::ZERO;
             }
         }
         let doublings = self.failures.saturating_sub(1).min(8);
-        (PAUSE_LEAST * (1_u32 << doublings)).min(EVERY)
+        (MIN_BACKOFF * (1_u32 << doublings)).min(HEARTBEAT_INTERVAL)
     }
 }
 
 /// Runs until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut caller = Caller { node, search: Search::default(), line: None, said: None, in_vain: 0 };
-    while !caller.node.env.tasks.is_stopping() {
-        let pause = Box::pin(caller.round()).await;
-        *caller.node.heard.lock() = caller.search.known;
+    let mut sender = HeartbeatSender {
+        node,
+        search: LeaderSearch::default(),
+        connection: None,
+        logged_reason: None,
+        join_failures: 0,
+    };
+    while !sender.node.env.tasks.is_stopping() {
+        let pause = Box::pin(sender.round()).await;
+        *sender.node.last_manager_leader.lock() = sender.search.known;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            _ = caller.node.env.tasks.stop_requested() => {}
+            _ = sender.node.env.tasks.stop_requested() => {}
         }
     }
 }
 
-struct Caller {
+struct HeartbeatSender {
     node: Arc<Node>,
-    search: Search,
-    /// The connection to the node that was asked last.
-    line: Option<(NodeId, String, Channel)>,
-    /// Why the node is not admitted, as it was said last.
-    said: Option<String>,
-    /// Rounds in a row in which nobody on the join list answered.
-    in_vain: u32,
+    search: LeaderSearch,
+    /// The cached connection to the last target, with its address.
+    connection: Option<(NodeId, String, Channel)>,
+    /// The last logged reason why the node is not admitted.
+    logged_reason: Option<String>,
+    /// The number of consecutive rounds in which no node in the join list responded.
+    join_failures: u32,
 }
 
-impl Caller {
-    /// One attempt; returns the pause behind it.
+impl HeartbeatSender {
+    /// Makes one attempt, and returns the delay before the next one.
     async fn round(&mut self) -> Duration {
         let request = match self.node.host() {
             Some(host) => self.node.heartbeat(&host).await,
-            None => match self.joined_cluster().await {
-                Some(cluster) => self.node.bare_heartbeat(cluster),
-                None => return EVERY,
+            None => match self.find_cluster_to_join().await {
+                Some(cluster) => self.node.empty_heartbeat(cluster),
+                None => return HEARTBEAT_INTERVAL,
             },
         };
-        let Some(asked) = self.search.next(&self.managers()) else { return EVERY };
+        let Some(asked) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
         let attempt = match self.call(asked, request).await {
             Ok((cluster, reply)) => {
                 self.take(cluster, reply).await;
                 Attempt::Answered
             }
-            Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Elsewhere(leader),
+            Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Redirected(leader),
             Err(error) => {
-                tracing::debug!(%asked, %error, "a heartbeat was not taken");
+                tracing::debug!(%asked, %error, "heartbeat failed");
                 Attempt::Failed
             }
         };
         if attempt == Attempt::Failed {
-            self.line = None;
+            self.connection = None;
         }
-        self.search.ended(asked, attempt)
+        self.search.record(asked, attempt)
     }
 
-    /// The cluster to knock at. Says once for each time that nobody on the join list is there.
-    async fn joined_cluster(&mut self) -> Option<ClusterId> {
-        match birth::joined_cluster(&self.node).await {
+    /// Finds the cluster to join. Warns once per outage if no node in the join list responds.
+    async fn find_cluster_to_join(&mut self) -> Option<ClusterId> {
+        match bootstrap::find_cluster_to_join(&self.node).await {
             Ok(cluster) => {
-                self.in_vain = 0;
+                self.join_failures = 0;
                 cluster
             }
             Err(reasons) => {
-                self.in_vain += 1;
-                if self.in_vain == IN_VAIN {
+                self.join_failures += 1;
+                if self.join_failures == JOIN_FAILURES_BEFORE_WARNING {
                     tracing::warn!(
                         reasons,
-                        "this node finds no cluster: nobody on its join list answers; it goes on trying"
+                        "cannot find a cluster: no node in the join list responds; retrying"
                     );
                 }
                 None
@@ -170,7 +176,7 @@ impl Caller {
         }
     }
 
-    /// Nodes that may have the manager's leader, by id.
+    /// Returns the nodes that could be the manager's leader, sorted by id.
     fn managers(&self) -> Vec<NodeId> {
         let own = self.node.info.id;
         let asks_itself = self.node.manager().is_some();
@@ -189,9 +195,9 @@ impl Caller {
             return Err(Error::not_ready(format!("no address of node {asked} is known")));
         };
         let addr = info.peer_addr;
-        let limit = LIMIT.max(self.node.options.timing.election_min);
+        let limit = HEARTBEAT_TIMEOUT.max(self.node.options.timing.election_min);
         let silent = || Error::not_ready(format!("no node answers at {addr}"));
-        let channel = match self.line.take() {
+        let channel = match self.connection.take() {
             Some((id, at, channel)) if id == asked && at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.node.env, &addr);
@@ -202,9 +208,9 @@ impl Caller {
                     .ok_or_else(silent)?
             }
         };
-        self.line = Some((asked, addr.clone(), channel.clone()));
+        self.connection = Some((asked, addr.clone(), channel.clone()));
         let mut client = PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES);
-        // An admission also waits for a commit. A joining node has no links yet that would tell the round trip.
+        // An admission also waits for a commit, and a joining node has no links yet to measure the round-trip time.
         let is_joining = self.node.opening_host().is_none();
         let limit = if is_joining { limit * 4 } else { self.node.with_latency(limit) };
         let answered = tokio::time::timeout(limit, client.heartbeat(request)).await;
@@ -212,44 +218,44 @@ impl Caller {
         Ok((cluster, answered.into_inner()))
     }
 
-    /// What the manager says counts only if it speaks for the cluster that was asked for; its leader
-    /// refuses other clusters, so that it does.
+    /// Handles the manager's reply. It is known to come from `cluster`, because a manager rejects heartbeats for other
+    /// clusters.
     async fn take(&mut self, cluster: ClusterId, reply: v1::HeartbeatReply) {
         if reply.dead {
             let (node, reason) = (Arc::clone(&self.node), reply.reason);
             let blocking = node.env.blocking;
-            // Waits on the disk.
-            let marked = blocking.run(move || node.die(&reason));
+            // Writing the marker blocks on disk I/O.
+            let marked = blocking.run(move || node.mark_dead_and_stop(&reason));
             if let Err(error) = marked.await {
-                tracing::error!(%error, "the data folder could not be marked dead");
+                tracing::error!(%error, "failed to mark the data directory as dead");
             }
             return;
         }
         if !reply.admitted {
-            if self.said.as_ref() != Some(&reply.reason) {
+            if self.logged_reason.as_ref() != Some(&reply.reason) {
                 tracing::warn!(reason = reply.reason, "the manager does not admit this node");
-                self.said = Some(reply.reason);
+                self.logged_reason = Some(reply.reason);
             }
             return;
         }
-        if self.said.take().is_some() {
-            tracing::info!("the manager admits this node now");
+        if self.logged_reason.take().is_some() {
+            tracing::info!("the manager has admitted this node");
         }
         if self.node.host().is_none()
-            && let Err(error) = Box::pin(birth::join(&self.node, cluster)).await
+            && let Err(error) = Box::pin(bootstrap::join(&self.node, cluster)).await
         {
-            tracing::error!(%cluster, %error, "the cluster could not be joined");
-            self.node.env.tasks.request_stop("the cluster could not be joined");
+            tracing::error!(%cluster, %error, "failed to join the cluster");
+            self.node.env.tasks.request_stop("failed to join the cluster");
             return;
         }
         if let Some(host) = self.node.host() {
             host.raise_groups(reply.machine_version);
         }
-        let reign = Reign { era: reply.era, incarnation: reply.manager_incarnation };
-        if reign > self.node.fences.reign()
-            && let Err(error) = Box::pin(self.node.hear_reign(reign)).await
+        let epoch = Reign { era: reply.era, incarnation: reply.manager_incarnation };
+        if epoch > self.node.fences.epoch()
+            && let Err(error) = Box::pin(self.node.observe_epoch(epoch)).await
         {
-            tracing::warn!(%error, "the manager's era is not stored yet");
+            tracing::warn!(%error, "failed to enter the manager's new epoch");
         }
     }
 }
@@ -260,45 +266,45 @@ mod tests {
 
     const MANAGERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn ask(search: &mut Search, attempt: Attempt) -> (u32, u128) {
+    fn ask(search: &mut LeaderSearch, attempt: Attempt) -> (u32, u128) {
         let asked = search.next(&MANAGERS).unwrap();
-        let pause = search.ended(asked, attempt);
+        let pause = search.record(asked, attempt);
         (asked.0, pause.as_millis())
     }
 
     #[test]
-    fn who_answered_is_asked_again_and_a_hint_is_followed_at_once() {
-        use Attempt::{Answered, Elsewhere, Failed};
-        let mut search = Search::default();
-        assert_eq!(ask(&mut search, Elsewhere(Some(NodeId(3)))), (1, 0));
+    fn leader_is_remembered_and_redirects_are_followed_immediately() {
+        use Attempt::{Answered, Failed, Redirected};
+        let mut search = LeaderSearch::default();
+        assert_eq!(ask(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
         assert_eq!(ask(&mut search, Answered), (3, 500));
         assert_eq!(ask(&mut search, Answered), (3, 500));
-        // It died, and the next one in turn names it still; then its successor is known.
+        // The leader dies. The next node still redirects to it at first, and later to its successor.
         assert_eq!(ask(&mut search, Failed), (3, 50));
-        assert_eq!(ask(&mut search, Elsewhere(Some(NodeId(3)))), (1, 0));
+        assert_eq!(ask(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
         assert_eq!(ask(&mut search, Failed), (3, 200));
-        assert_eq!(ask(&mut search, Elsewhere(Some(NodeId(2)))), (1, 400));
+        assert_eq!(ask(&mut search, Redirected(Some(NodeId(2)))), (1, 400));
         assert_eq!(ask(&mut search, Answered), (2, 500));
     }
 
     #[test]
-    fn without_a_hint_all_are_asked_in_turn_and_ever_more_slowly() {
-        let mut search = Search::default();
+    fn managers_are_tried_in_turn_with_backoff() {
+        let mut search = LeaderSearch::default();
         let asked: Vec<_> = (0..6).map(|_| ask(&mut search, Attempt::Failed)).collect();
         assert_eq!(asked, [(1, 50), (2, 100), (3, 200), (1, 400), (2, 500), (3, 500)]);
-        // One that names itself is no hint.
-        assert_eq!(ask(&mut search, Attempt::Elsewhere(Some(NodeId(1)))), (1, 500));
-        assert_eq!(ask(&mut search, Attempt::Elsewhere(None)), (2, 500));
-        assert_eq!(Search::default().next(&[]), None);
+        // A node's redirect to itself is ignored.
+        assert_eq!(ask(&mut search, Attempt::Redirected(Some(NodeId(1)))), (1, 500));
+        assert_eq!(ask(&mut search, Attempt::Redirected(None)), (2, 500));
+        assert_eq!(LeaderSearch::default().next(&[]), None);
     }
 
     #[test]
-    fn two_nodes_that_name_each_other_are_not_asked_without_a_pause() {
-        let mut search = Search::default();
-        let turn = |search: &mut Search| {
+    fn redirect_loop_backs_off() {
+        let mut search = LeaderSearch::default();
+        let turn = |search: &mut LeaderSearch| {
             let asked = search.next(&MANAGERS).unwrap();
             let other = NodeId(3 - asked.0);
-            search.ended(asked, Attempt::Elsewhere(Some(other))).as_millis()
+            search.record(asked, Attempt::Redirected(Some(other))).as_millis()
         };
         let pauses: Vec<_> = (0..5).map(|_| turn(&mut search)).collect();
         assert_eq!(pauses, [0, 0, 200, 400, 500]);

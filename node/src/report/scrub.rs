@@ -1,10 +1,11 @@
-//! Reads the log and the checkpoint files back, and compares the replicas of the groups that this node leads (E5).
+//! Background scrubbing: verifies the log and checkpoint files, and compares the replicas of the groups that this node
+//! leads (E5).
 //!
-//! All rows are read back from the engines for it, also those that nobody asks for: a table that has rotted is found
-//! before it is needed, and before the other copies rot. A replica that differs from a majority is not trusted any
-//! more, and the manager replaces it.
+//! A comparison reads every row from the engines, including cold data, so corruption is found while the other copies
+//! are still intact. A replica that differs from the majority is no longer trusted, and the manager replaces it.
 //!
-//! Each file and group is followed by a rest of twenty times as long, so that it takes a twentieth of a disk at most.
+//! After each file or group, the scrubber sleeps 20 times as long as the check took. That limits it to about 5% of the
+//! disk's time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,43 +14,43 @@ use annulus_raft::Group;
 
 use crate::Node;
 
-/// A comparison that takes longer is given up.
-const LIMIT: Duration = Duration::from_secs(60 * 60);
-/// Of the time that a file or a comparison took.
-const REST: u32 = 20;
+/// The timeout for comparing one group.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// The sleep after each check, as a multiple of its duration.
+const SLEEP_FACTOR: u32 = 20;
 
-/// Checks the log and every group once in `every`, if the rests allow it, until the node stops.
-pub(crate) async fn run(node: Arc<Node>, every: Duration) {
+/// Scrubs the log and all groups, waiting `interval` before each pass, until the node stops.
+pub(crate) async fn run(node: Arc<Node>, interval: Duration) {
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         let Some(host) = node.host() else { continue };
         for number in host.wal().full_segments() {
             let log = host.wal().clone();
-            with_rest(&node, node.env.blocking.run(move || log.scrub(number))).await;
+            throttled(&node, node.env.blocking.run(move || log.scrub(number))).await;
         }
         if !host.engine().keeps_what_is_durable() {
             for group in host.groups() {
-                with_rest(&node, host.verify_checkpoint(&group)).await;
+                throttled(&node, host.verify_checkpoint(&group)).await;
             }
         }
         for group in host.groups().into_iter().filter(|group| group.status().gate_open) {
-            with_rest(&node, compare(&group)).await;
+            throttled(&node, compare(&group)).await;
         }
     }
 }
 
-/// Does work that logs its own outcome, and rests.
-async fn with_rest(node: &Node, work: impl Future) {
+/// Runs `work`, which logs its own outcome, and then sleeps in proportion to its duration.
+async fn throttled(node: &Node, work: impl Future) {
     let began_us = node.env.clock.monotonic_us();
     work.await;
     let took_us = node.env.clock.monotonic_us().saturating_sub(began_us);
-    tokio::time::sleep(Duration::from_micros(took_us) * REST).await;
+    tokio::time::sleep(Duration::from_micros(took_us) * SLEEP_FACTOR).await;
 }
 
 async fn compare(group: &Group) {
-    match Box::pin(group.verify_voters(LIMIT)).await {
+    match Box::pin(group.verify_voters(COMPARE_TIMEOUT)).await {
         Ok(comparison) => Box::pin(group.judge(&comparison)).await,
-        // Leadership has moved on, or the node is busy with other digests.
-        Err(error) => tracing::debug!(group = %group.id(), %error, "replicas are not compared"),
+        // Leadership has moved, or the node is busy with other digests.
+        Err(error) => tracing::debug!(group = %group.id(), %error, "skipped a replica comparison"),
     }
 }

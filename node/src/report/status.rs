@@ -1,11 +1,10 @@
-//! The state of the cluster, put together from what the nodes say of themselves and what the manager
-//! thinks of them.
+//! Assembles the cluster status from each node's own report and the manager's overview.
 //!
-//! Everybody is asked at once, with a limit: who does not answer is left out, also the manager. Then
-//! who leads it is what this node last heard, and all else of it is unknown.
+//! All nodes and the manager are queried concurrently, and any that time out are omitted. Without the manager's
+//! overview, the status shows only its last known leader and the members known locally.
 //!
-//! A node tells every replica that its folder holds. One that is not open (it is damaged, its state is lost,
-//! it is being destroyed) has a reason in `halted`, no role, and nothing else: it leads and serves nothing.
+//! A node reports all of its stored replicas. A closed replica (corrupt, missing its state, or being destroyed) has
+//! only its ids and a reason in `halted`, because it has no role and serves nothing.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,17 +15,17 @@ use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NodeInfo, ReplicaId};
 
 use crate::relay::passed_on;
-use crate::{Lead, Node};
+use crate::{ManagerLeader, Node};
 
-/// A node that does not answer within this, plus the time on the network, is left out of the state.
-const STATUS_LIMIT: Duration = Duration::from_secs(1);
-/// So is the manager.
-const MANAGER_LIMIT: Duration = Duration::from_millis(300);
-/// Why a replica serves nothing that is closed for no reason that is kept.
-const CLOSED: &str = "it is not open";
+/// The timeout for a node's status, excluding network latency.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for the manager's overview, excluding network latency.
+const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(300);
+/// The reason reported for a closed replica that has no recorded reason.
+const CLOSED: &str = "the replica is closed";
 
 impl Node {
-    /// What the `Status` call answers; with `local` only what this node knows of itself.
+    /// Handles the `Status` call. If `local` is set, no other node is queried.
     pub(crate) async fn status(&self, local: bool) -> Result<v1::StatusReply, Error> {
         let Some(host) = self.host() else {
             let reason = "this node belongs to no cluster yet".to_owned();
@@ -44,18 +43,18 @@ impl Node {
             let known = table.as_ref().map(|table| table.nodes.clone()).unwrap_or_default();
             let others = known.iter().filter(|info| info.id != self.info.id);
             let others: Vec<_> = others.filter_map(|info| self.book.find(info.id)).collect();
-            let asked = others.iter().map(|info| self.ask_status(info));
-            let answers = futures_util::future::join_all(asked);
-            let (answers, thought) = tokio::join!(answers, self.ask_overview());
+            let fetch = others.iter().map(|info| self.fetch_status(info));
+            let answers = futures_util::future::join_all(fetch);
+            let (answers, manager_view) = tokio::join!(answers, self.fetch_overview());
             nodes.extend(answers.into_iter().flatten());
             nodes.sort_by_key(|node| node.info.as_ref().map_or(0, |info| info.id));
-            overview = thought;
+            overview = manager_view;
         }
-        let manager_leader = match (&overview, self.lead()) {
+        let manager_leader = match (&overview, self.manager_leader()) {
             (Some(overview), _) => Some(overview.leader),
-            (None, Lead::Here(_)) => Some(self.info.id.0),
-            (None, Lead::At(node)) => Some(node.0),
-            (None, Lead::Unknown) => None,
+            (None, ManagerLeader::Here(_)) => Some(self.info.id.0),
+            (None, ManagerLeader::At(node)) => Some(node.0),
+            (None, ManagerLeader::Unknown) => None,
         };
         let manager = match (&overview, host.group(GroupId::MANAGER)) {
             (Some(overview), _) => overview.manager.clone(),
@@ -75,32 +74,32 @@ impl Node {
         Ok(v1::StatusReply { table, nodes, manager, manager_leader, overview })
     }
 
-    async fn ask_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {
-        let asked = async {
+    async fn fetch_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {
+        let fetch = async {
             let mut client = self.admin_at(info.id).await?;
             let request = v1::StatusRequest { header: None, local: true };
             client.status(request).await.ok()?.into_inner().nodes.into_iter().next()
         };
-        tokio::time::timeout(self.with_latency(STATUS_LIMIT), asked).await.ok().flatten()
+        tokio::time::timeout(self.with_latency(STATUS_TIMEOUT), fetch).await.ok().flatten()
     }
 
-    async fn ask_overview(&self) -> Option<v1::OverviewReply> {
-        let limit = self.with_latency(MANAGER_LIMIT);
-        let asked = async {
-            match self.lead() {
-                Lead::Here(manager) => manager.overview().await.ok(),
-                Lead::At(leader) => {
+    async fn fetch_overview(&self) -> Option<v1::OverviewReply> {
+        let limit = self.with_latency(OVERVIEW_TIMEOUT);
+        let fetch = async {
+            match self.manager_leader() {
+                ManagerLeader::Here(manager) => manager.overview().await.ok(),
+                ManagerLeader::At(leader) => {
                     let mut client = self.admin_at(leader).await?;
                     let request = passed_on(v1::OverviewRequest::default(), limit);
                     Some(client.overview(request).await.ok()?.into_inner())
                 }
-                Lead::Unknown => None,
+                ManagerLeader::Unknown => None,
             }
         };
-        tokio::time::timeout(limit, asked).await.ok().flatten()
+        tokio::time::timeout(limit, fetch).await.ok().flatten()
     }
 
-    /// What this node says of itself.
+    /// Returns the status of this node.
     pub(crate) fn own_status(&self) -> v1::NodeStatus {
         let host = self.host();
         let replicas = host.as_ref().map(|host| replicas(host)).unwrap_or_default();
@@ -132,9 +131,9 @@ impl Node {
     }
 }
 
-/// Every replica that the folder holds, by group.
+/// Returns the status of all stored replicas, sorted by group.
 fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
-    // Read before the open ones: what is opened meanwhile is told once.
+    // Read these before the open groups, so that a replica that opens in between is reported exactly once.
     let (held, reasons) = (host.held(), host.absent());
     let mut replicas: Vec<v1::ReplicaStatus> = host
         .groups()
@@ -160,7 +159,7 @@ fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
     replicas
 }
 
-/// Of what is held, the replicas that are not among the open ones.
+/// Returns the status of the stored replicas that are not open.
 fn closed(
     held: &[(GroupId, ReplicaId)],
     reasons: &[(GroupId, ReplicaId, String)],
@@ -174,13 +173,13 @@ fn closed(
         known.map_or_else(|| CLOSED.to_owned(), |(_, _, reason)| reason.clone())
     };
     let closed = held.iter().copied().filter(|(group, replica)| !is_open(*group, *replica));
-    let told = closed.map(|(group, replica)| v1::ReplicaStatus {
+    let statuses = closed.map(|(group, replica)| v1::ReplicaStatus {
         group: group.0,
         replica: replica.0,
         halted: reason(group, replica),
         ..Default::default()
     });
-    told.collect()
+    statuses.collect()
 }
 
 #[cfg(test)]
@@ -188,15 +187,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_and_not_open_is_told_with_a_reason_and_leads_nothing() {
+    fn closed_replicas_are_reported_with_a_reason_and_no_role() {
         let seat = |group, replica| (GroupId(group), ReplicaId(replica));
         let held = [seat(1, 11), seat(2, 12), seat(3, 13)];
         let reasons = [(GroupId(2), ReplicaId(12), "damage".to_owned())];
         let open = [v1::ReplicaStatus { group: 1, replica: 11, ..Default::default() }];
-        let told = closed(&held, &reasons, &open);
+        let statuses = closed(&held, &reasons, &open);
         let seats: Vec<(u64, u64, &str)> =
-            told.iter().map(|it| (it.group, it.replica, it.halted.as_str())).collect();
+            statuses.iter().map(|it| (it.group, it.replica, it.halted.as_str())).collect();
         assert_eq!(seats, [(2, 12, "damage"), (3, 13, CLOSED)]);
-        assert!(told.iter().all(|it| !it.gate_open && it.role() == v1::Role::Unspecified));
+        assert!(statuses.iter().all(|it| !it.gate_open && it.role() == v1::Role::Unspecified));
     }
 }

@@ -1,8 +1,8 @@
-//! The comparison of a group's replicas, for an operator (E5).
+//! Supports an operator's request to compare the replicas of a group (E5).
 //!
-//! Only the leader of the group compares (`annulus_raft::Group::verify_voters`). Here it is found: the node
-//! that is asked leads, or knows from its own replica, from the table, or from the manager's heartbeats who
-//! should. Its knowledge may be old; a node that does not lead says so, and names the likely leader.
+//! Only the group's leader can run a comparison (`annulus_raft::Group::verify_voters`). This module locates the leader
+//! through the local replica, the routing table or the heartbeat replies. That information may be stale; a node that is
+//! not the leader then says so and names the likely leader.
 
 use std::sync::Arc;
 
@@ -10,24 +10,20 @@ use annulus_proto::v1;
 use annulus_raft::{Compared, Comparison, Group, Verdict};
 use annulus_types::{Error, GroupId, NodeId};
 
-use crate::{Lead, Node};
+use crate::{ManagerLeader, Node};
 
-/// Where the leader of a group is, as far as this node knows.
+/// The location of a group's leader, as far as this node knows.
 pub(crate) enum Leader {
-    /// On this node.
     Here(Arc<Group>),
-    /// On another one.
     At(NodeId),
-    /// Nobody told.
     Unknown,
 }
 
 impl Node {
-    /// Who leads a group.
+    /// Locates the leader of a group.
     ///
     /// # Errors
-    /// `NotReady` before the node belongs to a cluster; `BadRequest` for a group that the cluster does not
-    /// have.
+    /// Returns `NotReady` if the node has no cluster yet, or `BadRequest` if the group does not exist.
     pub(crate) fn leader_of(&self, id: GroupId) -> Result<Leader, Error> {
         let Some(host) = self.host() else {
             let reason = "this node belongs to no cluster yet".to_owned();
@@ -45,9 +41,9 @@ impl Node {
         let table = self.tables.current();
         let route = table.as_ref().and_then(|table| table.group(id));
         if believed.is_none() {
-            believed = match (route, self.lead()) {
+            believed = match (route, self.manager_leader()) {
                 (Some(route), _) => Some(route.leader.unwrap_or(route.home)),
-                (None, Lead::At(node)) if id == GroupId::MANAGER => Some(node),
+                (None, ManagerLeader::At(node)) if id == GroupId::MANAGER => Some(node),
                 (None, _) => None,
             };
         }
@@ -61,7 +57,7 @@ impl Node {
     }
 }
 
-/// A comparison as it is told.
+/// Converts a comparison to its wire form.
 pub(crate) fn reply_of(comparison: &Comparison) -> v1::VerifyReply {
     v1::VerifyReply {
         index: comparison.at.index,
@@ -98,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_comparison_is_told_with_every_digest_and_every_reason() {
+    fn reply_includes_all_digests_and_reasons() {
         let digest = Digest { whole: 0x0102, files: vec![(7, 1), (9, u128::MAX)] };
         let compared = |replica, verdict, digest, reason: &str| Compared {
             replica: ReplicaId(replica),

@@ -1,14 +1,12 @@
-//! The `Admin` service: the birth, a new manager (`adoption`), the state of the cluster, and what operators
-//! ask of the manager.
+//! The `Admin` service: bootstrap, adoption, cluster status, and operator requests to the manager.
 //!
-//! Requests that only the manager can answer go to its leader. A tool talks to any node, so a node that
-//! does not have the leader passes the request on to the one that has, once: a node that gets it in this
-//! way, and does not lead either, says `NotLeader`. The caller's deadline goes with it, and errors come
-//! back as they were said. A comparison of replicas goes in the same way to the leader of the group that
-//! it is about (`verify`).
+//! Tools can connect to any node, so requests for the manager are forwarded to its leader. A request is forwarded at
+//! most once: if the second node is not the leader either, it returns `NotLeader`. The deadline is propagated, and
+//! errors are returned unchanged. A replica comparison is forwarded in the same way to the leader of its group (see
+//! `verify`).
 //!
-//! Failure: when nobody leads, or the leader cannot be reached, the answer says so, and that nothing was
-//! changed. A connection that breaks after the request left it leaves the outcome unknown.
+//! Failure: if there is no leader or it is unreachable, the error states that nothing was applied. If the connection
+//! breaks after the request was sent, the outcome is unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,77 +23,79 @@ use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::birth::{self, adoption};
+use crate::bootstrap::{self, adoption};
 use crate::relay::{is_passed_on, passed_on};
 use crate::report::verify;
-use crate::{Lead, Node};
+use crate::{ManagerLeader, Node};
 
-/// See the module.
+/// Implements the `Admin` gRPC service.
 pub(crate) struct AdminService(pub(crate) Arc<Node>);
 
-fn refuse(error: Error) -> Status {
+fn to_status(error: Error) -> Status {
     status_of(&error)
 }
 
 fn not_leader(leader: Option<NodeId>) -> Status {
-    refuse(Error::refused(ErrorKind::NotLeader { leader }))
+    to_status(Error::refused(ErrorKind::NotLeader { leader }))
 }
 
 fn missing(field: &str) -> Error {
     Error::bad_request(field, "is missing")
 }
 
-/// What a request asks the manager itself, and what another node is asked for it.
-type Here<Q, R> = fn(Arc<Manager>, Q) -> BoxFuture<'static, Result<R, Error>>;
-type There<Q, R> =
+/// A request handler that runs on the local manager. [`RemoteHandler`] is its counterpart for forwarding.
+type LocalHandler<Q, R> = fn(Arc<Manager>, Q) -> BoxFuture<'static, Result<R, Error>>;
+type RemoteHandler<Q, R> =
     fn(AdminClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<R>, Status>>;
 
-/// What a request says beside its message.
-struct Asked<Q> {
+/// A request message with its metadata.
+struct ParsedRequest<Q> {
     message: Q,
-    /// For the work here, or for the way to another node and its work.
+    /// The time available for handling the request, including any forwarding.
     limit: Duration,
     is_passed_on: bool,
 }
 
 impl AdminService {
-    /// Reads a request and judges its header.
-    fn open<Q: Headed>(&self, request: Request<Q>) -> Result<Asked<Q>, Status> {
+    /// Parses a request and validates its header.
+    fn open<Q: Headed>(&self, request: Request<Q>) -> Result<ParsedRequest<Q>, Status> {
         let whole = deadline_of(request.metadata()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MOST);
         let limit = working_limit(whole);
         let is_passed_on = is_passed_on(&request);
         let message = request.into_inner();
-        let header = header_of(message.header()).map_err(refuse)?;
-        self.0.serving.get(&header).map_err(refuse)?;
-        Ok(Asked { message, limit, is_passed_on })
+        let header = header_of(message.header()).map_err(to_status)?;
+        self.0.serving.get(&header).map_err(to_status)?;
+        Ok(ParsedRequest { message, limit, is_passed_on })
     }
 
-    /// Has a request answered where the manager's leader is.
-    async fn at_leader<Q: Headed, R>(
+    /// Handles a request locally if this node is the manager's leader, and forwards it otherwise.
+    async fn on_manager_leader<Q: Headed, R>(
         &self,
         request: Request<Q>,
-        here: Here<Q, R>,
-        there: There<Q, R>,
+        here: LocalHandler<Q, R>,
+        there: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
-        let asked = self.open(request)?;
-        match self.0.lead() {
-            Lead::Here(manager) => {
-                here(manager, asked.message).await.map(Response::new).map_err(refuse)
+        let parsed = self.open(request)?;
+        match self.0.manager_leader() {
+            ManagerLeader::Here(manager) => {
+                here(manager, parsed.message).await.map(Response::new).map_err(to_status)
             }
-            Lead::At(leader) => self.at_node(leader, "the manager", asked, there).await,
-            Lead::Unknown => Err(not_leader(None)),
+            ManagerLeader::At(leader) => {
+                self.forward_to(leader, "the manager", parsed, there).await
+            }
+            ManagerLeader::Unknown => Err(not_leader(None)),
         }
     }
 
-    /// Passes a request on to the node that leads `what`, unless it was passed on already.
-    async fn at_node<Q, R>(
+    /// Forwards a request to `leader`, unless it was already forwarded. `what` names the group for error messages.
+    async fn forward_to<Q, R>(
         &self,
         leader: NodeId,
         what: &str,
-        asked: Asked<Q>,
-        there: There<Q, R>,
+        parsed: ParsedRequest<Q>,
+        there: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
-        let Asked { message, limit, is_passed_on } = asked;
+        let ParsedRequest { message, limit, is_passed_on } = parsed;
         if is_passed_on {
             return Err(not_leader(Some(leader)));
         }
@@ -105,20 +105,20 @@ impl AdminService {
         let Ok(Some(client)) = tokio::time::timeout(limit, self.0.admin_at(leader)).await else {
             let addr = info.peer_addr;
             let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
-            return Err(refuse(Error::not_ready(reason)));
+            return Err(to_status(Error::not_ready(reason)));
         };
         let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
         let answered = there(client, passed_on(message, limit.saturating_sub(spent))).await;
-        // What the transport adds belongs to that connection.
+        // Drop the response metadata, which belongs to the other connection.
         let answered = answered.map(|response| Response::new(response.into_inner()));
-        answered.map_err(|status| refuse(error_of(&status)))
+        answered.map_err(|status| to_status(error_of(&status)))
     }
 }
 
-/// Makes the methods of [`Admin`] that are answered where the manager's leader is, each from what the manager does.
-/// They have the signature that `async_trait` gives to an `async fn`.
-macro_rules! of_manager {
-    ($($name:ident($request:ident) -> $reply:ident: |$manager:ident, $asked:pat_param| $answer:expr;)+) => {$(
+/// Generates the [`Admin`] methods that run on the manager's leader, each from one manager call. They have the
+/// signature that `async_trait` produces for an `async fn`.
+macro_rules! manager_methods {
+    ($($name:ident($request:ident) -> $reply:ident: |$manager:ident, $parsed:pat_param| $answer:expr;)+) => {$(
         fn $name<'s, 'f>(
             &'s self,
             request: Request<v1::$request>,
@@ -127,10 +127,10 @@ macro_rules! of_manager {
             's: 'f,
             Self: 'f,
         {
-            Box::pin(self.at_leader(
+            Box::pin(self.on_manager_leader(
                 request,
-                |$manager, $asked| Box::pin(async move { $answer }),
-                |mut admin, asked| Box::pin(async move { admin.$name(asked).await }),
+                |$manager, $parsed| Box::pin(async move { $answer }),
+                |mut admin, parsed| Box::pin(async move { admin.$name(parsed).await }),
             ))
         }
     )+};
@@ -142,8 +142,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitReply>, Status> {
-        let reply = birth::init(&self.0, request.get_ref()).await;
-        reply.map(Response::new).map_err(refuse)
+        let reply = bootstrap::init(&self.0, request.get_ref()).await;
+        reply.map(Response::new).map_err(to_status)
     }
 
     async fn adopt_nodes(
@@ -153,7 +153,7 @@ impl Admin for AdminService {
         let whole = deadline_of(request.metadata()).unwrap_or(DEADLINE_MOST).min(DEADLINE_MOST);
         let (limit, request) = (working_limit(whole), request.into_inner());
         let reply = Box::pin(adoption::adopt_nodes(&self.0, request, limit)).await;
-        reply.map(Response::new).map_err(refuse)
+        reply.map(Response::new).map_err(to_status)
     }
 
     async fn status(
@@ -161,65 +161,65 @@ impl Admin for AdminService {
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
         let request = request.get_ref();
-        let header = header_of(request.header.as_ref()).map_err(refuse)?;
-        self.0.serving.get(&header).map_err(refuse)?;
+        let header = header_of(request.header.as_ref()).map_err(to_status)?;
+        self.0.serving.get(&header).map_err(to_status)?;
         let reply = Box::pin(self.0.status(request.local)).await;
-        reply.map(Response::new).map_err(refuse)
+        reply.map(Response::new).map_err(to_status)
     }
 
-    of_manager! {
+    manager_methods! {
         overview(OverviewRequest) -> OverviewReply: |manager, _| manager.overview().await;
-        change_node(ChangeNodeRequest) -> ChangeReply: |manager, asked| match asked.change {
-            Some(change) => manager.change_node(change, asked.dry_run).await,
+        change_node(ChangeNodeRequest) -> ChangeReply: |manager, parsed| match parsed.change {
+            Some(change) => manager.change_node(change, parsed.dry_run).await,
             None => Err(missing("change")),
         };
         get_settings(GetSettingsRequest) -> ClusterSettings: |manager, _| manager.settings().await;
-        change_settings(ChangeSettingsRequest) -> ChangeReply: |manager, asked| match asked.settings {
-            Some(settings) => manager.change_settings(settings, asked.dry_run).await,
+        change_settings(ChangeSettingsRequest) -> ChangeReply: |manager, parsed| match parsed.settings {
+            Some(settings) => manager.change_settings(settings, parsed.dry_run).await,
             None => Err(missing("settings")),
         };
         plan_rebalance(PlanRebalanceRequest) -> RebalancePlan: |manager, _| manager.plan().await;
-        apply_rebalance(ApplyRebalanceRequest) -> ChangeReply: |manager, asked| {
-            manager.apply_plan(asked.plan, asked.dry_run).await
+        apply_rebalance(ApplyRebalanceRequest) -> ChangeReply: |manager, parsed| {
+            manager.apply_plan(parsed.plan, parsed.dry_run).await
         };
-        pause_rebalance(PauseRebalanceRequest) -> ChangeReply: |manager, asked| {
-            let settings = v1::SettingsChange { paused: Some(asked.paused), ..Default::default() };
-            manager.change_settings(settings, asked.dry_run).await
+        pause_rebalance(PauseRebalanceRequest) -> ChangeReply: |manager, parsed| {
+            let settings = v1::SettingsChange { paused: Some(parsed.paused), ..Default::default() };
+            manager.change_settings(settings, parsed.dry_run).await
         };
-        list_moves(ListMovesRequest) -> ListMovesReply: |manager, asked| {
-            manager.moves(asked.ended).await.map(|moves| v1::ListMovesReply { moves })
+        list_moves(ListMovesRequest) -> ListMovesReply: |manager, parsed| {
+            manager.moves(parsed.ended).await.map(|moves| v1::ListMovesReply { moves })
         };
-        cancel_move(CancelMoveRequest) -> ChangeReply: |manager, asked| {
-            manager.cancel_move(asked.id, asked.dry_run).await
+        cancel_move(CancelMoveRequest) -> ChangeReply: |manager, parsed| {
+            manager.cancel_move(parsed.id, parsed.dry_run).await
         };
-        move_leader(MoveLeaderRequest) -> ChangeReply: |manager, asked| {
-            manager.move_leader(asked.group, asked.node, asked.dry_run).await
+        move_leader(MoveLeaderRequest) -> ChangeReply: |manager, parsed| {
+            manager.move_leader(parsed.group, parsed.node, parsed.dry_run).await
         };
-        balance_leaders(BalanceLeadersRequest) -> ChangeReply: |manager, asked| {
-            manager.balance_leaders(asked.dry_run).await
+        balance_leaders(BalanceLeadersRequest) -> ChangeReply: |manager, parsed| {
+            manager.balance_leaders(parsed.dry_run).await
         };
         export_manager(ExportManagerRequest) -> ExportManagerReply: |manager, _| {
             manager.export().await.map(|state| v1::ExportManagerReply { state })
         };
-        explain(ExplainRequest) -> ExplainReply: |manager, asked| manager.explain(asked.about).await;
+        explain(ExplainRequest) -> ExplainReply: |manager, parsed| manager.explain(parsed.about).await;
     }
 
     async fn verify(
         &self,
         request: Request<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyReply>, Status> {
-        let asked = self.open(request)?;
-        let id = GroupId(asked.message.group);
-        match self.0.leader_of(id).map_err(refuse)? {
+        let parsed = self.open(request)?;
+        let id = GroupId(parsed.message.group);
+        match self.0.leader_of(id).map_err(to_status)? {
             verify::Leader::Here(group) => {
-                let compared = Box::pin(group.verify_voters(asked.limit)).await;
-                let compared = compared.map_err(refuse)?;
+                let compared = Box::pin(group.verify_voters(parsed.limit)).await;
+                let compared = compared.map_err(to_status)?;
                 Ok(Response::new(verify::reply_of(&compared)))
             }
             verify::Leader::At(leader) => {
-                let there: There<v1::VerifyRequest, v1::VerifyReply> =
-                    |mut admin, asked| Box::pin(async move { admin.verify(asked).await });
-                self.at_node(leader, &format!("group {id}"), asked, there).await
+                let there: RemoteHandler<v1::VerifyRequest, v1::VerifyReply> =
+                    |mut admin, parsed| Box::pin(async move { admin.verify(parsed).await });
+                self.forward_to(leader, &format!("group {id}"), parsed, there).await
             }
             verify::Leader::Unknown => Err(not_leader(None)),
         }

@@ -1,5 +1,5 @@
-//! The `date` of answers, from the node's clock (tonic's own answer to a call that timed out has none of it): hyper would ask the operating system, and a simulation could
-//! not send the same bytes twice.
+//! Sets the `date` response header from the node's clock. Otherwise hyper would read the system clock, and simulations
+//! would not be deterministic. The response that tonic itself sends for a timed-out call is not covered.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,11 +9,11 @@ use hyper::Response;
 use hyper::header::{DATE, HeaderValue};
 use parking_lot::Mutex;
 
-/// Dates answers. Clones share the text of the present second.
+/// Adds the `date` header to responses. Clones share the cached value of the current second.
 #[derive(Clone)]
 pub(crate) struct Dates {
     clock: Clock,
-    /// The second, and its text.
+    /// The cached second and its header value.
     now: Arc<Mutex<(u64, HeaderValue)>>,
 }
 
@@ -38,7 +38,7 @@ impl Dates {
 
 fn text_of(second: u64) -> HeaderValue {
     let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
-    HeaderValue::from_str(&text).expect("a date is plain text")
+    HeaderValue::from_str(&text).expect("an HTTP date is a valid header value")
 }
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_date_of_the_clock() {
+    fn date_header_follows_the_node_clock() {
         let dates = Dates::new(Clock::simulated(1000, 1_700_000_000_999));
         let dated = dates.put(Response::new(()));
         assert_eq!(dated.headers()[DATE], "Tue, 14 Nov 2023 22:13:20 GMT");

@@ -1,7 +1,7 @@
-//! Connections of a listener, as tonic wants them.
+//! Adapts a listener to the connection stream that tonic expects.
 //!
-//! Each connection of a client is an open file, and the process may have so many only. Some are kept for the node's own
-//! files, for other nodes and for whoever asks how it is: clients beyond that wait until another one goes.
+//! Each client connection uses a file descriptor. Some descriptors are reserved for the node's own files, peer links
+//! and health checks, so clients beyond the limit wait until another one disconnects.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,87 +15,87 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::Connected;
 
-/// Files that are not for clients: tables of the engine, files of the log, links, snapshots on their way.
-const FILES_KEPT: u64 = 384;
-/// Without a limit.
-const CLIENTS_MOST: usize = 1 << 20;
+/// The file descriptors reserved for engine tables, log segments, links and snapshot transfers.
+const RESERVED_FILES: u64 = 384;
+/// The maximum number of client connections, even if the open file limit is higher.
+const MAX_CLIENTS: usize = 1 << 20;
 
-/// Room for the connections of clients.
+/// Returns a semaphore with one permit per allowed client connection.
 pub(crate) fn client_room() -> Arc<Semaphore> {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let clients = files.saturating_sub(FILES_KEPT).max(files / 4);
-    let clients = usize::try_from(clients).unwrap_or(CLIENTS_MOST).min(CLIENTS_MOST);
+    let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
+    let clients = usize::try_from(clients).unwrap_or(MAX_CLIENTS).min(MAX_CLIENTS);
     Arc::new(Semaphore::new(clients))
 }
 
-/// Connections one after another, as long as there is `room`, if that is limited. A failed accept is retried: it concerns
-/// one connection, or the process is out of files.
+/// Returns the stream of accepted connections, optionally limited by the semaphore. A failed accept is retried, because
+/// it affects only one connection or means that the process is out of file descriptors.
 pub(crate) fn incoming(
     listener: Arc<dyn Listener>,
-    room: Option<Arc<Semaphore>>,
+    permits: Option<Arc<Semaphore>>,
     replies: ReplyBudget,
 ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> {
-    let accepting = Accepting { listener, room, replies, is_held_up: false };
-    futures_util::stream::unfold(accepting, |mut accepting| async move {
-        let next = accepting.next().await;
-        Some((Ok(next), accepting))
+    let acceptor = Acceptor { listener, permits, replies, is_blocked: false };
+    futures_util::stream::unfold(acceptor, |mut acceptor| async move {
+        let next = acceptor.next().await;
+        Some((Ok(next), acceptor))
     })
 }
 
-struct Accepting {
+struct Acceptor {
     listener: Arc<dyn Listener>,
-    room: Option<Arc<Semaphore>>,
+    permits: Option<Arc<Semaphore>>,
     replies: ReplyBudget,
-    /// Nobody gets in, and that was said.
-    is_held_up: bool,
+    /// Whether accepting is blocked and that has been logged.
+    is_blocked: bool,
 }
 
-impl Accepting {
+impl Acceptor {
     async fn next(&mut self) -> Incoming {
-        let place = match self.room.clone() {
-            Some(room) => {
-                if room.available_permits() == 0 {
-                    self.hold_up(&"no more clients fit below the limit of open files");
+        let permit = match self.permits.clone() {
+            Some(permits) => {
+                if permits.available_permits() == 0 {
+                    self.warn_blocked(&"client connections have reached the limit of open files");
                 }
-                // Never closed.
-                room.acquire_owned().await.ok()
+                // The semaphore is never closed.
+                permits.acquire_owned().await.ok()
             }
             None => None,
         };
         loop {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let is_full = |room: &Arc<Semaphore>| room.available_permits() == 0;
-                    self.is_held_up &= self.room.as_ref().is_some_and(is_full);
+                    let is_full = |permits: &Arc<Semaphore>| permits.available_permits() == 0;
+                    self.is_blocked &= self.permits.as_ref().is_some_and(is_full);
                     return Incoming {
                         stream,
                         replies: self.replies.for_connection(),
-                        _place: place,
+                        _permit: permit,
                     };
                 }
                 Err(error) => {
-                    self.hold_up(&error);
-                    // Out of file descriptors, most likely: let some close.
+                    self.warn_blocked(&error);
+                    // The process is probably out of file descriptors. Wait for some to be closed.
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }
         }
     }
 
-    /// Says once for each time that connections have to wait.
-    fn hold_up(&mut self, reason: &dyn std::fmt::Display) {
-        if !std::mem::replace(&mut self.is_held_up, true) {
+    /// Logs a warning once each time accepting becomes blocked.
+    fn warn_blocked(&mut self, reason: &dyn std::fmt::Display) {
+        if !std::mem::replace(&mut self.is_blocked, true) {
             tracing::warn!(%reason, "connections have to wait (ulimit -n, LimitNOFILE)");
         }
     }
 }
 
-/// A connection as tonic wants it.
+/// An accepted connection, in the form that tonic expects.
 pub(crate) struct Incoming {
     stream: Stream,
     replies: ReplyBudget,
-    /// Let go with the connection.
-    _place: Option<OwnedSemaphorePermit>,
+    /// Released when the connection is dropped.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connected for Incoming {

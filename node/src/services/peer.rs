@@ -1,4 +1,4 @@
-//! The `Peer` service: the link, snapshots, heartbeats, and the commands of birth and manager.
+//! The `Peer` service: links, snapshots, heartbeats, bootstrap and adoption calls, and manager commands.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use annulus_server::deadline::{deadline_of, working_limit};
 use annulus_types::{Error, ErrorKind, NodeId};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::birth::{self, adoption};
-use crate::obey::{command, table};
-use crate::{Lead, Node};
+use crate::bootstrap::{self, adoption};
+use crate::control::{command, table};
+use crate::{ManagerLeader, Node};
 
-/// See the module.
+/// Implements the `Peer` gRPC service.
 pub(crate) struct PeerService(pub(crate) Arc<Node>);
 
-fn refuse(error: Error) -> Status {
+fn to_status(error: Error) -> Status {
     status_of(&error)
 }
 
@@ -30,7 +30,10 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        let host = self.0.opening_host().ok_or_else(|| Status::unavailable("not born yet"))?;
+        let host = self
+            .0
+            .opening_host()
+            .ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
         Ok(Response::new(host.accept_link(request.into_inner())))
     }
 
@@ -38,7 +41,10 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        let host = self.0.opening_host().ok_or_else(|| Status::unavailable("not born yet"))?;
+        let host = self
+            .0
+            .opening_host()
+            .ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
         host.accept_snapshot(request.into_inner()).await.map(Response::new)
     }
 
@@ -48,7 +54,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::AdoptReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        self.to_its_end(async move { birth::adopt(&node, &request).await }).await?;
+        self.run_to_completion(async move { bootstrap::adopt(&node, &request).await }).await?;
         Ok(Response::new(v1::AdoptReply { info: Some((&self.0.info).into()) }))
     }
 
@@ -56,7 +62,7 @@ impl Peer for PeerService {
         &self,
         _request: Request<v1::DescribeRequest>,
     ) -> Result<Response<v1::DescribeReply>, Status> {
-        let identity = self.0.folder.lock().identity();
+        let identity = self.0.data_dir.lock().identity();
         Ok(Response::new(v1::DescribeReply {
             cluster_id: cluster_bytes(identity.cluster),
             info: Some((&self.0.info).into()),
@@ -71,7 +77,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::FoundReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        self.to_its_end(async move { birth::found(&node, request).await }).await?;
+        self.run_to_completion(async move { bootstrap::found(&node, request).await }).await?;
         Ok(Response::new(v1::FoundReply {}))
     }
 
@@ -81,7 +87,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::PushReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        let taken = self.to_its_end(async move { table::take(&node, request).await });
+        let taken = self.run_to_completion(async move { table::handle_push(&node, request).await });
         taken.await.map(Response::new)
     }
 
@@ -90,16 +96,16 @@ impl Peer for PeerService {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
         let request = request.into_inner();
-        let manager = match self.0.lead() {
-            Lead::Here(manager) => manager,
-            Lead::At(node) => return Err(refuse(not_leader(Some(node)))),
-            Lead::Unknown => return Err(refuse(not_leader(None))),
+        let manager = match self.0.manager_leader() {
+            ManagerLeader::Here(manager) => manager,
+            ManagerLeader::At(node) => return Err(to_status(not_leader(Some(node)))),
+            ManagerLeader::Unknown => return Err(to_status(not_leader(None))),
         };
-        let reply = Box::pin(manager.heartbeat(&request)).await.map_err(refuse)?;
+        let reply = Box::pin(manager.heartbeat(&request)).await.map_err(to_status)?;
         if reply.admitted
             && let Some(info) = request.info
         {
-            // It may be new, or have come back elsewhere; commands go there.
+            // The node may be new or have a new address, which the manager needs for its commands.
             self.0.book.told(info.into());
         }
         Ok(Response::new(reply))
@@ -112,7 +118,7 @@ impl Peer for PeerService {
         let limit = deadline_of(request.metadata()).map(working_limit);
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        let done = self.to_its_end(async move { command::run(&node, request, limit).await });
+        let done = self.run_to_completion(async move { command::run(&node, request, limit).await });
         done.await.map(Response::new)
     }
 
@@ -129,7 +135,8 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::SurveyReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        let begun = self.to_its_end(async move { adoption::begin_era(&node, &request).await });
+        let begun =
+            self.run_to_completion(async move { adoption::begin_era(&node, &request).await });
         begun.await.map(Response::new)
     }
 
@@ -139,7 +146,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::AppointReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        self.to_its_end(async move { adoption::appoint(&node, request).await }).await?;
+        self.run_to_completion(async move { adoption::appoint(&node, request).await }).await?;
         Ok(Response::new(v1::AppointReply {}))
     }
 }
@@ -149,9 +156,8 @@ fn not_leader(leader: Option<NodeId>) -> Error {
 }
 
 impl PeerService {
-    /// Runs a command in a task of its own: a caller that goes away loses the answer, and never cuts
-    /// a birth in two.
-    async fn to_its_end<T, F>(&self, command: F) -> Result<T, Status>
+    /// Runs a command in its own task, so that a disconnecting caller cannot cancel it halfway.
+    async fn run_to_completion<T, F>(&self, command: F) -> Result<T, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
@@ -162,7 +168,7 @@ impl PeerService {
             let _ = done.send(command.await);
         });
         match answer.await {
-            Ok(result) => result.map_err(refuse),
+            Ok(result) => result.map_err(to_status),
             Err(_) => Err(Status::unavailable("the node is stopping")),
         }
     }

@@ -1,4 +1,4 @@
-//! The bytes are pinned, the limits hold, and merging is a join.
+//! Tests of the session token's encoding, limits and merge properties.
 
 use proptest::collection::btree_map;
 use proptest::prelude::*;
@@ -39,7 +39,7 @@ fn merged(one: &SessionToken, other: &SessionToken) -> SessionToken {
     merged
 }
 
-/// The bytes with a checksum that is right for them.
+/// Appends a valid checksum.
 fn sealed(body: &[u8]) -> Vec<u8> {
     let mut bytes = body.to_vec();
     bytes.extend_from_slice(&crc32fast::hash(body).to_be_bytes());
@@ -47,7 +47,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_layout_is_pinned() {
+fn encoding_is_stable() {
     let nothing = SessionToken::new(CLUSTER).encode();
     let mut expected = vec![1];
     expected.extend_from_slice(&[0xab; 16]);
@@ -65,7 +65,7 @@ fn the_layout_is_pinned() {
 }
 
 #[test]
-fn a_receipt_raises_its_shard_and_no_other() {
+fn receipt_advances_only_its_shard() {
     let mut token = token([(3, 7)]);
     token.observe(&receipt(3, 5)).unwrap();
     assert_eq!((token.get(ShardId(3)), token.get(ShardId(4))), (Revision(7), Revision(0)));
@@ -75,7 +75,7 @@ fn a_receipt_raises_its_shard_and_no_other() {
 }
 
 #[test]
-fn every_shard_of_a_cluster_has_room_and_a_full_token_stays_as_it_is() {
+fn all_shards_fit_and_full_token_rejects_new_shards() {
     let whole_cluster = token((0..u64::from(limits::SHARDS)).map(|shard| (shard, 1 << 52)));
     assert_eq!(whole_cluster.encode().len(), 16_405);
 
@@ -87,13 +87,13 @@ fn every_shard_of_a_cluster_has_room_and_a_full_token_stays_as_it_is() {
 
     assert_eq!(full.observe(&receipt(5_000, 1)), Err(SessionError::Full));
     assert_eq!(full.merge(&token([(1, 9), (5_000, 1)])), Err(SessionError::Full));
-    assert_eq!(full.get(ShardId(1)), Revision(1), "nothing of it was taken in");
+    assert_eq!(full.get(ShardId(1)), Revision(1), "a failed merge must not change the token");
     full.observe(&receipt(1, 9)).unwrap();
-    assert_eq!(full.get(ShardId(1)), Revision(9), "what it knows may rise");
+    assert_eq!(full.get(ShardId(1)), Revision(9), "tracked shards can still advance");
 }
 
 #[test]
-fn a_token_of_another_cluster_is_not_taken_in() {
+fn merge_rejects_token_of_another_cluster() {
     let other = ClusterId([1; 16]);
     let mut token = token([(3, 7)]);
     let expected = SessionError::OtherCluster { own: CLUSTER, other };
@@ -101,13 +101,13 @@ fn a_token_of_another_cluster_is_not_taken_in() {
 }
 
 #[test]
-fn what_is_no_token_is_refused_for_its_reason() {
+fn decode_reports_why_a_token_is_invalid() {
     let good = token([(3, 7), (4, 8)]).encode();
     let body = &good[..good.len() - CRC_BYTES];
     let refused = |bytes: &[u8]| SessionToken::decode(bytes).unwrap_err();
     assert_eq!(refused(b""), BadSessionToken::CutShort);
     assert_eq!(refused(&[1, 2, 3]), BadSessionToken::CutShort);
-    assert_eq!(refused(&sealed(&[1; 16])), BadSessionToken::CutShort, "half a cluster");
+    assert_eq!(refused(&sealed(&[1; 16])), BadSessionToken::CutShort, "truncated cluster id");
     assert_eq!(refused(&sealed(&body[..body.len() - 1])), BadSessionToken::CutShort);
     assert_eq!(refused(&good[..good.len() - SHARD_BYTES]), BadSessionToken::Checksum);
     let long = vec![1; SESSION_TOKEN_BYTES + 1];
@@ -123,25 +123,25 @@ fn what_is_no_token_is_refused_for_its_reason() {
     assert_eq!(refused(&sealed(&[body, &unseen[..]].concat())), BadSessionToken::Order);
 }
 
-/// Few shards, so that tokens have some in common.
+/// Uses few shards, so that tokens overlap.
 fn any_token() -> impl Strategy<Value = SessionToken> {
     btree_map(0..12_u64, 1..1_u64 << 53, 0..10).prop_map(token)
 }
 
-/// Whether whatever `one` has seen, `other` has.
+/// Returns whether `other` is at least as new as `one` in every shard.
 fn is_within(one: &SessionToken, other: &SessionToken) -> bool {
     one.seen.iter().all(|(shard, revision)| *revision <= other.get(*shard))
 }
 
 proptest! {
     #[test]
-    fn merging_is_a_join(a in any_token(), b in any_token(), c in any_token()) {
+    fn merge_is_a_lattice_join(a in any_token(), b in any_token(), c in any_token()) {
         let ab = merged(&a, &b);
         prop_assert_eq!(&ab, &merged(&b, &a));
         prop_assert_eq!(merged(&ab, &c), merged(&a, &merged(&b, &c)));
         prop_assert_eq!(&merged(&a, &a), &a);
         prop_assert!(is_within(&a, &ab) && is_within(&b, &ab));
-        // The least of all that hold both.
+        // The merge is the least upper bound.
         let both = merged(&ab, &c);
         prop_assert!(is_within(&ab, &both));
         for (shard, revision) in &ab.seen {
@@ -150,20 +150,20 @@ proptest! {
     }
 
     #[test]
-    fn observing_is_merging(a in any_token(), shard in 0..12_u64, revision in 0..1_u64 << 53) {
+    fn observe_is_equivalent_to_merge(a in any_token(), shard in 0..12_u64, revision in 0..1_u64 << 53) {
         let mut observed = a.clone();
         observed.observe(&receipt(shard, revision)).unwrap();
         prop_assert_eq!(observed, merged(&a, &token([(shard, revision)])));
     }
 
     #[test]
-    fn tokens_survive_their_bytes(a in any_token(), b in any_token()) {
+    fn encoding_round_trips_and_is_canonical(a in any_token(), b in any_token()) {
         prop_assert_eq!(SessionToken::decode(&a.encode()), Ok(a.clone()));
         prop_assert_eq!(a.encode() == b.encode(), a == b);
     }
 
     #[test]
-    fn a_flipped_bit_is_found(a in any_token(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn bit_flip_is_detected(a in any_token(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let mut bytes = a.encode().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;

@@ -1,10 +1,10 @@
-//! The questions of the maker: who is there, and what do they know.
+//! The coordinator's survey, which finds the reachable nodes and collects their state.
 //!
-//! Finds the nodes: at the addresses that it is given, and wherever anybody's address book points. Decides
-//! nothing; what a node does when it is asked is in `member`.
+//! It starts from the given addresses and follows every node's address book. It makes no decisions; `member` has the
+//! responding side.
 //!
-//! Failure: a silent node is left out, as is one of another cluster that nobody named; the caller judges
-//! whether enough are left. Any other refusal ends the survey.
+//! Failure: unreachable nodes are skipped, as are nodes of other clusters that the request did not name. The caller
+//! checks whether enough nodes remain. Any other rejection aborts the survey.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,26 +23,26 @@ use tonic::{Response, Status};
 
 use crate::Node;
 
-/// A node that cannot be reached, or does not say what it knows, within this is not there.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
-/// A replica gets 10 s to end; then its node says that it has not.
-pub(super) const ACT_LIMIT: Duration = Duration::from_secs(15);
+/// A node that does not respond within this time is treated as unreachable.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for calls that change a node. It exceeds the 10 s that a node waits for a replica to stop.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why a node did not do what it was asked.
-pub(super) enum Failure {
-    /// It is not there, or its answer was lost.
-    Silent(String),
-    /// It said no.
-    Refused(Error),
+/// The reason why a call to a node failed.
+pub(super) enum CallError {
+    /// The node is unreachable, or its reply was lost.
+    Unreachable(String),
+    /// The node rejected the request.
+    Rejected(Error),
 }
 
-/// The peer addresses of the nodes at these client addresses, and which are none, with the reason.
+/// Resolves client addresses to peer addresses. Also returns an error message for each address that failed.
 pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<String>, Vec<String>) {
     let asked = endpoints.iter().map(|addr| async move {
-        match tokio::time::timeout(ASK_LIMIT, Box::pin(peer_addr_of(node, addr))).await {
+        match tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(peer_addr_of(node, addr))).await {
             Ok(Ok(peer)) => Ok(peer),
             Ok(Err(why)) => Err(format!("{addr}: {why}")),
-            Err(_) => Err(format!("{addr}: it does not answer")),
+            Err(_) => Err(format!("{addr}: the request timed out")),
         }
     });
     let (mut peers, mut unknown) = (Vec::new(), Vec::new());
@@ -57,74 +57,80 @@ pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<Stri
 
 async fn peer_addr_of(node: &Node, addr: &str) -> Result<String, String> {
     let connecting = annulus_peers::channel(&node.env, addr).await;
-    let channel = connecting.map_err(|_| "nobody answers".to_owned())?;
+    let channel = connecting.map_err(|_| "cannot connect".to_owned())?;
     let mut client = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
     let request = v1::StatusRequest { header: None, local: true };
     let answered = client.status(request).await.map_err(|status| error_of(&status).to_string())?;
     let own = answered.into_inner().nodes.into_iter().next().and_then(|status| status.info);
-    own.map(|info| info.peer_addr).ok_or_else(|| "it does not say who it is".to_owned())
+    own.map(|info| info.peer_addr).ok_or_else(|| "the node did not identify itself".to_owned())
 }
 
-/// What a peer is asked to do.
-pub(super) type Ask<R> =
+/// An RPC to run against a peer.
+pub(super) type Rpc<R> =
     Box<dyn FnOnce(PeerClient<Channel>) -> BoxFuture<'static, Result<Response<R>, Status>> + Send>;
 
-/// Asks a peer, on a connection of its own.
+/// Runs an RPC on a dedicated connection.
 pub(super) async fn call<R>(
     node: &Node,
     addr: &str,
     limit: Duration,
-    ask: Ask<R>,
-) -> Result<R, Failure> {
+    rpc: Rpc<R>,
+) -> Result<R, CallError> {
     let asked = async {
         let connecting = annulus_peers::channel(&node.env, addr);
-        let Ok(Ok(channel)) = tokio::time::timeout(ASK_LIMIT.min(limit), connecting).await else {
-            return Err(Failure::Silent(format!("no node answers at {addr}")));
+        let Ok(Ok(channel)) = tokio::time::timeout(SURVEY_TIMEOUT.min(limit), connecting).await
+        else {
+            return Err(CallError::Unreachable(format!("no node answers at {addr}")));
         };
         let client = PeerClient::new(channel)
             .max_encoding_message_size(DECODE_BYTES)
             .max_decoding_message_size(DECODE_BYTES);
-        match ask(client).await {
+        match rpc(client).await {
             Ok(response) => Ok(response.into_inner()),
-            // Of the connection, or of a node that ends: a node that judges says why.
+            // A status without details comes from the transport or a stopping node. Real rejections carry details.
             Err(status) if status.details().is_empty() => {
-                Err(Failure::Silent(format!("the node at {addr}: {}", status.message())))
+                Err(CallError::Unreachable(format!("the node at {addr}: {}", status.message())))
             }
-            Err(status) => Err(Failure::Refused(error_of(&status))),
+            Err(status) => Err(CallError::Rejected(error_of(&status))),
         }
     };
     match tokio::time::timeout(limit, asked).await {
         Ok(answered) => answered,
-        Err(_) => Err(Failure::Silent(format!("the node at {addr} does not answer"))),
+        Err(_) => Err(CallError::Unreachable(format!("the node at {addr} does not answer"))),
     }
 }
 
-/// Asks one node what it knows; with a reign, after it has stored that.
-async fn ask(node: &Node, addr: &str, reign: Option<Reign>) -> Result<v1::SurveyReply, Failure> {
-    let Some(Reign { era, incarnation }) = reign else {
-        let question: Ask<v1::SurveyReply> = Box::new(|mut client| {
+/// Surveys one node. If an epoch is given, the node persists it first.
+async fn survey_node(
+    node: &Node,
+    addr: &str,
+    epoch: Option<Reign>,
+) -> Result<v1::SurveyReply, CallError> {
+    let Some(Reign { era, incarnation }) = epoch else {
+        let rpc: Rpc<v1::SurveyReply> = Box::new(|mut client| {
             Box::pin(async move { client.survey(v1::SurveyRequest {}).await })
         });
-        return call(node, addr, ASK_LIMIT, question).await;
+        return call(node, addr, SURVEY_TIMEOUT, rpc).await;
     };
-    let cluster_id = cluster_bytes(node.folder.lock().identity().cluster);
+    let cluster_id = cluster_bytes(node.data_dir.lock().identity().cluster);
     let request = v1::BeginEraRequest { cluster_id, era, manager_incarnation: incarnation };
-    let question: Ask<v1::SurveyReply> =
+    let rpc: Rpc<v1::SurveyReply> =
         Box::new(|mut client| Box::pin(async move { client.begin_era(request).await }));
-    call(node, addr, ACT_LIMIT, question).await
+    call(node, addr, COMMAND_TIMEOUT, rpc).await
 }
 
-/// Asks this node, those at `peers`, and whoever any of them knows; with a reign every one stores it first.
-/// By node. Who belongs to no cluster is left out; so is, unless it is one of `peers`, who belongs to another.
+/// Surveys this node, the nodes at `peers`, and all nodes that they know, and returns the replies by node id. If an
+/// epoch is given, each node persists it first. Skips nodes without a cluster, and nodes of another cluster unless they
+/// are in `peers`.
 ///
 /// # Errors
-/// What a node said that refuses; two nodes with one id.
-pub(super) async fn gather(
+/// Fails if a node rejects the request, or if two nodes have the same id.
+pub(super) async fn survey_all(
     node: &Arc<Node>,
     peers: &[String],
-    reign: Option<Reign>,
+    epoch: Option<Reign>,
 ) -> Result<BTreeMap<u32, v1::SurveyReply>, Error> {
-    let own = node.folder.lock().identity().cluster;
+    let own = node.data_dir.lock().identity().cluster;
     let mut known: BTreeSet<String> = peers.iter().cloned().collect();
     known.extend(node.book.all().into_iter().map(|info| info.peer_addr));
     let mut asked: BTreeSet<String> = BTreeSet::new();
@@ -135,22 +141,22 @@ pub(super) async fn gather(
             return Ok(replies);
         }
         asked.extend(next.iter().cloned());
-        let questions = next.iter().map(|addr| Box::pin(ask(node, addr, reign)));
-        let answers = futures_util::future::join_all(questions).await;
+        let requests = next.iter().map(|addr| Box::pin(survey_node(node, addr, epoch)));
+        let answers = futures_util::future::join_all(requests).await;
         for (addr, answer) in next.iter().zip(answers) {
             let is_named = peers.contains(addr);
             let reply = match answer {
                 Ok(reply) => reply,
-                Err(Failure::Silent(why)) => {
-                    tracing::info!(why, "a node does not take part in the adoption");
+                Err(CallError::Unreachable(why)) => {
+                    tracing::info!(why, "the adoption skips an unreachable node");
                     continue;
                 }
-                Err(Failure::Refused(Error { kind: ErrorKind::WrongCluster { .. }, .. }))
-                    if !is_named =>
-                {
+                Err(CallError::Rejected(Error {
+                    kind: ErrorKind::WrongCluster { .. }, ..
+                })) if !is_named => {
                     continue;
                 }
-                Err(Failure::Refused(error)) => return Err(error),
+                Err(CallError::Rejected(error)) => return Err(error),
             };
             let Some(heartbeat) = &reply.heartbeat else { continue };
             let Some(info) = heartbeat.info.clone() else { continue };
@@ -162,12 +168,12 @@ pub(super) async fn gather(
                 return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
             }
             let id = info.id;
-            let life = heartbeat.incarnation;
-            let is_twin = |other: &v1::SurveyReply| {
-                other.heartbeat.as_ref().is_some_and(|it| it.incarnation != life)
+            let incarnation = heartbeat.incarnation;
+            let is_duplicate = |other: &v1::SurveyReply| {
+                other.heartbeat.as_ref().is_some_and(|it| it.incarnation != incarnation)
             };
-            if replies.get(&id).is_some_and(is_twin) {
-                let message = format!("two nodes answer that have the id {id}: stop one of them");
+            if replies.get(&id).is_some_and(is_duplicate) {
+                let message = format!("two running nodes have the id {id}: stop one of them");
                 return Err(Error::bad_request("nodes", message));
             }
             known.extend(reply.book.iter().map(|info| info.peer_addr.clone()));

@@ -1,8 +1,7 @@
-//! The reasons to refuse an adoption, and the sign that it is over. Pure.
+//! Pure checks that reject or abort an adoption, based on the request and the survey replies.
 //!
-//! Judges what a request says and what nodes answer; asks nobody and changes nothing. A refusal names the field
-//! of the request that would change it, `nodes` where it is the nodes that do not fit, and `era` where another
-//! manager was made: whoever reads that ends.
+//! An error names the request field to change. It names `nodes` if the nodes are inconsistent, and `era` if another
+//! manager has been created, which aborts the adoption.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use annulus_shard_manager::state::check;
 use annulus_types::{ClusterId, Error};
 use prost::Message as _;
 
-/// What `ExportManager` returned once; nothing for no bytes.
+/// Decodes and validates the output of `ExportManager`. Returns `None` for empty input.
 pub(super) fn read_export(
     bytes: &[u8],
     cluster: ClusterId,
@@ -25,11 +24,13 @@ pub(super) fn read_export(
     }
     let refused = |why: String| Error::bad_request("from", why);
     let exported = v1::ManagerState::decode(bytes)
-        .map_err(|error| refused(format!("is no export of a manager: {error}")))?;
-    check(&exported).map_err(|error| refused(format!("is no export of a manager: {error}")))?;
+        .map_err(|error| refused(format!("is not a valid manager export: {error}")))?;
+    check(&exported).map_err(|error| refused(format!("is not a valid manager export: {error}")))?;
     let actual = cluster_of(&exported.cluster_id)?;
     if actual != cluster {
-        return Err(refused(format!("is of cluster {actual}; these nodes are of {cluster}")));
+        return Err(refused(format!(
+            "was exported from cluster {actual}, but these nodes belong to cluster {cluster}"
+        )));
     }
     Ok(Some(exported))
 }
@@ -44,13 +45,15 @@ pub(super) fn check_replication(wanted: Option<u32>) -> Result<(), Error> {
     }
 }
 
-pub(super) fn refuse_while_managed(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<(), Error> {
+pub(super) fn reject_if_manager_running(
+    replies: &BTreeMap<u32, v1::SurveyReply>,
+) -> Result<(), Error> {
     match replies.iter().find(|(_, reply)| reply.leads_era != 0) {
         None => Ok(()),
         Some((leader, reply)) => {
             let message = format!(
-                "node {leader} leads the manager of era {}, and a majority of its group follows: \
-                 nothing needs to be adopted. With force it is replaced, and forgets what only it knows",
+                "node {leader} leads the manager of era {} with a majority, so no adoption is needed; force replaces \
+                    that manager and loses the state that only it has",
                 reply.leads_era
             );
             Err(Error::bad_request("force", message))
@@ -58,19 +61,20 @@ pub(super) fn refuse_while_managed(replies: &BTreeMap<u32, v1::SurveyReply>) -> 
     }
 }
 
-/// Ends an adoption that another one has overtaken.
-pub(super) fn refuse_if_overtaken(
+/// Fails if any node has persisted a later manager epoch.
+pub(super) fn reject_if_superseded(
     replies: &BTreeMap<u32, v1::SurveyReply>,
-    reign: Reign,
+    epoch: Reign,
 ) -> Result<(), Error> {
-    let later = replies.iter().find(|(_, reply)| told_reign(reply) > reign);
+    let later = replies.iter().find(|(_, reply)| reported_epoch(reply) > epoch);
     let Some((id, reply)) = later else { return Ok(()) };
-    let told = told_reign(reply);
-    let message = format!("node {id} has stored {told} meanwhile; this adoption is of {reign}");
+    let reported = reported_epoch(reply);
+    let message =
+        format!("node {id} has stored {reported}, which supersedes this adoption in {epoch}");
     Err(Error::bad_request("era", message))
 }
 
-/// Who does not answer may obey a manager that did not answer either.
+/// Requires a majority of the nodes to respond, because the unreachable ones may be following a working manager.
 pub(super) fn check_majority(state: &v1::ManagerState, forced: bool) -> Result<(), Error> {
     let count =
         |wanted: v1::NodeState| state.nodes.iter().filter(|node| node.state() == wanted).count();
@@ -79,22 +83,22 @@ pub(super) fn check_majority(state: &v1::ManagerState, forced: bool) -> Result<(
         return Ok(());
     }
     Err(Error::not_ready(format!(
-        "{up} of {} nodes answer, which is no majority: start the others, or use force if they are lost",
+        "only {up} of {} nodes responded, which is not a majority: start the others, or use force if they are lost",
         up + down
     )))
 }
 
-/// What the pure part refuses, for who asked.
-pub(super) fn refusal(error: &AdoptError) -> Error {
+/// Converts an [`AdoptError`] into the error for the client.
+pub(super) fn rejection(error: &AdoptError) -> Error {
     Error::bad_request("nodes", error.to_string())
 }
 
-/// The reign that a node has told.
-fn told_reign(reply: &v1::SurveyReply) -> Reign {
-    let told = reply.heartbeat.as_ref();
-    told.map_or_else(Reign::default, |told| Reign {
-        era: told.era,
-        incarnation: told.manager_incarnation,
+/// Returns the manager epoch that a node reported.
+fn reported_epoch(reply: &v1::SurveyReply) -> Reign {
+    let reported = reply.heartbeat.as_ref();
+    reported.map_or_else(Reign::default, |reported| Reign {
+        era: reported.era,
+        incarnation: reported.manager_incarnation,
     })
 }
 
@@ -102,25 +106,30 @@ fn told_reign(reply: &v1::SurveyReply) -> Reign {
 mod tests {
     use super::*;
 
-    fn told(era: u64, incarnation: u32) -> v1::SurveyReply {
+    fn reported(era: u64, incarnation: u32) -> v1::SurveyReply {
         let heartbeat =
             v1::HeartbeatRequest { era, manager_incarnation: incarnation, ..Default::default() };
         v1::SurveyReply { heartbeat: Some(heartbeat), ..Default::default() }
     }
 
     #[test]
-    fn a_later_reign_anywhere_ends_an_adoption() {
+    fn later_epoch_on_any_node_aborts_the_adoption() {
         let own = Reign { era: 2, incarnation: 5 };
-        let judge = |replies: Vec<v1::SurveyReply>| {
+        let check_replies = |replies: Vec<v1::SurveyReply>| {
             let replies: BTreeMap<u32, v1::SurveyReply> = (1..).zip(replies).collect();
-            refuse_if_overtaken(&replies, own).err().map(|error| error.to_string())
+            reject_if_superseded(&replies, own).err().map(|error| error.to_string())
         };
         assert_eq!(
-            judge(vec![told(1, 9), told(2, 5), told(2, 4), v1::SurveyReply::default()]),
+            check_replies(vec![
+                reported(1, 9),
+                reported(2, 5),
+                reported(2, 4),
+                v1::SurveyReply::default()
+            ]),
             None
         );
-        for later in [told(2, 6), told(3, 1)] {
-            let why = judge(vec![told(1, 9), later]).unwrap();
+        for later in [reported(2, 6), reported(3, 1)] {
+            let why = check_replies(vec![reported(1, 9), later]).unwrap();
             assert!(why.contains("node 2 has stored era"), "{why}");
         }
     }

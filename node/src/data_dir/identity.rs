@@ -1,16 +1,19 @@
-//! The identity of a data folder: cluster, node, incarnation, count of starts (N1).
+//! The identity of a data directory: cluster, node, incarnation and boot count (N1).
 //!
 //! ```text
-//! files identity.0, identity.1 (the same twice; one good copy is enough):
-//!   version u8 = 1 | cluster 16 bytes (zeros: unborn) | node u32 | incarnation u64
-//!   | boot counter u64 | boot id u64 | crc32 of all before u32
-//! file dead (only in a folder that a peer has refused for good): why, text
+//! files identity.0, identity.1 (identical copies; one intact copy is enough):
+//!   version u8 = 1 | cluster 16 bytes (zeros: none yet) | node u32 | incarnation u64
+//!   | boot counter u64 | boot id u64 | crc32 of all preceding bytes u32
+//! file dead (exists only after a peer permanently rejected the directory): the reason, as text
 //! ```
 //!
-//! Invariants: the folder is locked for the life of the process; the boot counter is raised, a boot id
-//! is drawn, and both are synced in both copies before anybody is told them; a folder that belongs to a
-//! cluster never joins another, and a folder of one node id never serves under another; a folder that
-//! is dead is never opened again.
+//! Invariants:
+//!
+//! - The directory stays locked until the process exits.
+//! - Each start increments the boot count and generates a boot id. Both are synced to both copies before any peer sees
+//!   them.
+//! - A directory never changes its cluster or its node id.
+//! - A dead directory is never opened again.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,62 +26,51 @@ use annulus_types::{ClusterId, Error, NodeId};
 const COPIES: [&str; 2] = ["identity.0", "identity.1"];
 const VERSION: u8 = 1;
 const BYTES: usize = 49;
-/// Its presence says it; what is in it is for people.
-const DEAD: &str = "dead";
-/// Of the file `dead`, bytes that are read.
-const REASON_BYTES: u64 = 64 * 1024;
+/// The marker file of a dead directory. Only its existence matters; the contents are for operators.
+const DEAD_MARKER: &str = "dead";
+/// The maximum size of the `dead` file to read.
+const MAX_REASON_BYTES: u64 = 64 * 1024;
 
-/// What the files say.
+/// The contents of the identity files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster; unborn before it has one.
+    /// All zeros until the node joins a cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
-    /// The life of the folder, drawn when it was made.
+    /// The random id generated when the directory was created.
     pub incarnation: u64,
-    /// Starts so far.
+    /// The number of times the directory has been opened.
     pub boot_counter: u64,
-    /// Random, drawn at the last start.
+    /// The random id of the latest boot.
     pub boot_id: u64,
 }
 
-/// Why a folder cannot be used.
+/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{0} is in use by another process")]
     InUse(PathBuf),
-    /// It belongs to another node.
-    #[error("{folder} belongs to node {actual}, not to node {asked}")]
-    OtherNode {
-        /// The folder.
-        folder: PathBuf,
-        /// Its node.
-        actual: NodeId,
-        /// The node asked for.
-        asked: NodeId,
-    },
-    /// It belongs to another cluster.
+    /// The directory belongs to another node.
+    #[error("{directory} belongs to node {actual}, not to node {requested}")]
+    OtherNode { directory: PathBuf, actual: NodeId, requested: NodeId },
+    /// The directory belongs to another cluster.
     #[error("this node belongs to cluster {0}")]
     OtherCluster(ClusterId),
-    /// Both copies are unreadable: the folder's promises cannot be known.
+    /// Neither copy is readable, so the directory's identity is unknown.
     #[error("{0}: neither copy of the identity is readable")]
     Unreadable(PathBuf),
-    /// A peer has refused it for good.
+    /// A peer has permanently rejected the directory.
     #[error(
-        "{folder} is dead: a peer refused this copy of the data folder, because it is older than what \
-         the peer has seen of this node, or is a second one ({reason}). It may have forgotten votes and \
-         acknowledged writes. Never start it again, also not from a copy; add the node anew, with an \
-         empty folder"
+        "{directory} is dead: a peer rejected this data directory as an outdated copy or a duplicate ({reason}). \
+            It may have lost votes and acknowledged writes. Never start it again, not even from a copy; add the node again \
+            with an empty data directory"
     )]
     Dead {
-        /// The folder.
-        folder: PathBuf,
-        /// What the peer said.
+        directory: PathBuf,
+        /// The reason that the peer gave.
         reason: String,
     },
-    /// The disk said no.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -111,10 +103,10 @@ impl Identity {
         })
     }
 
-    /// The newest readable copy in `dir`; `None` in a new folder.
+    /// Reads the newest intact copy in `dir`. Returns `None` for a new directory.
     ///
     /// # Errors
-    /// When copies exist and none is readable.
+    /// Fails if copies exist but none is readable.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let mut found = false;
         let mut newest: Option<Self> = None;
@@ -128,7 +120,7 @@ impl Identity {
             else {
                 continue;
             };
-            // A crash between the two writes leaves one behind: the later one counts.
+            // A crash between the two writes leaves one copy outdated. Use the newer one.
             let later = |held: &Self| {
                 (read.boot_counter, !read.cluster.is_unborn())
                     > (held.boot_counter, !held.cluster.is_unborn())
@@ -149,18 +141,18 @@ impl Identity {
     }
 }
 
-/// A rule that a test can turn off.
+/// A safety rule that a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Weaken {
-    /// N1: a folder that another process has is not opened.
+    /// N1: a directory that another process has locked is not opened.
     Lock,
-    /// N1: nor is one that a peer has refused.
+    /// N1: a directory that a peer has permanently rejected is not opened.
     Dead,
 }
 
 annulus_runtime::weakened!();
 
-/// A locked folder and who it is.
+/// A locked data directory and its identity.
 #[derive(Debug)]
 pub struct Folder {
     pub(super) disk: Arc<dyn Disk>,
@@ -170,10 +162,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Locks the folder (made when missing), reads or draws its identity, and counts this start.
-    ///
-    /// # Errors
-    /// See [`IdentityError`].
+    /// Creates the directory if needed, locks it, loads or generates its identity, and records a new boot.
     pub fn open(env: &Env, dir: &Path, node: NodeId) -> Result<Self, IdentityError> {
         Self::open_with(env, dir, node, Weakened::default())
     }
@@ -194,18 +183,18 @@ impl Folder {
             }
             Err(error) => return Err(error.into()),
         };
-        if disk.exists(&dir.join(DEAD))? && !weaken.is(Weaken::Dead) {
-            let read = read_file(disk.as_ref(), &dir.join(DEAD), REASON_BYTES);
+        if disk.exists(&dir.join(DEAD_MARKER))? && !weaken.is(Weaken::Dead) {
+            let read = read_file(disk.as_ref(), &dir.join(DEAD_MARKER), MAX_REASON_BYTES);
             let reason = match read {
                 Ok(reason) => String::from_utf8_lossy(&reason).into_owned(),
                 Err(error) => format!("the reason cannot be read: {error}"),
             };
-            return Err(IdentityError::Dead { folder: dir.to_owned(), reason });
+            return Err(IdentityError::Dead { directory: dir.to_owned(), reason });
         }
         let mut identity = match Identity::read(disk.as_ref(), dir)? {
             Some(identity) if identity.node != node => {
-                let (folder, actual) = (dir.to_owned(), identity.node);
-                return Err(IdentityError::OtherNode { folder, actual, asked: node });
+                let (directory, actual) = (dir.to_owned(), identity.node);
+                return Err(IdentityError::OtherNode { directory, actual, requested: node });
             }
             Some(identity) => identity,
             None => Identity {
@@ -222,26 +211,29 @@ impl Folder {
         Ok(Self { disk, dir: dir.to_owned(), identity, _lock: lock })
     }
 
-    /// Who it is.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// N1: replicas are created only in the life of the folder that was planned with: a wiped node under
-    /// its old id would be an empty voter.
-    pub(crate) fn check_life(&self, meant: u32, life: Option<u64>) -> Result<(), Error> {
-        if meant != self.identity.node.0 || life != Some(self.identity.incarnation) {
-            let message = "meant for another node, or for another life of this node's data folder";
+    /// Checks that a request targets this node and this incarnation of its data directory (N1). Otherwise a wiped node
+    /// could recreate a replica under its old id and vote with an empty log.
+    pub(crate) fn check_incarnation(
+        &self,
+        node: u32,
+        incarnation: Option<u64>,
+    ) -> Result<(), Error> {
+        if node != self.identity.node.0 || incarnation != Some(self.identity.incarnation) {
+            let message = "the request targets another node, or another incarnation of this node's data directory";
             return Err(Error::bad_request("incarnation", message));
         }
         Ok(())
     }
 
-    /// Stores the cluster, synced. Joining the same one again changes nothing.
+    /// Persists the cluster id. Idempotent.
     ///
     /// # Errors
-    /// `OtherCluster` when it belongs to another; otherwise as the disk says.
+    /// Returns `OtherCluster` if the directory belongs to another cluster, or an I/O error.
     pub fn join(&mut self, cluster: ClusterId) -> Result<(), IdentityError> {
         if self.identity.cluster == cluster {
             return Ok(());
@@ -255,12 +247,9 @@ impl Folder {
         Ok(())
     }
 
-    /// Sees to it that no later start opens the folder, whatever it would count (N1). Synced on return.
-    ///
-    /// # Errors
-    /// As the disk says.
+    /// Durably marks the directory as dead, so that restarts cannot raise its boot count until peers accept it (N1).
     pub fn mark_dead(&self, reason: &str) -> io::Result<()> {
-        replace_file(self.disk.as_ref(), &self.dir, DEAD, reason.as_bytes())
+        replace_file(self.disk.as_ref(), &self.dir, DEAD_MARKER, reason.as_bytes())
     }
 }
 
@@ -270,98 +259,94 @@ mod tests {
     use annulus_runtime::disk::Open;
 
     #[test]
-    fn a_folder_has_one_process_one_node_one_cluster_and_counts_its_starts() {
-        let folder = tempfile::tempdir().unwrap();
+    fn directory_is_exclusive_keeps_its_ids_and_counts_boots() {
+        let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let mut first = Folder::open(&env, folder.path(), NodeId(1)).unwrap();
-        let in_use = Folder::open(&env, folder.path(), NodeId(1)).unwrap_err();
+        let mut first = Folder::open(&env, directory.path(), NodeId(1)).unwrap();
+        let in_use = Folder::open(&env, directory.path(), NodeId(1)).unwrap_err();
         assert!(matches!(in_use, IdentityError::InUse(_)));
         first.join(ClusterId([1; 16])).unwrap();
         first.join(ClusterId([1; 16])).unwrap();
         let other = first.join(ClusterId([2; 16])).unwrap_err();
         assert!(matches!(other, IdentityError::OtherCluster(_)));
-        let life = first.identity();
+        let original = first.identity();
         drop(first);
-        let wrong = Folder::open(&env, folder.path(), NodeId(2)).unwrap_err();
+        let wrong = Folder::open(&env, directory.path(), NodeId(2)).unwrap_err();
         assert!(matches!(wrong, IdentityError::OtherNode { .. }));
-        let again = Folder::open(&env, folder.path(), NodeId(1)).unwrap().identity();
-        let (boot_counter, boot_id) = (life.boot_counter + 1, again.boot_id);
-        assert_eq!(again, Identity { boot_counter, boot_id, ..life });
-        assert_ne!(boot_id, life.boot_id, "each start draws its own");
+        let again = Folder::open(&env, directory.path(), NodeId(1)).unwrap().identity();
+        let (boot_counter, boot_id) = (original.boot_counter + 1, again.boot_id);
+        assert_eq!(again, Identity { boot_counter, boot_id, ..original });
+        assert_ne!(boot_id, original.boot_id, "each boot gets a new id");
         for copy in COPIES {
-            let bytes = read_file(env.disk.as_ref(), &folder.path().join(copy), 4096).unwrap();
+            let bytes = read_file(env.disk.as_ref(), &directory.path().join(copy), 4096).unwrap();
             assert_eq!(Identity::decode(&bytes), Some(again), "{copy}");
         }
     }
 
-    /// Opens a folder that is open already. What both processes tell of themselves, or why the second
-    /// cannot.
+    /// Opens a directory twice. Returns both identities, or the error of the second open.
     fn opened_twice(weaken: Weakened) -> Result<[Identity; 2], IdentityError> {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let mut first = Folder::open_with(&env, folder.path(), NodeId(1), weaken).unwrap();
+        let mut first = Folder::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
         first.join(ClusterId([1; 16])).unwrap();
-        let second = Folder::open_with(&env, folder.path(), NodeId(1), weaken)?;
+        let second = Folder::open_with(&env, directory.path(), NodeId(1), weaken)?;
         Ok([first.identity(), second.identity()])
     }
 
     #[test]
-    fn two_processes_never_have_one_folder() {
+    fn two_processes_cannot_share_a_directory() {
         let refused = opened_twice(Weakened::default()).unwrap_err();
         assert!(matches!(refused, IdentityError::InUse(_)), "{refused}");
 
-        // Without the lock both run, and whatever one promises as this node the other does not know.
+        // Without the lock, both run as the same node, and neither knows the other's votes.
         let [first, second] = opened_twice(Weakened::by(Weaken::Lock)).unwrap();
         let who = |one: Identity| (one.cluster, one.node, one.incarnation);
         assert_eq!(who(first), who(second));
         assert_ne!(first.boot_id, second.boot_id);
     }
 
-    /// Starts a folder that a peer has refused. What the new process tells of itself, and what the one
-    /// before did.
-    fn started_after_a_refusal(weaken: Weakened) -> Result<[Identity; 2], IdentityError> {
-        let folder = tempfile::tempdir().unwrap();
+    /// Reopens a directory that was marked dead. Returns the identities before and after.
+    fn reopen_after_rejection(weaken: Weakened) -> Result<[Identity; 2], IdentityError> {
+        let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let refused = Folder::open_with(&env, folder.path(), NodeId(1), weaken).unwrap();
+        let refused = Folder::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
         let before = refused.identity();
-        refused.mark_dead("start 4 was seen").unwrap();
+        refused.mark_dead("boot 4 was seen").unwrap();
         drop(refused);
-        Folder::open_with(&env, folder.path(), NodeId(1), weaken)
-            .map(|folder| [before, folder.identity()])
+        Folder::open_with(&env, directory.path(), NodeId(1), weaken)
+            .map(|directory| [before, directory.identity()])
     }
 
     #[test]
-    fn a_folder_that_a_peer_refused_never_starts_again() {
-        let error = started_after_a_refusal(Weakened::default()).unwrap_err();
-        let told = error.to_string();
+    fn dead_directory_never_opens_again() {
+        let error = reopen_after_rejection(Weakened::default()).unwrap_err();
+        let message = error.to_string();
+        assert!(matches!(error, IdentityError::Dead { reason, .. } if reason == "boot 4 was seen"));
         assert!(
-            matches!(error, IdentityError::Dead { reason, .. } if reason == "start 4 was seen")
-        );
-        assert!(
-            told.contains("(start 4 was seen)") && told.contains("Never start it again"),
-            "{told}"
+            message.contains("(boot 4 was seen)") && message.contains("Never start it again"),
+            "{message}"
         );
 
-        // Without the rule it starts until it has counted past what the peers remember.
+        // Without the rule, restarts raise the boot count until it passes what the peers have recorded.
         let weaken = Weakened::by(Weaken::Dead);
-        let [before, after] = started_after_a_refusal(weaken).unwrap();
+        let [before, after] = reopen_after_rejection(weaken).unwrap();
         assert_eq!(after.incarnation, before.incarnation);
         assert_eq!(after.boot_counter, before.boot_counter + 1);
     }
 
     #[test]
-    fn one_good_copy_is_enough_and_none_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
+    fn opening_requires_one_intact_copy() {
+        let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let life = Folder::open(&env, folder.path(), NodeId(1)).unwrap().identity();
+        let original = Folder::open(&env, directory.path(), NodeId(1)).unwrap().identity();
         for (damaged, copy) in COPIES.iter().enumerate() {
-            let file = env.disk.open(&folder.path().join(copy), Open::Write).unwrap();
+            let file = env.disk.open(&directory.path().join(copy), Open::Write).unwrap();
             file.write_all_at(&[9], 30).unwrap();
-            let opened = Folder::open(&env, folder.path(), NodeId(1));
+            let opened = Folder::open(&env, directory.path(), NodeId(1));
             if damaged == 0 {
-                assert_eq!(opened.unwrap().identity().incarnation, life.incarnation);
-                // The start repaired the copy; damage it again for the second round.
-                let file = env.disk.open(&folder.path().join(copy), Open::Write).unwrap();
+                assert_eq!(opened.unwrap().identity().incarnation, original.incarnation);
+                // Opening repaired the copy, so corrupt it again for the second round.
+                let file = env.disk.open(&directory.path().join(copy), Open::Write).unwrap();
                 file.write_all_at(&[9], 30).unwrap();
             } else {
                 assert!(matches!(opened.unwrap_err(), IdentityError::Unreadable(_)));
@@ -370,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_pinned() {
+    fn file_format_is_stable() {
         let identity = Identity {
             cluster: ClusterId([7; 16]),
             node: NodeId(1),

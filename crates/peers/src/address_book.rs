@@ -1,11 +1,12 @@
-//! The address book: where nodes listen. Addresses are not in Raft; a node may come back on another.
+//! The address book, which maps node ids to addresses. Addresses are kept out of Raft because they can change when a
+//! node restarts.
 //!
-//! An address that a node told of itself in this run (by a ping, or an answer to Describe) beats the manager's
-//! table, which is also what the copy on disk holds. A wrong address costs a dropped link: the first answer names
-//! the node at the other end.
+//! An address that a node reported itself since this process started (in a ping or a `Describe` reply) overrides the
+//! routing table, including its copy on disk. A wrong address only costs a dropped link, because the first reply
+//! identifies the remote node.
 //!
-//! Addresses of the table may be those of another cluster: the one that this node's folder was copied from, whose nodes
-//! have the same ids. They can be [distrusted](AddressBook::distrust).
+//! If the data directory was copied from another cluster, its routing table points to that cluster's nodes, which have
+//! the same ids. Such addresses can be [distrusted](AddressBook::distrust).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,43 +14,43 @@ use annulus_types::{NodeId, NodeInfo};
 use parking_lot::Mutex;
 
 #[derive(Debug, Default)]
-struct Page {
-    told: Option<NodeInfo>,
+struct Entry {
+    reported: Option<NodeInfo>,
     table: Option<NodeInfo>,
 }
 
-impl Page {
-    fn believed(&self, distrusted: &BTreeSet<String>) -> Option<NodeInfo> {
+impl Entry {
+    fn trusted(&self, distrusted: &BTreeSet<String>) -> Option<NodeInfo> {
         let table = self.table.as_ref().filter(|info| !distrusted.contains(&info.peer_addr));
-        self.told.as_ref().or(table).cloned()
+        self.reported.as_ref().or(table).cloned()
     }
 }
 
 #[derive(Debug, Default)]
-struct Pages {
-    by_node: BTreeMap<NodeId, Page>,
-    /// Peer addresses that only the nodes themselves can tell.
+struct Entries {
+    by_node: BTreeMap<NodeId, Entry>,
+    /// Peer addresses to ignore in routing tables. They are used only if the node itself reports them.
     distrusted: BTreeSet<String>,
 }
 
-/// Shared by the links of one node.
+/// The known node addresses, shared by all links of a node.
 #[derive(Debug, Default)]
-pub struct AddressBook(Mutex<Pages>);
+pub struct AddressBook(Mutex<Entries>);
 
 impl AddressBook {
-    /// A node told this of itself.
+    /// Records the addresses that a node reported about itself.
     pub fn told(&self, info: NodeInfo) {
         let id = info.id;
-        self.0.lock().by_node.entry(id).or_default().told = Some(info);
+        self.0.lock().by_node.entry(id).or_default().reported = Some(info);
     }
 
-    /// A table that names these addresses is not believed any more.
+    /// Ignores the peer addresses of `nodes` whenever they appear in a routing table.
     pub fn distrust(&self, nodes: &[NodeInfo]) {
         let addresses = nodes.iter().map(|info| info.peer_addr.clone());
         self.0.lock().distrusted.extend(addresses);
     }
 
-    /// The routing table says this.
+    /// Records the addresses from a routing table.
     pub fn from_table(&self, nodes: &[NodeInfo]) {
         let mut book = self.0.lock();
         for info in nodes {
@@ -57,18 +58,18 @@ impl AddressBook {
         }
     }
 
-    /// What is believed of `node`.
+    /// Returns the best known addresses of `node`.
     #[must_use]
     pub fn find(&self, node: NodeId) -> Option<NodeInfo> {
         let book = self.0.lock();
-        book.by_node.get(&node)?.believed(&book.distrusted)
+        book.by_node.get(&node)?.trusted(&book.distrusted)
     }
 
-    /// Every node known, by id.
+    /// Returns all known nodes, ordered by id.
     #[must_use]
     pub fn all(&self) -> Vec<NodeInfo> {
         let book = self.0.lock();
-        book.by_node.values().filter_map(|page| page.believed(&book.distrusted)).collect()
+        book.by_node.values().filter_map(|page| page.trusted(&book.distrusted)).collect()
     }
 }
 
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_distrusted_address_counts_only_when_its_node_tells_it() {
+    fn distrusted_address_is_used_only_if_self_reported() {
         let at = |id, addr: &str| NodeInfo {
             id: NodeId(id),
             peer_addr: addr.to_owned(),

@@ -1,13 +1,15 @@
-//! A node's part in an adoption: it tells the maker what it knows, obeys the new era, and becomes a member
-//! of its group.
+//! A node's side of an adoption: it enters the new era, reports its state, and may join the new manager group.
 //!
-//! Invariants: the era is durable before what the node knows is told, and nothing that a former manager says
-//! changes it after that (`eras`). A replica is created only for the reign that the node obeys, in the life
-//! of its folder that is meant (N1), and after the state is durable here: whichever member leads first has it.
-//! The node first admits the folders of the other members: members that refused each other would elect no leader,
-//! and only a leader sends tables. Their former folders are given up with that, also if the adoption never ends.
+//! Invariants:
 //!
-//! Failure: every call may be repeated; one that is done finds its effect.
+//! - The era is durable before the node reports its state, so no previous manager can change that state afterwards.
+//! - A replica is created only in the node's current manager epoch and in the intended incarnation of its data
+//!   directory (N1). The manager state is persisted first, so that any member can become the first leader.
+//! - The node admits the other members' data directories before it creates its replica. Admissions normally come from
+//!   the leader, but members that reject each other cannot elect one. This permanently replaces their previous
+//!   incarnations, even if the adoption never completes.
+//!
+//! All calls are idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +21,15 @@ use annulus_raft::GroupSpec;
 use annulus_shard_manager::state::StateExt as _;
 use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId, NodeInfo, ReplicaId};
 
-use super::{Node, reign_of, store};
-use crate::obey::table;
+use super::{Node, epoch_of, store};
+use crate::control::table;
 
-/// A leader that cannot show within this that it still leads has no majority. Less than who asks waits.
-const LEAD_LIMIT: Duration = Duration::from_secs(1);
+/// A leader that cannot confirm its leadership within this time is assumed to have no majority. Must be shorter than
+/// the coordinator's survey timeout.
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maker's call: the node obeys the era from now on, and says what it knows. One without a cluster has
-/// nothing to obey, and says that.
+/// Handles `BeginEra`: enters the new manager epoch, then reports this node's state. A node without a cluster only
+/// reports that it has none.
 pub(crate) async fn begin_era(
     node: &Arc<Node>,
     request: &v1::BeginEraRequest,
@@ -37,12 +40,12 @@ pub(crate) async fn begin_era(
         if request.cluster_id.as_ref() != actual.0 {
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
         }
-        node.hear_reign(Reign { era, incarnation }).await?;
+        node.observe_epoch(Reign { era, incarnation }).await?;
     }
     Ok(Box::pin(node.survey()).await)
 }
 
-/// The maker's call: creates this node's replica of the new manager's group.
+/// Handles `Appoint`: creates this node's replica of the new manager group.
 pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Result<(), Error> {
     let missing = |field: &str| Error::bad_request(field, "is missing");
     let adoption = request.adoption.ok_or_else(|| missing("adoption"))?;
@@ -50,23 +53,23 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     let group = state.manager.as_ref().ok_or_else(|| missing("manager"))?;
     let own = group.members.iter().find(|member| member.node == node.info.id.0);
     let own = own.ok_or_else(|| Error::bad_request("manager", "has no member on this node"))?;
-    let _changing = node.changing.lock().await;
+    let _change_guard = node.change_lock.lock().await;
     let Some(host) = node.host() else {
-        return Err(Error::not_ready("this node has no cluster yet"));
+        return Err(Error::not_ready("this node belongs to no cluster yet"));
     };
     let actual = host.options().own.cluster;
     if adoption.cluster_id.as_ref() != actual.0 {
         return Err(Error::refused(ErrorKind::WrongCluster { actual }));
     }
-    node.folder.lock().check_life(request.node, Some(request.incarnation))?;
-    Box::pin(node.enter_reign(reign_of(&adoption))).await?;
-    if node.folder.lock().adoption().as_ref() != Some(&adoption) {
+    node.data_dir.lock().check_incarnation(request.node, Some(request.incarnation))?;
+    Box::pin(node.enter_epoch(epoch_of(&adoption))).await?;
+    if node.data_dir.lock().adoption().as_ref() != Some(&adoption) {
         store(node, &adoption)?;
     }
-    // A repeated call must not undo what the new manager's tables have admitted since.
+    // A retried call must not undo admissions that the new manager has made since.
     if node.tables.version().0 < state.table_version {
         let mut lives = state.admitted();
-        lives.retain(|life| group.members.iter().any(|member| member.node == life.node));
+        lives.retain(|admitted| group.members.iter().any(|member| member.node == admitted.node));
         table::admit(&host, &lives).await?;
     }
     let listed = state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed);
@@ -84,10 +87,10 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
 }
 
 impl Node {
-    /// What this node knows of the cluster, for who makes a manager.
+    /// Reports this node's view of the cluster to the coordinator of an adoption.
     pub(crate) async fn survey(self: &Arc<Self>) -> v1::SurveyReply {
         let Some(host) = self.host() else {
-            let heartbeat = Some(self.bare_heartbeat(ClusterId::default()));
+            let heartbeat = Some(self.empty_heartbeat(ClusterId::default()));
             return v1::SurveyReply { heartbeat, ..Default::default() };
         };
         let leads_era = self.leads_era().await;
@@ -102,12 +105,12 @@ impl Node {
         }
     }
 
-    /// The era of the manager that this node leads, if a majority of its group still follows; else 0.
+    /// Returns the manager's era if this node is its leader and still has a majority, and 0 otherwise.
     async fn leads_era(&self) -> u64 {
         let Some(manager) = self.manager().filter(|manager| manager.leading().is_ok()) else {
             return 0;
         };
-        match tokio::time::timeout(LEAD_LIMIT, Box::pin(manager.overview())).await {
+        match tokio::time::timeout(LEADER_CHECK_TIMEOUT, Box::pin(manager.overview())).await {
             Ok(Ok(overview)) => overview.era,
             Ok(Err(_)) | Err(_) => 0,
         }

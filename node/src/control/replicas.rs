@@ -1,4 +1,4 @@
-//! The replicas of this node: those that its folder holds, and the shards of a new cluster.
+//! Opens this node's replicas, and creates the shards of a new cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +20,17 @@ use annulus_types::{
 use crate::Node;
 
 impl Node {
-    /// Opens every replica that the folder holds. A damaged one stays closed and says so; the
-    /// others serve. Of a group the newest comes first: it was made to take the place of the others.
-    pub(crate) async fn open_held(self: &Arc<Self>, host: &Arc<Host>) -> anyhow::Result<()> {
+    /// Opens all stored replicas. A corrupt replica is logged and stays closed, while the others serve. Within a group
+    /// the newest replica is opened first, because it replaces the older ones.
+    pub(crate) async fn open_stored_replicas(
+        self: &Arc<Self>,
+        host: &Arc<Host>,
+    ) -> anyhow::Result<()> {
         let table = self.tables.current();
         for (group, replica) in host.held().into_iter().rev() {
             let found = table
                 .as_ref()
-                .map(|table| founders_if_home(table, group, self.info.id, replica))
+                .map(|table| initial_members_if_home(table, group, self.info.id, replica))
                 .unwrap_or_default();
             let spec = GroupSpec { group, replica, found };
             match self.open_replica(host, spec).await {
@@ -37,10 +40,10 @@ impl Node {
                     | HostError::Deposed(_)
                     | HostError::Tombstone(_)),
                 ) => {
-                    tracing::error!(%group, %replica, %error, "replica stays absent");
+                    tracing::error!(%group, %replica, %error, "replica stays closed");
                 }
                 Err(HostError::Damaged { file, offset, reason }) => {
-                    tracing::error!(%group, %replica, file, offset, reason, "replica is damaged");
+                    tracing::error!(%group, %replica, file, offset, reason, "replica is corrupt");
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -48,9 +51,8 @@ impl Node {
         Ok(())
     }
 
-    /// Opens one replica with the machine that its group needs; one that is open already is founded
-    /// if that is still to be done. The machine is kept before the group is opened with it, so that
-    /// an opening that failed half-way can be repeated. Not cancel-safe.
+    /// Opens a replica with its state machine. If the replica is already open, initialises its group if that is still
+    /// pending. The state machine is registered first, so that a partially failed open can be retried. Not cancel-safe.
     pub(crate) async fn open_replica(
         self: &Arc<Self>,
         host: &Arc<Host>,
@@ -59,7 +61,7 @@ impl Node {
         if spec.group == GroupId::MANAGER {
             return self.open_manager(host, spec).await;
         }
-        let machine = self.machines.of_shards(spec.group, &self.shards)?;
+        let machine = self.machines.shard_machine(spec.group, &self.shards)?;
         host.open_group(spec, machine).await
     }
 
@@ -68,23 +70,23 @@ impl Node {
         host: &Arc<Host>,
         spec: GroupSpec,
     ) -> Result<Arc<Group>, HostError> {
-        let machine = self.machines.of_manager(self.engine.as_ref())?;
+        let machine = self.machines.manager_machine(self.engine.as_ref())?;
         let group = host.open_group(spec, Arc::clone(&machine) as Arc<dyn Machine>).await?;
-        self.manage(host, &group, machine);
+        self.start_manager(host, &group, machine);
         Ok(group)
     }
 
-    /// Puts the manager to work on a replica of its group, once. The driver of a replica that was
-    /// destroyed stays and does nothing: what it looks at never leads again.
-    fn manage(
+    /// Starts the manager on a replica of the manager group, at most once per replica. The driver of a destroyed
+    /// replica keeps running but is idle, because that replica never becomes leader again.
+    fn start_manager(
         self: &Arc<Self>,
         host: &Arc<Host>,
         group: &Arc<Group>,
         machine: Arc<ManagerMachine>,
     ) {
         let replica = group.replica();
-        self.machines.manage(replica, || {
-            let first = self.first_state(replica, &machine);
+        self.machines.start_manager(replica, || {
+            let first = self.initial_manager_state(replica, &machine);
             let (host, group) = (Arc::clone(host), Arc::clone(group));
             let driver = Driver::new(self.env.clone(), host, group, machine, first);
             let manager = driver.manager();
@@ -93,9 +95,9 @@ impl Node {
         });
     }
 
-    /// What the manager with this replica begins with, if this node was told and it is to begin still. A plan or
-    /// state of another manager than the replica's is none of its business (H6).
-    fn first_state(
+    /// Returns the manager's initial state from the stored adoption or bootstrap plan, unless it already has a state.
+    /// Records from a different manager epoch than the replica's are ignored (H6).
+    fn initial_manager_state(
         &self,
         replica: ReplicaId,
         machine: &ManagerMachine,
@@ -104,38 +106,38 @@ impl Node {
             return None;
         }
         let is_own = |era, incarnation| Reign { era, incarnation }.admits(replica);
-        let adopted = self.folder.lock().adoption();
+        let adopted = self.data_dir.lock().adoption();
         let adopted = adopted.filter(|it| is_own(it.era, it.incarnation)).and_then(|it| it.state);
         if adopted.is_some() {
             return adopted;
         }
-        let plan = self.folder.lock().plan();
+        let plan = self.data_dir.lock().plan();
         let plan = plan.filter(|plan| is_own(plan.era, plan.incarnation))?;
         match from_plan(&plan) {
             Ok(first) => Some(first),
             Err(error) => {
-                tracing::error!(%error, "no cluster can be made from the plan of the birth");
+                tracing::error!(%error, "the stored bootstrap plan is invalid");
                 None
             }
         }
     }
 }
 
-/// Of the manager that a birth makes.
+/// The era of the manager that the bootstrap creates.
 pub(crate) const FIRST_ERA: u64 = 1;
 
-/// Whether a table of a manager of this era brings the replicas of a group into being: that of the first
-/// manager, while the group is as it was planned. It knows which replicas have died with a folder (N1) and
-/// leaves them out. A later manager may not know that of a node that was away when it was made, and the replica
-/// would come back empty, with a vote.
-pub(crate) fn founds(era: u64, route: &GroupRoute) -> bool {
+/// Returns whether a routing table from this era creates the initial replicas of a group. Only the first manager's
+/// tables do, and only while the group has no reported membership. That manager knows which replicas were lost with
+/// their data directory (N1) and omits them. A later manager may not know this for a node that missed its adoption, and
+/// the replica would come back as an empty voter.
+pub(crate) fn creates_initial_replicas(era: u64, route: &GroupRoute) -> bool {
     era <= FIRST_ERA && route.membership_index == 0
 }
 
-/// The members with which `replica` of `node` founds its group, if it is to do so: the home alone
-/// initialises a group, so that it is the first to lead it, and only one of the founding replicas does. One
-/// that came later waits for its leader's log, whatever the table makes of its node.
-pub(crate) fn founders_if_home(
+/// Returns the initial members if `replica` should initialise its group, and an empty map otherwise. Only the original
+/// replica on the home node does so, which makes the home the first leader. A replica added later waits for the
+/// leader's log, even if its node has become the home.
+pub(crate) fn initial_members_if_home(
     table: &RoutingTable,
     group: GroupId,
     node: NodeId,
@@ -149,10 +151,9 @@ pub(crate) fn founders_if_home(
     route.members.iter().map(|member| (member.replica, member.node)).collect()
 }
 
-/// Proposes the shards that the first table gives to groups led here and that are not there yet: all
-/// of them, or those whose entry an earlier leader did not get to. Creating one twice is refused at
-/// apply. Only by a leader whose gate is open: it has applied all that earlier leaders committed, so what
-/// is missing then is missing in the group, and not just unread here.
+/// Proposes the missing shards of the groups that this node leads, including those that an earlier leader did not get
+/// to. A duplicate creation is rejected at apply time. Only a leader with a valid lease proposes: it has applied
+/// everything that earlier leaders committed, so a locally missing shard does not exist in the group.
 pub(crate) async fn create_shards(node: Arc<Node>) {
     let mut pause = Duration::from_millis(20);
     while !node.env.tasks.is_stopping() {
@@ -164,7 +165,7 @@ pub(crate) async fn create_shards(node: Arc<Node>) {
             if table.group(id).is_none() {
                 continue;
             }
-            // An entry may be waiting for the disk.
+            // This can block while an entry is being applied to disk.
             let hosted = in_place(|| machine.hosted());
             let planned = table.shards.iter().filter(|shard| shard.group == id);
             let missing: Vec<&ShardRoute> =
@@ -193,7 +194,7 @@ async fn propose_shards(table: &RoutingTable, missing: &[&ShardRoute], group: &G
         let op = Op::Create(Create { first, count, epoch: shard.epoch });
         let created = group.propose(shard.id, op.encode(), Duration::from_secs(2)).await;
         if let Err(error) = &created {
-            tracing::info!(group = %group.id(), shard = %shard.id, %error, "a shard is not created yet");
+            tracing::info!(group = %group.id(), shard = %shard.id, %error, "failed to create a shard; retrying");
         }
         created.is_ok()
     });
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_founding_replica_at_home_founds_a_group_as_it_was_planned() {
+    fn only_the_original_home_replica_initialises_a_group() {
         let member = |node: u32| MemberRoute {
             node: NodeId(node),
             replica: ReplicaId(u64::from(10 + node)),
@@ -226,12 +227,12 @@ mod tests {
         };
         let table = RoutingTable { groups: vec![group(7, 0), group(8, 5)], ..Default::default() };
         let founders = |group: u64, node: u32, replica: u64| {
-            founders_if_home(&table, GroupId(group), NodeId(node), ReplicaId(replica)).len()
+            initial_members_if_home(&table, GroupId(group), NodeId(node), ReplicaId(replica)).len()
         };
         assert_eq!(founders(7, 2, 12), 2);
         assert_eq!(founders(7, 1, 11), 0, "not the home");
-        assert_eq!(founders(7, 2, 99), 0, "a replica that came later");
-        assert_eq!(founders(8, 2, 12), 0, "the group has moved on");
+        assert_eq!(founders(7, 2, 99), 0, "not an original replica");
+        assert_eq!(founders(8, 2, 12), 0, "the group already has a membership");
         assert_eq!(founders(9, 2, 12), 0, "no such group");
     }
 }

@@ -1,18 +1,20 @@
-//! The birth of a cluster (H5), coming into one that is there, and finding out where the other nodes are.
+//! Bootstraps a new cluster (H5), joins an existing one, and discovers peer addresses.
 //!
-//! `init` goes to one node, the *founder*. It draws the cluster id and the manager's incarnation and
-//! stores the whole plan, synced; every planned node then stores the cluster id, synced, or refuses;
-//! only when all have, the founder has the replicas of the manager's group created, and initialises
-//! it on exactly one node. All else is that group's own work.
+//! The node that receives `init` coordinates the bootstrap:
 //!
-//! The groups with data are founded by the first tables of the new manager: they bring the members' replicas
-//! into being. Nothing else does, and no manager of a later era ([`crate::obey::replicas::founds`]).
+//! 1. It generates the cluster id and the manager incarnation, and persists the plan.
+//! 2. Every planned node persists the cluster id, or rejects it.
+//! 3. Once all have accepted, the coordinator creates the replicas of the manager group and initialises the group on
+//!    exactly one node. The manager takes over from there.
 //!
-//! A node that comes later is no part of a birth: it finds out which cluster the nodes of its join list
-//! belong to, and stores that only when the manager has admitted it (`heartbeat`).
+//! Nodes create the initial replicas of the data groups when they receive the first manager's routing tables. Tables
+//! from a later era never create replicas ([`crate::control::replicas::creates_initial_replicas`]).
 //!
-//! Failure: every step is idempotent and the plan is on disk before the first, so a founder that
-//! crashed goes on at its next start, and a second `init` returns the same cluster.
+//! A node that joins later looks up the cluster of the nodes in its join list, and persists that cluster id only after
+//! the manager admits it (see `heartbeat`).
+//!
+//! Failure: the plan is persisted first and every step is idempotent. A coordinator that crashes resumes at its next
+//! start, and a second `init` returns the same cluster.
 
 pub(crate) mod adoption;
 
@@ -35,30 +37,30 @@ use annulus_types::{
 use tonic::transport::Channel;
 
 use crate::Node;
-use crate::obey::replicas::FIRST_ERA;
+use crate::control::replicas::FIRST_ERA;
 
-/// One call to a peer during the birth.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout for connecting to a peer, and again for the call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Draws a manager's incarnation (H5), 21 bits. Not 0, which stands for one that is not known.
-pub(crate) fn draw_incarnation(node: &Node) -> u32 {
+/// Generates a random 21-bit manager incarnation (H5). Never returns 0, which means "unknown".
+pub(crate) fn random_incarnation(node: &Node) -> u32 {
     let others = node.env.random.below((1 << 21) - 1);
     1 + u32::try_from(others).unwrap_or(0)
 }
 
 async fn peer(node: &Node, addr: &str) -> Result<PeerClient<Channel>, Error> {
     let connecting = annulus_peers::channel(&node.env, addr);
-    match tokio::time::timeout(CALL_LIMIT, connecting).await {
+    match tokio::time::timeout(CALL_TIMEOUT, connecting).await {
         Ok(Ok(channel)) => Ok(PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES)),
         Ok(Err(_)) | Err(_) => Err(Error::not_ready(format!("no node answers at {addr}"))),
     }
 }
 
-async fn limited<T>(
+async fn with_timeout<T>(
     addr: &str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Error> {
-    match tokio::time::timeout(CALL_LIMIT, call).await {
+    match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(error_of(&status)),
         Err(_) => Err(Error::not_ready(format!("the node at {addr} does not answer"))),
@@ -67,11 +69,11 @@ async fn limited<T>(
 
 async fn describe(node: &Node, addr: &str) -> Result<v1::DescribeReply, Error> {
     let mut client = peer(node, addr).await?;
-    let told = limited(addr, client.describe(v1::DescribeRequest {})).await;
-    told.map_err(|error| match error.kind {
+    let reply = with_timeout(addr, client.describe(v1::DescribeRequest {})).await;
+    reply.map_err(|error| match error.kind {
         ErrorKind::Unimplemented => {
             let message = format!(
-                "{addr} is where clients connect; it must be where other nodes do, by default one port higher"
+                "{addr} is a client address; use the node's peer address, which by default is one port higher"
             );
             Error::bad_request("join", message)
         }
@@ -79,85 +81,88 @@ async fn describe(node: &Node, addr: &str) -> Result<v1::DescribeReply, Error> {
     })
 }
 
-/// Creates the cluster, or returns the one that this node belongs to.
+/// Creates the cluster, or returns the one that this node already belongs to.
 pub(crate) async fn init(
     node: &Arc<Node>,
     request: &v1::InitRequest,
 ) -> Result<v1::InitReply, Error> {
     let plan = {
-        let _changing = node.changing.lock().await;
-        let identity = node.folder.lock().identity();
-        let begun = node.folder.lock().plan().filter(|_| node.tables.current().is_none());
-        if let Some(plan) = begun {
-            // Begun before; perhaps by a call that was cut off.
-            drop(_changing);
-            carry_out(node, &plan).await?;
+        let _change_guard = node.change_lock.lock().await;
+        let identity = node.data_dir.lock().identity();
+        let unfinished = node.data_dir.lock().plan().filter(|_| node.tables.current().is_none());
+        if let Some(plan) = unfinished {
+            // Resume a bootstrap that an earlier, possibly interrupted, call started.
+            drop(_change_guard);
+            execute_plan(node, &plan).await?;
             return Ok(v1::InitReply { cluster_id: plan.cluster_id, created: false });
         }
         if !identity.cluster.is_unborn() {
             let cluster_id = cluster_bytes(identity.cluster);
             return Ok(v1::InitReply { cluster_id, created: false });
         }
-        let plan = draw_plan(node, request).await?;
-        node.folder
+        let plan = build_plan(node, request).await?;
+        node.data_dir
             .lock()
             .store_plan(&plan)
             .map_err(|error| Error::not_ready(format!("storing the plan: {error}")))?;
         plan
     };
-    carry_out(node, &plan).await?;
+    execute_plan(node, &plan).await?;
     Ok(v1::InitReply { cluster_id: plan.cluster_id, created: true })
 }
 
-async fn draw_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, Error> {
+async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, Error> {
     let or = |value, default| if value == 0 { default } else { value };
     let own = v1::PlannedNode {
         info: Some((&node.info).into()),
-        incarnation: node.folder.lock().identity().incarnation,
+        incarnation: node.data_dir.lock().identity().incarnation,
     };
     let mut nodes = BTreeMap::from([(node.info.id.0, own)]);
     for addr in &node.options.join {
         if *addr == node.info.peer_addr {
             continue;
         }
-        let told = describe(node, addr).await?;
-        let cluster = cluster_of(&told.cluster_id)?;
+        let reply = describe(node, addr).await?;
+        let cluster = cluster_of(&reply.cluster_id)?;
         if !cluster.is_unborn() {
             return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
         }
-        let Some(info) = told.info else { return Err(Error::not_ready("a node without a name")) };
+        let Some(info) = reply.info else {
+            return Err(Error::not_ready("a node did not identify itself"));
+        };
         let id = info.id;
-        let planned = v1::PlannedNode { info: Some(info), incarnation: told.incarnation };
-        let twin = nodes
+        let planned = v1::PlannedNode { info: Some(info), incarnation: reply.incarnation };
+        let duplicate = nodes
             .insert(id, planned.clone())
-            .filter(|twin| twin.incarnation != planned.incarnation);
-        if twin.is_some() {
+            .filter(|duplicate| duplicate.incarnation != planned.incarnation);
+        if duplicate.is_some() {
             return Err(Error::bad_request("join", format!("two nodes have the id {id}")));
         }
     }
     let plan = v1::Plan {
         cluster_id: cluster_bytes(ClusterId(node.env.random.identity())),
         era: FIRST_ERA,
-        incarnation: draw_incarnation(node),
+        incarnation: random_incarnation(node),
         shards: or(request.shards, 128),
         lanes: or(request.lanes, 4),
         replication: or(request.replication, 3),
         nodes: nodes.into_values().collect(),
     };
-    // Refused here, the settings cost nothing; later they would be a cluster that cannot be made.
+    // Validate the settings before the plan is persisted. Afterwards they would leave a bootstrap that can never
+    // finish.
     table_of(&plan).map_err(|error| Error::bad_request("settings", error.to_string()))?;
     Ok(plan)
 }
 
-/// Steps two and three. Idempotent.
-async fn carry_out(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
+/// Runs steps 2 and 3 of the bootstrap. Idempotent.
+async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
     let nodes: Vec<NodeInfo> =
         plan.nodes.iter().filter_map(|planned| planned.info.clone()).map(NodeInfo::from).collect();
     for info in &nodes {
         let mut client = peer(node, &info.peer_addr).await?;
         let request =
             v1::AdoptRequest { cluster_id: plan.cluster_id.clone(), founder: node.info.id.0 };
-        limited(&info.peer_addr, client.adopt(request)).await?;
+        with_timeout(&info.peer_addr, client.adopt(request)).await?;
     }
     let managers: Vec<NodeId> =
         nodes.iter().filter(|info| info.manager).map(|info| info.id).collect();
@@ -169,7 +174,7 @@ async fn carry_out(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
             v1::MemberRoute::from(&MemberRoute { node: *node, replica: *replica, role })
         })
         .collect();
-    // The one that initialises comes last: the others must exist to vote for it.
+    // Create the initialising replica last, because the others must exist to vote for it.
     for (position, (replica, member)) in replicas.iter().enumerate().rev() {
         let Some(info) = nodes.iter().find(|info| info.id == *member) else { continue };
         let mut client = peer(node, &info.peer_addr).await?;
@@ -180,20 +185,20 @@ async fn carry_out(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
             members: members.clone(),
             initialise: position == 0,
         };
-        limited(&info.peer_addr, client.found(request)).await?;
+        with_timeout(&info.peer_addr, client.found(request)).await?;
     }
     Ok(())
 }
 
-/// The founder's call: the node belongs to its cluster from now on.
+/// Handles the coordinator's `Adopt` call, which assigns this node to its cluster.
 pub(crate) async fn adopt(node: &Arc<Node>, request: &v1::AdoptRequest) -> Result<(), Error> {
     join(node, cluster_of(&request.cluster_id)?).await
 }
 
-/// Stores the cluster id, synced, and starts the host. A second call changes nothing.
+/// Persists the cluster id and starts the Raft host. Idempotent.
 pub(crate) async fn join(node: &Arc<Node>, cluster: ClusterId) -> Result<(), Error> {
-    let _changing = node.changing.lock().await;
-    let joined = node.folder.lock().join(cluster);
+    let _change_guard = node.change_lock.lock().await;
+    let joined = node.data_dir.lock().join(cluster);
     match joined {
         Ok(()) => {}
         Err(crate::IdentityError::OtherCluster(actual)) => {
@@ -201,40 +206,40 @@ pub(crate) async fn join(node: &Arc<Node>, cluster: ClusterId) -> Result<(), Err
         }
         Err(error) => return Err(Error::not_ready(error.to_string())),
     }
-    node.begin(cluster).await.map_err(|error| Error::not_ready(format!("{error:#}")))
+    node.start_host(cluster).await.map_err(|error| Error::not_ready(format!("{error:#}")))
 }
 
-/// The cluster that this node, which has none, may ask to come into: the first that a node of its join
-/// list belongs to. Where the cluster's nodes are goes to the address book; nothing is stored.
+/// Finds a cluster to join: the first one that a node in the join list belongs to. Adds that cluster's nodes to the
+/// address book, but persists nothing. Returns `None` if there is no such cluster, or if this node already has one.
 ///
 /// # Errors
-/// When nobody on the list answers: what each of them did instead.
-pub(crate) async fn joined_cluster(node: &Node) -> Result<Option<ClusterId>, String> {
-    if !node.folder.lock().identity().cluster.is_unborn() {
+/// If no node in the list responds, returns the error for each address.
+pub(crate) async fn find_cluster_to_join(node: &Node) -> Result<Option<ClusterId>, String> {
+    if !node.data_dir.lock().identity().cluster.is_unborn() {
         return Ok(None);
     }
     let others = node.options.join.iter().filter(|addr| **addr != node.info.peer_addr);
-    let asked = others.map(|addr| describe(node, addr));
-    let answers = futures_util::future::join_all(asked).await;
-    let (told, vain): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-    let told: Vec<v1::DescribeReply> = told.into_iter().flatten().collect();
-    if told.is_empty() && !vain.is_empty() {
-        let reasons = vain.into_iter().filter_map(Result::err).map(|error| match error.kind {
+    let requests = others.map(|addr| describe(node, addr));
+    let answers = futures_util::future::join_all(requests).await;
+    let (reply, failures): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
+    let reply: Vec<v1::DescribeReply> = reply.into_iter().flatten().collect();
+    if reply.is_empty() && !failures.is_empty() {
+        let reasons = failures.into_iter().filter_map(Result::err).map(|error| match error.kind {
             ErrorKind::NotReady { reason } => reason,
             _ => error.to_string(),
         });
         return Err(reasons.collect::<Vec<_>>().join("; "));
     }
-    let mut clusters = told.iter().filter_map(|told| cluster_of(&told.cluster_id).ok());
+    let mut clusters = reply.iter().filter_map(|reply| cluster_of(&reply.cluster_id).ok());
     let Some(cluster) = clusters.find(|cluster| !cluster.is_unborn()) else { return Ok(None) };
-    let members = told.into_iter().filter(|told| told.cluster_id.as_ref() == cluster.0);
+    let members = reply.into_iter().filter(|reply| reply.cluster_id.as_ref() == cluster.0);
     let members: Vec<(NodeInfo, u64)> =
-        members.filter_map(|told| Some((told.info?.into(), told.features))).collect();
-    // One with the id of this node is its former life, or a mistake: the manager will say which.
+        members.filter_map(|reply| Some((reply.info?.into(), reply.features))).collect();
+    // A member with this node's id is its previous incarnation or a misconfiguration. The manager decides which.
     for (info, _) in members.iter().filter(|(info, _)| info.id != node.info.id) {
         node.book.told(info.clone());
     }
-    // The manager's leader may be at an address that the join list does not have.
+    // Fetch the routing table, because the manager's leader may not be in the join list.
     for (info, features) in &members {
         if let Some(table) = table_at(node, crate::relay::address(info, *features)).await {
             node.book.from_table(&table.nodes);
@@ -246,24 +251,28 @@ pub(crate) async fn joined_cluster(node: &Node) -> Result<Option<ClusterId>, Str
 
 async fn table_at(node: &Node, addr: &str) -> Option<RoutingTable> {
     let connecting = annulus_peers::channel(&node.env, addr);
-    let channel = tokio::time::timeout(CALL_LIMIT, connecting).await.ok()?.ok()?;
+    let channel = tokio::time::timeout(CALL_TIMEOUT, connecting).await.ok()?.ok()?;
     let mut client = RoutesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-    let got = limited(addr, client.get(v1::GetRoutesRequest::default())).await.ok()?;
+    let got = with_timeout(addr, client.get(v1::GetRoutesRequest::default())).await.ok()?;
     got.try_into().ok()
 }
 
-/// Creates this node's replica of the manager's group.
+/// Creates this node's replica of the manager group.
 pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result<(), Error> {
     let Some(plan) = request.plan else { return Err(Error::bad_request("plan", "is missing")) };
-    let _changing = node.changing.lock().await;
-    let Some(host) = node.host() else { return Err(Error::not_ready("not adopted yet")) };
+    let _change_guard = node.change_lock.lock().await;
+    let Some(host) = node.host() else {
+        return Err(Error::not_ready("this node belongs to no cluster yet"));
+    };
     let actual = host.options().own.cluster;
     if plan.cluster_id.as_ref() != actual.0 {
         return Err(Error::refused(ErrorKind::WrongCluster { actual }));
     }
-    node.folder.lock().check_life(request.node, planned_life(&plan, request.node))?;
-    if node.folder.lock().plan().is_none() {
-        node.folder
+    node.data_dir
+        .lock()
+        .check_incarnation(request.node, planned_incarnation(&plan, request.node))?;
+    if node.data_dir.lock().plan().is_none() {
+        node.data_dir
             .lock()
             .store_plan(&plan)
             .map_err(|error| Error::not_ready(format!("storing the plan: {error}")))?;
@@ -284,34 +293,34 @@ pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result
     Ok(())
 }
 
-fn planned_life(plan: &v1::Plan, node: u32) -> Option<u64> {
+fn planned_incarnation(plan: &v1::Plan, node: u32) -> Option<u64> {
     let named =
         |planned: &&v1::PlannedNode| planned.info.as_ref().is_some_and(|info| info.id == node);
     plan.nodes.iter().find(named).map(|planned| planned.incarnation)
 }
 
-/// A founder that finds its birth unfinished goes on with it, in the background.
+/// Resumes an unfinished bootstrap in the background.
 pub(crate) async fn resume(node: &Arc<Node>) -> anyhow::Result<()> {
-    let Some(plan) = node.folder.lock().plan() else { return Ok(()) };
+    let Some(plan) = node.data_dir.lock().plan() else { return Ok(()) };
     if node.tables.current().is_some() {
         return Ok(());
     }
     let node = Arc::clone(node);
     let tasks = node.env.tasks.clone();
-    tasks.spawn("birth", OnEnd::Ignore, async move {
+    tasks.spawn("bootstrap", OnEnd::Ignore, async move {
         let mut ticker = tokio::time::interval(Duration::from_millis(500));
         while node.tables.current().is_none() && !node.env.tasks.is_stopping() {
             ticker.tick().await;
-            if let Err(error) = carry_out(&node, &plan).await {
-                tracing::info!(%error, "the birth of the cluster goes on");
+            if let Err(error) = execute_plan(&node, &plan).await {
+                tracing::info!(%error, "the cluster bootstrap is incomplete; retrying");
             }
         }
     });
     Ok(())
 }
 
-/// Asks the addresses of the join list who is there, until every one is linked: nodes may have come
-/// back on other addresses than the table says.
+/// Keeps probing the join addresses that have no working link, because nodes may have restarted with other addresses
+/// than the routing table lists.
 pub(crate) async fn discover(node: Arc<Node>) {
     let mut ticker = tokio::time::interval(Duration::from_millis(300));
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -327,10 +336,10 @@ pub(crate) async fn discover(node: Arc<Node>) {
             .map(|info| info.peer_addr)
             .collect();
         let missing = node.options.join.iter().filter(|addr| !linked.contains(addr));
-        let asked = missing.map(|addr| async { describe(&node, addr).await.ok() });
-        for told in futures_util::future::join_all(asked).await.into_iter().flatten() {
-            if told.cluster_id.as_ref() == cluster.0
-                && let Some(info) = told.info
+        let requests = missing.map(|addr| async { describe(&node, addr).await.ok() });
+        for reply in futures_util::future::join_all(requests).await.into_iter().flatten() {
+            if reply.cluster_id.as_ref() == cluster.0
+                && let Some(info) = reply.info
             {
                 node.book.told(info.into());
             }

@@ -1,4 +1,4 @@
-//! The log and the engine in the data folder.
+//! Opens the write-ahead log and the storage engine in the data directory.
 
 use std::sync::Arc;
 
@@ -18,15 +18,15 @@ pub(crate) fn open_log(env: &Env, options: &Options) -> anyhow::Result<(Wal, Wri
     opened.with_context(|| dir.display().to_string())
 }
 
-/// Opens the engine; one that does not open is moved aside and made anew. What it held is restored
-/// before a group's Raft runs: from the files of the snapshot that the replica began with, if there
-/// was one, and by replaying the log. A replica for which these do not reach stays absent. With `is_only` nobody else
-/// has what the engine holds, and its folder is left where it is for a person to look at. The node stops when the
-/// engine fails: after the next start the log makes up for what it did not write.
+/// Opens the storage engine, and arranges for the node to stop if the engine fails later.
+///
+/// An engine that fails to open is quarantined and recreated. Before each replica starts, its data is rebuilt from its
+/// snapshot files, if any, and by replaying the log. A replica that cannot be rebuilt stays closed. If `is_only_copy`
+/// is set, no other copy of the data exists, so the engine is left in place for manual repair and opening fails.
 pub(crate) fn open_engine(
     env: &Env,
     options: &Options,
-    is_only: bool,
+    is_only_copy: bool,
 ) -> anyhow::Result<Arc<dyn Engine>> {
     if let Some(engine) = &options.engine_at_hand {
         return Ok(Arc::clone(engine));
@@ -35,11 +35,10 @@ pub(crate) fn open_engine(
     let memory = options.memory.engine;
     // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay absent, and the
     // quarantined directory remains for repair.
-    if is_only && options.engine != EngineKind::Sled {
+    if is_only_copy && options.engine != EngineKind::Sled {
         let opened = annulus_engine::open(options.engine, &dir, memory);
-        let advice =
-            "no other node has a copy of what it holds: save the folder before you try to mend it";
-        return watched(env, opened.context(advice)?);
+        let advice = "no other node has a copy of this data: back up the directory before you attempt a repair";
+        return stop_on_failure(env, opened.context(advice)?);
     }
     let opened =
         annulus_engine::open_or_move_aside(env.disk.as_ref(), options.engine, &dir, memory);
@@ -47,14 +46,14 @@ pub(crate) fn open_engine(
     if let Some(aside) = opened.moved_aside {
         tracing::warn!(
             folder = %aside.display(),
-            "the engine did not open and was moved aside; it is rebuilt from snapshot and log"
+            "the engine failed to open and was quarantined; rebuilding it from snapshots and the log"
         );
     }
-    watched(env, opened.engine)
+    stop_on_failure(env, opened.engine)
 }
 
-/// Has the node stop when the engine fails.
-fn watched(env: &Env, engine: Arc<dyn Engine>) -> anyhow::Result<Arc<dyn Engine>> {
+/// Stops the node when the engine fails. Log replay restores the unwritten changes at the next start.
+fn stop_on_failure(env: &Env, engine: Arc<dyn Engine>) -> anyhow::Result<Arc<dyn Engine>> {
     let stop = env.tasks.stopper();
     engine.on_failure(Box::new(move |reason| {
         tracing::error!(reason, "the engine has failed");
@@ -63,10 +62,9 @@ fn watched(env: &Env, engine: Arc<dyn Engine>) -> anyhow::Result<Arc<dyn Engine>
     Ok(engine)
 }
 
-/// Whether what the engine holds is nowhere else: the cluster has no other node, and the log does not begin at the
-/// beginning any more.
+/// Returns whether the engine holds the only copy of its data: the cluster has one node, and the log has been purged.
 pub(crate) fn is_only_copy(tables: &Tables, log: &Wal) -> bool {
     let is_alone = tables.current().is_some_and(|table| table.nodes.len() == 1);
-    let was_cut = |stream| log.log(stream).is_ok_and(|log| log.state().purged.is_some());
-    is_alone && log.streams().into_iter().any(was_cut)
+    let was_purged = |stream| log.log(stream).is_ok_and(|log| log.state().purged.is_some());
+    is_alone && log.streams().into_iter().any(was_purged)
 }

@@ -1,11 +1,11 @@
-//! Decisions that outlive a crash: the plan of a birth, and the adoption of a new manager.
+//! Persists the bootstrap plan and the adoption record, so that both can resume after a crash.
 //!
 //! ```text
-//! file `birth`      version u8 = 1 | crc32 of the rest u32 | Plan (protobuf)
-//! file `adoption`   the same with Adoption
+//! file `bootstrap`      version u8 = 1 | crc32 of the rest u32 | Plan (protobuf)
+//! file `adoption`   version u8 = 1 | crc32 of the rest u32 | Adoption (protobuf)
 //! ```
 //!
-//! All of this waits on the disk.
+//! All functions block on disk I/O.
 
 use std::io;
 
@@ -16,41 +16,40 @@ use prost::Message;
 
 use super::identity::Folder;
 
-const BIRTH: &str = "birth";
-const ADOPTION: &str = "adoption";
+const PLAN_FILE: &str = "birth";
+const ADOPTION_FILE: &str = "adoption";
 const VERSION: u8 = 1;
 
 impl Folder {
-    /// The plan that this node was told or made, if any. One of another cluster than the node's is what
-    /// is left of an `init` that lost against another: it is none.
+    /// Returns the stored bootstrap plan, if any. A plan for another cluster is ignored: it is left over from an `init`
+    /// that lost a race.
     pub(crate) fn plan(&self) -> Option<v1::Plan> {
         let cluster = self.identity().cluster;
-        let plan: v1::Plan = self.read_message(BIRTH)?;
+        let plan: v1::Plan = self.read_message(PLAN_FILE)?;
         (cluster.is_unborn() || plan.cluster_id.as_ref() == cluster.0).then_some(plan)
     }
 
-    /// Stores a plan, synced.
+    /// Durably stores the bootstrap plan.
     pub(crate) fn store_plan(&self, plan: &v1::Plan) -> io::Result<()> {
-        self.store_message(BIRTH, plan)
+        self.store_message(PLAN_FILE, plan)
     }
 
-    /// The adoption that was stored last, by this or another maker.
+    /// Returns the most recently stored adoption, whichever node coordinates it.
     pub(crate) fn adoption(&self) -> Option<v1::Adoption> {
-        let adoption: v1::Adoption = self.read_message(ADOPTION)?;
+        let adoption: v1::Adoption = self.read_message(ADOPTION_FILE)?;
         (adoption.cluster_id.as_ref() == self.identity().cluster.0).then_some(adoption)
     }
 
-    /// Stores an adoption, synced.
+    /// Durably stores an adoption.
     pub(crate) fn store_adoption(&self, adoption: &v1::Adoption) -> io::Result<()> {
-        self.store_message(ADOPTION, adoption)
+        self.store_message(ADOPTION_FILE, adoption)
     }
 
-    /// Forgets the adoption.
     pub(crate) fn remove_adoption(&self) -> io::Result<()> {
-        self.disk.remove_file(&self.dir.join(ADOPTION))
+        self.disk.remove_file(&self.dir.join(ADOPTION_FILE))
     }
 
-    /// `None` for none, or one that does not read.
+    /// Returns `None` if the file is missing, unreadable or corrupt.
     fn read_message<M: Message + Default>(&self, file: &str) -> Option<M> {
         let bytes =
             read_file(self.disk.as_ref(), &self.dir.join(file), DECODE_BYTES as u64).ok()?;

@@ -1,12 +1,11 @@
-//! The reports about this node's replicas, to the manager and in answers to its commands.
+//! Builds the replica reports for heartbeats and command replies.
 //!
-//! Sizes are read from the engine and are for planning only, so they are read every few seconds and
-//! kept; all else is as of now.
+//! Sizes are only used for planning, so they are cached for a few seconds. All other values are current.
 //!
-//! A replica that stays closed is told with its reason, so that the manager replaces it. So is a seat
-//! that the table gives to this node and that nothing here ever was: the table alone brings replicas into
-//! being only at the birth ([`replicas::founds`]), so one that missed that moment, or died with a former life of
-//! the folder, is replaced like a damaged one.
+//! A closed replica is reported with the reason, so that the manager replaces it. The same applies to a replica that
+//! the routing table assigns to this node but that never existed here. Tables create replicas only during bootstrap
+//! ([`replicas::creates_initial_replicas`]), so a replica that missed the bootstrap, or was lost with a previous
+//! incarnation of the data directory, is replaced like a corrupt one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +18,10 @@ use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable};
 use annulus_wal::StreamId;
 
 use crate::Node;
-use crate::obey::replicas;
+use crate::control::replicas;
 
 impl Node {
-    /// A replica as it is now; `membership` is what was just learned of it.
+    /// Builds the report of a replica, using the given `membership`.
     pub(crate) fn report(&self, group: &Group, membership: MembershipView) -> v1::GroupReport {
         let status = group.status();
         let seats = membership.seats.iter().map(|seat| v1::SeatReport {
@@ -49,10 +48,10 @@ impl Node {
         }
     }
 
-    /// The heartbeat of a node that belongs to no cluster yet, or of one that holds nothing.
-    pub(crate) fn bare_heartbeat(&self, cluster: ClusterId) -> v1::HeartbeatRequest {
-        let identity = self.folder.lock().identity();
-        let Reign { era, incarnation } = self.fences.reign();
+    /// Builds a heartbeat without replica reports, as sent by a node that has not joined yet.
+    pub(crate) fn empty_heartbeat(&self, cluster: ClusterId) -> v1::HeartbeatRequest {
+        let identity = self.data_dir.lock().identity();
+        let Reign { era, incarnation } = self.fences.epoch();
         v1::HeartbeatRequest {
             cluster_id: cluster_bytes(cluster),
             info: Some((&self.info).into()),
@@ -69,17 +68,19 @@ impl Node {
         }
     }
 
-    /// What the manager is told every half second.
+    /// Builds the heartbeat that is sent to the manager every half second.
     pub(crate) async fn heartbeat(self: &Arc<Self>, host: &Host) -> v1::HeartbeatRequest {
         let groups = host.groups();
         self.sizes.measure(&self.env, &self.shards, &groups).await;
         let reports = groups.iter().map(|group| self.report(group, group.membership()));
         let closed = host.absent();
         let missing = match self.tables.current() {
-            Some(table) => missed(&table, self.info.id, &streams(host), self.fences.reign().era),
+            Some(table) => {
+                missing_replicas(&table, self.info.id, &streams(host), self.fences.epoch().era)
+            }
             None => Vec::new(),
         };
-        let why = "the table gives it to this node, and it never was here";
+        let why = "the routing table assigns this replica to the node, but it never existed there";
         let missing = missing.into_iter().map(|(group, replica)| (group, replica, why.to_owned()));
         let absent = closed.into_iter().chain(missing).map(|(group, replica, halted)| {
             let (group, replica) = (group.0, replica.0);
@@ -88,25 +89,25 @@ impl Node {
         v1::HeartbeatRequest {
             groups: reports.collect(),
             absent: absent.collect(),
-            ..self.bare_heartbeat(host.options().own.cluster)
+            ..self.empty_heartbeat(host.options().own.cluster)
         }
     }
 }
 
-/// Replicas that the folder holds, or held.
+/// Returns the replicas in the log, including destroyed ones.
 fn streams(host: &Host) -> BTreeSet<StreamId> {
     host.wal().streams().into_iter().chain(host.wal().tombstones()).collect()
 }
 
-/// Seats that the table gives to `node`, that the folder has never known, and that no table of the manager of
-/// this era brings into being.
-fn missed(
+/// Returns the replicas that the table assigns to `node`, that were never stored here, and that no table of this era
+/// will create.
+fn missing_replicas(
     table: &RoutingTable,
     node: NodeId,
     known: &BTreeSet<StreamId>,
     era: u64,
 ) -> Vec<(GroupId, ReplicaId)> {
-    let kept = table.groups.iter().filter(|route| !replicas::founds(era, route));
+    let kept = table.groups.iter().filter(|route| !replicas::creates_initial_replicas(era, route));
     let seats = kept.flat_map(|route| {
         let own = route.members.iter().filter(move |member| member.node == node);
         own.map(move |member| (route.id, member.replica))
@@ -125,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_that_never_was_here_is_missed_when_no_table_founds_it_any_more() {
+    fn unknown_replica_is_missing_once_no_table_can_create_it() {
         let member = |node: u32| MemberRoute {
             node: NodeId(node),
             replica: ReplicaId(u64::from(10 + node)),
@@ -143,10 +144,14 @@ mod tests {
         let groups = vec![group(1, 0), group(2, 9), group(3, 9)];
         let table = RoutingTable { groups, ..RoutingTable::default() };
         let known = BTreeSet::from([stream(GroupId(3), ReplicaId(12))]);
-        let missing = missed(&table, NodeId(2), &known, 1);
-        assert_eq!(missing, [(GroupId(2), ReplicaId(12))], "the first group is founded");
-        let missing = missed(&table, NodeId(2), &known, 2);
+        let missing = missing_replicas(&table, NodeId(2), &known, 1);
+        assert_eq!(
+            missing,
+            [(GroupId(2), ReplicaId(12))],
+            "the table can still create the first group"
+        );
+        let missing = missing_replicas(&table, NodeId(2), &known, 2);
         assert_eq!(missing, [(GroupId(1), ReplicaId(12)), (GroupId(2), ReplicaId(12))]);
-        assert!(missed(&table, NodeId(3), &known, 2).is_empty());
+        assert!(missing_replicas(&table, NodeId(3), &known, 2).is_empty());
     }
 }

@@ -1,0 +1,99 @@
+//! Manager epochs, which identify the manager that a node follows (H6).
+//!
+//! The manager's group id never changes, so successive managers are distinguished by their *manager epoch*: an era plus
+//! the manager's incarnation, which also forms the upper bits of its replica ids (H5). A recreated manager has a higher
+//! era and a new incarnation. If partitioned nodes create two managers in the same era, the higher incarnation wins.
+//! Epochs are therefore totally ordered, and nodes that can communicate converge on one manager.
+//!
+//! This module tracks the node's current epoch and the highest epoch reported by a peer. The caller decides when to
+//! advance, persists the epoch first, and removes the replicas of previous managers.
+//!
+//! # Invariants
+//!
+//! - A node's epoch never decreases.
+//! - Every ping and pong carries the epoch (`Options::about`), so a returning node learns it before any other message.
+//!
+//! # Unknown epochs
+//!
+//! A node may have no epoch yet (era 0), or know only the era (incarnation 0, from version 1 of the `fences` file).
+//! Such a node accepts all manager replicas, since it has known only one manager.
+
+use std::fmt;
+
+use annulus_proto::v1;
+use annulus_types::ReplicaId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The number of bits below the manager incarnation in a replica id (H5).
+const COUNTER_BITS: u32 = 32;
+
+/// The placeholder for a manager of which only the era is known. Never generated as a real incarnation.
+pub const UNKNOWN_INCARNATION: u32 = 0;
+
+/// A manager epoch, ordered by era and then by incarnation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Reign {
+    /// Counts the managers created for the cluster; 0 before the first.
+    pub era: u64,
+    /// The manager's random 21-bit id.
+    pub incarnation: u32,
+}
+
+impl fmt::Display for Reign {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "era {} (incarnation {})", self.era, self.incarnation)
+    }
+}
+
+impl Reign {
+    /// Extracts the sender's manager epoch from a ping.
+    #[must_use]
+    pub fn told(ping: &v1::Ping) -> Self {
+        Self { era: ping.era, incarnation: ping.manager_incarnation }
+    }
+
+    /// Returns whether a replica of the manager group belongs to this epoch.
+    #[must_use]
+    pub fn admits(self, replica: ReplicaId) -> bool {
+        self.incarnation == UNKNOWN_INCARNATION
+            || replica.0 >> COUNTER_BITS == u64::from(self.incarnation)
+    }
+}
+
+/// A node's current manager epoch, and the highest one reported by its peers.
+#[derive(Debug)]
+pub(crate) struct Epochs {
+    own: Mutex<Reign>,
+    pub(crate) heard: watch::Sender<Reign>,
+}
+
+impl Default for Epochs {
+    fn default() -> Self {
+        Self { own: Mutex::default(), heard: watch::Sender::new(Reign::default()) }
+    }
+}
+
+impl Epochs {
+    /// Returns the current epoch.
+    pub(crate) fn own(&self) -> Reign {
+        *self.own.lock()
+    }
+
+    /// Advances to this epoch, ignoring an earlier one.
+    pub(crate) fn enter(&self, reign: Reign) {
+        let mut own = self.own.lock();
+        *own = reign.max(*own);
+    }
+
+    /// Records an epoch reported by an accepted peer.
+    pub(crate) fn hear(&self, reported: Reign) {
+        self.heard.send_if_modified(|heard| {
+            let is_later = reported > *heard;
+            if is_later {
+                *heard = reported;
+            }
+            is_later
+        });
+    }
+}

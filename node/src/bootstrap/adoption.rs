@@ -1,0 +1,418 @@
+//! Adoption creates a new manager for existing nodes (H4 to H6): `annulus init --adopt`.
+//!
+//! It replaces a manager that has lost its state or permanently lost its majority. One node, the *coordinator*, drives
+//! it, and the pure function [`annulus_shard_manager::adopt`] makes the decisions. Data groups are unaffected: they
+//! keep their replicas and keep serving.
+//!
+//! # Steps
+//!
+//! 1. The coordinator surveys every reachable node that is named in the request or in any node's address book. It
+//!    rejects the request if the nodes cannot be adopted and, unless forced, if a manager is working or no majority
+//!    responds. Nothing has changed yet, and a dry run ends here.
+//! 2. It generates a manager incarnation, picks an era above all known eras, and persists both with the request.
+//! 3. The coordinator, and then every reachable node, persists the new manager epoch and removes its replicas of
+//!    previous managers (see `manager_epoch`) before it reports its state. No previous manager can change these nodes
+//!    any more, so their reports stay valid, and it has lost every voter that responded.
+//! 4. The coordinator builds the manager state from the reports and persists it.
+//! 5. It appoints the members of the new manager group. Each persists the state, admits the other members' data
+//!    directories and creates its replica. The first member is appointed last and initialises the group.
+//! 6. The group's leader proposes the state as its first entry. The coordinator is done when it receives the new
+//!    manager's routing table.
+//!
+//! # Invariants
+//!
+//! - No member is appointed before the state is durable on the coordinator, so each epoch has one initial state.
+//! - Two partitioned coordinators may pick the same era. The higher incarnation then wins wherever both are known: the
+//!   other adoption aborts, or its manager is removed.
+//! - A replica is created only in the incarnation of the data directory that was surveyed (N1), and only on a node that
+//!   follows the new epoch.
+//! - A node that missed step 3 learns the era from the first peer or manager that it contacts. Until then it may hold a
+//!   replica of a previous manager. Such nodes can elect a leader among themselves while they are isolated, but no
+//!   other node accepts its commands.
+//!
+//! # Failure
+//!
+//! Every step is retried until it succeeds, even across a restart of the coordinator. A restarted coordinator first
+//! checks whether another adoption has started. An adoption aborts if any node has persisted a later epoch. In that
+//! case, or if the coordinator or a chosen member is lost, run the adoption again, which starts a new era. Between
+//! steps 3 and 6 there is no manager, which blocks only management operations.
+
+mod checks;
+mod member;
+mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::Reign;
+use annulus_proto::convert::cluster_bytes;
+use annulus_proto::v1;
+use annulus_runtime::OnEnd;
+use annulus_shard_manager::adopt::{AdoptError, Report, Stray, Told, adopt, next_era, report};
+use annulus_shard_manager::state::{StateExt, id_of};
+use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, RoutingTable};
+use tokio::sync::watch;
+
+pub(crate) use member::{appoint, begin_era};
+
+use self::checks::{
+    check_majority, check_replication, read_export, reject_if_manager_running,
+    reject_if_superseded, rejection,
+};
+use self::survey::{COMMAND_TIMEOUT, CallError, Rpc, call, resolve, survey_all};
+use crate::{Node, bootstrap};
+
+/// The time that the manager group gets to elect a leader before it is considered lost.
+const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The maximum number of attempts to generate an unused incarnation. About one adoption in a million needs a second.
+const MAX_INCARNATION_ATTEMPTS: usize = 8;
+
+/// The reason why an attempt failed.
+enum AttemptError {
+    /// A retry may succeed.
+    Retryable(Error),
+    /// The adoption can never succeed.
+    Fatal(Error),
+}
+
+impl From<Error> for AttemptError {
+    fn from(error: Error) -> Self {
+        let is_over = match &error.kind {
+            ErrorKind::BadRequest { field, .. } => field == "era",
+            ErrorKind::WrongCluster { .. } => true,
+            _ => false,
+        };
+        if is_over { Self::Fatal(error) } else { Self::Retryable(error) }
+    }
+}
+
+/// The progress of the adoption task.
+#[derive(Clone, Debug)]
+enum Progress {
+    /// Still running, with a description of what it is waiting for.
+    Working(String),
+    /// Finished. The result is `None` if the manager state was built before a restart.
+    Done(Option<Box<v1::AdoptNodesReply>>),
+    Failed(Error),
+}
+
+/// Persists the adoption. On failure the outcome is unknown: the write may still have reached the disk, and the
+/// adoption then resumes at the next start.
+fn store(node: &Node, adoption: &v1::Adoption) -> Result<(), Error> {
+    let stored = node.data_dir.lock().store_adoption(adoption);
+    stored.map_err(|error| {
+        let reason = format!("storing the adoption: {error}");
+        Error::unknown(ErrorKind::NotReady { reason })
+    })
+}
+
+fn epoch_of(adoption: &v1::Adoption) -> Reign {
+    Reign { era: adoption.era, incarnation: adoption.incarnation }
+}
+
+/// Returns whether this node has received a routing table from the new manager. Earlier managers never issue table
+/// versions that high.
+fn is_manager_running(node: &Node, epoch: Reign, state: &v1::ManagerState) -> bool {
+    node.fences.epoch() == epoch && node.tables.version().0 >= state.table_version
+}
+
+/// Resumes an unfinished adoption that this node coordinates, in the background. Discards it if it was superseded.
+pub(crate) fn resume(node: &Arc<Node>) {
+    let Some(adoption) = node.data_dir.lock().adoption().filter(|it| it.maker == node.info.id.0)
+    else {
+        return;
+    };
+    let epoch = epoch_of(&adoption);
+    if node.fences.epoch() > epoch {
+        return discard(node, &adoption);
+    }
+    if adoption.state.as_ref().is_some_and(|state| is_manager_running(node, epoch, state)) {
+        return;
+    }
+    tracing::info!(era = adoption.era, "resuming the adoption");
+    let (progress, _) = watch::channel(Progress::Working(String::new()));
+    let task = run_adoption(Arc::clone(node), adoption, progress, Origin::Resumed);
+    node.env.tasks.spawn("adoption", OnEnd::Ignore, task);
+}
+
+/// Distinguishes a new adoption from a resumed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    New,
+    /// Started before the coordinator's last restart.
+    Resumed,
+}
+
+/// Creates a new manager, or only reports its initial state in a dry run. Once the adoption is persisted, dropping the
+/// future does not cancel it.
+pub(crate) async fn adopt_nodes(
+    node: &Arc<Node>,
+    request: v1::AdoptNodesRequest,
+    limit: Duration,
+) -> Result<v1::AdoptNodesReply, Error> {
+    let Some(host) = node.host() else {
+        return Err(Error::not_ready(
+            "this node belongs to no cluster yet; send the request to a cluster member",
+        ));
+    };
+    let began_us = node.env.clock.monotonic_us();
+    let cluster = host.options().own.cluster;
+    check_replication(request.replication)?;
+    let from = read_export(&request.from, cluster)?;
+    let (peers, unknown) = resolve(node, &request.endpoints).await;
+    let mut replies = Box::pin(survey_all(node, &peers, None)).await?;
+    if !request.force {
+        reject_if_manager_running(&replies)?;
+        tokio::time::sleep(ELECTION_WAIT).await;
+        replies = Box::pin(survey_all(node, &peers, None)).await?;
+        reject_if_manager_running(&replies)?;
+    }
+    let reports = reports_of(&replies)?;
+    let era = next_era(&reports, from.as_ref());
+    let state = build_initial_state(node, &reports, from.as_ref(), (era, request.replication))?;
+    check_majority(&state, request.force)?;
+    let planned = reply_of(&reports, from.as_ref(), &state);
+    let era_before = planned.era_before;
+    if request.dry_run {
+        return Ok(v1::AdoptNodesReply { unknown, ..planned });
+    }
+    let answered = replies.values().filter_map(|reply| reply.heartbeat.as_ref()?.info.as_ref());
+    let answered = answered.map(|info| info.peer_addr.clone());
+    let adoption = v1::Adoption {
+        cluster_id: cluster_bytes(cluster),
+        era,
+        incarnation: state.incarnation,
+        maker: node.info.id.0,
+        peers: peers.into_iter().chain(answered).collect::<BTreeSet<_>>().into_iter().collect(),
+        from,
+        forced: request.force,
+        state: None,
+        replication: request.replication,
+    };
+    store(node, &adoption)?;
+    let (working, mut progress) =
+        watch::channel(Progress::Working("the adoption has just started".to_owned()));
+    let task = run_adoption(Arc::clone(node), adoption, working, Origin::New);
+    node.env.tasks.spawn("adoption", OnEnd::Ignore, task);
+
+    let spent = Duration::from_micros(node.env.clock.monotonic_us().saturating_sub(began_us));
+    let is_over = |progress: &Progress| !matches!(progress, Progress::Working(_));
+    let ended = async { progress.wait_for(is_over).await.is_ok() };
+    // Whether the adoption finished, the deadline expired or the node is stopping, `progress` holds the reply.
+    let _ = tokio::time::timeout(limit.saturating_sub(spent), ended).await;
+    let now = progress.borrow().clone();
+    match now {
+        Progress::Done(adopted) => {
+            let adopted = adopted.map_or(planned, |adopted| *adopted);
+            Ok(v1::AdoptNodesReply { unknown, era_before, ..adopted })
+        }
+        Progress::Failed(error) => {
+            Err(Error { may_have_applied: MayHaveApplied::Unknown, ..error })
+        }
+        Progress::Working(why) => {
+            let reason =
+                format!("era {era} has started, but its manager is not running yet: {why}");
+            Err(Error::unknown(ErrorKind::NotReady { reason }))
+        }
+    }
+}
+
+/// Builds the new manager's state. `replication` overrides the replication factor derived from the nodes and the
+/// export.
+fn state_of(
+    reports: &[Told],
+    from: Option<&v1::ManagerState>,
+    epoch: Reign,
+    replication: Option<u32>,
+) -> Result<v1::ManagerState, AdoptError> {
+    let state = adopt(reports, from, epoch.era, epoch.incarnation)?;
+    let replication = replication.unwrap_or(state.replication);
+    Ok(v1::ManagerState { replication, ..state })
+}
+
+/// Builds the state with a random incarnation that no known id uses.
+fn build_initial_state(
+    node: &Node,
+    reports: &[Told],
+    from: Option<&v1::ManagerState>,
+    (era, replication): (u64, Option<u32>),
+) -> Result<v1::ManagerState, Error> {
+    let mut last = AdoptError::Nobody;
+    for _ in 0..MAX_INCARNATION_ATTEMPTS {
+        let epoch = Reign { era, incarnation: bootstrap::random_incarnation(node) };
+        match state_of(reports, from, epoch, replication) {
+            Ok(state) => return Ok(state),
+            Err(error @ AdoptError::Incarnation(_)) => last = error,
+            Err(error) => return Err(rejection(&error)),
+        }
+    }
+    Err(rejection(&last))
+}
+
+fn reply_of(
+    reports: &[Told],
+    from: Option<&v1::ManagerState>,
+    state: &v1::ManagerState,
+) -> v1::AdoptNodesReply {
+    let Report { strays, taken, overruled } = report(reports, from, state);
+    let ids = |wanted: v1::NodeState| {
+        let nodes = state.nodes.iter().filter(|node| node.state() == wanted);
+        nodes.map(id_of).collect::<Vec<u32>>()
+    };
+    let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
+    let stray =
+        |it: Stray| v1::StrayReplica { group: it.group, replica: it.replica, node: it.node };
+    v1::AdoptNodesReply {
+        cluster_id: state.cluster_id.clone(),
+        era_before: reports.iter().map(|report| report.heartbeat.era).max().unwrap_or(0),
+        era: state.era,
+        nodes: ids(v1::NodeState::Up),
+        silent: ids(v1::NodeState::Down),
+        unknown: Vec::new(),
+        groups: count(state.groups.len()),
+        shards: count(state.shards.len()),
+        strays: strays.into_iter().map(stray).collect(),
+        manager: state.manager.as_ref().map(|group| group.members.clone()).unwrap_or_default(),
+        taken,
+        overruled,
+        replication: state.replication,
+    }
+}
+
+fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<Told>, Error> {
+    let mut reports = Vec::with_capacity(replies.len());
+    for reply in replies.values() {
+        let Some(heartbeat) = reply.heartbeat.clone() else { continue };
+        let table = reply.table.clone().map(RoutingTable::try_from).transpose()?;
+        let lives = reply.admitted.iter().map(|it| (it.node, it.incarnation)).collect();
+        reports.push(Told { heartbeat, table, lives });
+    }
+    Ok(reports)
+}
+
+/// Retries an adoption until its manager is running, it is superseded, or the node stops.
+async fn run_adoption(
+    node: Arc<Node>,
+    mut adoption: v1::Adoption,
+    progress: watch::Sender<Progress>,
+    origin: Origin,
+) {
+    let era = adoption.era;
+    let mut adopted = None;
+    while !node.env.tasks.is_stopping() {
+        let step = Box::pin(try_advance(&node, &mut adoption, &mut adopted, origin)).await;
+        match step {
+            Ok(true) => {
+                tracing::info!(era, "the new manager is running");
+                progress.send_replace(Progress::Done(adopted));
+                return;
+            }
+            Ok(false) => {
+                let why =
+                    "waiting for the new manager to elect a leader and send its routing table"
+                        .to_owned();
+                progress.send_replace(Progress::Working(why));
+            }
+            Err(AttemptError::Retryable(error)) => {
+                tracing::info!(era, %error, "the adoption is incomplete; retrying");
+                progress.send_replace(Progress::Working(error.to_string()));
+            }
+            Err(AttemptError::Fatal(error)) => {
+                tracing::warn!(era, %error, "the adoption was aborted without creating a manager; run it again");
+                discard(&node, &adoption);
+                progress.send_replace(Progress::Failed(error));
+                return;
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Deletes the file of a failed adoption, unless a newer adoption has replaced it.
+fn discard(node: &Node, adoption: &v1::Adoption) {
+    let is_same = |it: &v1::Adoption| epoch_of(it) == epoch_of(adoption);
+    if !node.data_dir.lock().adoption().as_ref().is_some_and(is_same) {
+        return;
+    }
+    if let Err(error) = node.data_dir.lock().remove_adoption() {
+        // The next start resumes the adoption, fails again, and retries the deletion.
+        tracing::info!(%error, "failed to delete the file of an aborted adoption");
+    }
+}
+
+/// Attempts steps 3 to 6, and returns whether the new manager is running. Idempotent.
+async fn try_advance(
+    node: &Arc<Node>,
+    adoption: &mut v1::Adoption,
+    adopted: &mut Option<Box<v1::AdoptNodesReply>>,
+    origin: Origin,
+) -> Result<bool, AttemptError> {
+    let epoch = epoch_of(adoption);
+    if origin == Origin::Resumed {
+        let replies = Box::pin(survey_all(node, &adoption.peers, None)).await?;
+        reject_if_superseded(&replies, epoch)?;
+    }
+    node.observe_epoch(epoch).await?;
+    if adoption.state.is_none() {
+        let replies = Box::pin(survey_all(node, &adoption.peers, Some(epoch))).await?;
+        let reports = reports_of(&replies)?;
+        let from = adoption.from.as_ref();
+        let state = state_of(&reports, from, epoch, adoption.replication)
+            .map_err(|error| AttemptError::Fatal(rejection(&error)))?;
+        check_majority(&state, adoption.forced)?;
+        *adopted = Some(Box::new(reply_of(&reports, from, &state)));
+        let complete = v1::Adoption { state: Some(state), ..adoption.clone() };
+        store(node, &complete)?;
+        *adoption = complete;
+    }
+    let Some(state) = &adoption.state else { return Ok(false) };
+    if is_manager_running(node, epoch, state) {
+        return Ok(true);
+    }
+    Box::pin(appoint_all(node, adoption, state)).await?;
+    let mut tables = node.tables.watch();
+    let is_new = |table: &Option<Arc<RoutingTable>>| {
+        table.as_ref().is_some_and(|table| table.version.0 >= state.table_version)
+    };
+    let held = async { tables.wait_for(is_new).await.is_ok() };
+    let is_held = tokio::time::timeout(RETRY_DELAY, held).await.unwrap_or(false);
+    // Check the epoch too, because another manager's table may have an equally high version.
+    Ok(is_held && is_manager_running(node, epoch, state))
+}
+
+async fn appoint_all(
+    node: &Arc<Node>,
+    adoption: &v1::Adoption,
+    state: &v1::ManagerState,
+) -> Result<(), AttemptError> {
+    let members = state.manager.as_ref().map(|group| group.members.clone()).unwrap_or_default();
+    // Appoint the initialising member last, because the others must exist to vote for it.
+    for member in members.iter().rev() {
+        let id = member.node;
+        let record = state.node(id);
+        let current = node.book.find(NodeId(id)).map(|info| info.peer_addr);
+        let known = || Some(record?.info.as_ref()?.peer_addr.clone());
+        let Some(addr) = current.or_else(known) else {
+            return Err(AttemptError::Retryable(Error::not_ready(format!(
+                "no address of node {id} is known"
+            ))));
+        };
+        let request = v1::AppointRequest {
+            adoption: Some(adoption.clone()),
+            node: id,
+            incarnation: record.map_or(0, |record| record.incarnation),
+        };
+        let order: Rpc<v1::AppointReply> =
+            Box::new(|mut client| Box::pin(async move { client.appoint(request).await }));
+        match call(node, &addr, COMMAND_TIMEOUT, order).await {
+            Ok(v1::AppointReply {}) => {}
+            Err(CallError::Unreachable(why)) => {
+                return Err(AttemptError::Retryable(Error::not_ready(why)));
+            }
+            Err(CallError::Rejected(error)) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

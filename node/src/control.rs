@@ -1,0 +1,7 @@
+//! Applies the manager's decisions: routing tables, replica commands, and the removal of previous managers.
+
+pub(crate) mod command;
+pub(crate) mod fences;
+pub(crate) mod manager_epoch;
+pub(crate) mod replicas;
+pub(crate) mod table;

@@ -1,0 +1,334 @@
+//! Executes the manager's commands on a replica or group.
+//!
+//! A command is validated before it has any effect. It must target this node and this incarnation of its data directory
+//! (N1), come from the current manager, and not be superseded by a newer command for the group (H6, see `fences`). It
+//! then becomes one call to the Raft host or the group, bounded by the caller's deadline. The reply reports the
+//! resulting state of the group.
+//!
+//! # Invariants
+//!
+//! - A command's fence is durable before the command has any effect. The fence is checked again after the command
+//!   claims its slot, and after it waits for other changes on the node. So once a newer command of the same kind
+//!   starts, no command that it fences off is running or can start.
+//! - `create` makes an empty replica, which receives all its data from the group's leader. The creation is durable
+//!   before the reply.
+//! - `retire` and `cancel` destroy a replica only with the proofs that the host requires (H4).
+//! - A node has at most one open replica per group.
+//! - Retrying a running command does not start it again: the caller gets an "in progress" reply and retries later.
+//!   Retrying a completed command is harmless.
+//!
+//! # Failure
+//!
+//! If the caller disconnects, the command still runs until it completes or its deadline expires. The reports of the
+//! group's leader show whether it took effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::Reign;
+use annulus_proto::v1;
+use annulus_proto::v1::command_request::Command;
+use annulus_raft::{Change, Group, GroupSpec, Host, MembershipView};
+use annulus_shard_manager::errand::{Act, UNDER_WAY};
+use annulus_types::{Error, GroupId, NodeId, ReplicaId};
+use parking_lot::Mutex;
+
+use super::fences::{Fence, FenceError};
+use crate::Node;
+
+/// The maximum time that a leadership transfer may block proposals, excluding network latency.
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
+
+/// The commands in progress: at most one of each kind per group. Creating and destroying a replica count as the same
+/// kind.
+#[derive(Debug, Default)]
+pub(crate) struct RunningCommands(Mutex<BTreeSet<(GroupId, Act)>>);
+
+impl RunningCommands {
+    /// Claims the slot for a command until the guard is dropped. Returns `None` if the slot is taken.
+    fn begin(self: &Arc<Self>, group: GroupId, act: Act) -> Option<SlotGuard> {
+        let is_lifecycle = matches!(act, Act::Create | Act::Retire | Act::Cancel);
+        let slot = (group, if is_lifecycle { Act::Create } else { act });
+        let begun = self.0.lock().insert(slot);
+        begun.then(|| SlotGuard { running: Arc::clone(self), slot })
+    }
+}
+
+#[derive(Debug)]
+struct SlotGuard {
+    running: Arc<RunningCommands>,
+    slot: (GroupId, Act),
+}
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        self.running.0.lock().remove(&self.slot);
+    }
+}
+
+/// The command-specific parts of a reply.
+#[derive(Debug, Default)]
+struct Outcome {
+    /// The membership that resulted from a membership change.
+    membership: Option<MembershipView>,
+    equal: bool,
+    bytes: u64,
+}
+
+/// Executes a command. `limit` is the time left until the caller's deadline, if it set one. Not cancel-safe.
+pub(crate) async fn run(
+    node: &Arc<Node>,
+    request: v1::CommandRequest,
+    limit: Option<Duration>,
+) -> Result<v1::CommandReply, Error> {
+    let Some(host) = node.host() else {
+        return Err(Error::not_ready("this node is starting, or belongs to no cluster yet"));
+    };
+    node.data_dir.lock().check_incarnation(request.node, Some(request.incarnation))?;
+    let Some(command) = request.command else {
+        return Err(Error::bad_request("command", "is missing"));
+    };
+    let id = GroupId(request.group);
+    let v1::CommandRequest { era, manager_incarnation, term, generation, .. } = request;
+    let fence = Fence { epoch: Reign { era, incarnation: manager_incarnation }, term, generation };
+    accept(node, id, fence).await?;
+    let act = Act::from(&command);
+    let Some(_slot) = node.running.begin(id, act) else {
+        if request.knows_under_way {
+            return Ok(v1::CommandReply { under_way: true, ..Default::default() });
+        }
+        let reason = format!("{UNDER_WAY}: {act} of group {id} is already in progress");
+        return Err(Error::not_ready(reason));
+    };
+    node.fences.check(id, fence).map_err(|error| rejection(&error))?;
+    let limit = limit.unwrap_or_else(|| act.limit());
+    let outcome = Box::pin(execute(node, &host, (id, fence), command, limit)).await?;
+    tracing::info!(group = %id, %act, era, term, generation, "executed a manager command");
+    let report = host.group(id).map(|group| {
+        let membership = outcome.membership.unwrap_or_else(|| group.membership());
+        node.report(&group, membership)
+    });
+    Ok(v1::CommandReply { report, equal: outcome.equal, bytes: outcome.bytes, under_way: false })
+}
+
+async fn accept(node: &Node, group: GroupId, received: Fence) -> Result<(), Error> {
+    let fences = Arc::clone(&node.fences);
+    let accepted = node.env.blocking.run(move || fences.accept(group, received)).await;
+    match accepted {
+        Ok(accepted) => accepted.map_err(|error| rejection(&error)),
+        Err(error) => Err(Error::not_ready(error.to_string())),
+    }
+}
+
+/// Converts a fencing error into the error returned to the manager.
+pub(crate) fn rejection(error: &FenceError) -> Error {
+    match error.field() {
+        Some(field) => Error::bad_request(field, error.to_string()),
+        None => Error::not_ready(error.to_string()),
+    }
+}
+
+fn member_of(seat: Option<v1::Seat>, field: &str) -> Result<(ReplicaId, NodeId), Error> {
+    let seat = seat.ok_or_else(|| Error::bad_request(field, "is missing"))?;
+    Ok((ReplicaId(seat.replica), NodeId(seat.node)))
+}
+
+async fn execute(
+    node: &Arc<Node>,
+    host: &Arc<Host>,
+    (id, fence): (GroupId, Fence),
+    command: Command,
+    limit: Duration,
+) -> Result<Outcome, Error> {
+    let group = || {
+        let reason = || Error::not_ready(format!("this node has no open replica of group {id}"));
+        host.group(id).ok_or_else(reason)
+    };
+    let mut outcome = Outcome::default();
+    match command {
+        Command::Create(wanted) => {
+            create(node, host, (id, fence), ReplicaId(wanted.replica), limit).await?;
+        }
+        Command::Seed(wanted) => {
+            let to = member_of(wanted.to, "to")?;
+            outcome.bytes = Box::pin(group()?.seed(to, limit)).await?;
+        }
+        Command::Change(wanted) => {
+            let index = wanted.membership_index;
+            let change = change_of(&wanted)?;
+            let changed = Box::pin(group()?.change_membership(index, change, limit)).await?;
+            outcome.membership = Some(changed);
+        }
+        Command::Verify(wanted) => {
+            let seat = member_of(wanted.seat, "seat")?;
+            outcome.equal = Box::pin(group()?.verify(seat, limit)).await?;
+        }
+        Command::Transfer(wanted) => {
+            let group = group()?;
+            transfer_leadership(
+                &group,
+                NodeId(wanted.to),
+                limit.min(node.with_latency(MAX_TRANSFER_TIME)),
+            )
+            .await?;
+        }
+        Command::Retire(wanted) => {
+            let replica = ReplicaId(wanted.replica);
+            if host.held().contains(&(id, replica)) {
+                let also = likely_members(node, id);
+                let floor = wanted.membership_index;
+                Box::pin(host.retire(id, replica, &also, floor, limit)).await?;
+            } else {
+                // The replica was lost with a previous incarnation or never existed, so no proof is needed.
+                Box::pin(host.cancel(id, replica)).await?;
+            }
+            node.forget(host, id);
+        }
+        Command::Cancel(wanted) => {
+            Box::pin(host.cancel(id, ReplicaId(wanted.replica))).await?;
+            node.forget(host, id);
+        }
+    }
+    Ok(outcome)
+}
+
+/// Returns nodes to ask for a group's membership, in addition to those that the local replica knows.
+fn likely_members(node: &Node, id: GroupId) -> Vec<NodeId> {
+    let table = node.tables.current();
+    match table.as_ref().and_then(|table| table.group(id)) {
+        Some(route) => route.members.iter().map(|member| member.node).collect(),
+        // The routing table does not list the manager group.
+        None => {
+            let known = node.book.all().into_iter();
+            known.filter(|info| info.manager).map(|info| info.id).collect()
+        }
+    }
+}
+
+/// Transfers leadership to `to`, unless that node is already the leader.
+async fn transfer_leadership(group: &Group, to: NodeId, limit: Duration) -> Result<(), Error> {
+    let status = group.status();
+    if status.gate_open && status.leader == Some(to) {
+        return Ok(());
+    }
+    Box::pin(group.transfer(to, limit)).await
+}
+
+fn change_of(wanted: &v1::ChangeMembership) -> Result<Change, Error> {
+    let replica = |seat: Option<v1::Seat>| seat.map(|seat| ReplicaId(seat.replica));
+    let add_learner = wanted.add_learner.map(|seat| member_of(Some(seat), "add_learner"));
+    let change = Change {
+        add_learner: add_learner.transpose()?,
+        promote: replica(wanted.promote),
+        remove: replica(wanted.remove),
+    };
+    if change == Change::default() {
+        return Err(Error::bad_request("change", "must add, promote or remove a member"));
+    }
+    Ok(change)
+}
+
+/// Creates an empty replica, unless it is already open. Another replica of the same group is closed if it has failed;
+/// if it is healthy, the command fails.
+async fn create(
+    node: &Arc<Node>,
+    host: &Arc<Host>,
+    (id, fence): (GroupId, Fence),
+    replica: ReplicaId,
+    limit: Duration,
+) -> Result<(), Error> {
+    if replica.0 == 0 {
+        return Err(Error::bad_request("replica", "is missing"));
+    }
+    // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.
+    let change_lock = tokio::time::timeout(limit, node.change_lock.lock()).await;
+    let _change_guard =
+        change_lock.map_err(|_| Error::not_ready("the node is busy with other changes"))?;
+    // A newer manager may have taken over while this command waited.
+    node.fences.check(id, fence).map_err(|error| rejection(&error))?;
+    // Close a failed replica that the new one replaces. A healthy replica is never closed.
+    Box::pin(host.make_room(id, replica))
+        .await
+        .map_err(|error| Error::not_ready(error.to_string()))?;
+    // Drop the cached state machine, which belongs to the closed replica.
+    node.forget(host, id);
+    let spec = GroupSpec { group: id, replica, found: BTreeMap::new() };
+    let opened = Box::pin(node.open_replica(host, spec)).await;
+    opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
+}
+
+impl Node {
+    /// Drops the state machine of `group`, unless the group has an open replica.
+    pub(crate) fn forget(&self, host: &Host, group: GroupId) {
+        if host.group(group).is_some() {
+            return;
+        }
+        self.machines.forget(group);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::ErrorKind;
+
+    use super::*;
+    use crate::control::fences::Fences;
+
+    #[test]
+    fn running_command_is_not_started_twice() {
+        let running = Arc::new(RunningCommands::default());
+        let first = running.begin(GroupId(1), Act::Seed).unwrap();
+        assert!(running.begin(GroupId(1), Act::Seed).is_none());
+        assert!(running.begin(GroupId(1), Act::Change).is_some(), "another kind");
+        assert!(running.begin(GroupId(2), Act::Seed).is_some(), "another group");
+        drop(first);
+        assert!(running.begin(GroupId(1), Act::Seed).is_some());
+        let _ends = running.begin(GroupId(1), Act::Retire).unwrap();
+        assert!(running.begin(GroupId(1), Act::Create).is_none(), "create conflicts with retire");
+    }
+
+    #[test]
+    fn stale_command_error_names_the_stale_field() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(annulus_runtime::RealDisk);
+        let fences = Fences::open(disk, dir.path()).unwrap();
+        let epoch = Reign { era: 1, incarnation: 5 };
+        let fence = |term, generation| Fence { epoch, term, generation };
+        fences.accept_epoch(epoch).unwrap();
+        fences.accept(GroupId(7), fence(5, 3)).unwrap();
+        let field =
+            |received| match rejection(&fences.accept(GroupId(7), received).unwrap_err()).kind {
+                ErrorKind::BadRequest { field, message } => (field, message),
+                other => panic!("{other:?}"),
+            };
+        let (name, message) = field(fence(4, 9));
+        assert_eq!(name, "term");
+        assert!(
+            message.starts_with("group 7 is fenced at era 1, term 5, generation 3"),
+            "{message}"
+        );
+        assert_eq!(field(fence(5, 2)).0, "generation");
+    }
+
+    #[test]
+    fn membership_change_is_decoded_and_must_not_be_empty() {
+        let seat = |replica, node| Some(v1::Seat { replica, node });
+        let wanted = v1::ChangeMembership {
+            membership_index: 9,
+            promote: seat(14, 4),
+            remove: seat(11, 1),
+            ..Default::default()
+        };
+        let change = Change {
+            promote: Some(ReplicaId(14)),
+            remove: Some(ReplicaId(11)),
+            ..Change::default()
+        };
+        assert_eq!(change_of(&wanted).unwrap(), change);
+        let learner = v1::ChangeMembership { add_learner: seat(14, 4), ..Default::default() };
+        let added = change_of(&learner).unwrap().add_learner;
+        assert_eq!(added, Some((ReplicaId(14), NodeId(4))));
+        assert!(change_of(&v1::ChangeMembership::default()).is_err());
+    }
+}

@@ -1,0 +1,164 @@
+//! Tests which commands pass the fences, including after restarts, corruption and format upgrades.
+
+use super::*;
+use annulus_runtime::RealDisk;
+use annulus_runtime::disk::Open;
+
+const GROUP: GroupId = GroupId(7);
+
+fn epoch(era: u64) -> Reign {
+    Reign { era, incarnation: 5 }
+}
+
+fn fence(era: u64, term: u64, generation: u64) -> Fence {
+    Fence { epoch: epoch(era), term, generation }
+}
+
+fn in_era(era: u64) -> FenceState {
+    FenceState { epoch: epoch(era), groups: BTreeMap::new() }
+}
+
+fn open(dir: &Path) -> Result<Fences, FenceError> {
+    Fences::open(Arc::new(RealDisk), dir)
+}
+
+#[test]
+fn fences_are_ordered_by_era_then_term_then_generation() {
+    let known = fence(2, 5, 9);
+    let state = in_era(2).accept(GROUP, known).unwrap().unwrap();
+    let evaluate = |received| match state.accept(GROUP, received) {
+        Ok(Some(_)) => "raises",
+        Ok(None) => "repeats",
+        Err(error) => error.field().unwrap_or("later"),
+    };
+    assert_eq!(evaluate(known), "repeats");
+    assert_eq!(evaluate(fence(2, 5, 10)), "raises");
+    assert_eq!(evaluate(fence(2, 6, 1)), "raises");
+    // Era 3 is not persisted yet.
+    assert_eq!(evaluate(fence(3, 1, 1)), "later");
+    assert_eq!(evaluate(fence(2, 5, 8)), "generation");
+    assert_eq!(evaluate(fence(2, 4, 10)), "term");
+    assert_eq!(evaluate(fence(1, 6, 10)), "era");
+    // The era also fences groups that have not received a command in it.
+    let other = state.accept(GroupId(8), fence(1, 9, 9)).unwrap_err();
+    assert_eq!(other.field(), Some("era"));
+    assert!(state.accept(GroupId(8), fence(2, 1, 1)).unwrap().is_some());
+    assert!(state.accept_epoch(epoch(1)).is_err());
+    assert_eq!(state.accept_epoch(epoch(2)).unwrap(), None);
+    let next = state.accept_epoch(epoch(3)).unwrap().unwrap();
+    assert_eq!(next.epoch, epoch(3));
+    let first = next.accept(GROUP, fence(3, 1, 1)).unwrap().unwrap();
+    assert_eq!(first.groups[&GROUP], fence(3, 1, 1), "a new epoch resets the group fences");
+}
+
+#[test]
+fn higher_incarnation_wins_within_an_era() {
+    let state = in_era(2).accept(GROUP, fence(2, 5, 9)).unwrap().unwrap();
+    let rival = Reign { era: 2, incarnation: 9 };
+    let command = |epoch| Fence { epoch, term: 1, generation: 0 };
+    let early = state.accept(GROUP, command(rival)).unwrap_err();
+    assert_eq!(early.field(), None, "the epoch must be persisted first");
+    let next = state.accept_epoch(rival).unwrap().unwrap();
+    let next = next.accept(GROUP, command(rival)).unwrap().unwrap();
+    for late in [next.accept(GROUP, fence(2, 5, 9)), next.accept_epoch(epoch(2))] {
+        let late = late.unwrap_err();
+        assert_eq!(late.field(), Some("era"));
+        let text = "this node follows the manager of era 2 (incarnation 9); the request is from era 2 (incarnation 5)";
+        assert_eq!(late.to_string(), text);
+    }
+    // The same order applies when two copies are merged.
+    for (one, other) in [(state.clone(), next.clone()), (next.clone(), state)] {
+        assert_eq!(one.merge(other), next);
+    }
+}
+
+#[test]
+fn recheck_rejects_a_superseded_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let fences = open(dir.path()).unwrap();
+    fences.accept_epoch(epoch(1)).unwrap();
+    fences.accept(GROUP, fence(1, 5, 2)).unwrap();
+    fences.check(GROUP, fence(1, 5, 2)).unwrap();
+    fences.accept(GROUP, fence(1, 5, 3)).unwrap();
+    assert_eq!(fences.check(GROUP, fence(1, 5, 2)).unwrap_err().field(), Some("generation"));
+    fences.accept_epoch(epoch(2)).unwrap();
+    assert_eq!(fences.check(GROUP, fence(1, 5, 3)).unwrap_err().field(), Some("era"));
+}
+
+#[test]
+fn version_1_fences_remain_in_force() {
+    let mut bytes = b"\x01\0\0\0\0\0\0\0\x03".to_vec();
+    for number in [GROUP.0, 3, 5, 2, 8, 1, 7, 7] {
+        bytes.extend_from_slice(&number.to_be_bytes());
+    }
+    let crc = crc32fast::hash(&bytes);
+    bytes.extend_from_slice(&crc.to_be_bytes());
+    let dir = tempfile::tempdir().unwrap();
+    for copy in COPIES {
+        replace_file(&RealDisk, dir.path(), copy, &bytes).unwrap();
+    }
+    let fences = open(dir.path()).unwrap();
+    assert_eq!(fences.epoch(), Reign { era: 3, incarnation: UNKNOWN_INCARNATION });
+    assert!(fences.accept_epoch(epoch(2)).is_err());
+    assert!(fences.accept(GROUP, fence(3, 5, 2)).is_err(), "the incarnation must be known first");
+    fences.accept_epoch(epoch(3)).unwrap();
+    assert_eq!(fences.accept(GROUP, fence(3, 5, 1)).unwrap_err().field(), Some("generation"));
+    fences.accept(GROUP, fence(3, 5, 2)).unwrap();
+    // Fences from an earlier era are ignored.
+    fences.accept(GroupId(8), fence(3, 1, 1)).unwrap();
+}
+
+#[test]
+fn fences_survive_restart_and_reject_stale_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    let fences = open(dir.path()).unwrap();
+    assert_eq!(fences.epoch(), Reign::default());
+    fences.accept_epoch(epoch(1)).unwrap();
+    fences.accept(GROUP, fence(1, 5, 2)).unwrap();
+    fences.accept(GROUP, fence(1, 5, 2)).unwrap();
+    fences.accept(GroupId(0), fence(1, 4, 0)).unwrap();
+    drop(fences);
+    let fences = open(dir.path()).unwrap();
+    assert_eq!(fences.epoch(), epoch(1));
+    let refused = fences.accept(GROUP, fence(1, 5, 1)).unwrap_err();
+    let text = "group 7 is fenced at era 1, term 5, generation 2; this command has era 1, term 5, generation 1";
+    assert_eq!(refused.to_string(), text);
+    fences.accept(GroupId(0), fence(1, 4, 0)).unwrap();
+    fences.accept_epoch(epoch(2)).unwrap();
+    assert!(fences.accept(GROUP, fence(1, 6, 3)).is_err());
+}
+
+#[test]
+fn open_uses_the_highest_intact_copy_and_fails_without_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let corrupt = |copy: &str| {
+        let file = RealDisk.open(&dir.path().join(copy), Open::Write).unwrap();
+        file.write_all_at(&[9], 3).unwrap();
+    };
+    let fences = open(dir.path()).unwrap();
+    fences.accept_epoch(epoch(1)).unwrap();
+    fences.accept(GROUP, fence(1, 5, 2)).unwrap();
+    drop(fences);
+    corrupt(COPIES[0]);
+    // Simulate a crash between the two writes.
+    let older = in_era(1).accept(GROUP, fence(1, 4, 9)).unwrap().unwrap();
+    assert_eq!(open(dir.path()).unwrap().state.into_inner().groups[&GROUP], fence(1, 5, 2));
+    replace_file(&RealDisk, dir.path(), COPIES[1], &older.encode()).unwrap();
+    assert_eq!(open(dir.path()).unwrap().state.into_inner().groups[&GROUP], fence(1, 5, 2));
+    COPIES.into_iter().for_each(corrupt);
+    assert!(matches!(open(dir.path()).unwrap_err(), FenceError::Unreadable(_)));
+}
+
+#[test]
+fn file_format_is_stable() {
+    let mut state = in_era(3);
+    state.groups.insert(GroupId(258), fence(3, 2, 4));
+    let bytes = state.encode();
+    assert_eq!(bytes.len(), FRAME_BYTES + GROUP_BYTES);
+    assert_eq!(&bytes[..13], b"\x02\0\0\0\0\0\0\0\x03\0\0\0\x05");
+    assert_eq!(&bytes[13..21], b"\0\0\0\0\0\0\x01\x02");
+    let numbers = b"\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
+    assert_eq!(&bytes[21..45], numbers);
+    assert_eq!(FenceState::decode(&bytes), Some(state));
+    assert_eq!(FenceState::decode(&bytes[..bytes.len() - 1]), None);
+}

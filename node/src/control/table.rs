@@ -1,0 +1,90 @@
+//! Handles the routing tables that the manager's leader pushes.
+
+use std::sync::Arc;
+
+use annulus_peers::Reign;
+use annulus_proto::v1;
+use annulus_raft::{GroupSpec, Host, HostError};
+use annulus_types::{Error, ErrorKind, NodeId, RoutingTable};
+
+use super::replicas;
+use crate::Node;
+
+/// Applies the admissions that come with a table (N1), creates this node's initial replicas, and then stores the table.
+/// Reporting a table version therefore implies that all three steps are done.
+///
+/// A table creates only the replicas of a new cluster ([`replicas::creates_initial_replicas`]). Moves create all others
+/// by command and track their progress, and the table lists them afterwards. An initial replica that was never created
+/// is reported to the manager (see `report`).
+pub(crate) async fn handle_push(
+    node: &Arc<Node>,
+    request: v1::PushRequest,
+) -> Result<v1::PushReply, Error> {
+    let _change_guard = node.change_lock.lock().await;
+    let Some(host) = node.host() else {
+        return Err(Error::not_ready("this node belongs to no cluster yet".to_owned()));
+    };
+    node.data_dir.lock().check_incarnation(request.node, Some(request.incarnation))?;
+    let wire = request.table.ok_or_else(|| Error::bad_request("table", "is missing"))?;
+    let table = RoutingTable::try_from(wire)?;
+    if table.cluster != host.options().own.cluster {
+        let actual = host.options().own.cluster;
+        return Err(Error::refused(ErrorKind::WrongCluster { actual }));
+    }
+    let epoch = Reign { era: request.era, incarnation: request.manager_incarnation };
+    accept(node, epoch, request.term).await?;
+    if table.version < node.tables.version() {
+        // A newer table arrived first. The initial replicas in this one may be long gone.
+        return Ok(v1::PushReply { table_version: node.tables.version().0 });
+    }
+    // Persist the admissions before the table, because the manager does not resend them to a node that has the table.
+    // They apply in order, because pushes with an older era, term or version were dropped above.
+    admit(&host, &request.admitted).await?;
+    node.book.from_table(&table.nodes);
+    for route in
+        table.groups.iter().filter(|route| replicas::creates_initial_replicas(epoch.era, route))
+    {
+        let own = route.members.iter().find(|member| member.node == node.info.id);
+        let Some(own) = own else { continue };
+        let found = replicas::initial_members_if_home(&table, route.id, node.info.id, own.replica);
+        let spec = GroupSpec { group: route.id, replica: own.replica, found };
+        match node.open_replica(&host, spec).await {
+            Ok(_) => {}
+            // Heartbeats report this replica. The rest of the table is still valid.
+            Err(
+                error @ (HostError::Damaged { .. }
+                | HostError::NeedsRefill { .. }
+                | HostError::Occupied(_)
+                | HostError::Tombstone(_)),
+            ) => {
+                tracing::info!(group = %route.id, %error, "a replica in the routing table stays closed")
+            }
+            Err(error) => return Err(Error::not_ready(error.to_string())),
+        }
+    }
+    let tables = Arc::clone(&node.tables);
+    node.env
+        .blocking
+        .run(move || tables.install(table))
+        .await
+        .map_err(|error| Error::not_ready(error.to_string()))?
+        .map_err(|error| Error::not_ready(format!("storing the table: {error}")))?;
+    Ok(v1::PushReply { table_version: node.tables.version().0 })
+}
+
+/// Accepts only these incarnations of their nodes from now on (N1). The caller must hold `change_lock`.
+pub(crate) async fn admit(host: &Host, lives: &[v1::AdmittedLife]) -> Result<(), Error> {
+    let lives: Vec<_> = lives.iter().map(|life| (NodeId(life.node), life.incarnation)).collect();
+    let admitted = host.admit(&lives).await;
+    admitted
+        .map_err(|error| Error::not_ready(format!("storing the admitted incarnations: {error}")))
+}
+
+/// Rejects a push from a stale manager epoch or term (H6). The caller must hold `change_lock`.
+async fn accept(node: &Arc<Node>, epoch: Reign, term: u64) -> Result<(), Error> {
+    Box::pin(node.enter_epoch(epoch)).await?;
+    if node.fences.accept_push(epoch, term) {
+        return Ok(());
+    }
+    Err(Error::bad_request("term", "a newer manager leader has already pushed a routing table"))
+}

@@ -1,0 +1,5 @@
+//! The data directory: its identity and the files in it.
+
+pub(crate) mod identity;
+mod plans;
+pub(crate) mod stores;
