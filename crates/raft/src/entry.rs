@@ -1,22 +1,23 @@
-//! An entry of ours: a header, then operations of many shards of the group (W5, W8, W9), or nothing more
-//! for an entry that stands for itself: one at which all replicas take a digest (E5), or one that raises the
-//! group's version. One with no operations is a *time entry*: all that it does is done by its time, under the
-//! rules of its version like any other.
+//! The format of Annulus's own log entries (W5, W8, W9).
+//!
+//! An entry is a header followed by operations on any shards of the group. *Control entries* have only the header: a
+//! digest entry (E5) or a version upgrade. An entry with zero operations is a *time entry*, which only advances group
+//! time.
 //!
 //! ```text
 //! kind and version u16 | group time ms u64 | wall time ms u64 |
 //!     kind 0 or 2, operations: count u32 | per operation: shard u64 | length u32 | bytes
 //!     kind 1 or 3, digest:     nothing
-//!     kind 4, raise:           nothing
+//!     kind 4, upgrade:         nothing
 //! ```
 //!
-//! Numbers are big-endian. The kind is in the upper four bits of the first number. The version, in the
-//! other twelve, is that of the *state machine* under whose rules every replica applies the entry (W8),
-//! not of this layout, which is the same for all versions so far. That of a raise is the one that the group
-//! goes over to. Wall time is information for people. The machine knows the meaning of operations.
+//! Numbers are big-endian. The upper four bits of the first field are the kind. The other twelve are the *state
+//! machine* version under which every replica applies the entry (W8); the layout is the same for all versions so far.
+//! An upgrade entry carries its target version. Wall time is informational. Operations are opaque here; the machine
+//! interprets them.
 //!
-//! Kinds 0 and 1 are those of version 1, and the others those of all later ones: a program of the first release
-//! looks at the kind and not at the version, and stops its replica at a kind that it does not know.
+//! Version 1 uses kinds 0 and 1, and later versions use the others. The first release checks only the kind, so an
+//! unknown kind is what makes it halt its replica.
 
 use annulus_peers::MACHINE_OLDEST;
 use annulus_types::ShardId;
@@ -24,63 +25,60 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::types::Malformed;
 
-/// The part of the first number that is the version.
+/// Mask for the version in the first field.
 const VERSION_BITS: u16 = 0x0fff;
-/// Kinds, where they stand in the first number: those of the first version ...
+/// Entry kinds of version 1, shifted into position.
 const OPERATIONS: u16 = 0;
 const DIGEST: u16 = 1 << 12;
-/// ... and what makes them those of later versions.
-const LATER: u16 = 2 << 12;
-const RAISE: u16 = 4 << 12;
+/// Added to a kind in versions above 1.
+const LATER_VERSION: u16 = 2 << 12;
+const UPGRADE: u16 = 4 << 12;
 
-/// Bytes of the header.
 pub const HEADER_BYTES: usize = 22;
-/// Bytes that an operation takes beside its own.
+/// Encoding overhead per operation, in bytes.
 pub const OPERATION_OVERHEAD: usize = 12;
 
-/// The first number of an entry.
+/// Encodes the first field of an entry.
 fn kind_and_version(kind: u16, version: u16) -> u16 {
-    let later = if version > MACHINE_OLDEST { LATER } else { 0 };
+    let later = if version > MACHINE_OLDEST { LATER_VERSION } else { 0 };
     kind | later | (version & VERSION_BITS)
 }
 
-/// The kind of an entry, as it is in the first version, and the version.
+/// Splits the first field into the kind (normalized to its version 1 value) and the version.
 fn split(first: u16) -> Result<(u16, u16), Malformed> {
     let (kind, version) = (first & !VERSION_BITS, first & VERSION_BITS);
     match kind {
-        RAISE => Ok((RAISE, version)),
+        UPGRADE => Ok((UPGRADE, version)),
         OPERATIONS | DIGEST if version == MACHINE_OLDEST => Ok((kind, version)),
-        _ if version > MACHINE_OLDEST && matches!(kind ^ LATER, OPERATIONS | DIGEST) => {
-            Ok((kind ^ LATER, version))
+        _ if version > MACHINE_OLDEST && matches!(kind ^ LATER_VERSION, OPERATIONS | DIGEST) => {
+            Ok((kind ^ LATER_VERSION, version))
         }
-        _ => Err(Malformed("entry of an unknown kind")),
+        _ => Err(Malformed("unknown entry kind")),
     }
 }
 
 /// One operation on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The shard that it names; refused at apply when that is not in the group (W8).
+    /// The target shard. Apply rejects the operation if the group does not host it (W8).
     pub shard: ShardId,
-    /// What to do, in the machine's encoding.
+    /// The operation, in the machine's encoding.
     pub body: Bytes,
 }
 
-/// A decoded entry.
+/// A decoded entry with operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryBody {
-    /// The state machine version it was proposed under.
+    /// The state machine version under which the entry was proposed.
     pub version: u16,
-    /// The group's time, milliseconds.
     pub group_time_ms: u64,
-    /// The proposer's wall clock, milliseconds since 1970.
+    /// The proposer's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// In order of application; none in a time entry.
+    /// The operations in apply order; empty in a time entry.
     pub operations: Vec<Operation>,
 }
 
 impl EntryBody {
-    /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let bodies: usize = self.operations.iter().map(|op| op.body.len()).sum();
@@ -98,14 +96,14 @@ impl EntryBody {
         out.freeze()
     }
 
-    /// Reads the stored form; the operations share its buffer.
+    /// Decodes an entry without copying its operations.
     ///
     /// # Errors
-    /// When it is cut short or has bytes left over, or is of another kind.
+    /// If the input is truncated, has trailing bytes, or is another kind of entry.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let short = |_| Malformed("entry is cut short");
+        let short = |_| Malformed("truncated entry");
         let (OPERATIONS, version) = split(bytes.try_get_u16().map_err(short)?)? else {
-            return Err(Malformed("entry of another kind"));
+            return Err(Malformed("unexpected entry kind"));
         };
         let group_time_ms = bytes.try_get_u64().map_err(short)?;
         let wall_ms = bytes.try_get_u64().map_err(short)?;
@@ -115,39 +113,38 @@ impl EntryBody {
             let shard = ShardId(bytes.try_get_u64().map_err(short)?);
             let length = bytes.try_get_u32().map_err(short)? as usize;
             if bytes.len() < length {
-                return Err(Malformed("entry is cut short"));
+                return Err(Malformed("truncated entry"));
             }
             operations.push(Operation { shard, body: bytes.split_to(length) });
         }
         if bytes.has_remaining() {
-            return Err(Malformed("entry has bytes left over"));
+            return Err(Malformed("entry has trailing bytes"));
         }
         Ok(Self { version, group_time_ms, wall_ms, operations })
     }
 }
 
-/// An entry that stands for itself: see [`Decoded`].
+/// The header of a control entry: a digest or a version upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
-    /// The state machine version it was proposed under; that of a raise is the one that it leads to.
+pub struct ControlEntry {
+    /// The state machine version under which the entry was proposed, or the target version of an upgrade.
     pub version: u16,
-    /// The group's time, milliseconds.
     pub group_time_ms: u64,
-    /// The proposer's wall clock, milliseconds since 1970.
+    /// The proposer's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
-impl Mark {
-    /// The stored form of a digest entry.
+impl ControlEntry {
+    /// Encodes a digest entry.
     #[must_use]
     pub fn encode_digest(&self) -> Bytes {
         self.encode(kind_and_version(DIGEST, self.version))
     }
 
-    /// The stored form of a raise.
+    /// Encodes a version upgrade entry.
     #[must_use]
-    pub fn encode_raise(&self) -> Bytes {
-        self.encode(RAISE | (self.version & VERSION_BITS))
+    pub fn encode_upgrade(&self) -> Bytes {
+        self.encode(UPGRADE | (self.version & VERSION_BITS))
     }
 
     fn encode(&self, first: u16) -> Bytes {
@@ -159,11 +156,11 @@ impl Mark {
     }
 
     fn decode(version: u16, mut rest: Bytes) -> Result<Self, Malformed> {
-        let short = |_| Malformed("entry is cut short");
+        let short = |_| Malformed("truncated entry");
         let group_time_ms = rest.try_get_u64().map_err(short)?;
         let wall_ms = rest.try_get_u64().map_err(short)?;
         if rest.has_remaining() {
-            return Err(Malformed("entry has bytes left over"));
+            return Err(Malformed("entry has trailing bytes"));
         }
         Ok(Self { version, group_time_ms, wall_ms })
     }
@@ -172,36 +169,35 @@ impl Mark {
 /// An entry of any kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded {
-    /// See [`EntryBody`].
     Operations(EntryBody),
-    /// Every replica takes a digest of its state (E5). It changes nothing.
-    Digest(Mark),
-    /// The group goes over to the entry's version (W8). Nothing else changes.
-    Raise(Mark),
+    /// Makes every replica compute a digest of its state (E5). Changes no data.
+    Digest(ControlEntry),
+    /// Upgrades the group to the entry's version (W8). Changes no data.
+    Raise(ControlEntry),
 }
 
 impl Decoded {
-    /// Reads the stored form.
+    /// Decodes an entry of any kind.
     ///
     /// # Errors
-    /// When it is cut short, has bytes left over, or is of a kind that this build does not know.
+    /// If the input is truncated, has trailing bytes, or has an unknown kind.
     pub fn read(bytes: Bytes) -> Result<Self, Malformed> {
         let Some(first) = bytes.first_chunk().copied().map(u16::from_be_bytes) else {
-            return Err(Malformed("entry is cut short"));
+            return Err(Malformed("truncated entry"));
         };
         match split(first)? {
             (OPERATIONS, _) => EntryBody::decode(bytes).map(Self::Operations),
-            (DIGEST, version) => Mark::decode(version, bytes.slice(2..)).map(Self::Digest),
-            (_, version) => Mark::decode(version, bytes.slice(2..)).map(Self::Raise),
+            (DIGEST, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Digest),
+            (_, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Raise),
         }
     }
 
-    /// The state machine version under whose rules it is applied.
+    /// The state machine version under which the entry is applied.
     #[must_use]
     pub fn version(&self) -> u16 {
         match self {
             Self::Operations(body) => body.version,
-            Self::Digest(mark) | Self::Raise(mark) => mark.version,
+            Self::Digest(control) | Self::Raise(control) => control.version,
         }
     }
 }
@@ -211,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_round_trip_and_every_cut_is_refused() {
+    fn entries_round_trip_and_truncation_is_rejected() {
         let body = EntryBody {
             version: MACHINE_OLDEST,
             group_time_ms: 5,
@@ -238,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn time_entries_have_no_operations_and_their_bytes_are_pinned() {
+    fn time_entry_encoding_is_stable() {
         let (version, operations) = (MACHINE_OLDEST, Vec::new());
         let body = EntryBody { version, group_time_ms: 5, wall_ms: 6, operations };
         let bytes = body.encode();
@@ -249,8 +245,8 @@ mod tests {
         assert_eq!(Decoded::read(bytes).unwrap(), Decoded::Operations(body));
     }
 
-    /// What stands for itself: no cut of it is read, nor anything behind it.
-    fn check_mark(bytes: &Bytes, decoded: &Decoded) {
+    /// Checks that a control entry decodes, and is rejected if truncated or extended.
+    fn check_control_entry(bytes: &Bytes, decoded: &Decoded) {
         assert_eq!(Decoded::read(bytes.clone()).as_ref(), Ok(decoded));
         assert!(EntryBody::decode(bytes.clone()).is_err());
         for end in 0..bytes.len() {
@@ -262,22 +258,22 @@ mod tests {
     }
 
     #[test]
-    fn digest_entries_are_told_apart_and_their_bytes_are_pinned() {
-        let mark = Mark { version: MACHINE_OLDEST, group_time_ms: 5, wall_ms: 6 };
-        let bytes = mark.encode_digest();
+    fn digest_entry_encoding_is_stable() {
+        let control = ControlEntry { version: MACHINE_OLDEST, group_time_ms: 5, wall_ms: 6 };
+        let bytes = control.encode_digest();
         assert_eq!(bytes.as_ref(), b"\x10\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
-        check_mark(&bytes, &Decoded::Digest(mark));
+        check_control_entry(&bytes, &Decoded::Digest(control));
     }
 
     #[test]
-    fn a_raise_and_all_later_entries_are_of_kinds_that_the_first_release_does_not_know() {
-        let mark = Mark { version: 2, group_time_ms: 5, wall_ms: 6 };
-        let raise = mark.encode_raise();
+    fn upgrade_and_later_entries_use_kinds_unknown_to_first_release() {
+        let control = ControlEntry { version: 2, group_time_ms: 5, wall_ms: 6 };
+        let raise = control.encode_upgrade();
         assert_eq!(raise.as_ref(), b"\x40\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
-        check_mark(&raise, &Decoded::Raise(mark));
-        let digest = mark.encode_digest();
+        check_control_entry(&raise, &Decoded::Raise(control));
+        let digest = control.encode_digest();
         assert_eq!(digest.as_ref(), b"\x30\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
-        check_mark(&digest, &Decoded::Digest(mark));
+        check_control_entry(&digest, &Decoded::Digest(control));
         let operations = vec![Operation { shard: ShardId(1), body: Bytes::from_static(b"one") }];
         let body = EntryBody { version: 2, group_time_ms: 5, wall_ms: 6, operations };
         let bytes = body.encode();
@@ -290,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_and_versions_that_do_not_belong_together_are_refused() {
+    fn mismatched_kind_and_version_are_rejected() {
         let rest = [0; 20];
         for (first, is_read) in [
             (0x0001, true),

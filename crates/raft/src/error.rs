@@ -1,56 +1,50 @@
-//! Why a host or a replica did not start.
+//! Errors from starting a host or opening a replica.
 
 use annulus_engine::EngineError;
 use annulus_peers::{BadTiming, Unreadable};
 use annulus_types::ReplicaId;
 use annulus_wal::WalError;
 
-/// See the module.
+/// The reason why a host or a replica failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// The shared log said no.
-    #[error("the log: {0}")]
+    #[error("write-ahead log: {0}")]
     Wal(#[from] WalError),
-    /// The engine said no.
-    #[error("the engine: {0}")]
+    #[error("storage engine: {0}")]
     Engine(#[from] EngineError),
-    /// openraft said no.
     #[error("raft: {0}")]
     Raft(String),
-    /// Reading the log failed.
     #[error("reading the log: {0}")]
     Io(#[from] std::io::Error),
-    /// A timing inequality does not hold.
+    /// The timing settings are inconsistent.
     #[error("{0}")]
     BadTiming(#[from] BadTiming),
-    /// The replica's log is damaged (L5).
-    #[error("{file} is damaged at byte {offset}: {reason}")]
+    /// The replica's log is corrupt (L5).
+    #[error("{file} is corrupt at byte {offset}: {reason}")]
     Damaged {
-        /// The file.
         file: String,
-        /// Where, bytes.
         offset: u64,
-        /// How it was seen.
+        /// The check that failed.
         reason: String,
     },
-    /// The engine lost state that neither the log nor kept snapshot files restore.
-    #[error("the engine was lost and the log begins only after entry {begins_after}: {reason}")]
+    /// The engine lost state that neither the log nor a retained snapshot can restore.
+    #[error(
+        "the engine's state is lost and the log starts only after entry {begins_after}: {reason}"
+    )]
     NeedsRefill {
-        /// The last entry that the log does not hold.
+        /// The last purged entry.
         begins_after: u64,
-        /// Why kept files do not make up for it.
+        /// Why no retained snapshot can fill the gap.
         reason: String,
     },
-    /// What was remembered of other nodes does not read (N1).
+    /// The stored boot history of other nodes cannot be read (N1).
     #[error(transparent)]
     Peers(#[from] Unreadable),
-    /// The replica was destroyed here before.
     #[error("replica {0} was destroyed on this node and its id is never reused")]
     Tombstone(ReplicaId),
-    /// Another replica of the group is held here.
-    #[error("replica {0} of the group is held here")]
+    #[error("this node already hosts replica {0} of the group")]
     Occupied(ReplicaId),
-    /// The replica is of another manager than the present one (H6).
-    #[error("replica {0} belongs to the group of another manager than the present one")]
+    /// The replica belongs to another manager epoch (H6).
+    #[error("replica {0} does not belong to the current manager's group")]
     Deposed(ReplicaId),
 }

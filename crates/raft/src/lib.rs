@@ -1,81 +1,57 @@
-//! Raft for Annulus: everything that touches openraft, and nothing of it leaves this crate.
+//! Multi-group Raft for Annulus. This crate wraps openraft and exposes none of its types.
 //!
-//! A process has one [`Host`]: one log, one engine, one link per other node, and a handful of
-//! groups. A [`Group`] replicates operations of many shards; what they mean is a [`Machine`]'s
-//! business (the storage node's shards, or the manager's table).
+//! A process has one [`Host`]: one log, one engine, one link per peer, and a handful of groups. A [`Group`] replicates
+//! the operations of many shards. A [`Machine`] interprets them: either a storage node's shards or the manager's table.
 //!
-//! Reading order: `gate` (who may answer a linearizable read, and why not by openraft's lease), `packer` (how
-//! operations become entries and what a caller is told), [`machine`] (what operations mean), `state_machine` (how
-//! entries become state), `log_store` (how they become durable), `network` and `serve` (how they travel, over the
-//! links of `annulus-peers`), `snapshot` (what is sent instead of entries that are gone), [`host`], `start` and
-//! `open` (how it is put together), `replica` (what the parts of one replica share), `keeper` (elections after a
-//! death), `polls` and `freshness` (how old a replica's state may be). How a replica is replaced: `seed` (its state
-//! is sent to the new one), [`membership`] (who votes), `digest` and `verify` (whether replicas hold the same),
-//! `retire` (the old one is destroyed) and `remains` (what it leaves); `traffic` counts what that costs the network.
+//! The modules, in reading order:
+//!
+//! - `lease`: when a leader may serve linearizable reads, and why openraft's lease is not used.
+//! - `proposal`: how operations are batched into entries, and which result a caller gets.
+//! - [`entry`] and [`machine`]: the entry format, and the trait that applies entries.
+//! - `storage`: openraft's log store and state machine, on top of the shared log and engine.
+//! - `transport`: Raft messages and snapshot transfers, over the links of `annulus-peers`.
+//! - `snapshot`: exporting, installing and retaining snapshots.
+//! - `replica`: the in-memory state that the components of one replica share.
+//! - [`group`]: reads, leadership transfer and replica comparison.
+//! - [`host`]: startup, opening replicas, and background tasks such as elections, polls and log purging.
+//! - [`membership`]: changing voters and destroying removed replicas.
+//! - `upgrade`: state machine version upgrades.
 
-mod checkpointer;
-mod codec;
-mod cut;
-mod digest;
-mod disk_room;
 pub mod entry;
 mod error;
-mod freshness;
-mod gate;
 pub mod group;
-mod growth;
 pub mod host;
-mod keeper;
-mod leadership;
-mod log_store;
-mod long_work;
+mod lease;
 pub mod machine;
-mod members;
 pub mod membership;
-mod network;
-mod open;
-mod options;
-mod packer;
-mod polls;
+mod metrics;
 mod proposal;
-mod raise;
-mod receive;
-mod remains;
 mod replica;
-mod retire;
-mod roster;
-mod seed;
-mod send;
-mod serve;
 mod snapshot;
-mod start;
-mod state;
-mod state_machine;
-mod tend;
+mod storage;
 #[cfg(test)]
 mod testing;
-mod traffic;
+mod transport;
 mod types;
-mod verify;
+mod upgrade;
 mod weaken;
-mod work;
 
-pub use digest::Digest;
-pub use disk_room::DiskRoom;
 pub use entry::Operation;
 pub use error::HostError;
+pub use group::members::{MembershipView, SeatView};
+pub use group::verify::{Compared, Comparison, Verdict};
 pub use group::{Group, GroupStatus, ReadGrant};
 pub use host::Host;
+pub use host::open::GroupSpec;
+pub use host::options::Options;
 pub use machine::{Applying, FileSpec, Import, Machine};
-pub use members::{MembershipView, SeatView};
 pub use membership::Change;
-pub use open::GroupSpec;
-pub use options::Options;
+pub use metrics::traffic::MoveTraffic;
+pub use metrics::work::Work;
 pub use proposal::{Answer, Fate, Outbox, Proposal, Proposed};
-pub use serve::FrameStream;
-pub use traffic::MoveTraffic;
-pub use verify::{Compared, Comparison, Verdict};
-pub use work::Work;
+pub use replica::digest::Digest;
+pub use replica::disk_space::DiskRoom;
+pub use transport::server::FrameStream;
 
 /// The identity of a log entry (L1).
 pub use annulus_wal::EntryId;

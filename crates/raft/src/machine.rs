@@ -1,8 +1,7 @@
-//! The replicated machine: what a group does with committed entries.
+//! The interface of the replicated state machine.
 //!
-//! One adapter (`state_machine`) serves the storage groups and the manager; [`Machine`] decides what an operation
-//! means. A whole state leaves the machine as the files of a snapshot ([`FileSpec`]) and enters it by an
-//! [`Import`].
+//! Storage groups and the manager each implement [`Machine`]; `storage::state_machine` adapts it to openraft. A machine
+//! exports its state as snapshot files ([`FileSpec`]) and loads a snapshot through an [`Import`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,62 +12,60 @@ use annulus_wal::EntryId;
 use bytes::Bytes;
 
 use crate::entry::Operation;
-pub use crate::state::{group_time_of, state_key};
+pub use crate::types::group_state::{group_time_of, state_key};
 
-/// Where in the log an entry stands, for the machine that applies it.
+/// The context of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Applying {
-    /// The group.
     pub group: GroupId,
-    /// The entry.
     pub id: EntryId,
-    /// The state machine version whose rules hold for it (W8).
+    /// The state machine version whose rules apply to the entry (W8).
     pub version: u16,
-    /// The group's time at it, milliseconds (W5).
+    /// The group time at the entry (W5).
     pub group_time_ms: u64,
-    /// The proposer's wall clock, for people.
+    /// The proposer's wall clock; informational only.
     pub wall_ms: u64,
 }
 
-/// A part of a machine's state: one file of a snapshot (E2).
+/// The part of a machine's state that goes into one snapshot file (E2).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileSpec {
-    /// Names the part among those of its group: the id of a shard.
+    /// Identifies the file within its group, for example by shard id.
     pub id: u64,
-    /// The keys of the engine that belong to it. The rows of a file are in this order.
+    /// The engine key ranges of the file, in file order.
     pub ranges: Vec<Range<Bytes>>,
 }
 
-/// A snapshot on its way into a machine. Dropped before [`Import::switch`] it leaves nothing that
-/// anybody would read.
+/// A snapshot import in progress. Dropping it before [`Import::switch`] has no visible effect.
 pub trait Import: Send {
-    /// Takes rows of one file, in the order of the file, and puts them where no reader looks (E3).
-    /// Called at least once for every file. The batch is applied before the next call.
+    /// Stages rows of one file, in file order, where readers cannot see them (E3). Called at least once per file. The
+    /// batch is applied before the next call.
     ///
     /// # Errors
-    /// When a row makes no sense, or as the engine says; it stops the replica.
+    /// If a row is invalid or the engine fails. The replica halts.
     fn rows(&mut self, file: u64, rows: Vec<Row>, batch: &mut Batch) -> Result<(), EngineError>;
 
-    /// Makes `batch` replace the machine's whole state by what came.
+    /// Adds the changes to `batch` that replace the machine's whole state with the imported one.
     ///
     /// # Errors
-    /// When a part lacks what it needs, or as the engine says; it stops the replica.
+    /// If a file is incomplete or the engine fails. The replica halts.
     fn switch(&mut self, batch: &mut Batch) -> Result<(), EngineError>;
 
-    /// The batch of [`Import::switch`] is visible in the engine now.
+    /// Called once the batch of [`Import::switch`] is visible in the engine.
     fn switched(self: Box<Self>);
 }
 
-/// The meaning of operations. Calls come one after another, in log order; only [`Machine::export`]
-/// may be called at any time.
+/// Interprets operations. Calls are sequential and in log order, except that [`Machine::export`] may be called at any
+/// time.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies the operations of one entry: changes go into `batch`, one reply each is returned.
-    /// There may be none: then the entry's time is all there is to it (W5).
-    /// Must be deterministic: same state, same operations, same batch and replies, on every
-    /// replica. Operations are judged one by one; a refused one is a reply, not an error.
+    /// Applies the operations of one entry, adding changes to `batch` and returning one reply per operation. A time
+    /// entry has no operations (W5).
+    ///
+    /// Must be deterministic: the same state and operations give the same batch and replies on every replica. A
+    /// rejected operation yields a reply, not an error, and does not affect the others.
     ///
     /// # Errors
-    /// Only what the engine says when state has to be read; it stops the replica.
+    /// Only if reading from the engine fails. The replica halts.
     fn apply(
         &self,
         at: &Applying,
@@ -76,19 +73,19 @@ pub trait Machine: Send + Sync + 'static {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError>;
 
-    /// An entry is visible in the engine now: the batch of [`Machine::apply`], if the entry went through it, and
-    /// the group's time, milliseconds.
+    /// Called after every entry, once its batch and group time are visible in the engine.
     fn batch_visible(&self, group_time_ms: u64);
 
-    /// The group's time at which something in the state ends by itself next, milliseconds, or an earlier one
-    /// if that is not known; `None`: nothing will. An entry of that time, or later, must end what is due, or
-    /// as much of it as one entry may, and find out what comes next: until then a leader without traffic goes
-    /// on proposing time entries (W5). Asked after every entry, and after a snapshot.
+    /// The group time of the next expiry, or a lower bound on it; `None` if nothing expires. Called after every entry
+    /// and snapshot.
+    ///
+    /// An entry at or after that time must expire what is due, up to the per-entry limit, and advance this value. An
+    /// idle leader keeps proposing time entries until it does (W5).
     fn next_end_ms(&self) -> Option<u64> {
         None
     }
 
-    /// The parts of the whole state as it is now.
+    /// The snapshot files that make up the current state.
     fn files(&self) -> Vec<FileSpec>;
 
     /// A cheap lower bound on the size of a snapshot, for checks of free space before an export.
@@ -96,20 +93,19 @@ pub trait Machine: Send + Sync + 'static {
         0
     }
 
-    /// The row of a snapshot that stands for a row of the engine: name and value without what holds
-    /// on this node only, so that equal states make equal files. The row may be an old one: what the
-    /// machine knows of its present state says nothing about it.
+    /// Converts an engine row to a snapshot row by removing node-local parts, so that equal states produce equal files.
+    /// The row may come from an old view, so the machine must not rely on its current state.
     ///
     /// # Errors
-    /// When the row makes no sense.
+    /// If the row is invalid.
     fn export(&self, file: u64, row: Row) -> Result<Row, EngineError>;
 
-    /// Begins to replace the whole state by a snapshot. Nothing is applied until it ends.
+    /// Starts replacing the whole state with a snapshot. No entries are applied until the import ends.
     fn import(self: Arc<Self>) -> Box<dyn Import>;
 
-    /// The replica was destroyed (H4), or another begins in its place: there is no state any more, and
-    /// readers find none from now on. Nothing is applied meanwhile. The rows of the group's records and
-    /// its own state go in the same batch, by the caller; what else the machine knows of goes into `batch`,
-    /// but data that only a record names are left to the machine's own sweeping (E3).
+    /// Discards all state because the replica is destroyed (H4) or replaced. No entries are applied meanwhile.
+    ///
+    /// The caller deletes the group's records and Raft state in `batch`; the machine adds any other rows it owns. Data
+    /// referenced only by a record is left to the machine's own cleanup (E3).
     fn destroy(&self, _batch: &mut Batch) {}
 }

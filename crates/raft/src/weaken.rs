@@ -1,60 +1,60 @@
-//! The safety rules that tests of this crate can turn off: see [`annulus_runtime::weakened`].
+//! The safety rules that this crate's tests can disable; see [`annulus_runtime::weakened`].
 
-/// A rule that a test can turn off.
+/// A safety rule to disable. Each variant describes the unsafe behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weaken {
-    /// R1 a: credit a confirm with the present moment instead of its frame's send time.
+    /// R1 a: credit a confirmation with its arrival time instead of the frame's send time.
     CreditReplyTime,
-    /// R1 a: ask for no promise before the answer.
+    /// R1 a: request no promise ahead of the heartbeat reply.
     AwaitDisks,
-    /// R1 a: promise before openraft has judged the frame.
-    PromiseUnasked,
-    /// R1 c: do not latch when another's vote is saved.
-    NoLatchOnVote,
+    /// R1 a: promise before openraft has accepted the frame.
+    PromiseBeforeAccept,
+    /// R1 c: keep the lease after voting for another candidate.
+    NoRevokeOnVote,
     /// R1 b: keep counting the voters of an older membership.
     IgnoreMembership,
-    /// R1 d: let confirms of any vote release a strict read.
+    /// R1 d: count confirmations of any vote for a strict read.
     AnyVoteConfirms,
     /// R1 e: confirm a heartbeat although a transfer's vote request may end the promise.
     ConfirmDuringTransfer,
-    /// H3, R1 c: do not latch before a transfer.
-    NoLatchOnTransfer,
-    /// R2: do not wait for what followers were told.
+    /// H3, R1 c: keep the lease during a leadership transfer.
+    NoRevokeOnTransfer,
+    /// R2: read without waiting for the commit index sent to followers.
     IgnorePublished,
-    /// H3: pay no attention to a leader that says that it resigned.
+    /// H3: ignore a leader's resignation.
     IgnoreResignation,
-    /// openraft restores a leader after a restart.
+    /// Let openraft restore leadership after a restart.
     LeaderRestore,
-    /// N3: vote at once after a restart.
+    /// N3: vote immediately after a restart.
     NoQuarantine,
-    /// W9: propose although no majority is known to follow.
-    ProposeWithShutGate,
+    /// W9: propose without a valid lease.
+    ProposeWithoutLease,
     /// W5: propose a time entry only when something is due.
     NoTimeSteps,
-    /// L7: leave a log that ends below the engine as it is.
+    /// L7: do not reset a log that ends before the applied entry.
     KeepLogBelowApplied,
-    /// L7: give up the log before what the engine holds instead is durable.
+    /// L7: reset the log before the engine is synced.
     ResetBeforeDurable,
-    /// N1, N2: obey frames of other clusters and for former replicas, whoever sends them.
+    /// N1, N2: accept frames without checking cluster, sender or receiver.
     TrustEveryFrame,
-    /// N1: remember nothing of other nodes.
-    ForgetLives,
-    /// R1 d: a follower reads when it was told how far to apply, not when it has.
+    /// N1: keep no boot history of other nodes.
+    ForgetBootHistory,
+    /// R1 d: let a follower read before it has applied the read index.
     ReadBeforeApplied,
-    /// R4: answer a poll with whatever is applied, gate or not.
-    PollWithoutGate,
-    /// H6: change whatever membership is in force.
+    /// R4: reply to polls without a valid lease.
+    PollWithoutLease,
+    /// H6: change the membership without checking the expected index.
     AnyMembership,
-    /// H2: send a seeded replica what it holds already.
+    /// H2: send a seeded replica entries that it already has.
     ForgetSeeds,
-    /// H4: destroy a replica because somebody says so.
+    /// H4: destroy a replica without proof of its removal.
     DestroyWithoutProof,
-    /// H4: take whatever the engine holds of a group for the state of its next replica.
-    KeepRemains,
-    /// E5: read the engine for a digest as it is by then.
+    /// H4: let a new replica inherit its predecessor's rows.
+    KeepOldRows,
+    /// E5: compute a digest from a later state than that of its entry.
     LateDigest,
-    /// E1: take what is applied for durable.
-    CutWithoutCheckpoint,
+    /// E1: take checkpoints without syncing the engine.
+    PurgeWithoutCheckpoint,
 }
 
 annulus_runtime::weakened!();

@@ -1,4 +1,4 @@
-//! The steps of a change, one sentence each.
+//! Tests of how a membership change is split into steps.
 
 use super::*;
 
@@ -8,12 +8,12 @@ fn config(ids: &[u64]) -> BTreeSet<u64> {
     ids.iter().copied().collect()
 }
 
-/// Replicas 1 to 5 have seats on the nodes of ten times their numbers.
+/// Builds a membership in which replica `n` is on node `10 * n`.
 fn membership(configs: &[&[u64]], seats: &[u64]) -> Membership {
     let configs = configs.iter().map(|ids| config(ids)).collect();
-    let seat = |id: &u64| (*id, Seat { node: node(*id) });
-    let seats: BTreeMap<u64, Seat> = seats.iter().map(seat).collect();
-    Membership::new(configs, seats).expect("every voter has a seat")
+    let member = |id: &u64| (*id, MemberNode { node: node(*id) });
+    let seats: BTreeMap<u64, MemberNode> = seats.iter().map(member).collect();
+    Membership::new(configs, seats).expect("every voter has a node")
 }
 
 fn node(replica: u64) -> NodeId {
@@ -21,10 +21,10 @@ fn node(replica: u64) -> NodeId {
 }
 
 fn step(now: &Membership, change: Change) -> Option<Step> {
-    next_step(ME, now, &change).expect("it makes sense")
+    next_step(ME, now, &change).expect("the change is valid")
 }
 
-/// Replica 4 takes the place of replica 2.
+/// Replaces replica 2 with replica 4.
 fn swap() -> Change {
     Change {
         add_learner: Some((ReplicaId(4), node(4))),
@@ -34,8 +34,8 @@ fn swap() -> Change {
 }
 
 #[test]
-fn a_swap_takes_its_steps_in_order_wherever_it_begins() {
-    let learner = BTreeMap::from([(4, Seat { node: node(4) })]);
+fn replacement_resumes_from_any_step() {
+    let learner = BTreeMap::from([(4, MemberNode { node: node(4) })]);
     let before = membership(&[&[1, 2, 3]], &[1, 2, 3]);
     assert_eq!(step(&before, swap()), Some(ChangeMembers::AddNodes(learner)));
     let added = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
@@ -43,7 +43,7 @@ fn a_swap_takes_its_steps_in_order_wherever_it_begins() {
     assert_eq!(step(&added, swap()), Some(ChangeMembers::ReplaceAllVoters(voters)));
     let joint = membership(&[&[1, 2, 3], &[1, 3, 4]], &[1, 2, 3, 4]);
     assert_eq!(step(&joint, swap()), Some(ChangeMembers::AddVoterIds(BTreeSet::new())));
-    // Somebody kept the removed voter as a learner.
+    // The removed voter is still a learner.
     let kept = membership(&[&[1, 3, 4]], &[1, 2, 3, 4]);
     assert_eq!(step(&kept, swap()), Some(ChangeMembers::RemoveNodes(config(&[2]))));
     let after = membership(&[&[1, 3, 4]], &[1, 3, 4]);
@@ -52,7 +52,7 @@ fn a_swap_takes_its_steps_in_order_wherever_it_begins() {
 }
 
 #[test]
-fn other_learners_stay() {
+fn unrelated_learners_are_kept() {
     let now = membership(&[&[1, 2, 3]], &[1, 2, 3, 5]);
     let remove = Change { remove: Some(ReplicaId(3)), ..Change::default() };
     assert_eq!(step(&now, remove), Some(ChangeMembers::ReplaceAllVoters(config(&[1, 2]))));
@@ -60,9 +60,9 @@ fn other_learners_stay() {
     assert_eq!(step(&now, remove), Some(ChangeMembers::RemoveNodes(config(&[5]))));
 }
 
-/// The field that a change is refused on; `None` when the caller shall come back.
+/// The field named in the rejection; `None` if the error is retryable.
 fn refused(now: &Membership, change: Change) -> Option<String> {
-    match next_step(ME, now, &change).expect_err("it makes no sense").kind {
+    match next_step(ME, now, &change).expect_err("the change is invalid").kind {
         ErrorKind::BadRequest { field, .. } => Some(field),
         ErrorKind::NotReady { .. } => None,
         kind => panic!("{kind:?}"),
@@ -70,17 +70,17 @@ fn refused(now: &Membership, change: Change) -> Option<String> {
 }
 
 #[test]
-fn a_leader_stays_where_it_is() {
+fn leader_does_not_remove_itself() {
     let now = membership(&[&[1, 2, 3]], &[1, 2, 3]);
     let leave = Change { remove: Some(ME), ..Change::default() };
     assert_eq!(refused(&now, leave), None);
-    // Another has begun to remove this one, and left that to it.
+    // A previous leader started to remove this one and left the membership joint.
     let joint = membership(&[&[1, 2, 3], &[2, 3, 4]], &[1, 2, 3, 4]);
     assert_eq!(refused(&joint, Change::default()), None);
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_on_its_field() {
+fn invalid_change_is_rejected_with_its_field() {
     let now = membership(&[&[1, 2, 3]], &[1, 2, 3]);
     let promote = Change { promote: Some(ReplicaId(4)), ..Change::default() };
     assert_eq!(refused(&now, promote).as_deref(), Some("promote"));

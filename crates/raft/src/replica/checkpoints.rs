@@ -1,14 +1,13 @@
-//! How far the engines of a group's replicas are durable, and how far its log may be cut therefore (E1).
+//! Tracks the checkpoints of a group's replicas, which limit how far the log may be purged (E1).
 //!
-//! A *checkpoint* is an entry up to which an engine is known to hold everything, durably: it was applied before the
-//! engine was asked to make all durable. That stays true for as long as the engine does, whoever leads, so that a word
-//! about it may come late. A log is cut only up to an entry that is in the replica's own checkpoint and in those of a
-//! majority of the voters.
+//! A *checkpoint* is an entry that was applied before the engine was synced, so the engine holds everything up to it
+//! durably. That remains true across leader changes, so reports may arrive late. The log is purged only up to the lower
+//! of the replica's own checkpoint and that of a majority of voters.
 //!
-//! Followers tell theirs to whom they believe to lead, with their polls, and hear there what a majority has.
+//! Followers report their checkpoints in their polls, and the leader replies with the majority's.
 //!
-//! With an engine that may lose synced data, the checkpoint is a set of snapshot files instead
-//! (`crate::checkpointer`). These are as reliable as the log itself, so they need no majority.
+//! With an engine that may lose synced data, the checkpoint is a set of snapshot files instead (`host::checkpointer`).
+//! These are as reliable as the log itself, so they need no majority.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,20 +17,21 @@ use annulus_runtime::BootTime;
 use annulus_types::ReplicaId;
 use parking_lot::Mutex;
 
-/// A receiver of the group's state gets so long to ask for the entries behind it.
-const GRACE: Duration = Duration::from_secs(60);
+/// How long the log after a snapshot is retained for its receiver.
+const RETENTION_GRACE: Duration = Duration::from_secs(60);
 
-/// See the module. Indexes of entries; 0 is none.
+/// The checkpoint indexes known to one replica; 0 means none.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     own: AtomicU64,
-    /// A majority of the voters has one at least here.
+    /// A majority of voters has a checkpoint at or above this index.
     majority: AtomicU64,
-    told: Mutex<BTreeMap<ReplicaId, u64>>,
-    /// Replicas that are brought up by a state, the entry up to which it goes, and how long they may need it.
+    reported: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// For each snapshot receiver: the snapshot's last index, and when its log retention expires.
     awaited: Mutex<BTreeMap<ReplicaId, (u64, BootTime)>>,
-    /// Locked while the kept files are replaced or verified. Holds the index of the last ones that this process kept.
-    pub(crate) kept_index: tokio::sync::Mutex<u64>,
+    /// Locked while the retained snapshot is replaced or verified. Holds the index of the last snapshot that this
+    /// process retained.
+    pub(crate) retained_index: tokio::sync::Mutex<u64>,
 }
 
 impl Checkpoints {
@@ -39,61 +39,64 @@ impl Checkpoints {
         self.own.load(Ordering::SeqCst)
     }
 
-    /// The engine is durable up to here.
-    pub(crate) fn taken(&self, index: u64) {
+    /// Advances this replica's own checkpoint.
+    pub(crate) fn advance(&self, index: u64) {
         self.own.fetch_max(index, Ordering::SeqCst);
     }
 
-    /// The checkpoint files are missing or corrupt.
+    /// Resets the checkpoint because its files are missing or corrupt.
     pub(crate) fn invalidate(&self) {
         self.own.store(0, Ordering::SeqCst);
     }
 
-    /// Another replica tells its own. The last word counts: it may have lost its engine.
-    pub(crate) fn told(&self, replica: ReplicaId, index: u64) {
-        self.told.lock().insert(replica, index);
-        // It needs what follows, and nothing before.
+    /// Records another replica's checkpoint. The latest report wins even if it is lower, because the replica may have
+    /// lost its engine.
+    pub(crate) fn record_report(&self, replica: ReplicaId, index: u64) {
+        self.reported.lock().insert(replica, index);
+        // The receiver needs only the entries after its checkpoint.
         if let Some((upto, _)) = self.awaited.lock().get_mut(&replica) {
             *upto = index.max(*upto);
         }
     }
 
-    /// What another replica has told.
+    /// The last checkpoint that `replica` reported.
     pub(crate) fn of(&self, replica: ReplicaId) -> u64 {
-        self.told.lock().get(&replica).copied().unwrap_or(0)
+        self.reported.lock().get(&replica).copied().unwrap_or(0)
     }
 
-    /// Up to here a majority of the voters has theirs, as far as is known.
+    /// The last known checkpoint of a majority of voters.
     pub(crate) fn majority(&self) -> u64 {
         self.majority.load(Ordering::SeqCst)
     }
 
-    /// A majority of the voters has theirs at least here. The last word counts.
-    pub(crate) fn majority_has(&self, index: u64) {
+    /// Sets the majority's checkpoint. The latest report wins even if it is lower.
+    pub(crate) fn set_majority(&self, index: u64) {
         self.majority.store(index, Ordering::SeqCst);
     }
 
-    /// Others vote from now on.
+    /// Resets the majority's checkpoint after a membership change.
     pub(crate) fn forget_majority(&self) {
         self.majority.store(0, Ordering::SeqCst);
     }
 
-    /// A state up to entry `index` is on its way to a replica, or has just arrived.
+    /// Retains the log after `index` for a replica that is receiving, or has just received, a snapshot up to it.
     pub(crate) fn await_receiver(&self, replica: ReplicaId, index: u64, now: BootTime) {
-        self.awaited.lock().insert(replica, (index, now.plus(GRACE)));
+        self.awaited.lock().insert(replica, (index, now.plus(RETENTION_GRACE)));
     }
 
-    /// Up to where the log may be cut. `spares`: what a state that was sent does not hold stays for its receiver.
-    pub(crate) fn may_cut(&self, now: BootTime, spares: bool) -> u64 {
-        self.may_cut_alone(now, spares).min(self.majority())
+    /// The highest index that may be purged. If `retain_for_followers` is set, entries that snapshot receivers still
+    /// need are retained.
+    pub(crate) fn max_purge_index(&self, now: BootTime, retain_for_followers: bool) -> u64 {
+        self.max_local_purge_index(now, retain_for_followers).min(self.majority())
     }
 
-    /// Like [`Self::may_cut`], for a checkpoint that needs no majority.
-    pub(crate) fn may_cut_alone(&self, now: BootTime, spares: bool) -> u64 {
+    /// Like [`Self::max_purge_index`], for a checkpoint that needs no majority.
+    pub(crate) fn max_local_purge_index(&self, now: BootTime, retain_for_followers: bool) -> u64 {
         let safe = self.own();
         let mut awaited = self.awaited.lock();
         awaited.retain(|_, (_, until)| *until > now);
-        let needed = awaited.values().map(|(index, _)| *index).min().filter(|_| spares);
+        let needed =
+            awaited.values().map(|(index, _)| *index).min().filter(|_| retain_for_followers);
         needed.map_or(safe, |needed| safe.min(needed))
     }
 }
@@ -103,29 +106,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_cut_where_the_own_engine_and_a_majority_are_durable() {
+    fn purge_requires_own_and_majority_checkpoint() {
         let checkpoints = Checkpoints::default();
         let now = BootTime(1);
-        checkpoints.taken(7);
-        assert_eq!(checkpoints.may_cut(now, true), 0);
-        checkpoints.majority_has(5);
-        assert_eq!(checkpoints.may_cut(now, true), 5);
-        checkpoints.majority_has(4);
-        assert_eq!(checkpoints.may_cut(now, true), 4);
-        checkpoints.majority_has(9);
-        assert_eq!(checkpoints.may_cut(now, true), 7);
+        checkpoints.advance(7);
+        assert_eq!(checkpoints.max_purge_index(now, true), 0);
+        checkpoints.set_majority(5);
+        assert_eq!(checkpoints.max_purge_index(now, true), 5);
+        checkpoints.set_majority(4);
+        assert_eq!(checkpoints.max_purge_index(now, true), 4);
+        checkpoints.set_majority(9);
+        assert_eq!(checkpoints.max_purge_index(now, true), 7);
     }
 
     #[test]
-    fn what_follows_a_state_stays_for_its_receiver() {
+    fn entries_after_snapshot_are_retained_for_its_receiver() {
         let checkpoints = Checkpoints::default();
         let now = BootTime(1);
-        checkpoints.taken(9);
-        checkpoints.majority_has(9);
+        checkpoints.advance(9);
+        checkpoints.set_majority(9);
         checkpoints.await_receiver(ReplicaId(3), 4, now);
-        assert_eq!((checkpoints.may_cut(now, true), checkpoints.may_cut(now, false)), (4, 9));
-        checkpoints.told(ReplicaId(3), 6);
-        assert_eq!(checkpoints.may_cut(now, true), 6);
-        assert_eq!(checkpoints.may_cut(now.plus(GRACE), true), 9);
+        assert_eq!(
+            (checkpoints.max_purge_index(now, true), checkpoints.max_purge_index(now, false)),
+            (4, 9)
+        );
+        checkpoints.record_report(ReplicaId(3), 6);
+        assert_eq!(checkpoints.max_purge_index(now, true), 6);
+        assert_eq!(checkpoints.max_purge_index(now.plus(RETENTION_GRACE), true), 9);
     }
 }

@@ -1,10 +1,9 @@
-//! Whether a replica works: halted, not trusted, or being destroyed.
+//! The health of a replica: halted, distrusted or being destroyed.
 
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Health {
     of: StreamId,
@@ -12,7 +11,7 @@ pub(crate) struct Health {
     distrusted: Mutex<Option<String>>,
     /// The replica is being destroyed.
     ended: watch::Sender<bool>,
-    /// Nothing applies entries any more.
+    /// The state machine worker has exited.
     machine_ended: watch::Sender<bool>,
 }
 
@@ -27,12 +26,12 @@ impl Health {
         }
     }
 
-    /// A check of the replica's state failed (E6): it answers no reads any more. It goes on voting and
-    /// taking the log, which are not in doubt.
+    /// Stops serving reads after a failed check of the state (E6). The replica keeps voting and appending, because its
+    /// log is not in doubt.
     pub(crate) fn distrust(&self, reason: &str) {
         let mut distrusted = self.distrusted.lock();
         if distrusted.is_none() {
-            tracing::error!(group = %self.of.group, replica = %self.of.replica, reason, "replica is not trusted");
+            tracing::error!(group = %self.of.group, replica = %self.of.replica, reason, "replica is distrusted");
             *distrusted = Some(reason.to_owned());
         }
     }
@@ -41,7 +40,7 @@ impl Health {
         self.distrusted.lock().clone()
     }
 
-    /// The replica stops for a local reason; the first reason is kept.
+    /// Halts the replica because of a local error. Only the first reason is kept.
     pub(crate) fn halt(&self, reason: &str) {
         self.halted.send_if_modified(|halted| {
             let first = halted.is_none();
@@ -57,8 +56,8 @@ impl Health {
         self.halted.borrow().clone()
     }
 
-    /// The replica is being destroyed: it serves nothing from now on, whoever waits for it is told, and
-    /// its tasks end. That its parts stop is no news then.
+    /// Marks the replica as being destroyed: it stops serving, waiters are woken and its tasks exit. Errors from the
+    /// stopping components are not logged.
     pub(crate) fn end(&self) {
         self.halted.send_if_modified(|halted| {
             let first = halted.is_none();
@@ -77,11 +76,11 @@ impl Health {
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
-    pub(crate) fn machine_has_ended(&self) {
+    pub(crate) fn mark_machine_ended(&self) {
         self.machine_ended.send_replace(true);
     }
 
-    /// Waits until nothing applies entries any more. Cancel-safe.
+    /// Waits until the state machine worker has exited. Cancel-safe.
     pub(crate) async fn until_machine_ended(&self) {
         let mut ended = self.machine_ended.subscribe();
         // The sender lives as long as `self`.

@@ -1,4 +1,4 @@
-//! How far a replica has applied, who waits for that, and whether its state is whole (E6).
+//! A replica's apply progress, and whether it has caught up at least once (E6).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -7,16 +7,16 @@ use annulus_runtime::BootTime;
 use annulus_wal::EntryId;
 use tokio::sync::watch;
 
-use crate::freshness::Freshness;
+use crate::replica::freshness::Freshness;
 
-/// How far the state machine has come.
+/// The state machine's position after an applied entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedAt {
     pub(crate) id: EntryId,
     pub(crate) group_time_ms: u64,
-    /// The group's time at which something in that state ends by itself next (W5).
+    /// The group time of the next expiry (W5).
     pub(crate) next_end_ms: Option<u64>,
-    /// The state machine version that the group has there (W8).
+    /// The group's state machine version at this entry (W8).
     pub(crate) machine_version: u16,
 }
 
@@ -27,16 +27,15 @@ impl Default for AppliedAt {
     }
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) freshness: Freshness,
     applied: watch::Sender<AppliedAt>,
-    /// The highest read index that was told to somebody who waits for a follower to reach it.
+    /// The highest read index handed out to a follower.
     commits_wanted: watch::Sender<u64>,
-    is_whole: AtomicBool,
-    /// The read index that makes the state whole once reached; `u64::MAX` while none is known.
-    whole_at: AtomicU64,
+    is_caught_up: AtomicBool,
+    /// The read index at which the replica counts as caught up; `u64::MAX` until one is known.
+    caught_up_at: AtomicU64,
 }
 
 impl Default for Progress {
@@ -45,8 +44,8 @@ impl Default for Progress {
             freshness: Freshness::default(),
             applied: watch::Sender::new(AppliedAt::default()),
             commits_wanted: watch::Sender::new(0),
-            is_whole: AtomicBool::new(false),
-            whole_at: AtomicU64::new(u64::MAX),
+            is_caught_up: AtomicBool::new(false),
+            caught_up_at: AtomicU64::new(u64::MAX),
         }
     }
 }
@@ -57,7 +56,7 @@ impl Progress {
         self.freshness.applied(at.id.index);
     }
 
-    /// Followers should hear soon that this entry is committed: it was told as a read index.
+    /// Requests that followers learn of this commit index without delay, because it was handed out as a read index.
     pub(crate) fn want_commit(&self, index: u64) {
         self.commits_wanted.send_if_modified(|wanted| {
             let is_new = index > *wanted;
@@ -66,7 +65,7 @@ impl Progress {
         });
     }
 
-    /// Waits until somebody wants to hear of this commit. Cancel-safe.
+    /// Waits until a reader needs this commit index. Cancel-safe.
     pub(crate) async fn commit_is_wanted(&self, index: u64) {
         let mut wanted = self.commits_wanted.subscribe();
         // The sender lives as long as `self`.
@@ -77,37 +76,36 @@ impl Progress {
         *self.applied.borrow()
     }
 
-    /// R4: the answer to a question that left at `asked` says that whoever has applied `index` holds
-    /// everything that was acknowledged before.
-    pub(crate) fn read_index_told(&self, index: u64, asked: BootTime) {
-        self.freshness.told(index, asked, || self.applied().id.index);
+    /// Records a poll reply (R4): `index` covers every write acknowledged before `sent_at`, the poll's send time.
+    pub(crate) fn record_read_index(&self, index: u64, sent_at: BootTime) {
+        self.freshness.record_reply(index, sent_at, || self.applied().id.index);
     }
 
-    /// Waits until entry `index` is applied. Cancel-safe; has no deadline of its own.
+    /// Waits, without a timeout, until entry `index` is applied. Cancel-safe.
     pub(crate) async fn wait_applied(&self, index: u64) {
         let mut applied = self.applied.subscribe();
         // The sender lives as long as `self`.
         let _ = applied.wait_for(|at| at.id.index >= index).await;
     }
 
-    /// E6: a leader told this read index; reaching it makes the state whole.
-    pub(crate) fn set_whole_at(&self, index: u64) {
-        self.whole_at.fetch_min(index, Ordering::SeqCst);
+    /// Records a leader's read index. The replica counts as caught up once it has applied that index (E6).
+    pub(crate) fn set_caught_up_at(&self, index: u64) {
+        self.caught_up_at.fetch_min(index, Ordering::SeqCst);
         if self.applied().id.index >= index {
-            self.set_whole(true);
+            self.set_caught_up(true);
         }
     }
 
-    pub(crate) fn reaches_whole(&self, index: u64) -> bool {
-        index >= self.whole_at.load(Ordering::SeqCst)
+    pub(crate) fn catches_up_at(&self, index: u64) -> bool {
+        index >= self.caught_up_at.load(Ordering::SeqCst)
     }
 
-    /// A state that is whole stays so: `false` changes nothing.
-    pub(crate) fn set_whole(&self, is_whole: bool) {
-        self.is_whole.fetch_or(is_whole, Ordering::SeqCst);
+    /// The flag is sticky: passing `false` changes nothing.
+    pub(crate) fn set_caught_up(&self, is_caught_up: bool) {
+        self.is_caught_up.fetch_or(is_caught_up, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
-        self.is_whole.load(Ordering::SeqCst)
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.is_caught_up.load(Ordering::SeqCst)
     }
 }

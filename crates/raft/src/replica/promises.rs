@@ -1,8 +1,8 @@
-//! The leaders that a replica has heard of, and its promises to them.
+//! A follower's vote promises, and its last contact with a leader.
 //!
-//! openraft grants the vote request of a transfer regardless of any promise, and drops the promise when it does. Two
-//! checks under one lock keep that from ending a promise that another leader counts on (R1 e). If the confirmation
-//! comes first, [`Promises::admit_transfer`] refuses the request. If the request comes first,
+//! openraft grants the vote request of a leadership transfer regardless of any promise, and drops the promise when it
+//! does. Two checks under one lock keep that from ending a promise that another leader relies on (R1 e). If the
+//! confirmation comes first, [`Promises::admit_transfer`] rejects the request. If the request comes first,
 //! [`Promises::may_confirm`] withholds the confirmation.
 
 use std::time::Duration;
@@ -11,9 +11,9 @@ use annulus_runtime::{BootTime, Clock};
 use annulus_wal::Vote;
 use parking_lot::Mutex;
 
-/// The last time a leader's frame was accepted here (R1 a, elections).
+/// The time and vote of the last accepted leader frame (R1 a).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Heard {
+pub(crate) struct LeaderContact {
     pub(crate) at: BootTime,
     pub(crate) vote: Vote,
 }
@@ -47,17 +47,17 @@ impl Drop for PendingTransfer<'_> {
 #[derive(Debug)]
 pub(crate) struct Promises {
     clock: Clock,
-    heard: Mutex<Option<Heard>>,
+    heard: Mutex<Option<LeaderContact>>,
     resigned: Mutex<Option<Vote>>,
     votes: Mutex<Votes>,
     /// The leader's vote of the last transfer that named this replica.
     transfer_from: Mutex<Option<Vote>>,
-    /// Before this moment the replica neither grants nor sends votes (N3).
+    /// The replica neither grants nor requests votes before this time (N3).
     quarantine_until: BootTime,
 }
 
 impl Promises {
-    /// In quarantine for so long.
+    /// `quarantine` is how long from now the replica abstains from elections.
     pub(super) fn new(clock: Clock, quarantine: Duration) -> Self {
         let quarantine_until = clock.boot().plus(quarantine);
         Self {
@@ -70,26 +70,26 @@ impl Promises {
         }
     }
 
-    /// N3: whether votes and pre-votes are neither granted nor sent yet.
+    /// Whether the replica still abstains from votes and pre-votes after a restart (N3).
     pub(crate) fn is_quarantined(&self) -> bool {
         self.clock.boot() < self.quarantine_until
     }
 
-    pub(crate) fn leader_heard(&self, vote: Vote) {
-        *self.heard.lock() = Some(Heard { at: self.clock.boot(), vote });
+    pub(crate) fn record_leader_contact(&self, vote: Vote) {
+        *self.heard.lock() = Some(LeaderContact { at: self.clock.boot(), vote });
     }
 
-    /// The leader of this vote said that it gave its leadership up.
+    /// Records that the leader with this vote has resigned.
     pub(crate) fn leader_resigned(&self, vote: Vote) {
         *self.resigned.lock() = Some(vote);
     }
 
-    /// Whether the leader heard last has given its leadership up.
-    pub(crate) fn has_resigned(&self, heard: Heard) -> bool {
+    /// Whether the leader in `heard` has resigned.
+    pub(crate) fn has_resigned(&self, heard: LeaderContact) -> bool {
         *self.resigned.lock() == Some(heard.vote)
     }
 
-    pub(crate) fn heard(&self) -> Option<Heard> {
+    pub(crate) fn heard(&self) -> Option<LeaderContact> {
         *self.heard.lock()
     }
 
@@ -99,7 +99,7 @@ impl Promises {
         votes.saved_at = Some(now);
     }
 
-    /// The log held this vote at the start.
+    /// Records the vote recovered from the log at startup.
     pub(crate) fn vote_restored(&self, vote: Vote) {
         self.votes.lock().saved = Some(vote);
     }
@@ -131,7 +131,7 @@ impl Promises {
         Some(PendingTransfer { votes: &self.votes, candidate })
     }
 
-    pub(crate) fn transfer_asked(&self, from: Vote) {
+    pub(crate) fn record_transfer(&self, from: Vote) {
         *self.transfer_from.lock() = Some(from);
     }
 
@@ -151,29 +151,29 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_lifts_the_promise_to_the_leader_that_asked_and_no_other() {
+    fn transfer_lifts_only_the_promise_to_its_initiator() {
         let clock = Clock::real();
         let promises = Promises::new(clock.clone(), Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
         let is_admitted = || promises.admit_transfer(wanted, asking).is_some();
-        assert!(!is_admitted(), "nothing was promised to it");
+        assert!(!is_admitted(), "the replica does not follow the initiator");
         save(asking);
         assert!(is_admitted());
         save(newer);
-        assert!(!is_admitted(), "another leader was promised to since");
+        assert!(!is_admitted(), "the replica now follows a newer leader");
         save(wanted);
-        assert!(is_admitted(), "the same request again");
+        assert!(is_admitted(), "a retry of the same request is admitted");
     }
 
     #[test]
-    fn a_pending_transfer_withholds_confirmations_from_lower_votes() {
+    fn pending_transfer_withholds_confirmations_from_lower_votes() {
         let clock = Clock::real();
         let promises = Promises::new(clock.clone(), Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
         save(asking);
-        assert!(!promises.may_confirm(newer), "its vote is not saved yet");
+        assert!(!promises.may_confirm(newer), "the leader's vote is not saved yet");
         let [first, repeated] = [(); 2].map(|()| promises.admit_transfer(wanted, asking).unwrap());
         save(newer);
         drop(first);

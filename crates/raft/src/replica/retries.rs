@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const MIN_DELAY: Duration = Duration::from_millis(250);
-/// Checks are cheap, and a receiver that has room again should not wait long.
+/// Checks are cheap, and a receiver that has freed disk space should not wait long.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(8);
 const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
 

@@ -1,21 +1,19 @@
-//! The files of a snapshot: one per part of the machine's state, and a manifest (E2).
+//! The on-disk snapshot format: one file per part of the machine's state, plus a manifest (E2).
 //!
 //! ```text
-//! <group>-<index>-<n>/        n tells snapshots of one entry apart; `keep` names those that stay
+//! <group>-<index>-<n>/        n distinguishes snapshots of one entry; `retained` renames those that stay
 //!   manifest                  version u8 = 1 | crc32 of the rest u32 | group u64
 //!                             | bytes u32 | state of the group as in the engine
 //!                             | files u32 | per file, by id: id u64 | bytes u64 | crc32 u32
 //!   <id>.rows                 version u8 = 1 | per row: name bytes u16 | value bytes u32 | name | value
 //! ```
 //!
-//! Numbers are big-endian; a CRC-32 in the manifest covers the whole file. The machine defines what
-//! names and values mean, the same on every node. The manifest also travels, as the head of a
-//! transfer.
+//! Numbers are big-endian, and each CRC-32 in the manifest covers a whole file. The machine defines the names and
+//! values, which are the same on every node. The manifest is also sent in the header of a transfer.
 //!
 //! # Failure
 //!
-//! Bytes that differ from the manifest are an error of kind `InvalidData` at the end of their file,
-//! never a shorter or another state.
+//! A file that differs from the manifest fails with `InvalidData`, at the latest when its last chunk is read.
 
 use std::io;
 use std::path::Path;
@@ -28,21 +26,20 @@ use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::type_config::alias::SnapshotMetaOf;
 
-use super::store::{Place, SnapshotStore};
-use crate::state::GroupState;
+use super::store::{SnapshotDir, SnapshotStore};
+use crate::types::group_state::GroupState;
 use crate::types::{LogId, Malformed, TypeConfig};
 
 const VERSION: u8 = 1;
 pub(super) const MANIFEST: &str = "manifest";
-/// The longest manifest, bytes: far above that of a group with every shard.
-const MANIFEST_BYTES_MOST: u64 = 16 * 1024 * 1024;
-/// Files are read and written in pieces of about this many bytes.
+/// Far above the manifest size of a group that hosts every shard.
+const MAX_MANIFEST_BYTES: u64 = 16 * 1024 * 1024;
+/// The approximate size of each file read or write.
 pub(crate) const CHUNK_BYTES: usize = 1024 * 1024;
-/// Lengths in front of a row.
+/// The size of the two length fields before each row.
 const ROW_HEAD: usize = 6;
-/// The longest value of a row: far above any that a machine stores, far below what a length of 32
-/// bits could make a reader wait for.
-const VALUE_BYTES_MOST: usize = 64 * 1024 * 1024;
+/// Far above any value that a machine stores, but keeps a corrupt length from making a reader buffer 4 GiB.
+const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
 
 /// A file as the manifest describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +49,7 @@ pub(crate) struct FileEntry {
     pub(crate) crc: u32,
 }
 
-/// What a snapshot is.
+/// Describes a snapshot: its group, Raft state and files.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Manifest {
     pub(crate) group: GroupId,
@@ -81,17 +78,17 @@ impl Manifest {
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let short = |_| Malformed("snapshot manifest is cut short");
+        let short = |_| Malformed("truncated snapshot manifest");
         if bytes.try_get_u8().map_err(short)? != VERSION {
-            return Err(Malformed("snapshot manifest version"));
+            return Err(Malformed("unknown snapshot manifest version"));
         }
         if bytes.try_get_u32().map_err(short)? != crc32fast::hash(&bytes) {
-            return Err(Malformed("snapshot manifest checksum"));
+            return Err(Malformed("snapshot manifest checksum mismatch"));
         }
         let group = GroupId(bytes.try_get_u64().map_err(short)?);
         let state_bytes = bytes.try_get_u32().map_err(short)? as usize;
         if state_bytes > bytes.len() {
-            return Err(Malformed("snapshot manifest is cut short"));
+            return Err(Malformed("truncated snapshot manifest"));
         }
         let state = GroupState::decode(bytes.split_to(state_bytes))?;
         let mut files: Vec<FileEntry> = Vec::new();
@@ -105,23 +102,23 @@ impl Manifest {
             files.push(FileEntry { id, bytes: length, crc });
         }
         if !bytes.is_empty() {
-            return Err(Malformed("snapshot manifest is too long"));
+            return Err(Malformed("snapshot manifest has trailing bytes"));
         }
         Ok(Self { group, state, files })
     }
 
-    /// Reads the manifest of the folder `dir`. Waits on the disk.
+    /// Reads the manifest in `dir`. Blocks on the disk.
     pub(crate) fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Self> {
-        let bytes = read_file(disk, &dir.join(MANIFEST), MANIFEST_BYTES_MOST)?;
+        let bytes = read_file(disk, &dir.join(MANIFEST), MAX_MANIFEST_BYTES)?;
         Self::decode(Bytes::from(bytes)).map_err(|Malformed(what)| invalid(what))
     }
 
-    /// The entry up to which the snapshot goes.
+    /// The last entry that the snapshot includes.
     pub(crate) fn last(&self) -> Result<LogId, Malformed> {
-        self.state.applied.ok_or(Malformed("snapshot of nothing"))
+        self.state.applied.ok_or(Malformed("snapshot has no applied entry"))
     }
 
-    /// What openraft calls it.
+    /// The snapshot's metadata for openraft.
     pub(crate) fn meta(&self) -> SnapshotMetaOf<TypeConfig> {
         SnapshotMetaOf::<TypeConfig> {
             last_log_id: self.state.applied,
@@ -129,7 +126,7 @@ impl Manifest {
         }
     }
 
-    /// Bytes of all files.
+    /// The total size of all files.
     pub(crate) fn bytes(&self) -> u64 {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
     }
@@ -144,9 +141,9 @@ pub(crate) fn file_head() -> [u8; 1] {
     [VERSION]
 }
 
-/// Appends a row as a file holds it.
+/// Appends a row in file format.
 pub(crate) fn put_row(out: &mut BytesMut, name: &[u8], value: &[u8]) -> io::Result<()> {
-    if value.len() > VALUE_BYTES_MOST {
+    if value.len() > MAX_VALUE_BYTES {
         let message = format!("a row of {} bytes does not fit into a snapshot", value.len());
         return Err(io::Error::other(message));
     }
@@ -157,7 +154,7 @@ pub(crate) fn put_row(out: &mut BytesMut, name: &[u8], value: &[u8]) -> io::Resu
     Ok(())
 }
 
-/// Finds the rows in the bytes of a file, which come in pieces.
+/// An incremental parser for the rows of a snapshot file.
 #[derive(Debug, Default)]
 pub(crate) struct RowReader {
     buffer: BytesMut,
@@ -165,12 +162,12 @@ pub(crate) struct RowReader {
 }
 
 impl RowReader {
-    /// Takes the next piece; returns the rows that are complete with it.
+    /// Consumes the next chunk and returns the rows that it completes.
     pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Vec<Row>, Malformed> {
         self.buffer.extend_from_slice(piece);
         if !self.begun && !self.buffer.is_empty() {
             if self.buffer.get_u8() != VERSION {
-                return Err(Malformed("snapshot file version"));
+                return Err(Malformed("unknown snapshot file version"));
             }
             self.begun = true;
         }
@@ -179,14 +176,14 @@ impl RowReader {
             let mut head = &self.buffer[..ROW_HEAD];
             let name_bytes = usize::from(head.get_u16());
             let value_bytes = head.get_u32() as usize;
-            if value_bytes > VALUE_BYTES_MOST {
+            if value_bytes > MAX_VALUE_BYTES {
                 return Err(Malformed("snapshot row is too long"));
             }
             if self.buffer.len() < ROW_HEAD + name_bytes + value_bytes {
                 break;
             }
             self.buffer.advance(ROW_HEAD);
-            // Copies: rows are kept, and a slice would keep the whole piece.
+            // Copy, because a retained slice would pin the whole chunk.
             let name = Bytes::copy_from_slice(&self.buffer[..name_bytes]);
             self.buffer.advance(name_bytes);
             let value = Bytes::copy_from_slice(&self.buffer[..value_bytes]);
@@ -196,17 +193,17 @@ impl RowReader {
         Ok(rows)
     }
 
-    /// Checks that the file did not end inside of something.
+    /// Checks that the file ended on a row boundary.
     pub(crate) fn finish(&self) -> Result<(), Malformed> {
         if self.begun && self.buffer.is_empty() {
             Ok(())
         } else {
-            Err(Malformed("snapshot file is cut short"))
+            Err(Malformed("truncated snapshot file"))
         }
     }
 }
 
-/// Writes a file and counts what it writes.
+/// Writes a snapshot file, tracking its length and checksum.
 pub(crate) struct FileWriter {
     file: Arc<dyn DiskFile>,
     bytes: u64,
@@ -214,7 +211,7 @@ pub(crate) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Begins the file of a part in the folder `dir`.
+    /// Creates file `id` in `dir`.
     pub(crate) fn create(disk: &dyn Disk, dir: &Path, id: u64) -> io::Result<Self> {
         let file = disk.open(&dir.join(file_name(id)), Open::CreateNew)?;
         Ok(Self { file, bytes: 0, crc: crc32fast::Hasher::new() })
@@ -236,7 +233,7 @@ impl FileWriter {
         self.bytes
     }
 
-    /// What the manifest says of it.
+    /// Returns the file's manifest entry.
     pub(crate) fn finish(self, id: u64) -> FileEntry {
         FileEntry { id, bytes: self.bytes, crc: self.crc.finalize() }
     }
@@ -254,12 +251,12 @@ impl FileReader {
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, entry: FileEntry) -> io::Result<Self> {
         let file = disk.open(&dir.join(file_name(entry.id)), Open::Read)?;
         if file.len()? != entry.bytes {
-            return Err(invalid("a snapshot's file has another length than its manifest says"));
+            return Err(invalid("snapshot file length differs from the manifest"));
         }
         Ok(Self { file, entry, at: 0, crc: crc32fast::Hasher::new() })
     }
 
-    /// The next [`CHUNK_BYTES`], fewer at the end; nothing behind it.
+    /// Reads up to [`CHUNK_BYTES`]. Returns an empty chunk at the end of the file.
     pub(crate) fn chunk(&mut self) -> io::Result<Bytes> {
         let left = self.entry.bytes - self.at;
         let bytes = usize::try_from(left).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES));
@@ -270,31 +267,31 @@ impl FileReader {
         self.file.read_exact_at(&mut data, self.at)?;
         self.crc.update(&data);
         self.at += bytes as u64;
-        if self.is_through() && self.crc.clone().finalize() != self.entry.crc {
-            return Err(invalid("a snapshot's file does not match its checksum"));
+        if self.is_finished() && self.crc.clone().finalize() != self.entry.crc {
+            return Err(invalid("snapshot file checksum mismatch"));
         }
         Ok(Bytes::from(data))
     }
 
-    pub(crate) fn is_through(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.at == self.entry.bytes
     }
 }
 
-/// What is on the disk, or came in, is not what it should be.
+/// An `InvalidData` error, for corrupt data on disk or from a peer.
 pub(crate) fn invalid(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// A snapshot on the disk. Its folder goes with it.
-pub(crate) struct Folder {
-    place: Place,
+/// A complete snapshot on disk. Dropping it deletes its directory.
+pub(crate) struct StoredSnapshot {
+    place: SnapshotDir,
     manifest: Manifest,
 }
 
-impl Folder {
-    /// Adds the manifest to a folder whose files are written.
-    pub(crate) async fn seal(place: Place, manifest: Manifest) -> io::Result<Self> {
+impl StoredSnapshot {
+    /// Completes a snapshot by writing its manifest.
+    pub(crate) async fn seal(place: SnapshotDir, manifest: Manifest) -> io::Result<Self> {
         let (disk, path) = (place.store().disk(), place.path().join(MANIFEST));
         let encoded = manifest.encode();
         let write = move || disk.open(&path, Open::CreateNew)?.write_all_at(&encoded, 0);
@@ -306,16 +303,16 @@ impl Folder {
         &self.manifest
     }
 
-    pub(crate) fn place(&self) -> &Place {
+    pub(crate) fn place(&self) -> &SnapshotDir {
         &self.place
     }
 
-    /// Begins to read a file. Waits on the disk.
+    /// Opens one file for reading. Blocks on the disk.
     pub(crate) fn read(&self, entry: FileEntry) -> io::Result<FileReader> {
         FileReader::open(self.place.store().disk().as_ref(), self.place.path(), entry)
     }
 
-    /// Reads everything back.
+    /// Reads all files back and checks them against the manifest.
     pub(crate) async fn verify(&self) -> io::Result<()> {
         verify(self.place.store(), self.place.path(), &self.manifest).await
     }
@@ -330,7 +327,7 @@ pub(super) async fn verify(
     for entry in manifest.files.iter().copied() {
         let (disk, dir) = (store.disk(), dir.to_owned());
         let mut reader = store.run(move || FileReader::open(disk.as_ref(), &dir, entry)).await?;
-        while !reader.is_through() {
+        while !reader.is_finished() {
             reader = store.run(move || reader.chunk().map(|_| reader)).await?;
         }
     }

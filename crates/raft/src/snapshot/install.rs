@@ -1,20 +1,17 @@
-//! How files become the state of a replica (E3).
+//! Loads snapshot files into the engine and makes them a replica's state (E3).
 //!
-//! Rows go into the engine in batches of about a megabyte, under prefixes that nobody reads. Then one
-//! batch changes what the records name, and the group's state with it: a crash leaves the former state
-//! or the new one. Readers of the former state keep it for as long as they hold it; that is the
-//! machine's part (E6).
+//! Rows are written in batches of about 1 MiB under new prefixes that readers cannot see. One batch then switches the
+//! shard records and the group state, so a crash leaves either the old or the new state. The machine keeps the old
+//! state alive for its current readers (E6).
 //!
-//! Files come from a leader, and are installed here, or were kept, and `refill` takes the same way.
+//! This path serves both snapshots from a leader and `rebuild`.
 //!
 //! # Invariants
 //!
-//! - Nothing is switched in before every file has been read to its end and matched its checksum.
-//! - When an installation returns, which lets openraft purge the log up to it, its files are kept and
-//!   durable (`keep`): the engine and the log together are not all there is. They were synced, read
-//!   back and found to be what the machine can import before they took the place of former ones (E1).
-//! - An installation that fails, because its files could not be kept or for another reason, has purged
-//!   nothing. Before the switch it has changed nothing that anybody reads.
+//! - The switch happens only after every file has been read completely and matched its checksum.
+//! - openraft purges the log when an installation returns. By then the files are durably retained (`retained`), so the
+//!   engine is not the only copy. They are synced, read back and imported before they replace older files (E1).
+//! - A failed installation purges nothing. A failure before the switch has no visible effect.
 
 use std::io;
 use std::path::Path;
@@ -25,26 +22,26 @@ use annulus_types::GroupId;
 
 use super::files::{CHUNK_BYTES, FileEntry, FileReader, RowReader, invalid};
 use super::store::SnapshotStore;
-use super::throttle::Restraint;
+use super::throttle::ThrottlePeriod;
 use crate::machine::Import;
-use crate::state::GroupState;
+use crate::types::group_state::GroupState;
 
-/// An import waits while the engine has more than this in memory: entries need the room, too.
-const BACKLOG_MOST: usize = 16 << 20;
+/// An import pauses while the engine buffers more than this many bytes, to leave room for applying entries.
+const MAX_BACKLOG_BYTES: usize = 16 << 20;
 
-/// One file on its way into the engine.
-struct Filling {
+/// The import of one file.
+struct FileImport {
     engine: Arc<dyn Engine>,
     import: Box<dyn Import>,
     id: u64,
     file: FileReader,
     rows: RowReader,
-    /// Names and values of its rows so far.
+    /// The size of the row names and values imported so far.
     bytes: usize,
 }
 
-impl Filling {
-    /// Takes a piece of the file; returns whether it was the last.
+impl FileImport {
+    /// Imports one chunk. Returns whether it was the last.
     fn step(&mut self, syncs: bool) -> io::Result<bool> {
         let piece = self.file.chunk()?;
         let rows = self.rows.feed(&piece).map_err(invalid)?;
@@ -55,70 +52,70 @@ impl Filling {
         if syncs && piece.len() == CHUNK_BYTES {
             self.engine.make_durable().map_err(io::Error::other)?;
         }
-        self.engine.wait_for_backlog(BACKLOG_MOST);
-        if self.file.is_through() {
+        self.engine.wait_for_backlog(MAX_BACKLOG_BYTES);
+        if self.file.is_finished() {
             self.rows.finish().map_err(invalid)?;
         }
-        Ok(self.file.is_through())
+        Ok(self.file.is_finished())
     }
 }
 
-/// A whole state in the engine, where nobody sees it yet.
-pub(crate) struct Filled {
+/// A complete state that is in the engine but not visible yet.
+pub(crate) struct StagedState {
     import: Box<dyn Import>,
-    /// Makes it seen.
+    /// The batch that makes the state visible.
     batch: Batch,
-    /// Names and values of all rows.
+    /// The size of all row names and values.
     pub(crate) bytes: usize,
 }
 
-/// Brings the rows of the files in the folder `dir` into the engine. What was brought is left to the
-/// machine if it fails.
-pub(crate) async fn fill(
+/// Stages the rows of the files in `dir` in the engine. After a failure the machine cleans up the staged rows.
+pub(crate) async fn stage(
     store: &SnapshotStore,
     engine: &Arc<dyn Engine>,
     dir: &Path,
     files: &[FileEntry],
     mut import: Box<dyn Import>,
-    restraint: Restraint,
-) -> io::Result<Filled> {
+    period: ThrottlePeriod,
+) -> io::Result<StagedState> {
     let mut bytes = 0;
     for entry in files.iter().copied() {
         let (disk, dir, engine) = (store.disk(), dir.to_owned(), Arc::clone(engine));
-        let begin = move || -> io::Result<Filling> {
+        let begin = move || -> io::Result<FileImport> {
             let file = FileReader::open(disk.as_ref(), &dir, entry)?;
             let rows = RowReader::default();
-            Ok(Filling { engine, import, id: entry.id, file, rows, bytes: 0 })
+            Ok(FileImport { engine, import, id: entry.id, file, rows, bytes: 0 })
         };
-        let mut filling = store.run(begin).await?;
-        let mut is_through = false;
-        while !is_through {
-            let (before, syncs) = (filling.bytes, restraint.holds());
-            let step = move || filling.step(syncs).map(|is_through| (filling, is_through));
-            (filling, is_through) = store.run(step).await?;
-            store.throttle.pass((filling.bytes - before) as u64, restraint).await;
+        let mut file_import = store.run(begin).await?;
+        let mut is_finished = false;
+        while !is_finished {
+            let (before, syncs) = (file_import.bytes, period.holds());
+            let step =
+                move || file_import.step(syncs).map(|is_finished| (file_import, is_finished));
+            (file_import, is_finished) = store.run(step).await?;
+            store.throttle.pass((file_import.bytes - before) as u64, period).await;
         }
-        bytes += filling.bytes;
-        import = filling.import;
+        bytes += file_import.bytes;
+        import = file_import.import;
     }
-    let prepare = move || -> io::Result<Filled> {
+    let prepare = move || -> io::Result<StagedState> {
         let mut batch = Batch::default();
         import.switch(&mut batch).map_err(io::Error::other)?;
-        Ok(Filled { import, batch, bytes })
+        Ok(StagedState { import, batch, bytes })
     };
     store.run(prepare).await
 }
 
-/// Makes what was brought into the engine the machine's state, and `state` the group's. Durable on
-/// return; after an error nobody knows which state the engine holds.
+/// Durably switches the machine to the staged state and the group to `state`. After an error the engine may hold either
+/// state.
 pub(crate) async fn switch(
     store: &SnapshotStore,
     engine: &Arc<dyn Engine>,
     group: GroupId,
-    filled: Filled,
+    staged: StagedState,
     state: &GroupState,
 ) -> io::Result<()> {
-    let Filled { import, mut batch, .. } = filled;
+    let StagedState { import, mut batch, .. } = staged;
     batch.put(GroupState::key(group), state.encode());
     let applying = Arc::clone(engine);
     store.run(move || applying.apply(batch).map_err(io::Error::other)).await?;

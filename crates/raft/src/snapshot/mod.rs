@@ -1,45 +1,41 @@
-//! Snapshots: how a replica that needs entries which its leader holds no more gets the state that
-//! stands for them.
+//! Snapshots, which bring a replica up to date when its leader no longer has the entries it needs.
 //!
-//! A log begins late when it was cut (`crate::cut`), when the engine has overtaken it (L7), and where a snapshot has
-//! brought a replica up. openraft then asks the leader's state machine
-//! for a snapshot and the network to bring it to the follower. A new replica is sent one in the same way
-//! before it gets a seat (`seed`).
+//! A log lacks its early entries after a purge (`host::log_purge`), a reset (L7) or a snapshot installation. openraft
+//! then gets a snapshot from the leader's state machine and sends it to the follower. New replicas are seeded the same
+//! way (`transport::seed`).
 //!
-//! 1. *Picture*: between two entries, views of everything that belongs to the group are taken, with
-//!    the group's own state (applied entry, membership, group time). This costs next to nothing, so
-//!    that openraft may also ask only for the description, as it does at every start.
-//! 2. *Folder* ([`files`]): the views are copied into checksummed files and let go (E2). Work that waits
-//!    for another node reads the files.
-//! 3. *Transfer* (`crate::send`, `crate::receive`): a call of its own beside the peer link. The receiver checks
-//!    who sends what to whom (N2), and every file against the manifest, before openraft hears of it.
-//! 4. *Installation* ([`install`]): the rows go under new prefixes, where no reader sees them, then one
-//!    batch switches the records and the group's state (E3). Before that the files become the kept files
-//!    of the replica ([`keep`]).
-//! 5. *Refill* ([`refill`]): a replica whose engine is behind the beginning of its log, because an engine
-//!    was lost, gets the state of its kept files before its Raft is built, in the same way.
+//! 1. *View* ([`SnapshotView`]): between two entries, engine views of the group's data are opened and its Raft state is
+//!    copied (applied entry, membership, group time). This is cheap, which matters because openraft also asks for a
+//!    snapshot just for its metadata at every start.
+//! 2. *Export* ([`files`]): the views are copied into checksummed files and released (E2). Anything that waits for
+//!    another node reads the files.
+//! 3. *Transfer* (`transport::snapshot_sender`, `transport::snapshot_receiver`): a separate call beside the peer link.
+//!    The receiver validates the header (N2) and every file before openraft sees the snapshot.
+//! 4. *Installation* ([`install`]): the rows are staged under new prefixes, the files are retained ([`retained`]), and
+//!    one batch switches the records and the group state (E3).
+//! 5. *Rebuild* ([`rebuild`]): a replica whose engine has lost purged entries installs its retained snapshot before its
+//!    Raft instance is built.
 //!
-//! Steps 2 to 4 keep to a speed limit ([`throttle`]).
+//! Steps 2 to 4 are rate-limited ([`throttle`]).
 //!
 //! # Invariants
 //!
-//! - A snapshot is the state at exactly one applied entry: views are taken where nothing is applied.
+//! - A snapshot is the state at exactly one applied entry: nothing is applied while the views are opened.
 //! - Only complete files that match their checksums are installed.
-//! - The log is purged up to a snapshot only after its files are kept and the engine has made it
-//!   durable: openraft purges when [`install`] has returned. Files that cannot be kept are not installed.
+//! - The log is purged up to a snapshot only after its files are retained and the engine is synced. Files that cannot
+//!   be retained are not installed.
 //!
 //! # Failure
 //!
-//! A transfer that breaks, or is refused, is retried with exponential backoff, from the
-//! beginning. A crash leaves files, which go at the next start unless they are kept, and perhaps rows
-//! under prefixes that no record names, which the machine removes. An installation that fails stops the
-//! replica (W8). A lost engine whose replica has no kept files, or none that verify or reach the log,
-//! leaves the replica absent, with the reason.
+//! A failed or rejected transfer restarts from the beginning, with exponential backoff. Temporary files left by a crash
+//! are deleted at startup, and the machine removes rows under unreferenced prefixes. A failed installation halts the
+//! replica (W8). A replica that lost its engine stays absent if it has no valid retained snapshot that connects to its
+//! log.
 
 pub(crate) mod files;
 pub(crate) mod install;
-pub(crate) mod keep;
-pub(crate) mod refill;
+pub(crate) mod rebuild;
+pub(crate) mod retained;
 pub(crate) mod store;
 pub(crate) mod throttle;
 
@@ -57,46 +53,48 @@ use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
-use self::files::{CHUNK_BYTES, FileEntry, FileWriter, Folder, Manifest, file_head, put_row};
-use self::store::{Place, SnapshotStore};
-use self::throttle::Restraint;
+use self::files::{
+    CHUNK_BYTES, FileEntry, FileWriter, Manifest, StoredSnapshot, file_head, put_row,
+};
+use self::store::{SnapshotDir, SnapshotStore};
+use self::throttle::ThrottlePeriod;
 use crate::machine::Machine;
-use crate::state::GroupState;
 use crate::types::TypeConfig;
+use crate::types::group_state::GroupState;
 
-/// Rows that are read from a view at once: few enough to be bounded by the longest values, many
-/// enough to make short ones cheap.
+/// The maximum number of rows per read from a view. It bounds memory for large values and amortizes the cost for small
+/// ones.
 const PAGE_ROWS: usize = 32;
-/// The first page is smaller, and tells how many rows of this length make a piece.
+/// The first page is smaller; its row sizes determine the size of the next page.
 const FIRST_PAGE_ROWS: usize = 4;
 
-/// What stands behind a snapshot that openraft handles.
+/// The data of a snapshot, as passed through openraft.
 #[derive(Clone)]
-pub(crate) enum Content {
-    /// Nothing: it describes the state and cannot be sent.
-    Described,
-    /// Views of the engine, and the files that are made of them when they are needed.
-    Taken(Arc<Picture>),
-    /// Files.
-    Stored(Arc<Folder>),
+pub(crate) enum SnapshotContent {
+    /// Metadata only; cannot be sent.
+    MetadataOnly,
+    /// Engine views, which are exported to files on demand.
+    View(Arc<SnapshotView>),
+    /// Files received from the leader.
+    Stored(Arc<StoredSnapshot>),
 }
 
-impl Content {
-    /// The files. Not long, or as long as copying the group's state takes. Cancel-safe.
-    pub(crate) async fn folder(&self) -> io::Result<Arc<Folder>> {
+impl SnapshotContent {
+    /// Returns the files, exporting them first if necessary. Cancel-safe.
+    pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
         match self {
-            Self::Described => Err(io::Error::other("too many snapshots are being taken")),
-            Self::Taken(picture) => picture.folder().await,
-            Self::Stored(folder) => Ok(Arc::clone(folder)),
+            Self::MetadataOnly => Err(io::Error::other("too many snapshots are in progress")),
+            Self::View(view) => view.files().await,
+            Self::Stored(stored) => Ok(Arc::clone(stored)),
         }
     }
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for SnapshotContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Described => "Described",
-            Self::Taken(_) => "Taken",
+            Self::MetadataOnly => "Described",
+            Self::View(_) => "Taken",
             Self::Stored(_) => "Stored",
         })
     }
@@ -111,16 +109,16 @@ enum Purpose {
     Checkpoint,
 }
 
-/// A group's state at one applied entry.
-pub(crate) struct Picture {
+/// A consistent view of a group's state at one applied entry.
+pub(crate) struct SnapshotView {
     store: Arc<SnapshotStore>,
     machine: Arc<dyn Machine>,
     group: GroupId,
     state: GroupState,
     min_bytes: u64,
-    /// Until there are files.
+    /// Released once the files are exported.
     views: Mutex<Option<Arc<Views>>>,
-    folder: OnceCell<Arc<Folder>>,
+    stored: OnceCell<Arc<StoredSnapshot>>,
 }
 
 struct Views {
@@ -135,8 +133,7 @@ pub(crate) struct Part {
     pub(crate) views: Vec<(Range<Bytes>, Arc<dyn View>)>,
 }
 
-/// Takes views of the whole state, in the order in which a manifest lists the files. The caller applies
-/// nothing meanwhile.
+/// Opens views of the whole state, in manifest order. Nothing may be applied during the call.
 pub(crate) fn parts(
     engine: &dyn Engine,
     machine: &Arc<dyn Machine>,
@@ -154,8 +151,8 @@ pub(crate) fn parts(
     Ok(parts)
 }
 
-impl Picture {
-    /// Takes the views. The caller applies nothing meanwhile. `None` while too many are held.
+impl SnapshotView {
+    /// Opens the views, or returns `None` if too many are open. Nothing may be applied during the call.
     pub(crate) fn take(
         store: &Arc<SnapshotStore>,
         engine: &dyn Engine,
@@ -163,7 +160,7 @@ impl Picture {
         group: GroupId,
         state: &GroupState,
     ) -> Result<Option<Arc<Self>>, EngineError> {
-        let Some(permit) = store.may_view() else { return Ok(None) };
+        let Some(permit) = store.try_view_permit() else { return Ok(None) };
         let parts = parts(engine, machine)?;
         Ok(Some(Arc::new(Self {
             store: Arc::clone(store),
@@ -172,7 +169,7 @@ impl Picture {
             state: state.clone(),
             min_bytes: machine.min_snapshot_bytes(),
             views: Mutex::new(Some(Arc::new(Views { parts, _permit: permit }))),
-            folder: OnceCell::new(),
+            stored: OnceCell::new(),
         })))
     }
 
@@ -190,55 +187,55 @@ impl Picture {
         self.min_bytes
     }
 
-    /// Checks that this node has room for files of `bytes`, unless they exist already.
+    /// Checks that this node has space for files of `bytes`, unless they already exist.
     pub(crate) async fn check_space(&self, bytes: u64) -> io::Result<()> {
-        if self.folder.initialized() { Ok(()) } else { self.store.check_export_space(bytes).await }
+        if self.stored.initialized() { Ok(()) } else { self.store.check_export_space(bytes).await }
     }
 
     /// The files for a transfer, exported on first use. Cancel-safe.
-    pub(crate) async fn folder(&self) -> io::Result<Arc<Folder>> {
-        self.folder.get_or_try_init(|| self.copy(Purpose::Transfer)).await.map(Arc::clone)
+    pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
+        self.stored.get_or_try_init(|| self.copy(Purpose::Transfer)).await.map(Arc::clone)
     }
 
     /// Exports files that may replace log entries: they are synced and read back from the disk.
-    pub(crate) async fn export_durably(&self) -> io::Result<Arc<Folder>> {
+    pub(crate) async fn export_durably(&self) -> io::Result<Arc<StoredSnapshot>> {
         self.check_space(self.min_bytes).await?;
-        let folder = self.copy(Purpose::Checkpoint).await?;
-        keep::sync(&folder).await?;
-        keep::read_back(&self.store, folder.place().path()).await?;
-        Ok(folder)
+        let stored = self.copy(Purpose::Checkpoint).await?;
+        retained::sync(&stored).await?;
+        retained::read_back(&self.store, stored.place().path()).await?;
+        Ok(stored)
     }
 
-    /// Makes the files. One that is given up half way, or fails, leaves nothing.
-    async fn copy(&self, purpose: Purpose) -> io::Result<Arc<Folder>> {
+    /// Exports the files. A cancelled or failed export leaves nothing on disk.
+    async fn copy(&self, purpose: Purpose) -> io::Result<Arc<StoredSnapshot>> {
         let views = self.views.lock().clone();
         let Some(views) = views else {
-            return Err(io::Error::other("the views of a snapshot are gone"));
+            return Err(io::Error::other("the snapshot's views are already released"));
         };
         let place = self.store.place(self.group, self.last_index());
         place.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
-        let restraint = match purpose {
+        let period = match purpose {
             Purpose::Transfer => self.store.throttle.begin(),
-            Purpose::Checkpoint => Restraint::NONE,
+            Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
         for part in &views.parts {
-            files.push(self.copy_part(&place, part, purpose, restraint).await?);
+            files.push(self.copy_part(&place, part, purpose, period).await?);
         }
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
-        let folder = Folder::seal(place, manifest).await?;
+        let stored = StoredSnapshot::seal(place, manifest).await?;
         *self.views.lock() = None;
         // Closing a view may touch the disk.
         in_place(|| drop(views));
-        Ok(Arc::new(folder))
+        Ok(Arc::new(stored))
     }
 
     async fn copy_part(
         &self,
-        place: &Place,
+        place: &SnapshotDir,
         part: &Part,
         purpose: Purpose,
-        restraint: Restraint,
+        period: ThrottlePeriod,
     ) -> io::Result<FileEntry> {
         let (disk, dir, id) = (self.store.disk(), place.path().to_owned(), part.id);
         let begin = move || -> io::Result<FileWriter> {
@@ -261,14 +258,14 @@ impl Picture {
                     Ok((writer, rest))
                 };
                 (writer, rest) = self.store.run(copy).await?;
-                self.store.throttle.pass(writer.bytes() - before, restraint).await;
+                self.store.throttle.pass(writer.bytes() - before, period).await;
             }
         }
         Ok(writer.finish(id))
     }
 }
 
-/// Copies about [`CHUNK_BYTES`] of `range`; returns what is left of it.
+/// Writes about [`CHUNK_BYTES`] of `range` to the file and returns the remaining range.
 fn copy_rows(
     machine: &dyn Machine,
     file: u64,
@@ -282,7 +279,7 @@ fn copy_rows(
     Ok(rest)
 }
 
-/// Appends about [`CHUNK_BYTES`] of `range` to `out`, as a file holds them; returns what is left of it.
+/// Appends about [`CHUNK_BYTES`] of `range` to `out` in file format and returns the remaining range.
 pub(crate) fn read_rows(
     machine: &dyn Machine,
     file: u64,
@@ -309,15 +306,17 @@ pub(crate) fn read_rows(
     }
 }
 
-/// Describes the state machine as it was when the builder was made.
+/// Builds a metadata-only snapshot of the state at the builder's creation.
 pub(crate) struct Builder {
     pub(crate) meta: SnapshotMetaOf<TypeConfig>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    type SnapshotData = Content;
+    type SnapshotData = SnapshotContent;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, Content>, io::Error> {
-        Ok(Snapshot { meta: self.meta.clone(), snapshot: Content::Described })
+    async fn build_snapshot(
+        &mut self,
+    ) -> Result<SnapshotOf<TypeConfig, SnapshotContent>, io::Error> {
+        Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotContent::MetadataOnly })
     }
 }

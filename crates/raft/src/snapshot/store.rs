@@ -1,18 +1,16 @@
-//! The node's folder of snapshots: who may use it, names in it, and how its disk is waited for.
+//! The node's snapshot directory: naming, concurrency limits and blocking disk access.
 //!
-//! A snapshot is made to be sent, or was received to be installed. It does not outlive the process that
-//! put it there, and is not synced; what a crash leaves behind goes at the next start. The exception
-//! are files that were installed: they are kept (`keep`), and only those of replicas that the log does
-//! not know any more go at the start.
+//! Snapshots that are being sent or received are temporary: they are not synced, and leftovers are deleted at startup.
+//! Installed snapshots are retained (`retained`), and are deleted at startup only if the log no longer knows their
+//! replica.
 //!
 //! # Invariants
 //!
-//! - At most two groups hold views of the engine for a snapshot, at most two for a digest, and at most
-//!   two snapshots are being received (E2). Followers on one node are sent one snapshot at a time.
-//! - A [`Place`] is removed when its last holder is gone, and its name is not used again by this
-//!   process: whoever still sends from an older snapshot is not disturbed. One whose files are kept has
-//!   been renamed by then.
-//! - No task waits for the disk on a thread that others need: see [`SnapshotStore::run`].
+//! - At most two groups hold engine views for a snapshot, at most two for a digest, and at most two snapshots are being
+//!   received (E2). Each peer node is sent one snapshot at a time.
+//! - A [`SnapshotDir`] is deleted when it is dropped, unless it was renamed to be retained. A process never reuses a
+//!   name, so a new snapshot cannot disturb the transfer of an older one.
+//! - Disk access never blocks a runtime thread: see [`SnapshotStore::run`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,83 +25,81 @@ use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::keep;
+use super::retained;
 use super::throttle::Throttle;
 
-/// Groups whose views may be held at once (E2).
-const PICTURES: usize = 2;
-/// Snapshots that may be on their way in at once.
-const RECEPTIONS: usize = 2;
-/// Groups whose digests may be taken at once (E5).
-const DIGESTS: usize = 2;
+/// The maximum number of groups that hold snapshot views at once (E2).
+const MAX_SNAPSHOT_VIEWS: usize = 2;
+const MAX_RECEIVES: usize = 2;
+/// The maximum number of groups that compute a digest at once (E5).
+const MAX_DIGESTS: usize = 2;
 /// An export leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
 
-/// See the module.
+/// Manages the snapshots of all groups on a node.
 pub(crate) struct SnapshotStore {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     blocking: Blocking,
-    pictures: Arc<Semaphore>,
+    views: Arc<Semaphore>,
     receptions: Arc<Semaphore>,
     digests: Arc<Semaphore>,
-    /// One permit for each node that followers have needed snapshots on.
+    /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
-    /// Tells folders of one group and entry apart.
+    /// Distinguishes directories of the same group and entry.
     next: AtomicU64,
-    /// A bit of the next part that is sent will be wrong.
+    /// Whether to flip a bit in the next part sent.
     #[cfg(test)]
-    spoils: std::sync::atomic::AtomicBool,
+    corrupt_next: std::sync::atomic::AtomicBool,
 }
 
 impl SnapshotStore {
-    /// Removes what an earlier process left in `dir` and did not keep. A folder that cannot be removed
-    /// costs space and nothing else. `rate` is that of the [`Throttle`].
+    /// Opens the store and deletes leftover temporary snapshots, ignoring failures. `rate` configures the [`Throttle`].
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         blocking: Blocking,
         rate: u64,
     ) -> Arc<Self> {
-        keep::clear(disk.as_ref(), &dir, |kept| kept.is_some());
+        retained::clear(disk.as_ref(), &dir, |retained| retained.is_some());
         Arc::new(Self {
             disk,
             dir,
             blocking,
-            pictures: Arc::new(Semaphore::new(PICTURES)),
-            receptions: Arc::new(Semaphore::new(RECEPTIONS)),
-            digests: Arc::new(Semaphore::new(DIGESTS)),
+            views: Arc::new(Semaphore::new(MAX_SNAPSHOT_VIEWS)),
+            receptions: Arc::new(Semaphore::new(MAX_RECEIVES)),
+            digests: Arc::new(Semaphore::new(MAX_DIGESTS)),
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
             next: AtomicU64::new(0),
             #[cfg(test)]
-            spoils: std::sync::atomic::AtomicBool::new(false),
+            corrupt_next: std::sync::atomic::AtomicBool::new(false),
         })
     }
 
-    /// Removes what was kept for replicas that are not known any more. Waits on the disk.
-    pub(crate) fn forget_strangers(&self, is_known: impl Fn(StreamId) -> bool) {
-        let stays = |kept: Option<keep::Kept>| kept.is_none_or(|kept| is_known(kept.stream));
-        keep::clear(self.disk.as_ref(), &self.dir, stays);
+    /// Deletes the retained snapshots of unknown replicas. Blocks on the disk.
+    pub(crate) fn remove_orphans(&self, is_known: impl Fn(StreamId) -> bool) {
+        let stays = |retained: Option<retained::RetainedName>| {
+            retained.is_none_or(|retained| is_known(retained.stream))
+        };
+        retained::clear(self.disk.as_ref(), &self.dir, stays);
     }
 
-    /// Removes what was kept for a replica.
-    pub(crate) async fn forget_kept(&self, stream: StreamId) {
+    /// Deletes a replica's retained snapshot.
+    pub(crate) async fn remove_retained(&self, stream: StreamId) {
         let (disk, dir) = (self.disk(), self.dir.clone());
         let clear = move || {
-            keep::clear(disk.as_ref(), &dir, |kept| kept.is_none_or(|kept| kept.stream != stream));
+            retained::clear(disk.as_ref(), &dir, |retained| {
+                retained.is_none_or(|retained| retained.stream != stream)
+            });
             Ok(())
         };
-        // Only a panic could be told here. What is left costs space.
+        // This fails only on a panic, and leftovers only waste space.
         let _ = self.run(clear).await;
     }
 
-    /// Runs a piece of work that waits on the disk or the engine. Dropping the future does not end
-    /// work that has begun, only what would have come after it.
-    ///
-    /// # Errors
-    /// The work's own.
+    /// Runs work that blocks on the disk or the engine. Dropping the future does not stop work that has started.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -138,33 +134,33 @@ impl SnapshotStore {
         &self.dir
     }
 
-    /// Leave to hold views of one group; `None` while too many do.
-    pub(crate) fn may_view(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.pictures).try_acquire_owned().ok()
+    /// A permit to hold snapshot views of one group; `None` if all are taken.
+    pub(crate) fn try_view_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.views).try_acquire_owned().ok()
     }
 
-    /// Leave to receive a snapshot; `None` while too many do.
-    pub(crate) fn may_receive(&self) -> Option<OwnedSemaphorePermit> {
+    /// A permit to receive a snapshot; `None` if all are taken.
+    pub(crate) fn try_receive_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.receptions).try_acquire_owned().ok()
     }
 
-    /// Leave to bring up a follower on `node`; `None` while another group of this node does.
-    pub(crate) fn may_send(&self, node: NodeId) -> Option<OwnedSemaphorePermit> {
+    /// A permit to send a snapshot to `node`; `None` while another group is sending one.
+    pub(crate) fn try_send_permit(&self, node: NodeId) -> Option<OwnedSemaphorePermit> {
         let mut turns = self.turns.lock();
         let turn = turns.entry(node).or_insert_with(|| Arc::new(Semaphore::new(1)));
         Arc::clone(turn).try_acquire_owned().ok()
     }
 
-    /// Leave to hold views for a digest; `None` while too many do.
-    pub(crate) fn may_digest(&self) -> Option<OwnedSemaphorePermit> {
+    /// A permit to hold views for a digest; `None` if all are taken.
+    pub(crate) fn try_digest_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.digests).try_acquire_owned().ok()
     }
 
-    /// A folder for a snapshot of `group` at entry `index`; not made yet.
-    pub(crate) fn place(self: &Arc<Self>, group: GroupId, index: u64) -> Place {
+    /// Reserves a directory name for a snapshot of `group` at entry `index`, without creating it.
+    pub(crate) fn place(self: &Arc<Self>, group: GroupId, index: u64) -> SnapshotDir {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{group}-{index}-{number}"));
-        Place { store: Arc::clone(self), path }
+        SnapshotDir { store: Arc::clone(self), path }
     }
 
     /// The number of exports and receptions that have started.
@@ -173,38 +169,37 @@ impl SnapshotStore {
         self.next.load(Ordering::Relaxed)
     }
 
-    /// Takes the bit that a test wants wrong.
+    /// Returns and clears the request to flip a bit.
     #[cfg(test)]
-    pub(crate) fn takes_spoil(&self) -> bool {
-        self.spoils.swap(false, Ordering::SeqCst)
+    pub(crate) fn take_corruption_request(&self) -> bool {
+        self.corrupt_next.swap(false, Ordering::SeqCst)
     }
 
     #[cfg(not(test))]
-    pub(crate) fn takes_spoil(&self) -> bool {
+    pub(crate) fn take_corruption_request(&self) -> bool {
         false
     }
 
-    /// Makes a bit of the next part that is sent wrong.
+    /// Flips a bit in the next part sent.
     #[cfg(test)]
-    pub(crate) fn spoil_next_part(&self) {
-        self.spoils.store(true, Ordering::SeqCst);
+    pub(crate) fn corrupt_next_part(&self) {
+        self.corrupt_next.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the wrong bit is still to come.
+    /// Whether the requested bit flip is still pending.
     #[cfg(test)]
-    pub(crate) fn is_to_spoil(&self) -> bool {
-        self.spoils.load(Ordering::SeqCst)
+    pub(crate) fn is_corruption_pending(&self) -> bool {
+        self.corrupt_next.load(Ordering::SeqCst)
     }
 }
 
-/// The folder of one snapshot.
-pub(crate) struct Place {
+/// The directory of one snapshot, deleted on drop.
+pub(crate) struct SnapshotDir {
     store: Arc<SnapshotStore>,
     path: PathBuf,
 }
 
-impl Place {
-    /// Makes the folder.
+impl SnapshotDir {
     pub(crate) async fn create(&self) -> io::Result<()> {
         let (disk, path) = (self.store.disk(), self.path.clone());
         self.store.run(move || disk.create_dir_all(&path)).await
@@ -219,13 +214,13 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for SnapshotDir {
     fn drop(&mut self) {
         let (disk, path) = (self.store.disk(), std::mem::take(&mut self.path));
         let remove = move || match disk.remove_dir_all(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                // It goes at the next start.
-                tracing::info!(folder = %path.display(), %error, "a snapshot stays on the disk");
+                // The next startup deletes it.
+                tracing::info!(folder = %path.display(), %error, "cannot remove snapshot directory");
             }
             Ok(()) | Err(_) => {}
         };

@@ -1,38 +1,39 @@
-//! The speed limit of snapshots, which leaves disk, network and processors to requests.
+//! The snapshot rate limit, which leaves disk, network and CPU capacity for requests.
 //!
-//! A snapshot passes three steps: its files are made, sent, and installed. Each step works in pieces, and all steps on a
-//! node share one rate. Time without work earns no credit, so there are no bursts.
+//! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
+//! one rate. Idle time earns no credit, so there are no bursts.
 //!
-//! Invariant: a step is limited for [`LIMITED_FOR`] and then runs at full speed. So no rate keeps a view of the engine
-//! open for long (E2), or uses up the time that the manager gives to a copy.
+//! Invariant: a step is throttled for at most [`MAX_THROTTLE_PERIOD`] and then runs at full speed. So a low rate cannot
+//! keep an engine view open for long (E2) or exceed the manager's timeout for a copy.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-const LIMITED_FOR: Duration = Duration::from_secs(60);
+const MAX_THROTTLE_PERIOD: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The rate limiter that all snapshots of a node share.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// Bytes a second; 0 for no limit.
+    /// Bytes per second; 0 for no limit.
     rate: u64,
-    /// The pieces so far have used the rate up to this moment.
+    /// The earliest time at which the next chunk may proceed.
     used_until: Mutex<Option<Instant>>,
 }
 
-/// The time in which one step is limited.
+/// The period during which one step is throttled.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Restraint {
+pub(crate) struct ThrottlePeriod {
     until: Option<Instant>,
 }
 
-impl Restraint {
-    /// For a step that a starting node waits for.
+impl ThrottlePeriod {
+    /// No throttling, for steps that must finish quickly.
     pub(crate) const NONE: Self = Self { until: None };
 
-    /// While it holds, a step also syncs what it writes piece by piece: one large sync would hold up those of the log.
+    /// Whether the step is still throttled. A throttled step also syncs each chunk, because one large sync would stall
+    /// the log.
     pub(crate) fn holds(self) -> bool {
         self.until.is_some_and(|until| Instant::now() < until)
     }
@@ -43,24 +44,24 @@ impl Throttle {
         Self { rate, used_until: Mutex::new(None) }
     }
 
-    /// A step begins.
-    pub(crate) fn begin(&self) -> Restraint {
-        Restraint { until: (self.rate > 0).then(|| Instant::now() + LIMITED_FOR) }
+    /// Starts the throttled period of a step.
+    pub(crate) fn begin(&self) -> ThrottlePeriod {
+        ThrottlePeriod { until: (self.rate > 0).then(|| Instant::now() + MAX_THROTTLE_PERIOD) }
     }
 
-    /// Counts a piece, and waits until the pieces before it have had their time. Cancel-safe.
-    pub(crate) async fn pass(&self, bytes: u64, restraint: Restraint) {
-        if !restraint.holds() {
+    /// Accounts for a chunk and waits for its turn. Cancel-safe.
+    pub(crate) async fn pass(&self, bytes: u64, period: ThrottlePeriod) {
+        if !period.holds() {
             return;
         }
         let pause = self.book(bytes);
-        // Timers know no shorter time. It is made up for with the next piece.
+        // Timers have millisecond resolution. A shorter delay carries over to the next chunk.
         if pause >= Duration::from_millis(1) {
             sleep(pause).await;
         }
     }
 
-    /// The time until a piece has its turn.
+    /// Reserves time for a chunk and returns the delay until its turn.
     fn book(&self, bytes: u64) -> Duration {
         let (now, mut used_until) = (Instant::now(), self.used_until.lock());
         let turn = used_until.map_or(now, |until| until.max(now));
@@ -73,17 +74,17 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// Seconds that a step takes for so many pieces of 1,000 bytes.
-    async fn step(throttle: &Throttle, pieces: u64, restraint: Restraint) -> u64 {
+    /// The seconds that a step with `pieces` chunks of 1,000 bytes takes.
+    async fn step(throttle: &Throttle, pieces: u64, period: ThrottlePeriod) -> u64 {
         let began = Instant::now();
         for _ in 0..pieces {
-            throttle.pass(1_000, restraint).await;
+            throttle.pass(1_000, period).await;
         }
         began.elapsed().as_secs()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn steps_share_the_rate_and_idle_time_earns_nothing() {
+    async fn steps_share_the_rate_and_idle_time_earns_no_credit() {
         let throttle = Throttle::new(1_000);
         let usual = || step(&throttle, 10, throttle.begin());
         assert_eq!(usual().await, 9);
@@ -93,11 +94,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_step_ends_at_full_speed_and_leaves_no_debt() {
+    async fn long_step_finishes_at_full_speed_without_debt() {
         let throttle = Throttle::new(1_000);
         assert_eq!(step(&throttle, 10_000, throttle.begin()).await, 60);
         assert_eq!(step(&throttle, 2, throttle.begin()).await, 2);
-        assert_eq!(step(&throttle, 100, Restraint::NONE).await, 0);
+        assert_eq!(step(&throttle, 100, ThrottlePeriod::NONE).await, 0);
         let unlimited = Throttle::new(0);
         assert_eq!(step(&unlimited, 100, unlimited.begin()).await, 0);
     }

@@ -1,5 +1,5 @@
-//! The layout, pinned by bytes that an independent implementation of the module's head made, and
-//! what happens to bytes that are not what they were.
+//! Tests of the snapshot format and of corruption detection. The expected bytes come from an independent implementation
+//! of the documented layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use annulus_types::NodeId;
 
 use super::*;
 use crate::snapshot::store::SnapshotStore;
-use crate::types::{LeaderId, Membership, Seat, StoredMembership};
+use crate::types::{LeaderId, MemberNode, Membership, StoredMembership};
 
 const MANIFEST_BYTES: &str = concat!(
     "011c2de073000000000000000500000055010100000000000001f401000000000000000200000000000000",
@@ -29,13 +29,13 @@ fn log_id(term: u64, index: u64) -> LogId {
 }
 
 fn manifest(files: Vec<FileEntry>) -> Manifest {
-    let seats = BTreeMap::from([(7, Seat { node: NodeId(3) })]);
+    let seats = BTreeMap::from([(7, MemberNode { node: NodeId(3) })]);
     let membership = Membership::new(vec![BTreeSet::from([7])], seats).unwrap();
     let state = GroupState {
         applied: Some(log_id(2, 40)),
         membership: StoredMembership::new(Some(log_id(1, 1)), membership),
         group_time_ms: 500,
-        whole: true,
+        caught_up: true,
         machine_version: 1,
     };
     Manifest { group: GroupId(5), state, files }
@@ -48,8 +48,8 @@ fn store() -> (SimDisk, Arc<SnapshotStore>) {
     (disk, store)
 }
 
-/// A snapshot of one file, which holds the pinned bytes.
-async fn folder(store: &Arc<SnapshotStore>) -> Folder {
+/// Writes a snapshot with one file, which contains `FILE_BYTES`.
+async fn stored(store: &Arc<SnapshotStore>) -> StoredSnapshot {
     let place = store.place(GroupId(5), 40);
     place.create().await.unwrap();
     let mut writer = FileWriter::create(store.disk().as_ref(), place.path(), 3).unwrap();
@@ -59,15 +59,15 @@ async fn folder(store: &Arc<SnapshotStore>) -> Folder {
     put_row(&mut rows, b"kk", b"").unwrap();
     writer.write(&rows).unwrap();
     let entry = writer.finish(3);
-    Folder::seal(place, manifest(vec![entry])).await.unwrap()
+    StoredSnapshot::seal(place, manifest(vec![entry])).await.unwrap()
 }
 
-fn path_of(folder: &Folder, name: &str) -> PathBuf {
-    folder.place().path().join(name)
+fn path_of(stored: &StoredSnapshot, name: &str) -> PathBuf {
+    stored.place().path().join(name)
 }
 
 #[test]
-fn the_manifest_is_pinned() {
+fn manifest_encoding_is_stable() {
     let one = manifest(vec![FileEntry { id: 3, bytes: 11, crc: 0x0102_0304 }]);
     assert_eq!(hex(&one.encode()), MANIFEST_BYTES);
     assert_eq!(Manifest::decode(one.encode()).unwrap(), one);
@@ -75,7 +75,7 @@ fn the_manifest_is_pinned() {
 }
 
 #[test]
-fn no_manifest_is_read_that_differs_in_a_byte_or_a_length() {
+fn corrupt_or_truncated_manifest_is_rejected() {
     let whole = manifest(vec![FileEntry { id: 3, bytes: 11, crc: 0 }]).encode();
     for end in 0..whole.len() {
         assert!(Manifest::decode(whole.slice(..end)).is_err(), "{end}");
@@ -91,55 +91,55 @@ fn no_manifest_is_read_that_differs_in_a_byte_or_a_length() {
 }
 
 #[tokio::test]
-async fn files_are_pinned_and_go_with_their_folder() {
+async fn file_encoding_is_stable_and_drop_deletes_files() {
     let (disk, store) = store();
-    let folder = folder(&store).await;
+    let stored = stored(&store).await;
     let entry = FileEntry { id: 3, bytes: FILE_BYTES.len() as u64, crc: FILE_CRC };
-    assert_eq!(folder.manifest().files, [entry]);
+    assert_eq!(stored.manifest().files, [entry]);
     assert_eq!(disk.list(Path::new("/snapshots")).unwrap(), ["5-40-0"]);
-    assert_eq!(disk.list(folder.place().path()).unwrap(), ["3.rows", "manifest"]);
-    let read = |name| annulus_runtime::disk::read_file(&disk, &path_of(&folder, name), 1000);
+    assert_eq!(disk.list(stored.place().path()).unwrap(), ["3.rows", "manifest"]);
+    let read = |name| annulus_runtime::disk::read_file(&disk, &path_of(&stored, name), 1000);
     assert_eq!(read("3.rows").unwrap(), FILE_BYTES);
-    assert_eq!(read("manifest").unwrap(), folder.manifest().encode());
+    assert_eq!(read("manifest").unwrap(), stored.manifest().encode());
 
-    folder.verify().await.unwrap();
-    let mut reader = folder.read(entry).unwrap();
+    stored.verify().await.unwrap();
+    let mut reader = stored.read(entry).unwrap();
     assert_eq!(reader.chunk().unwrap(), FILE_BYTES);
-    assert!(reader.is_through() && reader.chunk().unwrap().is_empty());
-    drop(folder);
+    assert!(reader.is_finished() && reader.chunk().unwrap().is_empty());
+    drop(stored);
     assert!(disk.list(Path::new("/snapshots")).unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn a_file_that_changed_on_the_disk_is_not_read_to_its_end() {
+async fn corrupt_file_fails_verification() {
     let (disk, store) = store();
-    let folder = folder(&store).await;
-    let entry = folder.manifest().files[0];
-    let file = disk.open(&path_of(&folder, "3.rows"), Open::Write).unwrap();
+    let stored = stored(&store).await;
+    let entry = stored.manifest().files[0];
+    let file = disk.open(&path_of(&stored, "3.rows"), Open::Write).unwrap();
     for (at, byte) in FILE_BYTES.iter().enumerate() {
         file.write_all_at(&[byte ^ 1], at as u64).unwrap();
-        let wrong = folder.read(entry).unwrap().chunk().unwrap_err();
+        let wrong = stored.read(entry).unwrap().chunk().unwrap_err();
         assert_eq!(wrong.kind(), io::ErrorKind::InvalidData, "{at}");
-        assert!(folder.verify().await.is_err(), "{at}");
+        assert!(stored.verify().await.is_err(), "{at}");
         file.write_all_at(&[*byte], at as u64).unwrap();
     }
-    folder.verify().await.unwrap();
+    stored.verify().await.unwrap();
     file.write_all_at(&[0], entry.bytes).unwrap();
-    assert!(folder.read(entry).is_err(), "it is longer than the manifest says");
+    assert!(stored.read(entry).is_err(), "the file is longer than the manifest says");
 }
 
 #[tokio::test]
-async fn what_an_earlier_process_left_goes_at_the_start() {
+async fn leftover_snapshots_are_deleted_at_startup() {
     let (disk, store) = store();
-    let left = folder(&store).await;
+    let left = stored(&store).await;
     drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline, 0));
     assert!(!disk.exists(left.place().path()).unwrap());
-    // Its own end finds nothing to remove.
+    // Dropping a snapshot whose directory is gone is harmless.
     drop(left);
 }
 
 #[test]
-fn rows_are_found_however_the_bytes_are_cut() {
+fn rows_parse_with_any_chunk_size() {
     let rows: Vec<Row> = vec![
         (Bytes::from_static(b"k"), Bytes::from_static(b"vw")),
         (Bytes::from_static(b"kk"), Bytes::new()),
@@ -150,13 +150,13 @@ fn rows_are_found_however_the_bytes_are_cut() {
         for piece in FILE_BYTES.chunks(size) {
             found.extend(reader.feed(piece).unwrap());
         }
-        assert_eq!(found, rows, "in pieces of {size}");
+        assert_eq!(found, rows, "chunk size {size}");
         reader.finish().unwrap();
     }
 }
 
 #[test]
-fn a_file_that_ends_inside_of_a_row_or_is_of_a_later_version_is_refused() {
+fn truncated_file_or_unknown_version_is_rejected() {
     for end in [0, 5, 9, FILE_BYTES.len() - 1] {
         let mut reader = RowReader::default();
         reader.feed(&FILE_BYTES[..end]).unwrap();
@@ -164,5 +164,5 @@ fn a_file_that_ends_inside_of_a_row_or_is_of_a_later_version_is_refused() {
     }
     assert!(RowReader::default().feed(&[2]).is_err());
     let endless = b"\x01\x00\x01\xff\xff\xff\xff";
-    assert!(RowReader::default().feed(endless).is_err(), "nobody waits for four gigabytes");
+    assert!(RowReader::default().feed(endless).is_err(), "a 4 GiB value length is rejected");
 }

@@ -1,0 +1,474 @@
+//! The handle through which a node's services use one group: proposals, reads and status.
+
+pub(crate) mod members;
+pub(crate) mod verify;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::frames::Lane;
+use annulus_peers::{Links, Route};
+use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
+use annulus_runtime::Env;
+use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId, Role, ServedBy, ShardId};
+use annulus_wal::{GroupLog, Vote};
+use bytes::Bytes;
+use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver as _;
+
+use crate::group::members::{MembershipView, SeatView};
+use crate::machine::Machine;
+use crate::proposal::batcher::Batcher;
+use crate::proposal::{Proposal, Proposed, refuse};
+use crate::replica::ReplicaState;
+use crate::storage::state_machine::StateMachine;
+use crate::types::TypeConfig;
+use crate::weaken::{Weaken, Weakened};
+
+/// If a transfer produces no successor within this time, the other voters are asked to campaign (H3).
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// This node's replica of a Raft group.
+pub struct Group {
+    pub(crate) env: Env,
+    pub(crate) replica: Arc<ReplicaState>,
+    pub(crate) raft: Raft<TypeConfig, StateMachine>,
+    pub(crate) batcher: Arc<Batcher>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) log: GroupLog,
+    pub(crate) machine: Arc<dyn Machine>,
+    pub(crate) weaken: Weakened,
+}
+
+/// Permission to read local state, which includes every write acknowledged before the request arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadGrant {
+    /// The proof behind the grant.
+    pub served_by: ServedBy,
+    /// This replica's role at the time of the grant.
+    pub role: Role,
+    pub term: u64,
+    /// The maximum age of the data in microseconds; `None` if unknown.
+    pub staleness_bound_us: Option<u64>,
+}
+
+/// A replica's view of its own state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupStatus {
+    pub group: GroupId,
+    pub replica: ReplicaId,
+    pub role: Role,
+    pub term: u64,
+    /// The node that this replica believes to be the leader.
+    pub leader: Option<NodeId>,
+    pub last_index: u64,
+    pub applied_index: u64,
+    /// The group time at the last applied entry.
+    pub group_time_ms: u64,
+    /// Whether this replica holds a valid leader lease.
+    pub gate_open: bool,
+    /// Why the replica is halted or distrusted, if it is.
+    pub halted: Option<String>,
+    /// The members, sorted by replica id.
+    pub members: Vec<SeatView>,
+    /// Index of the membership entry.
+    pub membership_index: u64,
+    /// Whether that membership is known to be committed.
+    pub membership_committed: bool,
+    /// Whether the membership is joint, meaning that a voter change is in progress.
+    pub joint: bool,
+}
+
+impl Group {
+    #[must_use]
+    pub fn id(&self) -> GroupId {
+        self.replica.group
+    }
+
+    /// The id of this node's replica.
+    #[must_use]
+    pub fn replica(&self) -> ReplicaId {
+        self.replica.me
+    }
+
+    /// Proposes one operation on a shard and waits up to `limit` for the machine's reply. Dropping the future does not
+    /// cancel the operation.
+    ///
+    /// # Errors
+    /// After `NotLeader`, `NoQuorum` or `Overloaded` the operation was not and will not be applied. After
+    /// `OutcomeUnknown` it may have been.
+    pub async fn propose(
+        &self,
+        shard: ShardId,
+        body: Bytes,
+        limit: Duration,
+    ) -> Result<Proposed, Error> {
+        self.check_alive()?;
+        self.batcher.propose(shard, body, limit).await
+    }
+
+    /// Proposes operations in order. Each gets its own result, as in [`Group::propose`].
+    pub fn propose_all(&self, proposals: Vec<Proposal>) {
+        match self.check_alive() {
+            Ok(()) => self.batcher.propose_all(proposals),
+            Err(error) => refuse(proposals.into_iter().map(|next| next.answer), &error),
+        }
+    }
+
+    /// Marks this replica's state as suspect after a failed check. The replica stops serving reads and transfers
+    /// leadership as soon as another voter can take it.
+    pub fn distrust(&self, reason: &str) {
+        self.replica.health.distrust(reason);
+    }
+
+    pub(crate) fn check_trusted(&self) -> Result<(), Error> {
+        self.check_alive()?;
+        match self.replica.health.distrusted() {
+            Some(reason) => Err(Error::not_ready(reason)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_alive(&self) -> Result<(), Error> {
+        match self.replica.health.halted() {
+            Some(reason) => Err(Error::not_ready(reason)),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits up to `limit` until a linearizable read may use local state (R1, R2). Cancel-safe.
+    ///
+    /// A `strict` read requires a heartbeat round that starts after the call. Followers serve only strict reads, and
+    /// ask the leader for that round. After a strict grant this replica has applied everything that the leader had
+    /// applied when asked, so a revision that is still missing is lost (R5).
+    ///
+    /// # Errors
+    /// `NotLeader` on a follower if the read is not strict or no leader responds; `NoQuorum` on timeout.
+    pub async fn read_grant(&self, strict: bool, limit: Duration) -> Result<ReadGrant, Error> {
+        self.check_trusted()?;
+        let Ok(granted) = tokio::time::timeout(limit, self.grant_unless_destroyed(strict)).await
+        else {
+            return Err(Error::refused(ErrorKind::NoQuorum));
+        };
+        // The replica may have become distrusted while waiting.
+        self.check_trusted()?;
+        granted
+    }
+
+    /// The fast path of [`Group::read_grant`]: returns a grant only if no waiting is needed.
+    #[must_use]
+    pub fn read_grant_now(&self) -> Option<ReadGrant> {
+        self.check_trusted().ok()?;
+        let lease = &self.replica.lease;
+        let vote = lease.view().leading?;
+        // The lease must be checked first, as in `grant`.
+        let is_valid = lease.is_valid(self.env.clock.boot());
+        let is_applied = lease.published() <= self.replica.progress.applied().id.index;
+        (is_valid && is_applied).then(|| self.granted(ServedBy::Lease, vote.term))
+    }
+
+    /// Like `grant`, but fails as soon as the replica is being destroyed.
+    async fn grant_unless_destroyed(&self, strict: bool) -> Result<ReadGrant, Error> {
+        tokio::select! {
+            // Poll the common case first.
+            biased;
+            granted = self.grant(strict) => granted,
+            () = self.replica.health.until_ended() => {
+                let reason = "the replica is being destroyed".to_owned();
+                Err(Error::not_ready(reason))
+            }
+        }
+    }
+
+    async fn grant(&self, strict: bool) -> Result<ReadGrant, Error> {
+        let lease = &self.replica.lease;
+        let view = lease.view();
+        let Some(vote) = view.leading else {
+            return if strict { self.grant_from_leader().await } else { Err(self.not_leader()) };
+        };
+        if !strict && lease.is_valid(self.env.clock.boot()) {
+            // R2: loaded after the request arrived, so it covers every commit index sent to followers.
+            self.replica.progress.wait_applied(lease.published()).await;
+            return Ok(self.granted(ServedBy::Lease, vote.term));
+        }
+        self.strict_index(vote).await?;
+        Ok(self.granted(ServedBy::ReadIndex, vote.term))
+    }
+
+    /// Serves a strict read on a follower: fetches the leader's read index and waits until it is applied.
+    async fn grant_from_leader(&self) -> Result<ReadGrant, Error> {
+        let asked = self.env.clock.boot();
+        let Some(index) = self.fetch_read_index().await else { return Err(self.not_leader()) };
+        if !self.weaken.is(Weaken::ReadBeforeApplied) {
+            self.replica.progress.wait_applied(index).await;
+        }
+        let age = self.env.clock.boot().since(asked);
+        let (role, term) = self.role();
+        Ok(ReadGrant {
+            served_by: ServedBy::ReadIndex,
+            role,
+            term,
+            staleness_bound_us: Some(u64::try_from(age.as_micros()).unwrap_or(u64::MAX)),
+        })
+    }
+
+    /// Gets a read index from the leader, confirmed by a heartbeat round that starts after the call. Returns `None` if
+    /// no leader is known or the round fails. Cancel-safe.
+    pub(crate) async fn fetch_read_index(&self) -> Option<u64> {
+        if let Some(vote) = self.replica.lease.view().leading {
+            return self.strict_index(vote).await.ok();
+        }
+        let (leader, node) = self.replica.presumed_leader()?;
+        let route = Route { group: self.id(), from: self.replica(), to: leader };
+        let request = Body::ReadIndex(v1::ReadIndexRequest {});
+        match self.links.ask(node, route, request).await {
+            Ok(Body::ReadIndexReply(v1::ReadIndexReply { index })) => index,
+            _ => None,
+        }
+    }
+
+    /// Returns a read index for a strict read (R1 d): loads the index, waits until a quorum confirms later heartbeats
+    /// of `vote`, then waits until the index is applied.
+    pub(crate) async fn strict_index(&self, vote: Vote) -> Result<u64, Error> {
+        let lease = &self.replica.lease;
+        let mut watch = lease.watch();
+        // A new leader may not know the commit index until it has applied an entry of its own term.
+        loop {
+            let view = *watch.borrow_and_update();
+            if view.leading != Some(vote) || view.revoked {
+                return Err(self.not_leader());
+            }
+            if view.own_entry_applied {
+                break;
+            }
+            if watch.changed().await.is_err() {
+                return Err(self.not_leader());
+            }
+        }
+        let index = lease.published().max(self.replica.progress.applied().id.index);
+        let loaded = self.env.clock.boot();
+        if self.raft.trigger().heartbeat().await.is_err() {
+            return Err(self.not_leader());
+        }
+        loop {
+            let view = *watch.borrow_and_update();
+            if view.leading != Some(vote) || view.revoked {
+                return Err(self.not_leader());
+            }
+            // Strictly later: a frame stamped in the same microsecond may predate the load.
+            if view.horizon.is_some_and(|horizon| horizon > loaded) {
+                break;
+            }
+            if watch.changed().await.is_err() {
+                return Err(self.not_leader());
+            }
+        }
+        self.replica.progress.wait_applied(index).await;
+        Ok(index)
+    }
+
+    fn granted(&self, served_by: ServedBy, term: u64) -> ReadGrant {
+        // A leader deposed while waiting has no horizon, so the bound is unknown rather than zero.
+        let horizon = self.replica.lease.view().horizon;
+        let now = self.env.clock.boot();
+        let staleness_bound_us = horizon.map(|horizon| now.0.saturating_sub(horizon.0));
+        ReadGrant { served_by, role: Role::Leader, term, staleness_bound_us }
+    }
+
+    /// Transfers leadership to the voter on node `to` (H3). Not cancel-safe.
+    ///
+    /// Proposals are paused until the target has flushed the whole log, then the lease is revoked. If the target does
+    /// not catch up within `limit`, nothing changes. Once openraft starts the transfer it cannot be undone: openraft
+    /// rejects writes and sends no heartbeats for the rest of the term.
+    ///
+    /// # Errors
+    /// `NotLeader` if this replica is not the leader; `NotReady` if there is no link to the target; `NoQuorum` if the
+    /// target does not catch up in time.
+    pub async fn transfer(&self, to: NodeId, limit: Duration) -> Result<(), Error> {
+        let Some(vote) = self.replica.lease.view().leading else { return Err(self.not_leader()) };
+        let target = self.status().members.into_iter().find(|m| m.node == to && m.voter);
+        let Some(target) = target.filter(|member| member.replica != self.replica.me) else {
+            return Err(Error::bad_request("node", format!("node {to} is not another voter")));
+        };
+        if !self.links.is_up(to) {
+            let reason = format!("no link to node {to}");
+            return Err(Error::not_ready(reason));
+        }
+        let held = self.batcher.pause();
+        let ready = tokio::time::timeout(limit, async {
+            self.batcher.idle().await;
+            self.wait_flushed(target.replica).await;
+        });
+        if ready.await.is_err() {
+            return Err(Error::refused(ErrorKind::NoQuorum));
+        }
+        let revoked =
+            self.replica.lease.change(|state| state.view().leading == Some(vote) && state.revoke());
+        // Point of no return: either the transfer starts or the term is already over.
+        let told = revoked && self.raft.trigger().transfer_leader(target.replica.0).await.is_ok();
+        drop(held);
+        if !told {
+            return Err(self.not_leader());
+        }
+        let mut view = self.replica.lease.watch();
+        let over = view.wait_for(|view| view.leading != Some(vote));
+        if tokio::time::timeout(SUCCESSOR_TIMEOUT, over).await.is_err() {
+            self.announce_resignation(vote);
+        }
+        Ok(())
+    }
+
+    /// Tells the other voters that this leader has resigned.
+    fn announce_resignation(&self, vote: Vote) {
+        let from_leader =
+            v1::Vote { term: vote.term, leader: vote.leader.0, committed: vote.committed };
+        for member in self.status().members.into_iter().filter(|member| member.voter) {
+            let Some(link) = self.links.find(member.node) else { continue };
+            let route = Route { group: self.id(), from: self.replica(), to: member.replica };
+            let body = Body::Campaign(v1::Campaign { from_leader: Some(from_leader) });
+            // A voter that misses this message campaigns on its election timeout.
+            link.call(route, Lane::Control, body, Box::new(drop));
+        }
+    }
+
+    /// Waits until `replica` has flushed the leader's whole log. Cancel-safe.
+    async fn wait_flushed(&self, replica: ReplicaId) {
+        let mut metrics = self.raft.metrics();
+        loop {
+            let now = metrics.borrow_watched().clone();
+            let flushed = now
+                .replication
+                .as_ref()
+                .and_then(|matched| matched.get(&replica.0).cloned().flatten())
+                .map_or(0, |id| id.index);
+            if now.last_log_index.is_some_and(|last| flushed == last)
+                || metrics.changed().await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Whether a leader was heard from within `span`, even one that is not in this replica's membership.
+    #[must_use]
+    pub fn has_heard_leader(&self, span: Duration) -> bool {
+        let (now, heard) = (self.env.clock.boot(), self.replica.promises.heard());
+        heard.is_some_and(|heard| now.since(heard.at) <= span)
+    }
+
+    pub(crate) fn not_leader(&self) -> Error {
+        let leader = self.replica.presumed_leader();
+        let other = leader.filter(|(id, _)| *id != self.replica.me).map(|(_, node)| node);
+        Error::refused(ErrorKind::NotLeader { leader: other })
+    }
+
+    pub(crate) fn stopped(&self) -> Error {
+        Error::unknown(ErrorKind::NotReady { reason: "the replica has stopped".to_owned() })
+    }
+
+    /// The vote under which this replica leads, provided that its lease is valid and no transfer is in progress.
+    pub(crate) fn require_lease(&self) -> Result<Vote, Error> {
+        let view = self.replica.lease.view();
+        let Some(vote) = view.leading else { return Err(self.not_leader()) };
+        if view.revoked || self.batcher.is_paused() {
+            return Err(Error::not_ready("a leadership transfer is in progress"));
+        }
+        if !self.replica.lease.is_valid(self.env.clock.boot()) {
+            return Err(Error::refused(ErrorKind::NoQuorum));
+        }
+        Ok(vote)
+    }
+
+    /// Checks that the replica may serve `any` reads: it has caught up once and is trusted (E6).
+    ///
+    /// # Errors
+    /// `NotReady` with the reason.
+    pub fn check_whole(&self) -> Result<(), Error> {
+        self.check_trusted()?;
+        if self.replica.progress.is_caught_up() {
+            return Ok(());
+        }
+        let reason = "the replica has not caught up since it was created".to_owned();
+        Err(Error::not_ready(reason))
+    }
+
+    /// The last applied index. To wait for a change without missing it, call this *before* reading the state, then pass
+    /// the result to [`Group::wait_applied_beyond`].
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        self.replica.progress.applied().id.index
+    }
+
+    /// Waits, without a timeout, until an entry above `index` is applied and visible. Cancel-safe.
+    pub async fn wait_applied_beyond(&self, index: u64) {
+        self.replica.progress.wait_applied(index.saturating_add(1)).await;
+    }
+
+    /// The group time of the last applied entry.
+    #[must_use]
+    pub fn group_time_ms(&self) -> u64 {
+        self.replica.progress.applied().group_time_ms
+    }
+
+    /// Halts the replica if openraft has stopped with a fatal error.
+    pub(crate) fn halt_on_fatal_error(&self) {
+        let state = self.raft.metrics().borrow_watched().running_state.clone();
+        // Stopping is expected during node shutdown.
+        if let Err(fatal) = state
+            && !self.env.tasks.is_stopping()
+        {
+            self.replica.health.halt(&fatal.to_string());
+        }
+    }
+
+    /// This replica's role and term.
+    #[must_use]
+    pub fn role(&self) -> (Role, u64) {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let term = metrics.vote.leader_id.term;
+        if self.replica.lease.view().leading.is_some() {
+            return (Role::Leader, term);
+        }
+        let voter = metrics.membership_config.voter_ids().any(|id| id == self.replica.me.0);
+        (if voter { Role::Follower } else { Role::Learner }, term)
+    }
+
+    /// The effective membership as this replica knows it. Clones openraft's metrics.
+    #[must_use]
+    pub fn membership(&self) -> MembershipView {
+        MembershipView::of(&self.raft.metrics().borrow_watched().clone())
+    }
+
+    /// The replica's current status. Clones openraft's metrics twice.
+    #[must_use]
+    pub fn status(&self) -> GroupStatus {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let (role, term) = self.role();
+        let membership = MembershipView::of(&metrics);
+        let applied = self.replica.progress.applied();
+        GroupStatus {
+            group: self.replica.group,
+            replica: self.replica.me,
+            role,
+            term,
+            leader: self.replica.presumed_leader().map(|(_, node)| node),
+            last_index: metrics.last_log_index.unwrap_or(0),
+            applied_index: applied.id.index,
+            group_time_ms: applied.group_time_ms,
+            gate_open: self.replica.lease.is_valid(self.env.clock.boot()),
+            halted: self
+                .replica
+                .health
+                .halted()
+                .or_else(|| self.replica.health.distrusted())
+                .or_else(|| {
+                    metrics.running_state.as_ref().err().map(std::string::ToString::to_string)
+                }),
+            members: membership.seats,
+            membership_index: membership.index,
+            membership_committed: membership.committed,
+            joint: membership.joint,
+        }
+    }
+}

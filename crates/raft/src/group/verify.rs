@@ -1,0 +1,399 @@
+//! Compares replicas (E5): the leader proposes a digest entry, collects the members' digests and compares them with its
+//! own. `replica::digest` computes the digests.
+//!
+//! [`Group::verify`] checks one member before a move promotes it. [`Group::verify_voters`] checks all voters at one
+//! entry. Neither changes anything. If a majority of voters agrees, [`Group::judge`] marks the others as distrusted:
+//! they stop serving reads, give up leadership and are replaced.
+//!
+//! # Invariants
+//!
+//! - Only a leader with a valid lease compares, and only digests of the same entry.
+//! - A replica counts as different only if it reports another digest or unreadable rows. An unreachable replica is
+//!   unknown.
+//!
+//! # Failure
+//!
+//! Unreadable rows on the leader fail the comparison. If a node skipped a digest because it was busy, the caller
+//! retries with a new digest entry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::Route;
+use annulus_proto::v1;
+use annulus_proto::v1::digest_reply::Result as WireDigest;
+use annulus_proto::v1::envelope::Body;
+use annulus_types::{Error, ErrorKind, NodeId, ReplicaId};
+use annulus_wal::EntryId;
+use futures_util::future::join_all;
+use openraft::errors::{ClientWriteError, RaftError};
+
+use crate::entry::ControlEntry;
+use crate::group::Group;
+use crate::group::members::SeatView;
+use crate::replica::digest::{Digest, Outcome};
+use crate::types::{Command, entry_id, log_id, log_id_from_wire, log_id_to_wire};
+
+/// The delay between requests for a pending digest.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a member may be unreachable before its verdict is unknown. A broken link reconnects within a few hundred
+/// milliseconds.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same limit during a move, where waiting is cheaper than computing another digest.
+const MOVE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const OUTVOTED: &str = "the replica's state differs from the majority of its group";
+
+/// The time allowed for a replica to reach the digest entry.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of comparing one replica with the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Equal,
+    Different,
+    /// The replica is unreachable or has no digest for the entry.
+    Unknown,
+}
+
+/// One replica in a comparison.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Compared {
+    pub replica: ReplicaId,
+    pub node: NodeId,
+    pub verdict: Verdict,
+    /// The digest that the replica reported.
+    pub digest: Option<Arc<Digest>>,
+    /// Why there is no digest; empty when there is one.
+    pub reason: String,
+}
+
+/// The voters of a group, compared at one entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Comparison {
+    /// The digest entry.
+    pub at: EntryId,
+    /// The leader, whose verdict is always `Equal`.
+    pub leader: Compared,
+    /// The other voters, sorted by replica id.
+    pub others: Vec<Compared>,
+}
+
+/// The digest result that another replica reported.
+enum Found {
+    Digest(Arc<Digest>),
+    Unreadable(String),
+}
+
+/// The voters that differ from the majority's state; `None` if no state has a majority.
+fn outvoted(voters: &[&Compared]) -> Option<Vec<ReplicaId>> {
+    let whole = |voter: &Compared| voter.digest.as_ref().map(|digest| digest.whole);
+    let reported: Vec<u128> = voters.iter().filter_map(|voter| whole(voter)).collect();
+    let has_majority =
+        |state: &u128| 2 * reported.iter().filter(|other| *other == state).count() > voters.len();
+    let right = reported.iter().copied().find(has_majority)?;
+    let is_other = |voter: &&&Compared| match whole(voter) {
+        Some(state) => state != right,
+        None => voter.verdict == Verdict::Different,
+    };
+    Some(voters.iter().filter(is_other).map(|voter| voter.replica).collect())
+}
+
+fn timeout_error(replica: ReplicaId, node: NodeId) -> Error {
+    Error::not_ready(format!(
+        "timed out waiting for the digest of replica {replica} on node {node}"
+    ))
+}
+
+fn verdict_of(own: &Digest, found: &Found) -> Verdict {
+    match found {
+        Found::Digest(reported) if reported.whole == own.whole => Verdict::Equal,
+        Found::Digest(_) | Found::Unreadable(_) => Verdict::Different,
+    }
+}
+
+impl Group {
+    /// Returns whether a member's state equals the leader's at a new digest entry. Waits up to `limit`. Changes no data
+    /// and is cancel-safe.
+    ///
+    /// # Errors
+    /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `BadRequest` if the target is
+    /// not another member. `NotReady` if either digest is missing or late; a retry proposes a new entry.
+    pub async fn verify(
+        &self,
+        member: (ReplicaId, NodeId),
+        limit: Duration,
+    ) -> Result<bool, Error> {
+        match tokio::time::timeout(limit, Box::pin(self.compare(member))).await {
+            Ok(compared) => compared,
+            Err(_) => Err(timeout_error(member.0, member.1)),
+        }
+    }
+
+    async fn compare(&self, (replica, node): (ReplicaId, NodeId)) -> Result<bool, Error> {
+        self.check_trusted()?;
+        self.require_lease()?;
+        let mut seats = self.membership().seats.into_iter();
+        let is_member = seats.any(|member| (member.replica, member.node) == (replica, node));
+        if !is_member || replica == self.replica() {
+            let message = format!("replica {replica} on node {node} is not another member");
+            return Err(Error::bad_request("seat", message));
+        }
+        let at = self.propose_digest().await?;
+        let own = self.own_digest(at).await?;
+        let found = self.digest_of(replica, node, at, MOVE_UNREACHABLE_TIMEOUT).await?;
+        let verdict = verdict_of(&own, &found);
+        self.log_difference(replica, node, at, verdict);
+        Ok(verdict == Verdict::Equal)
+    }
+
+    /// Compares all voters at a new digest entry. A voter is unknown if it does not report within `limit` or is
+    /// unreachable for a second. Learners are skipped, because they are compared before promotion. Changes no data and
+    /// is cancel-safe.
+    ///
+    /// # Errors
+    /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `NotReady` if the leader's
+    /// own digest is missing or late; a retry proposes a new entry.
+    pub async fn verify_voters(&self, limit: Duration) -> Result<Comparison, Error> {
+        let began = self.env.clock.boot();
+        let led = tokio::time::timeout(limit, Box::pin(self.lead_digest())).await;
+        let Ok(led) = led else {
+            return Err(Error::not_ready("the leader's own digest was not ready in time"));
+        };
+        let (at, own) = led?;
+        let took = self.env.clock.boot().since(began);
+        // Followers have as much to hash as the leader. Cap the wait, in case one has stopped applying entries.
+        let left = limit.saturating_sub(took).min(took * 4 + CATCH_UP_TIMEOUT);
+        let mut others: Vec<SeatView> = self.membership().seats;
+        let mine = others.iter().find(|member| member.replica == self.replica()).copied();
+        let Some(mine) = mine else { return Err(self.not_leader()) };
+        others.retain(|member| member.voter && member.replica != mine.replica);
+        let asked = others.iter().map(|member| self.compare_other(*member, at, &own, left));
+        let others = join_all(asked).await;
+        let leader = Compared {
+            replica: mine.replica,
+            node: mine.node,
+            verdict: Verdict::Equal,
+            digest: Some(own),
+            reason: String::new(),
+        };
+        Ok(Comparison { at, leader, others })
+    }
+
+    /// Marks the voters that differ from a majority as distrusted. Voters with an unknown verdict are left alone.
+    pub async fn judge(&self, comparison: &Comparison) {
+        let Comparison { at, leader, others } = comparison;
+        let voters: Vec<&Compared> = others.iter().chain([leader]).collect();
+        let Some(outvoted) = outvoted(&voters) else {
+            if others.iter().any(|other| other.verdict == Verdict::Different) {
+                let group = self.id();
+                tracing::error!(%group, at = %at, "replicas differ and no majority agrees, so none is replaced");
+            }
+            return;
+        };
+        for voter in voters.into_iter().filter(|voter| outvoted.contains(&voter.replica)) {
+            if voter.replica == self.replica() {
+                self.distrust(OUTVOTED);
+                continue;
+            }
+            let route = Route { group: self.id(), from: self.replica(), to: voter.replica };
+            let entry = Some(log_id_to_wire(&log_id(*at)));
+            let reported = Body::Digest(v1::DigestRequest { entry, is_outvoted: true });
+            if let Err(error) = self.links.ask(voter.node, route, reported).await {
+                // The next comparison detects the difference again.
+                tracing::warn!(replica = %voter.replica, %error, "cannot notify a diverged replica");
+            }
+        }
+    }
+
+    async fn lead_digest(&self) -> Result<(EntryId, Arc<Digest>), Error> {
+        self.check_trusted()?;
+        self.require_lease()?;
+        let at = self.propose_digest().await?;
+        Ok((at, self.own_digest(at).await?))
+    }
+
+    async fn compare_other(
+        &self,
+        member: SeatView,
+        at: EntryId,
+        own: &Digest,
+        limit: Duration,
+    ) -> Compared {
+        let (replica, node) = (member.replica, member.node);
+        let asked = Box::pin(self.digest_of(replica, node, at, UNREACHABLE_TIMEOUT));
+        let found = match tokio::time::timeout(limit, asked).await {
+            Ok(found) => found,
+            Err(_) => Err(timeout_error(replica, node)),
+        };
+        let verdict = match &found {
+            Ok(found) => verdict_of(own, found),
+            Err(_) => Verdict::Unknown,
+        };
+        self.log_difference(replica, node, at, verdict);
+        let (digest, reason) = match found {
+            Ok(Found::Digest(digest)) => (Some(digest), String::new()),
+            Ok(Found::Unreadable(reason)) => {
+                (None, format!("cannot read the replica's rows: {reason}"))
+            }
+            Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => (None, reason),
+            Err(error) => (None, error.kind.to_string()),
+        };
+        Compared { replica, node, verdict, digest, reason }
+    }
+
+    fn log_difference(&self, replica: ReplicaId, node: NodeId, at: EntryId, verdict: Verdict) {
+        if verdict == Verdict::Different {
+            let group = self.id();
+            tracing::error!(%group, %replica, %node, at = %at, "replica state differs from the leader's");
+        }
+    }
+
+    async fn propose_digest(&self) -> Result<EntryId, Error> {
+        let _control_entry_lock = self.replica.control_entry_lock.lock().await;
+        let control = ControlEntry {
+            version: self.replica.progress.applied().machine_version,
+            // Reuse the applied time: a digest does not advance group time (W5).
+            group_time_ms: self.group_time_ms(),
+            wall_ms: self.env.clock.wall_ms(),
+        };
+        match Box::pin(self.raft.client_write(Command(control.encode_digest()))).await {
+            Ok(written) => Ok(entry_id(&written.log_id)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(self.not_leader())
+            }
+            Err(_) => Err(Error::not_ready("the digest entry was not applied")),
+        }
+    }
+
+    async fn own_digest(&self, at: EntryId) -> Result<Arc<Digest>, Error> {
+        let digests = &self.replica.digests;
+        let mut changes = digests.watch();
+        loop {
+            changes.mark_unchanged();
+            match digests.find(at) {
+                Some(Outcome::Ready(digest)) => return Ok(digest),
+                Some(Outcome::Pending) => {}
+                Some(Outcome::Busy) | None => {
+                    return Err(Error::not_ready("the leader's node is busy with other digests"));
+                }
+                Some(Outcome::Unreadable(reason)) => {
+                    let reason = format!("cannot read the leader's rows: {reason}");
+                    self.distrust(&reason);
+                    return Err(Error::not_ready(reason));
+                }
+            }
+            if changes.changed().await.is_err() {
+                return Err(self.stopped());
+            }
+        }
+    }
+
+    /// Polls another replica for its digest. Fails once the replica has been unreachable for `patience`.
+    async fn digest_of(
+        &self,
+        replica: ReplicaId,
+        node: NodeId,
+        at: EntryId,
+        patience: Duration,
+    ) -> Result<Found, Error> {
+        let route = Route { group: self.id(), from: self.replica(), to: replica };
+        let entry = Some(log_id_to_wire(&log_id(at)));
+        let mut unreachable_since = None;
+        loop {
+            let request = Body::Digest(v1::DigestRequest { entry, is_outvoted: false });
+            let (reported, files) = match self.links.ask(node, route, request).await {
+                Ok(Body::DigestReply(v1::DigestReply { result: Some(reported), files })) => {
+                    unreachable_since = None;
+                    (reported, files)
+                }
+                Ok(_) => {
+                    return Err(Error::not_ready(format!(
+                        "unexpected digest reply from node {node}"
+                    )));
+                }
+                Err(error) => {
+                    let now = self.env.clock.boot();
+                    if now.since(*unreachable_since.get_or_insert(now)) >= patience {
+                        let reason = format!("replica {replica} on node {node}: {error}");
+                        return Err(Error::not_ready(reason));
+                    }
+                    // Retry; the link may reconnect.
+                    (WireDigest::Pending(v1::Plain {}), Vec::new())
+                }
+            };
+            match reported {
+                WireDigest::Digest(whole) => {
+                    return Ok(match Digest::from_wire(&whole, &files) {
+                        Some(digest) => Found::Digest(Arc::new(digest)),
+                        None => Found::Unreadable("malformed digest".to_owned()),
+                    });
+                }
+                WireDigest::Unreadable(reason) => {
+                    tracing::warn!(group = %self.id(), %replica, %reason, "replica cannot compute its digest");
+                    return Ok(Found::Unreadable(reason));
+                }
+                WireDigest::Missed(v1::Plain {}) => {
+                    let reason = format!("replica {replica} has no digest of entry {at}");
+                    return Err(Error::not_ready(reason));
+                }
+                WireDigest::Pending(v1::Plain {}) => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Builds the reply to a leader's digest request.
+    pub(crate) fn digest_reply(&self, request: v1::DigestRequest) -> Body {
+        let Some(at) = request.entry.map(|entry| entry_id(&log_id_from_wire(entry))) else {
+            let reason = "digest request without an entry id".to_owned();
+            return Body::Undeliverable(v1::Undeliverable { reason });
+        };
+        if request.is_outvoted {
+            self.distrust(OUTVOTED);
+        }
+        // Load the applied index first: the outcome is recorded before the entry counts as applied.
+        let applied = self.replica.progress.applied().id.index;
+        let mut files = Vec::new();
+        let reported = match self.replica.digests.find(at) {
+            Some(Outcome::Ready(digest)) => {
+                let (whole, parts) = digest.to_wire();
+                files = parts;
+                WireDigest::Digest(whole)
+            }
+            Some(Outcome::Unreadable(reason)) => WireDigest::Unreadable(reason),
+            Some(Outcome::Pending) => WireDigest::Pending(v1::Plain {}),
+            None if applied < at.index => WireDigest::Pending(v1::Plain {}),
+            Some(Outcome::Busy) | None => WireDigest::Missed(v1::Plain {}),
+        };
+        Body::DigestReply(v1::DigestReply { result: Some(reported), files })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A voter with digest `whole`; 0 means that its rows are unreadable.
+    fn voter(replica: u64, whole: u128) -> Compared {
+        let digest = (whole > 0).then(|| Arc::new(Digest { whole, files: Vec::new() }));
+        let (replica, node) = (ReplicaId(replica), NodeId(1));
+        Compared { replica, node, verdict: Verdict::Different, digest, reason: String::new() }
+    }
+
+    #[test]
+    fn voters_that_differ_from_majority_are_outvoted() {
+        let judged = |states: &[u128]| {
+            let voters: Vec<Compared> = (1..).zip(states).map(|(id, of)| voter(id, *of)).collect();
+            let outvoted = outvoted(&voters.iter().collect::<Vec<_>>());
+            outvoted.map(|replicas| replicas.into_iter().map(|id| id.0).collect::<Vec<_>>())
+        };
+        assert_eq!(judged(&[5, 5, 5]), Some(vec![]));
+        assert_eq!(judged(&[5, 6, 5]), Some(vec![2]));
+        assert_eq!(judged(&[0, 6, 6]), Some(vec![1]));
+        assert_eq!(judged(&[5, 6, 7]), None);
+        assert_eq!(judged(&[5, 6]), None, "two differing voters have no majority");
+        let away = Compared { verdict: Verdict::Unknown, ..voter(3, 0) };
+        assert_eq!(outvoted(&[&voter(1, 5), &voter(2, 5), &away]), Some(vec![]));
+        assert_eq!(outvoted(&[&voter(1, 5), &away]), None);
+    }
+}

@@ -1,0 +1,216 @@
+//! Purges the oldest log segments once no replica needs them (E1).
+//!
+//! Nothing is purged while the node's log is within its budget, so a follower that was briefly away can catch up from
+//! the leader's log. Above the budget, every group purges its entries in the oldest segments, up to its
+//! [checkpoints](crate::replica::Checkpoints). A follower that needs purged entries gets a snapshot. A corrupt segment
+//! and all older ones are purged the same way, regardless of the budget.
+//!
+//! openraft purges only entries that a snapshot covers. The snapshot it gets here is only metadata, stating that the
+//! engine holds everything applied. Files are exported when a follower needs them.
+//!
+//! # Invariants
+//!
+//! - The applied index is read before the engine is synced, never after: the sync may miss entries applied meanwhile.
+//! - An engine serves as a checkpoint only if it never loses synced data. For other engines `checkpointer` writes
+//!   snapshot files, which are retained when the log is purged.
+//!
+//! # Failure
+//!
+//! A group keeps its entries while it has no leader or a majority reports no checkpoint. The log then exceeds its
+//! budget.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_wal::StreamId;
+
+use crate::group::Group;
+use crate::group::members::MembershipView;
+use crate::host::Host;
+use crate::weaken::Weaken;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A checkpoint is taken each time this fraction of the budget has been written, because other nodes may need it to
+/// purge. Smaller amounts are checkpointed every `CHECKS_PER_CHECKPOINT` checks.
+const CHECKPOINTS_PER_BUDGET: u64 = 16;
+const CHECKS_PER_CHECKPOINT: u32 = 20;
+/// The log retains entries for a new replica or a slow follower until it reaches this multiple of its budget.
+const MAX_RETENTION_BUDGETS: u64 = 8;
+
+/// The index up to which openraft was asked to purge each replica's log.
+type RequestedPurges = BTreeMap<StreamId, u64>;
+
+/// Spawns the task that keeps the log within its budget.
+pub(crate) fn spawn(host: &Arc<Host>) {
+    let weak = Arc::downgrade(host);
+    host.env.tasks.spawn_until_stop("log purger", async move {
+        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut purger = Purger::default();
+        loop {
+            ticker.tick().await;
+            let Some(host) = weak.upgrade() else { return };
+            if let Err(error) = purger.check(&host).await {
+                tracing::warn!(%error, "engine sync failed; the log cannot be purged");
+            }
+        }
+    });
+}
+
+#[derive(Default)]
+struct Purger {
+    /// The log's write counter at the last checkpoint.
+    taken_at: u64,
+    checks_since: u32,
+    requested: RequestedPurges,
+}
+
+impl Purger {
+    async fn check(&mut self, host: &Host) -> std::io::Result<()> {
+        let groups = host.groups();
+        // Runs even if this node never purges, because followers may depend on it.
+        groups.iter().for_each(|group| group.replica.update_majority_checkpoint());
+        let budget = host.log_budget();
+        if groups.is_empty() || host.options.log_budget == u64::MAX {
+            return Ok(());
+        }
+        let purge_below = host.oldest_wanted_segment();
+        let trusts_engine = host.engine.keeps_what_is_durable();
+        if trusts_engine {
+            self.sync_engine(host, purge_below.is_some()).await?;
+            host.remove_outdated_snapshots(&mut self.requested).await;
+        }
+        if let Some(segment) = purge_below {
+            let retain_for_followers =
+                host.wal.cut_at(budget.saturating_mul(MAX_RETENTION_BUDGETS)).is_none();
+            for group in groups {
+                let (checkpoints, now) = (&group.replica.checkpoints, host.env.clock.boot());
+                if !trusts_engine {
+                    group
+                        .purge_below(
+                            segment,
+                            checkpoints.max_local_purge_index(now, retain_for_followers),
+                            retain_for_followers,
+                        )
+                        .await;
+                } else if let Some(upto) = group
+                    .purge_below(
+                        segment,
+                        checkpoints.max_purge_index(now, retain_for_followers),
+                        retain_for_followers,
+                    )
+                    .await
+                {
+                    self.requested.insert(group.stream(), upto);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes checkpoints in the engine if they are due.
+    async fn sync_engine(&mut self, host: &Host, must_purge: bool) -> std::io::Result<()> {
+        let (budget, written) = (host.log_budget(), host.wal.stats().bytes_written);
+        let since = written - self.taken_at;
+        self.checks_since += 1;
+        let is_due =
+            self.checks_since >= CHECKS_PER_CHECKPOINT || since >= budget / CHECKPOINTS_PER_BUDGET;
+        if since > 0 && (is_due || must_purge) {
+            host.take_checkpoints().await?;
+            (self.taken_at, self.checks_since) = (written, 0);
+        }
+        Ok(())
+    }
+}
+
+impl Host {
+    /// The segments below this one exceed the budget or include a corrupt one.
+    pub(crate) fn oldest_wanted_segment(&self) -> Option<u64> {
+        self.wal.cut_at(self.log_budget()).max(self.wal.rotten().map(|number| number + 1))
+    }
+
+    /// Syncs the engine and records the new checkpoint of each replica.
+    async fn take_checkpoints(&self) -> std::io::Result<()> {
+        let applied = |group: Arc<Group>| {
+            let index = group.replica.progress.applied().id.index;
+            (group, index)
+        };
+        let applied: Vec<_> = self.groups().into_iter().map(applied).collect();
+        if !self.weaken.is(Weaken::PurgeWithoutCheckpoint) {
+            let engine = Arc::clone(&self.engine);
+            let sync = move || engine.make_durable().map_err(std::io::Error::other);
+            self.snapshots.run(sync).await?;
+        }
+        for (group, index) in applied {
+            group.replica.checkpoints.advance(index);
+            group.replica.update_majority_checkpoint();
+        }
+        Ok(())
+    }
+
+    /// Removes retained snapshots of replicas whose logs were purged, because they no longer connect to the log.
+    async fn remove_outdated_snapshots(&self, requested: &mut RequestedPurges) {
+        for group in self.groups() {
+            let stream = group.stream();
+            let purged = group.log.state().purged.map_or(0, |purged| purged.index);
+            if requested.get(&stream).is_some_and(|upto| purged >= *upto) {
+                requested.remove(&stream);
+                self.snapshots.remove_retained(stream).await;
+            }
+        }
+    }
+}
+
+impl Group {
+    pub(crate) fn stream(&self) -> StreamId {
+        StreamId { group: self.id(), replica: self.replica() }
+    }
+
+    /// Purges entries in segments below `segment`, up to index `max_purge_index`. Returns the last index to be purged.
+    async fn purge_below(
+        &self,
+        segment: u64,
+        max_purge_index: u64,
+        retain_for_followers: bool,
+    ) -> Option<u64> {
+        let membership = self.membership();
+        let is_member = membership.seats.iter().any(|member| member.replica == self.replica());
+        if membership.joint || !is_member {
+            // The log may be the only proof that this replica was ever a member (H4).
+            return None;
+        }
+        let purged = self.log.state().purged;
+        if let Some(purged) = purged
+            && purged.index <= max_purge_index
+            && self.log.keeps_dropped()
+        {
+            // The entries that a log reset dropped are now durable in the engines (L7).
+            self.log.purge(purged);
+        }
+        let held = self.log.last_below(segment)?;
+        let slowest = if retain_for_followers {
+            self.slowest(&membership, purged.map_or(0, |id| id.index))
+        } else {
+            u64::MAX
+        };
+        let upto = held.min(max_purge_index).min(slowest);
+        if purged.is_some_and(|purged| purged.index >= upto) || upto == 0 {
+            return None;
+        }
+        // A stopped Raft core is reported elsewhere. The snapshot is ready by the next check at the latest.
+        let _ = self.raft.trigger().snapshot().await;
+        let _ = self.raft.trigger().purge_log(upto).await;
+        Some(upto)
+    }
+
+    /// The matched index of the slowest reachable member, or `u64::MAX` on a follower. openraft does not purge entries
+    /// that are still being replicated. Members below `purged` are ignored, because they need a snapshot anyway.
+    fn slowest(&self, membership: &MembershipView, purged: u64) -> u64 {
+        let others = membership.seats.iter().filter(|member| member.replica != self.replica());
+        let reached =
+            others.filter(|member| self.links.is_up(member.node) && member.matched >= purged);
+        let leads = self.replica.lease.view().leading.is_some();
+        reached.map(|member| member.matched).min().filter(|_| leads).unwrap_or(u64::MAX)
+    }
+}

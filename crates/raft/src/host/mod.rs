@@ -1,0 +1,202 @@
+//! The Raft host of a process: its groups, log, engine and peer links.
+//!
+//! The storage and manager roles share one host, because separate logs would double every sync. `start` creates the
+//! host, `open` opens replicas and `membership::retire` destroys them. `ticker`, `polls`, `log_purge` and
+//! `checkpointer` are its background tasks.
+
+mod checkpointer;
+mod disk_limits;
+mod leadership;
+mod log_purge;
+pub(crate) mod open;
+pub(crate) mod options;
+mod polls;
+mod registry;
+mod replica_tasks;
+mod start;
+mod ticker;
+
+use std::sync::Arc;
+
+use annulus_engine::Engine;
+use annulus_peers::{Abilities, AddressBook, Links, Reign};
+use annulus_runtime::Env;
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_wal::{Damage, StreamId, Wal};
+
+use crate::group::Group;
+use crate::host::options::Options;
+use crate::host::registry::Registry;
+use crate::metrics::traffic::{Meter, MoveTraffic};
+use crate::metrics::work::Work;
+use crate::proposal::batcher::QueueBudget;
+use crate::replica::disk_space::NodeDiskRoom;
+use crate::snapshot::store::SnapshotStore;
+use crate::storage::long_work::LongWork;
+use crate::weaken::Weakened;
+
+/// Runs all Raft groups of one process.
+pub struct Host {
+    pub(crate) env: Env,
+    pub(crate) options: Options,
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) wal: Wal,
+    pub(crate) links: Arc<Links>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) long_work: Option<Arc<LongWork>>,
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) registry: Registry,
+    pub(crate) disk_room: NodeDiskRoom,
+    /// The memory budget for queued operations.
+    pub(crate) queue_budget: Arc<QueueBudget>,
+    pub(crate) weaken: Weakened,
+}
+
+impl Host {
+    /// The group, if this node has a replica of it.
+    #[must_use]
+    pub fn group(&self, id: GroupId) -> Option<Arc<Group>> {
+        self.registry.group(id)
+    }
+
+    /// All groups, sorted by id.
+    #[must_use]
+    pub fn groups(&self) -> Vec<Arc<Group>> {
+        self.registry.groups()
+    }
+
+    /// The replicas in the data directory, which must be opened at startup.
+    #[must_use]
+    pub fn held(&self) -> Vec<(GroupId, ReplicaId)> {
+        self.wal.streams().into_iter().map(|stream| (stream.group, stream.replica)).collect()
+    }
+
+    /// The replicas in the data directory that cannot be opened, each with the reason.
+    #[must_use]
+    pub fn absent(&self) -> Vec<(GroupId, ReplicaId, String)> {
+        let streams = self.wal.streams().into_iter();
+        let reason = |stream: StreamId| match self.wal.damage(stream) {
+            Some(damage) => {
+                let Damage { file, offset, reason } = damage;
+                Some(format!("{file} is corrupt at byte {offset}: {reason}"))
+            }
+            None => {
+                let lost = self.registry.absent(stream);
+                lost.map(|(_, reason)| format!("its state is lost: {reason}"))
+            }
+        };
+        let absent = streams.filter_map(|s| Some((s.group, s.replica, reason(s)?)));
+        absent.collect()
+    }
+
+    /// The shared log, for its counters.
+    #[must_use]
+    pub fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
+    /// The traffic spent on seeding new replicas since the process started.
+    #[must_use]
+    pub fn move_traffic(&self) -> MoveTraffic {
+        self.meter.read()
+    }
+
+    /// The write counters since the process started.
+    #[must_use]
+    pub fn work(&self) -> Work {
+        self.meter.work.read(self.links.frames())
+    }
+
+    #[must_use]
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
+    #[must_use]
+    pub fn book(&self) -> &Arc<AddressBook> {
+        &self.links.book
+    }
+
+    /// Whether the link to `node` is up.
+    #[must_use]
+    pub fn is_linked(&self, node: NodeId) -> bool {
+        self.links.is_up(node)
+    }
+
+    /// The nodes that answer this one's pings.
+    #[must_use]
+    pub fn live_peers(&self) -> Vec<NodeId> {
+        let now = self.env.clock.boot();
+        self.links.up().into_iter().filter(|node| !self.links.is_suspected(*node, now)).collect()
+    }
+
+    /// The longest round-trip time to a live peer.
+    #[must_use]
+    pub fn round_trip(&self) -> std::time::Duration {
+        self.links.round_trip()
+    }
+
+    /// The versions and features that `node` supports; `None` while the link to it is down. Also works for this node.
+    /// Check this before using an optional peer feature.
+    #[must_use]
+    pub fn abilities(&self, node: NodeId) -> Option<Abilities> {
+        self.links.abilities(node)
+    }
+
+    /// Durably records the incarnation that the manager admits for each node. Other incarnations are rejected from now
+    /// on, and previously admitted ones forever (N1). The caller must never pass an older table than before.
+    ///
+    /// # Errors
+    /// If the write fails. The caller must then treat the table as not applied.
+    pub async fn admit(&self, admitted: &[(NodeId, u64)]) -> std::io::Result<()> {
+        let own = self.options.own.info.id;
+        let others: Vec<(NodeId, u64)> =
+            admitted.iter().copied().filter(|(node, _)| *node != own).collect();
+        self.links.lives.admit(&others).await
+    }
+
+    /// The known incarnation of each other node: the admitted one if there is one, otherwise the one observed.
+    #[must_use]
+    pub fn lives(&self) -> Vec<(NodeId, u64)> {
+        self.links.lives.counted()
+    }
+
+    #[must_use]
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// The current manager epoch. Its era is 0 until the first manager is known.
+    #[must_use]
+    pub fn reign(&self) -> Reign {
+        self.options.own.reign()
+    }
+
+    /// Switches to this manager epoch unless it is older than the current one. Manager replicas of other epochs are no
+    /// longer opened, and their messages are rejected (H6). The caller must have stored the epoch. [`Host::deposed`]
+    /// lists the replicas left over from earlier epochs.
+    pub fn enter_reign(&self, reign: Reign) {
+        self.options.own.enter_reign(reign);
+    }
+
+    /// The manager replicas in the data directory that belong to another manager epoch.
+    #[must_use]
+    pub fn deposed(&self) -> Vec<ReplicaId> {
+        let reign = self.reign();
+        let held = self.held().into_iter().filter(|(group, _)| *group == GroupId::MANAGER);
+        held.map(|(_, replica)| replica).filter(|replica| !reign.admits(*replica)).collect()
+    }
+
+    /// Stops every group. All leases are revoked first, so that no reads are served during shutdown.
+    pub async fn shut_down(&self) {
+        for group in self.groups() {
+            group.replica.lease.change(crate::lease::LeaseState::revoke);
+        }
+        for group in self.groups() {
+            // The Raft core is stopped even if this fails.
+            let _ = group.raft.shutdown().await;
+            group.replica.health.end();
+        }
+        self.wal.close();
+    }
+}

@@ -1,0 +1,24 @@
+//! Host configuration.
+
+use std::time::Duration;
+
+/// The configuration of a [`Host`](crate::Host).
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This node's identity and the cluster's timing. The host owns the `snapshots` subdirectory of the data directory.
+    pub own: annulus_peers::Options,
+    /// For tests: leaders delay each applied batch by a random time below this, so that followers get ahead. Normally
+    /// zero.
+    pub slow_apply: Duration,
+    /// The state machine version to which the manager upgrades the cluster (W8). [`annulus_peers::MACHINE_PROPOSED`]
+    /// except in tests.
+    pub machine_goal: u16,
+    /// The log size in bytes above which it is purged; `u64::MAX` disables purging.
+    pub log_budget: u64,
+    /// The snapshot rate limit in bytes per second; 0 for none.
+    pub snapshot_rate: u64,
+    /// Apply pauses while the engine buffers more than this many bytes in memory.
+    pub backlog_bytes: usize,
+    /// The size limit for the queued operations of all groups together.
+    pub queue_bytes: usize,
+}

@@ -1,0 +1,182 @@
+//! Polls leaders to bound the staleness of each replica (R4).
+//!
+//! About every 50 ms a node asks each node that leads any of its groups for the read indexes of those groups, in one
+//! message. It records its own boot time `p` before sending. A replica that has applied the returned index holds every
+//! write acknowledged before `p`, so its state is at most `now - p` old. A leader does not poll; it uses its lease
+//! horizon as `p` (`LeaderLease::current_as_of`).
+//!
+//! # Correctness
+//!
+//! After the poll arrives, the leader checks at some time `g` that its lease is valid. It then loads its read index:
+//! the maximum of its applied index and the highest commit index it has sent. A write acknowledged before `p` was
+//! acknowledged before `g`, and no higher term has a leader at `g` (R1). If the write belongs to the leader's term, the
+//! leader applied it before acknowledging it. If it belongs to an earlier term, it precedes the leader's first own
+//! entry, which a valid lease requires to be applied. Either way the read index covers the write. That index is
+//! committed, so all logs agree up to it.
+//!
+//! The argument does not depend on who leads when the reply arrives. A late reply, or one from an unexpected term or a
+//! since deposed leader, is still true for its `p`, so the term in a reply is ignored. No two clocks are compared: the
+//! lease uses the leader's clock, and `p` and `now` use the polling node's.
+//!
+//! Polls also carry checkpoint indexes for log purging (`log_purge`).
+//!
+//! # Invariants
+//!
+//! - `p` is read before the poll is sent, and applies only to that poll.
+//! - Neither a replica's `p` nor its state ever goes back: a snapshot is installed only if it is newer, and a rebuild
+//!   finishes before the replica starts. `p` is never stored, so the age is unknown after a start.
+//!
+//! # Failure
+//!
+//! If a poll is lost, or skipped because four are already in flight to that node, `p` stays put and the staleness bound
+//! grows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_peers::frames::Lane;
+use annulus_peers::{Link, LinkError, Route};
+use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
+use annulus_runtime::BootTime;
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::group::Group;
+use crate::host::Host;
+use crate::replica::ReplicaState;
+use crate::weaken::Weaken;
+
+/// The maximum number of polls in flight to one node.
+const MAX_POLLS_IN_FLIGHT: usize = 4;
+/// Items beyond this number in a poll are ignored.
+const MAX_POLL_ITEMS: usize = 4096;
+
+impl Group {
+    /// The boot time before which every acknowledged write is applied here (R4); `None` if unknown.
+    ///
+    /// To bound the staleness of a read, call this, read the data, then pass the result to [`Group::age_us`]. The state
+    /// only gets newer in between, so the bound holds for the data read (R3). Costs two atomic loads, plus a clock read
+    /// on a leader.
+    #[must_use]
+    pub fn vouched(&self) -> Option<BootTime> {
+        // A sole voter's horizon is in the future.
+        let own = self.replica.lease.current_as_of().map(|since| since.min(self.env.clock.boot()));
+        own.max(self.replica.progress.freshness.reached())
+    }
+
+    /// The microseconds elapsed since a time returned by [`Group::vouched`].
+    #[must_use]
+    pub fn age_us(&self, vouched: BootTime) -> u64 {
+        self.env.clock.boot().0.saturating_sub(vouched.0)
+    }
+
+    /// The replica's staleness bound in microseconds; `None` if unknown (R4). For status reports; reads must follow the
+    /// steps in [`Group::vouched`].
+    #[must_use]
+    pub fn freshness(&self) -> Option<u64> {
+        self.vouched().map(|since| self.age_us(since))
+    }
+}
+
+impl Host {
+    /// Returns read indexes for the polled groups in which this node holds a valid lease.
+    pub(crate) fn answer_poll(&self, asker: NodeId, poll: &v1::Poll) -> v1::Polled {
+        let items = poll.items.iter().take(MAX_POLL_ITEMS);
+        v1::Polled { items: items.filter_map(|item| self.answer_poll_item(asker, item)).collect() }
+    }
+
+    fn answer_poll_item(&self, asker: NodeId, item: &v1::PollItem) -> Option<v1::PolledItem> {
+        let group = self.group(GroupId(item.group))?;
+        let replica = &group.replica;
+        if replica.me.0 != item.to {
+            return None;
+        }
+        let term = replica.lease.view().leading?.term;
+        let index = if self.weaken.is(Weaken::PollWithoutLease) {
+            replica.progress.applied().id.index
+        } else if replica.lease.is_valid(self.env.clock.boot()) {
+            // A valid lease implies that an entry of this term is applied.
+            replica.lease.published().max(replica.progress.applied().id.index)
+        } else {
+            return None;
+        };
+        let is_member = replica.members.node_of(ReplicaId(item.from)) == Some(asker);
+        is_member.then(|| {
+            replica.progress.want_commit(index);
+            replica.checkpoints.record_report(ReplicaId(item.from), item.checkpoint);
+            let checkpoints = replica.checkpoints.majority();
+            v1::PolledItem { group: item.group, to: item.from, index, term, checkpoints }
+        })
+    }
+}
+
+/// Spawns the polling task.
+pub(crate) fn spawn(host: &Arc<Host>) {
+    let asking = Arc::downgrade(host);
+    let every = host.options.own.timing.poll;
+    host.env.tasks.spawn_until_stop("polls", async move {
+        let mut ticker = tokio::time::interval(every);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut windows = Windows::default();
+        loop {
+            ticker.tick().await;
+            let Some(host) = asking.upgrade() else { return };
+            poll_leaders(&host, &mut windows);
+        }
+    });
+}
+
+/// The permits for in-flight polls to each node.
+type Windows = BTreeMap<NodeId, Arc<Semaphore>>;
+
+fn poll_leaders(host: &Host, windows: &mut Windows) {
+    let mut polls: BTreeMap<NodeId, Vec<(Arc<ReplicaState>, ReplicaId)>> = BTreeMap::new();
+    for group in host.groups() {
+        let replica = &group.replica;
+        if let Some((leader, node)) = replica.presumed_leader()
+            && leader != replica.me
+        {
+            polls.entry(node).or_default().push((Arc::clone(replica), leader));
+        }
+    }
+    for (node, asking) in polls {
+        let window =
+            windows.entry(node).or_insert_with(|| Arc::new(Semaphore::new(MAX_POLLS_IN_FLIGHT)));
+        let Ok(permit) = Arc::clone(window).try_acquire_owned() else { continue };
+        let Some(link) = host.links.find(node) else { continue };
+        send_poll(host, &link, asking, permit);
+    }
+}
+
+/// Sends one poll for these replicas, each paired with its presumed leader.
+fn send_poll(
+    host: &Host,
+    link: &Link,
+    asking: Vec<(Arc<ReplicaState>, ReplicaId)>,
+    permit: OwnedSemaphorePermit,
+) {
+    let item = |(replica, leader): &(Arc<ReplicaState>, ReplicaId)| v1::PollItem {
+        group: replica.group.0,
+        from: replica.me.0,
+        to: leader.0,
+        checkpoint: replica.checkpoints.own(),
+    };
+    let items: Vec<v1::PollItem> = asking.iter().map(item).collect();
+    let asking: BTreeMap<(u64, u64), Arc<ReplicaState>> =
+        asking.into_iter().map(|(replica, _)| ((replica.group.0, replica.me.0), replica)).collect();
+    let nodes = Route { group: GroupId(0), from: ReplicaId(0), to: ReplicaId(0) };
+    let sent_at = host.env.clock.boot();
+    let on_reply = move |reply: Result<Body, LinkError>| {
+        // The poll is no longer in flight, whether it succeeded or failed.
+        drop(permit);
+        let Ok(Body::Polled(polled)) = reply else { return };
+        for item in polled.items {
+            if let Some(replica) = asking.get(&(item.group, item.to)) {
+                replica.progress.record_read_index(item.index, sent_at);
+                replica.checkpoints.set_majority(item.checkpoints);
+            }
+        }
+    };
+    link.call(nodes, Lane::Control, Body::Poll(v1::Poll { items }), Box::new(on_reply));
+}

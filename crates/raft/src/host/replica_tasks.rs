@@ -1,0 +1,72 @@
+//! The background tasks of one replica.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use annulus_runtime::OnEnd;
+use annulus_wal::StreamId;
+use futures_util::FutureExt as _;
+
+use crate::group::Group;
+use crate::host::Host;
+use crate::host::leadership::log_leadership_changes;
+use crate::proposal::batcher::ExpiryPacer;
+use crate::replica::digest::DigestWorker;
+use crate::weaken::Weaken;
+
+impl Host {
+    /// Spawns the replica's tasks. `held` is set if the replica existed before this process opened it.
+    pub(crate) fn spawn_replica_tasks(&self, group: &Arc<Group>, held: bool) {
+        let (batcher, raft) = (Arc::clone(&group.batcher), group.raft.clone());
+        let (replica, tasks) = (Arc::clone(&group.replica), self.env.tasks.clone());
+        let pacer = ExpiryPacer {
+            engine: Arc::clone(&self.engine),
+            max_backlog_bytes: self.options.backlog_bytes,
+        };
+        self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
+            let packing = AssertUnwindSafe(batcher.run(raft, pacer)).catch_unwind();
+            tokio::select! {
+                // The node cannot work without the batcher, whether it returned or panicked.
+                _ = packing => tasks.request_stop("task batcher ended"),
+                // The replica is being destroyed.
+                () = replica.health.until_ended() => {}
+            }
+        });
+
+        let leading = Arc::clone(group);
+        self.env.tasks.spawn("leadership log", OnEnd::Ignore, async move {
+            let replica = Arc::clone(&leading.replica);
+            tokio::select! {
+                () = log_leadership_changes(leading) => {}
+                () = replica.health.until_ended() => {}
+            }
+        });
+
+        group.replica.digests.begin();
+        let worker = DigestWorker {
+            of: StreamId { group: group.id(), replica: group.replica() },
+            digests: Arc::clone(&group.replica.digests),
+            store: Arc::clone(&self.snapshots),
+            engine: Arc::clone(&self.engine),
+            machine: Arc::clone(&group.machine),
+            is_late: self.weaken.is(Weaken::LateDigest),
+        };
+        let replica = Arc::clone(&group.replica);
+        self.env.tasks.spawn("digests", OnEnd::Ignore, async move {
+            tokio::select! {
+                () = worker.run() => {}
+                () = replica.health.until_ended() => {}
+            }
+        });
+
+        if held {
+            let raft = group.raft.clone();
+            let lease = self.options.own.timing.lease;
+            self.env.tasks.spawn("vote quarantine", OnEnd::Ignore, async move {
+                // N3: a promise made before the restart may still hold for `timing.lease`.
+                tokio::time::sleep(lease).await;
+                raft.runtime_config().elect(true);
+            });
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Periodic housekeeping for all replicas of a node.
+//!
+//! - *Early elections* (R1 a). openraft detects a dead leader only after `timing.lease` plus up to another election
+//!   timeout. If the leader has resigned (H3) or its node is suspected (broken link or three missed pings), a replica
+//!   campaigns earlier: `timing.lease` after the last accepted leader frame, plus 50 ms times its rank. It retries
+//!   every 50 ms until it accepts a leader's frame. After saving any vote it pauses for 300 ms, so that candidates do
+//!   not keep outbidding each other's terms. Both delays grow on slow links. openraft's current leader is not
+//!   consulted, because openraft keeps naming a dead one.
+//! - *Links*. Failure detection needs a link, so the node keeps one to every node with which it shares a group.
+//! - *Backoff*. openraft waits up to a second before it retries an unreachable follower. When a link comes up, leaders
+//!   retry immediately.
+//! - *Fatal errors*. A replica is halted when openraft stops. This is polled, because openraft updates its metrics
+//!   after every message.
+//! - *Catching up* (E6). A replica may serve `any` reads once it has applied up to a leader's read index. It requests
+//!   one every 100 ms until then.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_runtime::OnEnd;
+use annulus_types::NodeId;
+
+use crate::group::Group;
+use crate::host::Host;
+
+/// The interval between checks of every group, and between campaign attempts.
+const TICK: Duration = Duration::from_millis(50);
+/// Campaigns are staggered by this much, so that the first candidate usually wins uncontested.
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(50);
+/// After saving a vote, a replica waits this long before it campaigns.
+const VOTE_PAUSE: Duration = Duration::from_millis(300);
+
+pub(crate) fn spawn(host: &Arc<Host>) {
+    let weak = Arc::downgrade(host);
+    host.env.tasks.spawn_until_stop("ticker", async move {
+        let mut ticker = tokio::time::interval(TICK);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut turn = 0u64;
+        let mut linked = BTreeSet::new();
+        loop {
+            ticker.tick().await;
+            let Some(host) = weak.upgrade() else { return };
+            turn += 1;
+            let up = host.links.up();
+            for node in up.difference(&linked) {
+                reset_backoff(&host, *node).await;
+            }
+            linked = up;
+            for group in host.groups() {
+                group.halt_on_fatal_error();
+                host.update_disk_limits(&group);
+                for node in group.replica.members.all().values() {
+                    // Creates the link if it does not exist.
+                    drop(host.links.find(*node));
+                }
+                let view = group.replica.lease.view();
+                let is_unfit = turn.is_multiple_of(20)
+                    && (group.replica.health.distrusted().is_some()
+                        || group.replica.disk_limits.rejects_entries());
+                if is_unfit && view.leading.is_some() && !view.revoked {
+                    let (host, group) = (Arc::clone(&host), Arc::clone(&group));
+                    let tasks = host.env.tasks.clone();
+                    tasks.spawn("leadership transfer", OnEnd::Ignore, async move {
+                        host.transfer_leadership(&group, host.options.own.timing.lease).await;
+                    });
+                }
+                if must_campaign(&host, &group) {
+                    // If the Raft core has stopped, the next tick detects it.
+                    let _ = group.raft.trigger().elect(true).await;
+                }
+                if turn.is_multiple_of(2) && !group.replica.progress.is_caught_up() {
+                    ask_read_index(&host, &group);
+                }
+            }
+        }
+    });
+}
+
+/// Resets openraft's backoff for the replicas on a node that is reachable again.
+async fn reset_backoff(host: &Host, node: NodeId) {
+    for group in host.groups() {
+        if group.replica.lease.view().leading.is_none() {
+            continue;
+        }
+        let there: Vec<u64> = group
+            .replica
+            .members
+            .all()
+            .iter()
+            .filter(|(_, at)| **at == node)
+            .map(|(id, _)| id.0)
+            .collect();
+        // If the Raft core has stopped, the next tick detects it.
+        let _ = group.raft.trigger().reset_backoff(there).await;
+    }
+}
+
+fn must_campaign(host: &Host, group: &Group) -> bool {
+    let replica = &group.replica;
+    let now = host.env.clock.boot();
+    if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
+        return false;
+    }
+    let Some(heard) = replica.promises.heard() else { return false };
+    let seats = replica.members.all();
+    let Some(leader) = seats.get(&heard.vote.leader) else { return false };
+    let has_resigned = replica.promises.has_resigned(heard) && replica.lease.honors_resignation();
+    if !has_resigned && !host.links.is_suspected(*leader, now) {
+        return false;
+    }
+    let rivals = seats.keys().filter(|id| **id != heard.vote.leader);
+    let rank = rivals.take_while(|id| **id != replica.me).count();
+    let election = host.links.round_trip() * 2;
+    let patience = host.options.own.timing.lease
+        + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
+    let voting =
+        replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
+    now.since(heard.at) >= patience && !voting
+}
+
+fn ask_read_index(host: &Arc<Host>, group: &Arc<Group>) {
+    let group = Arc::clone(group);
+    let limit = host.options.own.timing.lease;
+    host.env.tasks.spawn("read index", OnEnd::Ignore, async move {
+        if let Ok(Some(index)) = tokio::time::timeout(limit, group.fetch_read_index()).await {
+            group.replica.progress.set_caught_up_at(index);
+        }
+    });
+}

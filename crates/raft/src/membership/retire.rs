@@ -1,0 +1,407 @@
+//! Destroys replicas, but only with proof that their group has removed them (H4).
+//!
+//! A destroy command may be wrong: a manager restored from an old backup does not know all replicas. So the node asks
+//! the group's members for their membership, over peer links, which identify the replying node.
+//!
+//! # Proof
+//!
+//! The proof is a membership that:
+//!
+//! - is uniform and committed, and does not include the replica;
+//! - is newer than a membership known to include the replica, because a lagging member may report one from before the
+//!   replica joined;
+//! - comes from one of its voters, over the link to that voter's node.
+//!
+//! Commits are final and replica ids are never reused, so a removed replica never becomes a member again. There are
+//! three special cases:
+//!
+//! - A replica whose log and state show that it never was a member is *cancelled* instead: its replacement move was
+//!   abandoned early. Had its membership counted, it would have acknowledged that entry and would know.
+//! - A replica that lost its log or state cannot tell when it was a member. The caller must supply an index from which
+//!   the group is known to exclude it; otherwise the replica stays.
+//! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::Reign`), because its
+//!   group is obsolete.
+//!
+//! # Steps
+//!
+//! 1. The group is removed from the host, its lease is revoked, and waiting readers and proposers fail.
+//! 2. openraft is shut down, and the node waits for its apply worker to exit.
+//! 3. A tombstone is made durable in the log, so the id is never created or opened here again.
+//! 4. The group's rows are deleted in one batch (`storage::ownership`), then its retained snapshot.
+//!
+//! # Failure
+//!
+//! Without proof nothing changes. With proof the steps run to completion even if the caller gives up; a retry waits for
+//! them or finishes the rest. After a crash before step 3 the replica opens as before. Rows and files left by a later
+//! crash are deleted at startup.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::Route;
+use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
+use annulus_runtime::{BootTime, OnEnd};
+use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId};
+use annulus_wal::{StreamId, WalError};
+use tokio::sync::oneshot;
+
+use crate::group::Group;
+use crate::host::Host;
+use crate::lease::LeaseState;
+use crate::storage::log_store::membership_of;
+use crate::storage::ownership;
+use crate::types::Membership;
+use crate::types::group_state::GroupState;
+use crate::weaken::Weaken;
+
+#[cfg(test)]
+mod tests;
+
+/// The delay between rounds of membership requests.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout of one membership request, excluding network time.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for openraft's tasks to exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reason why a reported membership does not prove the removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum NoProof {
+    #[error("the replica is still a member")]
+    StillMember,
+    #[error("the membership is joint")]
+    Joint,
+    #[error("the membership is not known to be committed")]
+    Uncommitted,
+    #[error("the membership is not newer than one that includes the replica")]
+    TooOld,
+    #[error("the responder is not a voter in the membership")]
+    NotAVoter,
+}
+
+/// Checks whether the membership reported by node `teller` proves the removal of a replica that was a member at index
+/// `member_at`.
+fn check_proof(
+    reply: &v1::MembershipReply,
+    teller: NodeId,
+    replica: ReplicaId,
+    member_at: u64,
+) -> Result<(), NoProof> {
+    if reply.seats.iter().any(|member| member.replica == replica.0) {
+        return Err(NoProof::StillMember);
+    }
+    if reply.joint {
+        return Err(NoProof::Joint);
+    }
+    if !reply.committed {
+        return Err(NoProof::Uncommitted);
+    }
+    if reply.index <= member_at {
+        return Err(NoProof::TooOld);
+    }
+    let is_tellers =
+        |member: &v1::MemberSeat| member.node == teller.0 && member.replica == reply.replica;
+    if !reply.seats.iter().any(|member| member.voter && is_tellers(member)) {
+        return Err(NoProof::NotAVoter);
+    }
+    Ok(())
+}
+
+/// What a replica's own log and state show about its membership.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct MembershipHistory {
+    /// The index of the newest membership that includes the replica.
+    member_at: Option<u64>,
+    /// The nodes in any of the memberships.
+    nodes: BTreeSet<NodeId>,
+    /// Part of the log or state is lost, so a missing membership proves nothing.
+    is_partial: bool,
+}
+
+impl MembershipHistory {
+    /// The index above which a membership without the replica proves its removal.
+    fn proof_threshold(&self, floor: u64) -> Option<u64> {
+        let reply = if self.is_partial { floor.checked_sub(1) } else { None };
+        self.member_at.or(reply)
+    }
+
+    fn record(&mut self, replica: ReplicaId, index: u64, membership: &Membership) {
+        self.nodes.extend(membership.nodes().map(|(_, member)| member.node));
+        if membership.get_node(&replica.0).is_some() {
+            self.member_at = self.member_at.max(Some(index));
+        }
+    }
+}
+
+/// The reason why a replica could not be destroyed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DestroyError {
+    #[error("openraft did not shut down in time")]
+    StillRunning,
+    #[error("the replica has become a member")]
+    BecameMember,
+    #[error("write-ahead log: {0}")]
+    Wal(#[from] WalError),
+    #[error("storage engine: {0}")]
+    Engine(#[from] io::Error),
+}
+
+impl Host {
+    /// Destroys this node's replica once a member of its group proves that it was removed. Waits up to `limit`, and
+    /// succeeds if the replica is already destroyed. Dropping the future stops the requests, but not a destruction in
+    /// progress.
+    ///
+    /// The nodes known to the replica and those in `also` are asked. `floor` is an index from which no membership
+    /// includes the replica, or 0 if unknown. It is used only if the replica's log or state is lost.
+    ///
+    /// # Errors
+    /// `NotReady`, with each node's reply, if there is no proof; nothing has changed. `OutcomeUnknown` if there is
+    /// proof but the destruction has not finished.
+    pub async fn retire(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+        also: &[NodeId],
+        floor: u64,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        let stream = StreamId { group, replica };
+        let deadline = self.env.clock.boot().plus(limit);
+        if !self.wal.tombstones().contains(&stream) && !self.weaken.is(Weaken::DestroyWithoutProof)
+        {
+            let own = self.membership_history(stream)?;
+            let Some(member_at) = own.proof_threshold(floor) else {
+                let reason = if own.is_partial {
+                    format!("the membership history of replica {replica} is unreadable")
+                } else {
+                    format!("no local record shows that replica {replica} was ever a member")
+                };
+                return Err(Error::not_ready(reason));
+            };
+            let me = self.options.own.info.id;
+            let nodes: BTreeSet<NodeId> =
+                own.nodes.iter().chain(also).copied().filter(|node| *node != me).collect();
+            self.prove(stream, member_at, &nodes, deadline).await?;
+        }
+        let left = deadline.since(self.env.clock.boot());
+        match tokio::time::timeout(left, self.destroy(stream, false)).await {
+            Ok(destroyed) => destroyed,
+            Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
+        }
+    }
+
+    /// Destroys a replica that never became a member, or prevents it from being created here. The caller must ensure
+    /// that the group does not add it meanwhile. Succeeds if the replica is already destroyed. Dropping the future does
+    /// not cancel the destruction.
+    ///
+    /// # Errors
+    /// `NotReady` if the replica was or may have been a member. Nothing has changed, unless `may_have_applied` is set:
+    /// then the replica became a member meanwhile and stays closed until the node restarts.
+    pub async fn cancel(self: &Arc<Self>, group: GroupId, replica: ReplicaId) -> Result<(), Error> {
+        let stream = StreamId { group, replica };
+        if self.wal.streams().contains(&stream) {
+            let own = self.membership_history(stream)?;
+            if own.member_at.is_some() {
+                let reason =
+                    format!("replica {replica} was a member, so its group must prove its removal");
+                return Err(Error::not_ready(reason));
+            }
+            if own.is_partial {
+                let reason = format!("the membership history of replica {replica} is unreadable");
+                return Err(Error::not_ready(reason));
+            }
+        }
+        self.destroy(stream, true).await
+    }
+
+    /// Destroys this node's replica of a previous manager. This needs no proof, because a later era is stored here
+    /// (H6). Succeeds if the replica is already destroyed. Dropping the future does not cancel the destruction.
+    ///
+    /// # Errors
+    /// `NotReady` without any change if the replica belongs to the current manager epoch. After any other error, retry;
+    /// the replica accepts no peer messages meanwhile.
+    pub async fn depose(self: &Arc<Self>, replica: ReplicaId) -> Result<(), Error> {
+        if self.reign().admits(replica) {
+            return Err(Error::not_ready(format!(
+                "replica {replica} belongs to the current manager's group"
+            )));
+        }
+        self.destroy(StreamId { group: GroupId::MANAGER, replica }, false).await
+    }
+
+    /// Reads the membership history of a local replica, open or closed.
+    fn membership_history(&self, stream: StreamId) -> Result<MembershipHistory, Error> {
+        if let Some(group) = self.group(stream.group).filter(|it| it.replica() == stream.replica) {
+            return Ok(MembershipHistory {
+                member_at: group.replica.members.own_index(),
+                nodes: group.replica.members.all().into_values().collect(),
+                is_partial: false,
+            });
+        }
+        if !self.wal.streams().contains(&stream) {
+            return Err(Error::not_ready(format!(
+                "replica {} is not on this node",
+                stream.replica
+            )));
+        }
+        self.history_of_closed(stream).map_err(|error| Error::not_ready(error.to_string()))
+    }
+
+    fn history_of_closed(&self, stream: StreamId) -> io::Result<MembershipHistory> {
+        let mut own = MembershipHistory::default();
+        let engine = self.engine.as_ref();
+        let holder = ownership::owner(engine, stream.group).map_err(io::Error::other)?;
+        let mut state = GroupState::default();
+        if holder == Some(stream.replica) {
+            state = GroupState::load(engine, stream.group).map_err(io::Error::other)?;
+        }
+        if let Some(id) = state.membership.log_id() {
+            own.record(stream.replica, id.index, state.membership.membership());
+        }
+        let Ok(log) = self.wal.log(stream) else {
+            own.is_partial = true;
+            return Ok(own);
+        };
+        let applied = state.applied.map(|id| id.index);
+        own.is_partial = log.state().purged.map(|id| id.index) > applied;
+        for id in log.memberships() {
+            match membership_of(&log, id) {
+                Ok(membership) => own.record(stream.replica, id.index, &membership),
+                Err(_) => own.is_partial = true,
+            }
+        }
+        Ok(own)
+    }
+
+    /// Polls `nodes` until one proves that the replica was removed, or until the deadline.
+    async fn prove(
+        &self,
+        stream: StreamId,
+        member_at: u64,
+        nodes: &BTreeSet<NodeId>,
+        deadline: BootTime,
+    ) -> Result<(), Error> {
+        let replica = stream.replica;
+        loop {
+            let requests = nodes.iter().map(|node| self.ask_for_proof(stream, member_at, *node));
+            let answers = futures_util::future::join_all(requests).await;
+            let mut reasons = Vec::with_capacity(nodes.len());
+            for (node, answer) in nodes.iter().zip(answers) {
+                match answer {
+                    Ok(index) => {
+                        let group = stream.group;
+                        tracing::info!(%group, %replica, teller = %node, index, "replica removal confirmed");
+                        return Ok(());
+                    }
+                    Err(reason) => reasons.push(format!("node {node}: {reason}")),
+                }
+            }
+            if self.env.clock.boot() >= deadline {
+                let reply = reasons.join("; ");
+                let reason = format!("no node confirms the removal of replica {replica}: {reply}");
+                return Err(Error::not_ready(reason));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Asks one node. Returns the index of the membership that proves the removal.
+    async fn ask_for_proof(
+        &self,
+        stream: StreamId,
+        member_at: u64,
+        node: NodeId,
+    ) -> Result<u64, String> {
+        let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
+        let request = Body::Membership(v1::MembershipRequest {});
+        let asked = self.links.ask(node, route, request);
+        match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, asked).await {
+            Ok(Ok(Body::MembershipReply(reply))) => {
+                let checked = check_proof(&reply, node, stream.replica, member_at);
+                checked.map(|()| reply.index).map_err(|why| why.to_string())
+            }
+            Ok(Ok(_)) => Err("unexpected reply".to_owned()),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err("no reply".to_owned()),
+        }
+    }
+
+    /// Destroys a replica in a separate task and waits for it. With `unless_member`, a replica that became a member
+    /// before it was closed is kept.
+    async fn destroy(self: &Arc<Self>, stream: StreamId, unless_member: bool) -> Result<(), Error> {
+        let (done, destroyed) = oneshot::channel();
+        let host = Arc::clone(self);
+        self.env.tasks.spawn("destroy replica", OnEnd::Ignore, async move {
+            let ended = Box::pin(host.take_down(stream, unless_member)).await;
+            let StreamId { group, replica } = stream;
+            match &ended {
+                Ok(()) => tracing::info!(%group, %replica, "replica destroyed"),
+                Err(error) => {
+                    tracing::warn!(%group, %replica, %error, "cannot destroy replica yet");
+                }
+            }
+            // The caller may have stopped waiting.
+            let _ = done.send(ended);
+        });
+        let reason = match destroyed.await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the node is shutting down".to_owned(),
+        };
+        Err(Error::unknown(ErrorKind::NotReady { reason }))
+    }
+
+    async fn take_down(&self, stream: StreamId, unless_member: bool) -> Result<(), DestroyError> {
+        let _one_at_a_time = self.registry.lifecycle.lock().await;
+        let mut closed = Box::pin(self.close(stream)).await;
+        let is_member = |group: &Arc<Group>| group.replica.members.own_index().is_some();
+        if unless_member && matches!(&closed, Ok(Some(group)) if is_member(group)) {
+            closed = Err(DestroyError::BecameMember);
+        }
+        if closed.is_err() {
+            // The replica is no longer open but must still appear in reports.
+            self.registry.set_absent(stream, 0, "being destroyed");
+        }
+        let group = closed?;
+        let (done, durable) = oneshot::channel();
+        self.wal.destroy(stream, Box::new(move |result| drop(done.send(result))));
+        durable.await.map_err(|_| WalError::Closed)??;
+        self.registry.clear_absent(stream);
+
+        let machine = group.map(|group| Arc::clone(&group.machine));
+        let engine = Arc::clone(&self.engine);
+        let remove = move || {
+            let removed = ownership::remove(engine.as_ref(), stream, machine.as_deref());
+            removed.map_err(io::Error::other)
+        };
+        self.snapshots.run(remove).await?;
+        let store = Arc::clone(&self.snapshots);
+        let forget = move || {
+            store.remove_orphans(|kept| kept != stream);
+            Ok(())
+        };
+        self.snapshots.run(forget).await?;
+        Ok(())
+    }
+
+    /// Closes a replica, if it is open, and waits for its tasks to exit. After a timeout the replica stays closed and
+    /// the next call waits again. The caller must hold the registry's lifecycle lock.
+    pub(crate) async fn close(&self, stream: StreamId) -> Result<Option<Arc<Group>>, DestroyError> {
+        let Some(group) = self.registry.end(stream) else { return Ok(None) };
+        group.replica.lease.change(LeaseState::revoke);
+        group.replica.health.end();
+        let ended = async {
+            // The Raft core is stopped even if this fails.
+            let _ = group.raft.shutdown().await;
+            group.replica.health.until_machine_ended().await;
+        };
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, ended)
+            .await
+            .map_err(|_| DestroyError::StillRunning)?;
+        self.registry.ended(stream);
+        Ok(Some(group))
+    }
+}

@@ -1,0 +1,46 @@
+//! Write counters of this node, for metrics only.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Counters since the process started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Raft entries proposed here.
+    pub entries: u64,
+    /// Operations in these entries.
+    pub operations: u64,
+    /// Rows that applied entries wrote or deleted in this node's engine.
+    pub rows: u64,
+    /// Frames sent over outgoing peer links.
+    pub frames: u64,
+}
+
+/// The counters of a node.
+#[derive(Debug, Default)]
+pub(crate) struct WorkMeter {
+    entries: AtomicU64,
+    operations: AtomicU64,
+    rows: AtomicU64,
+}
+
+impl WorkMeter {
+    pub(crate) fn proposed(&self, operations: usize) {
+        self.entries.fetch_add(1, Ordering::Relaxed);
+        self.operations.fetch_add(operations as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn wrote(&self, rows: usize) {
+        self.rows.fetch_add(rows as u64, Ordering::Relaxed);
+    }
+
+    /// Reads the counters. The links count `frames` separately.
+    pub(crate) fn read(&self, frames: u64) -> Work {
+        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        Work {
+            entries: of(&self.entries),
+            operations: of(&self.operations),
+            rows: of(&self.rows),
+            frames,
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Free disk space of this node, and the per-replica limits that apply when disks fill up (N4).
+//!
+//! `host::disk_limits` sets both.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+/// How much free space a node's disk has, ordered from least to most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskRoom {
+    /// Almost full; the remaining space is reserved for votes.
+    None,
+    /// Enough only for deletions and for reclaiming their space.
+    Reserve,
+    /// Enough if the log is kept short.
+    Little,
+    /// No restrictions.
+    #[default]
+    Ample,
+}
+
+/// The most recently reported free space of this node's disk.
+#[derive(Debug)]
+pub(crate) struct NodeDiskRoom(AtomicU8);
+
+impl Default for NodeDiskRoom {
+    fn default() -> Self {
+        Self(AtomicU8::new(DiskRoom::Ample as u8))
+    }
+}
+
+impl NodeDiskRoom {
+    pub(crate) fn set(&self, room: DiskRoom) {
+        self.0.store(room as u8, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_at_most(&self, room: DiskRoom) -> bool {
+        self.0.load(Ordering::Relaxed) <= room as u8
+    }
+}
+
+/// Limits of one replica while disks are full.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaDiskLimits {
+    /// No quorum of the group has enough disk space.
+    pub(crate) is_group_short: AtomicBool,
+    pub(crate) rejects_entries: AtomicBool,
+}
+
+impl ReplicaDiskLimits {
+    pub(crate) fn rejects_entries(&self) -> bool {
+        self.rejects_entries.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,178 @@
+//! The in-memory state of one replica, such as its leader lease, vote promises and apply progress.
+//!
+//! The replica's openraft adapters, peer clients and readers share it. It owns no tasks or files, and nothing in it is
+//! durable.
+
+mod checkpoints;
+pub(crate) mod digest;
+pub(crate) mod disk_space;
+mod freshness;
+mod health;
+mod members;
+mod progress;
+mod promises;
+mod retries;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_runtime::Clock;
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_wal::{StreamId, Vote};
+
+use crate::lease::LeaderLease;
+use crate::metrics::traffic::{CatchUpBytes, Meter};
+use crate::replica::digest::Digests;
+use crate::replica::disk_space::ReplicaDiskLimits;
+pub(crate) use checkpoints::Checkpoints;
+use health::Health;
+use members::Members;
+pub(crate) use progress::AppliedAt;
+use progress::Progress;
+use promises::Promises;
+pub(crate) use retries::FailedAt;
+use retries::SnapshotRetries;
+
+/// How often log retention for a snapshot receiver is renewed. Must be shorter than its grace period.
+const RETENTION_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct ReplicaState {
+    pub(crate) group: GroupId,
+    pub(crate) me: ReplicaId,
+    pub(crate) clock: Clock,
+    pub(crate) lease: LeaderLease,
+    pub(crate) promises: Promises,
+    pub(crate) members: Members,
+    pub(crate) progress: Progress,
+    pub(crate) health: Health,
+    pub(crate) disk_limits: ReplicaDiskLimits,
+    pub(crate) checkpoints: Checkpoints,
+    pub(crate) snapshot_retries: SnapshotRetries,
+    pub(crate) digests: Arc<Digests>,
+    /// The node's counters, or a private default until `with_meter` is called.
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) catch_up: CatchUpBytes,
+    /// Held while proposing a control entry, so that no entry of an older version follows an upgrade (W8).
+    pub(crate) control_entry_lock: tokio::sync::Mutex<()>,
+    promise_duration: Duration,
+    /// The indexes of the entries sent to each replica.
+    #[cfg(test)]
+    sent: parking_lot::Mutex<BTreeMap<ReplicaId, Vec<u64>>>,
+}
+
+impl ReplicaState {
+    pub(crate) fn new(
+        group: GroupId,
+        me: ReplicaId,
+        clock: Clock,
+        lease: LeaderLease,
+        promise_duration: Duration,
+        quarantined: bool,
+    ) -> Self {
+        let quarantine = if quarantined { promise_duration } else { Duration::ZERO };
+        Self {
+            group,
+            me,
+            promises: Promises::new(clock.clone(), quarantine),
+            clock,
+            lease,
+            members: Members::default(),
+            progress: Progress::default(),
+            health: Health::new(StreamId { group, replica: me }),
+            disk_limits: ReplicaDiskLimits::default(),
+            checkpoints: Checkpoints::default(),
+            snapshot_retries: SnapshotRetries::default(),
+            digests: Arc::new(Digests::new()),
+            meter: Arc::default(),
+            catch_up: CatchUpBytes::default(),
+            control_entry_lock: tokio::sync::Mutex::default(),
+            promise_duration,
+            #[cfg(test)]
+            sent: parking_lot::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn with_meter(mut self, meter: Arc<Meter>) -> Self {
+        self.meter = meter;
+        self
+    }
+
+    /// The presumed leader and its node: this replica if it leads, otherwise the leader heard from within the last
+    /// `timing.lease`.
+    pub(crate) fn presumed_leader(&self) -> Option<(ReplicaId, NodeId)> {
+        let leader = match self.lease.view().leading {
+            Some(vote) => vote.leader,
+            None => {
+                let heard = self.promises.heard()?;
+                let is_fresh = self.clock.boot().since(heard.at) <= self.promise_duration;
+                is_fresh.then_some(heard.vote.leader)?
+            }
+        };
+        self.members.node_of(leader).map(|node| (leader, node))
+    }
+
+    /// Runs `work` while retaining the log after entry `last` for `receiver`, which is getting a snapshot up to that
+    /// entry. The retention outlasts `work` by a grace period. Cancel-safe if `work` is.
+    pub(crate) async fn retain_log_for<T>(
+        &self,
+        receiver: ReplicaId,
+        last: u64,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            self.checkpoints.await_receiver(receiver, last, self.clock.boot());
+            if let Ok(done) = tokio::time::timeout(RETENTION_RENEWAL_INTERVAL, &mut work).await {
+                return done;
+            }
+        }
+    }
+
+    /// On a leader, recomputes the highest checkpoint that a majority of voters has reached.
+    pub(crate) fn update_majority_checkpoint(&self) {
+        let of = |replica| {
+            let checkpoints = &self.checkpoints;
+            if replica == self.me { checkpoints.own() } else { checkpoints.of(replica) }
+        };
+        if self.lease.view().leading.is_some()
+            && let Some(index) = self.lease.quorum(of)
+        {
+            self.checkpoints.set_majority(index);
+        }
+    }
+
+    pub(crate) fn vote_saved(&self, vote: Vote) {
+        let now = self.clock.boot();
+        self.promises.vote_saved(vote, now);
+        self.lease.change(|state| state.vote_saved(vote, now));
+    }
+
+    /// Records the members and learners of a newly appended membership.
+    pub(crate) fn set_members(
+        &self,
+        seats: BTreeMap<ReplicaId, NodeId>,
+        learners: BTreeSet<ReplicaId>,
+    ) {
+        if seats.contains_key(&self.me) && !learners.contains(&self.me) {
+            self.catch_up.votes(&self.meter);
+        }
+        self.members.set(seats, learners);
+    }
+
+    pub(crate) fn entry_applied(&self, at: AppliedAt) {
+        self.progress.entry_applied(at);
+        self.lease.applied(at.id);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn note_sent(&self, to: ReplicaId, indexes: impl Iterator<Item = u64>) {
+        self.sent.lock().entry(to).or_default().extend(indexes);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn sent(&self, to: ReplicaId) -> Vec<u64> {
+        self.sent.lock().get(&to).cloned().unwrap_or_default()
+    }
+}

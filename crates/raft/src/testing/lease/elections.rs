@@ -1,0 +1,27 @@
+//! Tests that restarted followers detect a dead leader as quickly as other followers.
+
+use tokio::time::Instant;
+
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, until};
+use crate::testing::support::node::{Crash, Rows};
+use crate::weaken::Weakened;
+
+#[tokio::test(start_paused = true)]
+async fn restarted_followers_elect_early_after_leader_dies() {
+    let mut cluster = TestCluster::new(3, 71, Weakened::default()).await;
+    cluster.propose(1, "before", 1, TIMEOUT).await.expect("the cluster works");
+    for follower in [2, 3] {
+        cluster.stop(follower, Crash::Kill).await;
+        cluster.restart(follower, Rows::Kept).await.expect("the log is intact");
+        until("the follower has its data back", || cluster.everyone_holds("before", 1)).await;
+    }
+    until("every link is up", || cluster.is_meshed()).await;
+    cluster.propose(1, "after", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("after", 1)).await;
+
+    cluster.stop(1, Crash::Kill).await;
+    let died = Instant::now();
+    cluster.leader_among(&[2, 3]).await;
+    // openraft's own timers would need up to twice `timing.lease`.
+    assert!(died.elapsed() < ms(900), "{:?}", died.elapsed());
+}

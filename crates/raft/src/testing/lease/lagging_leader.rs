@@ -1,0 +1,40 @@
+//! Tests that a leader whose apply lags behind its followers does not serve stale reads (R2).
+//!
+//! A leader sends the commit index to followers before it has applied it. A client that sees a write on a follower must
+//! then also see it on the leader.
+
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, until};
+use crate::weaken::Weaken;
+use crate::weaken::Weakened;
+
+/// Returns the leader's reads before and after it applies a write that is already visible on a follower.
+async fn read_on_lagging_leader(weaken: Weakened) -> [Option<u64>; 2] {
+    let cluster = TestCluster::new(3, 65, weaken).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    let held = cluster.hold_apply(1).await;
+    let readers = async {
+        until("a follower has applied the write", || cluster.register(2, "x") == Some(2)).await;
+        assert!(cluster.has_lease(1));
+        let early = cluster.read(1, "x", false, ms(50)).await.ok().flatten();
+        drop(held);
+        let late = cluster.read(1, "x", true, TIMEOUT).await.expect("the cluster works");
+        [early, late]
+    };
+    let (written, answers) = tokio::join!(cluster.propose(1, "x", 2, TIMEOUT), readers);
+    written.expect("the followers are a majority");
+    answers
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_read_waits_for_commit_index_sent_to_followers() {
+    let answers = Box::pin(read_on_lagging_leader(Weakened::default())).await;
+    assert_eq!(answers, [None, Some(2)]);
+
+    let weaken = Weakened::by(Weaken::IgnorePublished);
+    let answers = Box::pin(read_on_lagging_leader(weaken)).await;
+    assert_eq!(
+        answers,
+        [Some(1), Some(2)],
+        "without the rule the leader returns 1 after a follower returned 2"
+    );
+}

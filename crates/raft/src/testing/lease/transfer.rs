@@ -1,0 +1,148 @@
+//! Tests of leadership transfer (H3, R1 c).
+//!
+//! Before a transfer, proposals are paused, the target catches up, and the lease is revoked, because the voters then
+//! drop their promises to the old leader. No acknowledged write is lost, and waiting callers are redirected.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_types::{ErrorKind, NodeId};
+
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
+use crate::testing::support::node::Crash;
+use crate::types::MemberNode;
+use crate::weaken::Weaken;
+use crate::weaken::Weakened;
+
+/// Sets a series of registers, following leader hints until each is acknowledged. Returns them.
+async fn write_many(cluster: &TestCluster, writer: u64) -> BTreeMap<String, u64> {
+    let mut acknowledged = BTreeMap::new();
+    let mut target = 1;
+    for round in 0..40 {
+        let name = format!("{writer}-{round}");
+        while let Err(error) = cluster.propose(target, &name, round, TIMEOUT).await {
+            match error.kind {
+                ErrorKind::NotLeader { leader: Some(node) } => target = node.0,
+                // The new leader is not known yet.
+                ErrorKind::NotLeader { leader: None } => pass(ms(5)).await,
+                kind => panic!("no write is in flight during a transfer: {kind:?}"),
+            }
+        }
+        acknowledged.insert(name, round);
+    }
+    acknowledged
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_under_load_loses_nothing_and_redirects_writers() {
+    let cluster = Box::pin(TestCluster::new(3, 67, Weakened::default())).await;
+    let writers = futures_util::future::join_all((0..8).map(|writer| write_many(&cluster, writer)));
+    let transfer = async {
+        pass(ms(100)).await;
+        cluster.group(1).transfer(NodeId(2), TIMEOUT).await.expect("node 2 is a voter with a link");
+        assert!(!cluster.has_lease(1));
+    };
+    let (written, ()) = tokio::join!(writers, transfer);
+    let acknowledged: BTreeMap<String, u64> = written.into_iter().flatten().collect();
+    assert_eq!(acknowledged.len(), 320);
+    assert!(cluster.has_lease(2));
+    until("all replicas have all writes", || {
+        (1..=3).all(|node| cluster.registers(node) == acknowledged)
+    })
+    .await;
+    let refused = cluster.propose(1, "late", 1, TIMEOUT).await.expect_err("node 1 no longer leads");
+    assert_eq!(refused.kind, ErrorKind::NotLeader { leader: Some(NodeId(2)) });
+}
+
+/// Returns the old leader's read after a transfer whose completion it never learns of.
+async fn read_on_old_leader_after_transfer(weaken: Weakened) -> Option<u64> {
+    let cluster = TestCluster::new(3, 68, weaken).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+    // Let the acknowledgements arrive.
+    pass(ms(20)).await;
+
+    cluster.silence(2, 1);
+    cluster.silence(3, 1);
+    cluster.group(1).transfer(NodeId(2), ms(100)).await.expect("the target is up to date");
+    until("node 2 is elected", || cluster.leads(2)).await;
+    cluster.propose(2, "x", 9, TIMEOUT).await.expect("nodes 2 and 3 are a majority");
+    cluster.read(1, "x", false, ms(20)).await.ok().flatten()
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_is_revoked_before_transfer() {
+    let scenario = read_on_old_leader_after_transfer(Weakened::default());
+    assert_eq!(Box::pin(scenario).await, None);
+
+    let weaken = Weakened::by(Weaken::NoRevokeOnTransfer);
+    let answer = Box::pin(read_on_old_leader_after_transfer(weaken)).await;
+    assert_eq!(answer, Some(1), "without the rule the old leader serves a stale read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_target_must_be_another_voter() {
+    let cluster = Box::pin(TestCluster::new(3, 69, Weakened::default())).await;
+    let group = cluster.group(1);
+    let learner = group.raft.add_learner(14, MemberNode { node: NodeId(4) }, false);
+    Box::pin(learner).await.expect("the cluster works");
+    let mut members = group.status().members.into_iter();
+    assert!(members.any(|member| member.node == NodeId(4) && !member.voter));
+
+    for target in [1, 4, 9] {
+        let refused = group
+            .transfer(NodeId(target), ms(100))
+            .await
+            .expect_err("the target is not another voter");
+        assert!(matches!(refused.kind, ErrorKind::BadRequest { .. }), "{target}: {refused:?}");
+    }
+    assert!(cluster.has_lease(1), "a rejected transfer keeps the lease");
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("node 1 leads as before");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopping_leader_transfers_to_reachable_voter() {
+    let mut cluster = Box::pin(TestCluster::new(3, 70, Weakened::default())).await;
+    cluster.stop(2, Crash::Kill).await;
+    until("the link is down", || !cluster.host(1).is_linked(NodeId(2))).await;
+    cluster.host(1).hand_over(TIMEOUT).await;
+    until("node 3 leads", || cluster.has_lease(3)).await;
+    cluster.propose(3, "x", 1, TIMEOUT).await.expect("nodes 1 and 3 are a majority");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_transfer_resumes_proposals() {
+    let cluster = Box::pin(TestCluster::new(3, 73, Weakened::default())).await;
+    cluster.stall_disk(2, true);
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("nodes 1 and 3 are a majority");
+    let group = cluster.group(1);
+    let transfer = tokio::time::timeout(ms(50), group.transfer(NodeId(2), TIMEOUT));
+    assert!(transfer.await.is_err(), "node 2 has not flushed everything");
+    cluster.propose(1, "y", 1, ms(500)).await.expect("node 1 leads as before");
+}
+
+/// Returns the simulated time from a failed transfer until another leader is elected.
+async fn nobody_takes_over(weaken: Weakened) -> Duration {
+    let cluster = Box::pin(TestCluster::new(3, 71, weaken)).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+    pass(ms(20)).await;
+    // The target never gets the transfer message, and its own messages are lost.
+    cluster.silence(1, 2);
+    cluster.silence(2, 3);
+    cluster.silence(2, 1);
+    let clock = cluster.group(1).env.clock.clone();
+    let began = clock.boot();
+    cluster.group(1).transfer(NodeId(2), ms(100)).await.expect("the target is up to date");
+    until("node 3 is elected", || cluster.leads(3)).await;
+    clock.boot().since(began)
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_campaign_early_if_transfer_finds_no_successor() {
+    let told = Box::pin(nobody_takes_over(Weakened::default())).await;
+    let weaken = Weakened::by(Weaken::IgnoreResignation);
+    let not_told = Box::pin(nobody_takes_over(weaken)).await;
+    assert!(told < ms(800), "expected one promise plus the rank delay, took {told:?}");
+    assert!(told + ms(200) < not_told, "openraft's own timers took {not_told:?}");
+}

@@ -1,0 +1,59 @@
+//! Tests that a restarted replica, which has forgotten its vote promise, does not vote immediately (N3).
+//!
+//! The leader's lease relies on its followers' promises, which are kept only in memory. A third replica, whose own
+//! promise has expired behind a partition, needs just the restarted follower's vote.
+
+use annulus_peers::Timing;
+
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
+use crate::testing::support::node::{Crash, Rows};
+use crate::weaken::Weaken;
+use crate::weaken::Weakened;
+
+/// The behaviour of the old leader after its only follower restarted.
+#[derive(Debug, PartialEq, Eq)]
+struct Observed {
+    /// Its lease was still valid when another leader was elected.
+    two_could_answer: bool,
+    /// The value that it returned after the new leader had overwritten it.
+    answer: Option<u64>,
+}
+
+async fn the_only_follower_starts_again(weaken: Weakened) -> Observed {
+    let mut cluster = TestCluster::new(3, 63, weaken).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+
+    // Node 3's promise expires; node 1 keeps its lease through node 2.
+    cluster.partition(1, 3);
+    pass(Timing::default().lease + ms(200)).await;
+    assert!(cluster.has_lease(1) && !cluster.leads(3));
+
+    // Node 2 is killed right after a promise and restarts immediately.
+    let before = cluster.group(1).replica.lease.view().horizon;
+    until("node 2 confirms", || cluster.group(1).replica.lease.view().horizon > before).await;
+    cluster.stop(2, Crash::Kill).await;
+    cluster.partition(1, 2);
+    cluster.restart(2, Rows::Kept).await.expect("the log is intact");
+
+    until("another leader is elected", || cluster.leads(2) || cluster.leads(3)).await;
+    let two_could_answer = cluster.has_lease(1);
+    let leader = cluster.leader_among(&[2, 3]).await;
+    cluster.propose(leader, "x", 9, TIMEOUT).await.expect("nodes 2 and 3 are a majority");
+    let answer = cluster.read(1, "x", false, ms(20)).await.ok().flatten();
+    Observed { two_could_answer, answer }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_replica_does_not_vote_while_its_promise_may_hold() {
+    let observed = Box::pin(the_only_follower_starts_again(Weakened::default())).await;
+    assert_eq!(observed, Observed { two_could_answer: false, answer: None });
+
+    let weaken = Weakened::by(Weaken::NoQuarantine);
+    let observed = Box::pin(the_only_follower_starts_again(weaken)).await;
+    assert_eq!(
+        observed,
+        Observed { two_could_answer: true, answer: Some(1) },
+        "without the rule the old leader serves a stale read"
+    );
+}

@@ -1,0 +1,160 @@
+//! Tests of replica comparison by digest (E5).
+
+use annulus_types::{ErrorKind, NodeId};
+
+use crate::group::verify::{Compared, Verdict};
+use crate::testing::membership::changes::member_of;
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
+use crate::testing::support::registers;
+use crate::weaken::Weaken;
+use crate::weaken::Weakened;
+
+async fn with_some_state(seed: u64, weaken: Weakened) -> TestCluster {
+    let cluster = Box::pin(TestCluster::new(3, seed, weaken)).await;
+    for (value, name) in (1..).zip(["alpha", "beta", "psi", "omega"]) {
+        cluster.propose(1, name, value, TIMEOUT).await.expect("the cluster works");
+    }
+    until("all replicas have the write", || cluster.everyone_holds("omega", 4)).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_replicas_match_during_writes() {
+    let cluster = with_some_state(101, Weakened::default()).await;
+    let group = cluster.group(1);
+    let writing = async {
+        for value in 0..40 {
+            cluster.propose(1, "hot", value, TIMEOUT).await.expect("the cluster works");
+        }
+    };
+    let comparing = async {
+        for _ in 0..4 {
+            for node in [2, 3] {
+                let equal = group.verify(member_of(node), TIMEOUT).await;
+                assert_eq!(equal, Ok(true), "node {node}");
+            }
+            pass(ms(5)).await;
+        }
+    };
+    tokio::join!(writing, comparing);
+}
+
+#[tokio::test(start_paused = true)]
+async fn row_changed_outside_the_log_is_detected() {
+    let cluster = with_some_state(102, Weakened::default()).await;
+    registers::corrupt(cluster.host(3).engine().as_ref(), "beta", 77);
+    let group = cluster.group(1);
+    assert_eq!(group.verify(member_of(3), TIMEOUT).await, Ok(false));
+    assert_eq!(group.verify(member_of(2), TIMEOUT).await, Ok(true));
+    // An extra row is detected too.
+    registers::corrupt(cluster.host(3).engine().as_ref(), "beta", 2);
+    assert_eq!(group.verify(member_of(3), TIMEOUT).await, Ok(true));
+    registers::corrupt(cluster.host(2).engine().as_ref(), "gamma", 1);
+    assert_eq!(group.verify(member_of(2), TIMEOUT).await, Ok(false));
+}
+
+/// Returns whether a follower matches the leader if it applies the digest entry late, together with later entries.
+async fn a_follower_applies_late(weaken: Weakened) -> bool {
+    let cluster = with_some_state(103, weaken).await;
+    let release = cluster.hold_apply(3).await;
+    let group = cluster.group(1);
+    let writing = async {
+        until("the leader has its digest", || group.replica.digests.last().is_some()).await;
+        for value in 0..5 {
+            cluster
+                .propose(1, "later", value, TIMEOUT)
+                .await
+                .expect("two other nodes apply the write");
+        }
+        pass(ms(200)).await;
+        drop(release);
+    };
+    let (equal, ()) = tokio::join!(group.verify(member_of(3), TIMEOUT), writing);
+    equal.expect("the follower catches up")
+}
+
+#[tokio::test(start_paused = true)]
+async fn digest_covers_state_at_its_entry() {
+    assert!(Box::pin(a_follower_applies_late(Weakened::default())).await);
+    let weaken = Weakened::by(Weaken::LateDigest);
+    assert!(!Box::pin(a_follower_applies_late(weaken)).await, "a late digest covers a later state");
+}
+
+#[tokio::test(start_paused = true)]
+async fn third_concurrent_digest_is_reported_as_not_ready() {
+    let cluster = with_some_state(104, Weakened::default()).await;
+    let group = cluster.group(1);
+    let store = &cluster.host(3).snapshots;
+    let taken = (store.try_digest_permit(), store.try_digest_permit());
+    assert!(taken.0.is_some() && taken.1.is_some() && store.try_digest_permit().is_none());
+    let refused = group
+        .verify(member_of(3), TIMEOUT)
+        .await
+        .expect_err("node 3 is too busy to compute a digest");
+    assert!(matches!(refused.kind, ErrorKind::NotReady { .. }), "{refused:?}");
+    drop(taken);
+    assert_eq!(group.verify(member_of(3), TIMEOUT).await, Ok(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_leader_verifies_and_only_other_members() {
+    let cluster = with_some_state(105, Weakened::default()).await;
+    let refused =
+        cluster.group(2).verify(member_of(3), TIMEOUT).await.expect_err("node 2 is not the leader");
+    assert!(matches!(refused.kind, ErrorKind::NotLeader { .. }), "{refused:?}");
+    for node in [1, 4] {
+        let refused = cluster
+            .group(1)
+            .verify(member_of(node), TIMEOUT)
+            .await
+            .expect_err("the target is not another member");
+        assert!(matches!(refused.kind, ErrorKind::BadRequest { .. }), "{refused:?}");
+    }
+    // An unreachable member is retried until the timeout.
+    cluster.partition(1, 3);
+    let refused =
+        cluster.group(1).verify(member_of(3), ms(300)).await.expect_err("node 3 is unreachable");
+    assert!(matches!(refused.kind, ErrorKind::NotReady { .. }), "{refused:?}");
+}
+
+fn verdicts(others: &[Compared]) -> Vec<(NodeId, Verdict)> {
+    others.iter().map(|other| (other.node, other.verdict)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_are_compared_per_file_at_one_entry() {
+    let cluster = with_some_state(106, Weakened::default()).await;
+    registers::corrupt(cluster.host(3).engine().as_ref(), "beta", 77);
+    let found = cluster.group(1).verify_voters(TIMEOUT).await.expect("node 1 leads");
+    assert_eq!((found.leader.node, found.leader.verdict), (NodeId(1), Verdict::Equal));
+    assert_eq!(
+        verdicts(&found.others),
+        [(NodeId(2), Verdict::Equal), (NodeId(3), Verdict::Different)]
+    );
+    let files =
+        |of: &Compared| of.digest.as_ref().expect("the replica reported a digest").files.clone();
+    let (own, rotten) = (files(&found.leader), files(&found.others[1]));
+    assert_eq!(files(&found.others[0]), own);
+    // The names before "m" are in the first file, the others in the second.
+    assert_eq!(own.len(), 2);
+    assert_ne!(own[0], rotten[0]);
+    assert_eq!(own[1], rotten[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_voter_is_unknown() {
+    let cluster = with_some_state(107, Weakened::default()).await;
+    cluster.partition(1, 3);
+    for limit in [ms(300), ms(5_000)] {
+        let found = cluster.group(1).verify_voters(limit).await.expect("a majority is reachable");
+        assert_eq!(
+            verdicts(&found.others),
+            [(NodeId(2), Verdict::Equal), (NodeId(3), Verdict::Unknown)]
+        );
+        let silent = &found.others[1];
+        assert!(silent.digest.is_none() && silent.reason.contains("on node 3"), "{silent:?}");
+    }
+    let refused =
+        cluster.group(2).verify_voters(TIMEOUT).await.expect_err("node 2 is not the leader");
+    assert!(matches!(refused.kind, ErrorKind::NotLeader { .. }), "{refused:?}");
+}

@@ -1,0 +1,148 @@
+//! Tests of the manager's group across manager epochs (H6).
+//!
+//! The group id never changes, so replicas of a previous manager could contact the current ones, or return and elect a
+//! leader among themselves. A node that has entered a later epoch neither hosts nor accepts such replicas, and its
+//! pings spread the epoch.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_peers::{Reign, UNKNOWN_INCARNATION};
+use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
+use annulus_types::ids::allocated_id;
+use annulus_types::{GroupId, ReplicaId};
+use annulus_wal::StreamId;
+
+use crate::error::HostError;
+use crate::host::open::GroupSpec;
+use crate::testing::support::cluster::{TestCluster, until};
+use crate::testing::support::fake_client::FakeClient;
+use crate::testing::support::registers::Registers;
+use crate::weaken::Weaken;
+use crate::weaken::Weakened;
+
+const FORMER: Reign = Reign { era: 1, incarnation: 7 };
+const CURRENT: Reign = Reign { era: 2, incarnation: 9 };
+/// A node that is in no membership.
+const STRANGER: u32 = 99;
+
+fn replica_in(reign: Reign, counter: u32) -> ReplicaId {
+    ReplicaId(allocated_id(reign.incarnation, counter))
+}
+
+/// Opens a replica of the manager's group on node 2.
+async fn open(cluster: &TestCluster, replica: ReplicaId) -> Result<(), HostError> {
+    let host = cluster.host(2);
+    let machine = Arc::new(Registers(Arc::clone(host.engine())));
+    let spec = GroupSpec { group: GroupId::MANAGER, replica, found: BTreeMap::new() };
+    Box::pin(host.open_group(spec, machine)).await.map(drop)
+}
+
+/// The reply of replica `to` on node 2 to an append from leader `from`.
+async fn lead(cluster: &TestCluster, from: ReplicaId, to: ReplicaId) -> Option<Body> {
+    let mut caller = FakeClient::new(cluster, 2, STRANGER).await;
+    let greeted = caller.ask(caller.ping(1, 1, 1)).await;
+    assert!(matches!(greeted, Some(Body::Pong(_))), "{greeted:?}");
+    let vote = Some(v1::Vote { term: 5, leader: from.0, committed: true });
+    let body = Some(Body::Append(v1::AppendRequest { vote, ..Default::default() }));
+    let (group, from, to) = (GroupId::MANAGER.0, from.0, to.0);
+    caller.ask(v1::Envelope { group, from, to, call: 2, body }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn pings_spread_later_epoch_and_epoch_never_goes_back() {
+    let cluster = Box::pin(TestCluster::new(3, 131, Weakened::default())).await;
+    cluster.host(1).enter_reign(CURRENT);
+    let has_heard = |node: u32| {
+        let heard = cluster.host(node).options().own.heard_reign();
+        let told = *heard.borrow();
+        told == CURRENT
+    };
+    until("the other nodes have learned the epoch", || has_heard(2) && has_heard(3)).await;
+    assert_eq!(
+        cluster.host(2).reign(),
+        Reign::default(),
+        "a node does not enter an epoch from a ping alone"
+    );
+    cluster.host(1).enter_reign(FORMER);
+    assert_eq!(cluster.host(1).reign(), CURRENT);
+}
+
+#[test]
+fn epoch_with_unknown_incarnation_admits_any_replica() {
+    let unknown = Reign { era: 1, incarnation: UNKNOWN_INCARNATION };
+    assert!(
+        unknown.admits(replica_in(FORMER, 1)) && Reign::default().admits(replica_in(FORMER, 1))
+    );
+    assert!(FORMER.admits(replica_in(FORMER, 1)) && !FORMER.admits(replica_in(CURRENT, 1)));
+    assert!(Reign::default() < unknown && unknown < FORMER && FORMER < CURRENT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn higher_incarnation_wins_within_an_era() {
+    let cluster = Box::pin(TestCluster::new(3, 134, Weakened::default())).await;
+    let rival = Reign { incarnation: CURRENT.incarnation + 2, ..CURRENT };
+    let host = cluster.host(2);
+    host.enter_reign(CURRENT);
+    let own = replica_in(CURRENT, 2);
+    open(&cluster, own).await.expect("the rival manager is not known yet");
+    cluster.host(1).enter_reign(rival);
+    let hears = |node: u32, reign: Reign| {
+        let heard = cluster.host(node).options().own.heard_reign();
+        let told = *heard.borrow();
+        told == reign
+    };
+    // Node 3 learns of both managers, in either order.
+    until("all nodes have learned the rival's epoch", || hears(2, rival) && hears(3, rival)).await;
+    host.enter_reign(rival);
+    assert_eq!(host.deposed(), [own]);
+    host.enter_reign(CURRENT);
+    cluster.host(1).enter_reign(CURRENT);
+    assert_eq!((host.reign(), cluster.host(1).reign()), (rival, rival));
+    assert_eq!(host.depose(own).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn previous_manager_replica_is_destroyed_without_proof_and_cannot_return() {
+    let cluster = Box::pin(TestCluster::new(3, 132, Weakened::default())).await;
+    let host = cluster.host(2);
+    let former = replica_in(FORMER, 2);
+    open(&cluster, former).await.expect("no later manager is known");
+    host.enter_reign(FORMER);
+    assert!(host.deposed().is_empty());
+    assert!(host.depose(former).await.is_err(), "the replica belongs to the current manager");
+
+    host.enter_reign(CURRENT);
+    assert_eq!(host.deposed(), [former]);
+    let other = open(&cluster, replica_in(FORMER, 3)).await;
+    assert!(matches!(other, Err(HostError::Deposed(_))), "{other:?}");
+    assert_eq!(host.depose(former).await, Ok(()));
+    assert!(host.deposed().is_empty() && host.group(GroupId::MANAGER).is_none());
+    let stream = StreamId { group: GroupId::MANAGER, replica: former };
+    assert!(host.wal().tombstones().contains(&stream));
+    open(&cluster, replica_in(CURRENT, 2)).await.expect("the old replica is gone");
+}
+
+/// Returns whether a replica of the current manager follows a leader of a previous one.
+async fn accepts_previous_manager_leader(weaken: Weakened) -> bool {
+    let cluster = Box::pin(TestCluster::new(3, 133, weaken)).await;
+    cluster.host(2).enter_reign(CURRENT);
+    let own = replica_in(CURRENT, 2);
+    open(&cluster, own).await.expect("a new replica opens");
+    let answer = lead(&cluster, replica_in(FORMER, 1), own).await;
+    let accepted = matches!(answer, Some(Body::AppendReply(_)));
+    assert_eq!(accepted, !matches!(answer, Some(Body::Undeliverable(_))), "{answer:?}");
+    if !accepted {
+        let present = lead(&cluster, replica_in(CURRENT, 1), own).await;
+        assert!(matches!(present, Some(Body::AppendReply(_))), "{present:?}");
+    }
+    accepted
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_of_previous_manager_is_rejected() {
+    assert!(!Box::pin(accepts_previous_manager_leader(Weakened::default())).await);
+    let trusting = Weakened::by(Weaken::TrustEveryFrame);
+    assert!(Box::pin(accepts_previous_manager_leader(trusting)).await);
+}

@@ -1,0 +1,8 @@
+//! Cluster tests of adding, comparing, replacing and destroying replicas.
+
+mod changes;
+mod digest;
+mod manager_epoch;
+mod replace;
+mod retire;
+mod seed;

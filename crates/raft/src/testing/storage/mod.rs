@@ -1,0 +1,9 @@
+//! Cluster tests of crash recovery, log purging, snapshots and full disks.
+
+mod engine_ahead;
+mod full_disks;
+mod lost_tail;
+mod openraft_suite;
+mod purge;
+mod rebuild;
+mod snapshot;

@@ -1,0 +1,97 @@
+//! Tests that an undeliverable snapshot is not exported over and over.
+
+use super::*;
+use crate::replica::disk_space::DiskRoom;
+use crate::snapshot::files::FileEntry;
+use crate::testing::support::registers;
+
+const DISK_BYTES: u64 = 1 << 30;
+
+/// Restarts node 3, which needs a snapshot. Returns the cluster and its leader.
+async fn node_3_returns(seed: u64) -> (TestCluster, u32) {
+    let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(seed)).await;
+    let _turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
+    cluster.restart(3, Rows::Kept).await.unwrap();
+    (cluster, leader)
+}
+
+/// Adds 60 kB to the snapshot, which the machine's estimate omits.
+fn inflate(cluster: &TestCluster, leader: u32) {
+    registers::corrupt(cluster.host(leader).engine().as_ref(), &"a".repeat(60_000), 1);
+}
+
+/// Waits ten seconds and returns the leader's export count.
+async fn exports(cluster: &TestCluster, leader: u32) -> u64 {
+    pass(ms(10_000)).await;
+    cluster.host(leader).snapshots.started()
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_exported_for_full_receiver() {
+    let (cluster, leader) = Box::pin(node_3_returns(120)).await;
+    // The leader must learn that a snapshot is needed while node 3 still takes entries.
+    let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
+    pass(ms(3_000)).await;
+    cluster.host(3).set_disk_room(DiskRoom::None);
+    cluster.host(3).update_disk_limits(&cluster.group(3));
+    drop(turn);
+    assert_eq!(exports(&cluster, leader).await, 0);
+    cluster.host(3).set_disk_room(DiskRoom::Ample);
+    until_node_3_catches_up(&cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn low_size_estimate_costs_one_export() {
+    let (cluster, leader) = Box::pin(node_3_returns(121)).await;
+    inflate(&cluster, leader);
+    cluster.disk(3).set_space(100_000, DISK_BYTES);
+    assert_eq!(exports(&cluster, leader).await, 1);
+    cluster.disk(3).set_space(DISK_BYTES, DISK_BYTES);
+    until_node_3_catches_up(&cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_without_space_exports_nothing() {
+    let (cluster, leader) = Box::pin(node_3_returns(122)).await;
+    cluster.disk(leader).set_space(DISK_BYTES / 8 + 1, DISK_BYTES);
+    assert_eq!(exports(&cluster, leader).await, 0);
+    cluster.disk(leader).set_space(DISK_BYTES, DISK_BYTES);
+    until_node_3_catches_up(&cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_that_runs_out_of_space_stops_and_backs_off() {
+    let (cluster, leader) = Box::pin(node_3_returns(123)).await;
+    inflate(&cluster, leader);
+    cluster.disk(leader).set_space(DISK_BYTES / 8 + 30_000, DISK_BYTES);
+    let exports = exports(&cluster, leader).await;
+    assert!((2..=6).contains(&exports), "{exports} exports");
+    assert!(snapshot_dirs(&cluster, leader).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_transfers_back_off() {
+    let (cluster, leader) = Box::pin(node_3_returns(124)).await;
+    let store = &cluster.host(leader).snapshots;
+    for _ in 0..200 {
+        store.corrupt_next_part();
+        pass(ms(50)).await;
+    }
+    assert!((2..=6).contains(&store.started()), "{} exports", store.started());
+    until_node_3_catches_up(&cluster, leader).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn probe_changes_nothing_even_if_its_flag_is_ignored() {
+    let cluster = Box::pin(cluster_with_a_write(125, Weakened::default())).await;
+    let before = cluster.log_state(2).vote;
+    for (probe, expected) in [(true, "accepted"), (false, "it ends early")] {
+        let header = header(&cluster);
+        let mut manifest = Manifest::decode(header.manifest.clone()).unwrap();
+        manifest.files.push(FileEntry { id: 0, bytes: 1, crc: 0 });
+        let header = v1::SnapshotHeader { probe, manifest: manifest.encode(), ..header };
+        assert_eq!(answer(&cluster, header).await, expected);
+        assert_eq!(cluster.log_state(2).vote, before);
+        assert!(snapshot_dirs(&cluster, 2).is_empty());
+    }
+}

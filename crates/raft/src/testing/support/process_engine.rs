@@ -1,0 +1,96 @@
+//! An engine handle for one process. The rows may outlive the process, but the handle fails once it ends.
+//!
+//! A killed node's tasks keep running briefly, and could otherwise write to the engine of the next process. Synced rows
+//! are stored next to the current ones, so that a test can choose which survive a power failure.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use annulus_engine::{Batch, Engine, EngineError, EngineStats, MemoryEngine, Row, View};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+#[derive(Debug)]
+pub(crate) struct ProcessEngine {
+    rows: Arc<MemoryEngine>,
+    durable: Arc<Mutex<Vec<Row>>>,
+    is_trusted: bool,
+    ended: AtomicBool,
+}
+
+/// A range that covers all keys.
+fn everything() -> Range<Bytes> {
+    Bytes::new()..Bytes::from_static(&[0xff; 64])
+}
+
+/// An engine with exactly these rows.
+pub(crate) fn holding(rows: &[Row]) -> MemoryEngine {
+    let engine = MemoryEngine::new();
+    let mut batch = Batch::default();
+    for (key, value) in rows {
+        batch.put(key.clone(), value.clone());
+    }
+    engine.apply(batch).expect("in-memory storage cannot fail");
+    engine
+}
+
+impl ProcessEngine {
+    pub(crate) fn new(
+        rows: Arc<MemoryEngine>,
+        durable: Arc<Mutex<Vec<Row>>>,
+        is_trusted: bool,
+    ) -> Self {
+        Self { rows, durable, is_trusted, ended: AtomicBool::new(false) }
+    }
+
+    /// Makes every later call fail.
+    pub(crate) fn end(&self) {
+        self.ended.store(true, Ordering::SeqCst);
+    }
+
+    fn living(&self, action: &'static str) -> Result<&MemoryEngine, EngineError> {
+        if self.ended.load(Ordering::SeqCst) {
+            let reason = "the process has ended".to_owned();
+            return Err(EngineError::Failed { action, reason });
+        }
+        Ok(&self.rows)
+    }
+}
+
+impl Engine for ProcessEngine {
+    fn apply(&self, batch: Batch) -> Result<(), EngineError> {
+        self.living("apply a batch")?.apply(batch)
+    }
+
+    fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.living("get")?.get(keys)
+    }
+
+    fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
+        self.living("read rows")?.rows(range, limit)
+    }
+
+    fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
+        self.living("take a view")?.view(range)
+    }
+
+    fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
+        self.living("delete a range")?.delete_range(range)
+    }
+
+    fn make_durable(&self) -> Result<(), EngineError> {
+        let rows = self.living("make durable")?;
+        rows.make_durable()?;
+        *self.durable.lock() = rows.rows(everything(), usize::MAX)?;
+        Ok(())
+    }
+
+    fn keeps_what_is_durable(&self) -> bool {
+        self.is_trusted
+    }
+
+    fn stats(&self) -> EngineStats {
+        self.rows.stats()
+    }
+}

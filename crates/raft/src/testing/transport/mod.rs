@@ -1,0 +1,6 @@
+//! Cluster tests of peer links and message validation.
+
+mod boot_history;
+mod commit_index;
+mod ping_replies;
+mod validation;

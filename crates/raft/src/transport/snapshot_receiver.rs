@@ -1,0 +1,310 @@
+//! The receiving side of a snapshot transfer.
+//!
+//! # Invariants
+//!
+//! - Nothing is stored until the header is validated: cluster, protocol, group and replica (N2), and that the snapshot
+//!   is consistent with the sender's vote. openraft would treat a snapshot that contradicts its vote or committed
+//!   entries as corruption and stop the replica.
+//! - The sender is checked as on a link: by its boot history (N1) and, if it is a known member, by its node.
+//! - openraft gets a snapshot only after every file has been read back from disk and matches the manifest's length and
+//!   checksum.
+//! - A transfer buffers about 1 MiB in memory and writes no more than the announced size. Twice that size must be free,
+//!   because the rows are then copied into the engine.
+//! - A probe goes through the same checks as a header and stores nothing.
+//!
+//! # Failure
+//!
+//! Any error ends the call with a reason. The files are deleted, and the sender starts over.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_peers::{Life, Malformed, NotHeard, frames};
+use annulus_proto::v1;
+use annulus_proto::v1::snapshot_part::Part;
+use annulus_types::limits::PEER_PIECE_BYTES;
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use bytes::BytesMut;
+use openraft::RaftState;
+use openraft::storage::Snapshot;
+use tonic::{Status, Streaming};
+
+use crate::group::Group;
+use crate::host::Host;
+use crate::snapshot::SnapshotContent;
+use crate::snapshot::files::{CHUNK_BYTES, FileWriter, Manifest, StoredSnapshot};
+use crate::snapshot::store::{SnapshotDir, SnapshotStore};
+use crate::snapshot::throttle::ThrottlePeriod;
+use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
+use crate::weaken::Weaken;
+
+/// The transfer is aborted if no part arrives for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reason for rejecting a snapshot.
+#[derive(Debug, thiserror::Error)]
+enum ReceiveError {
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error("sender rejected: {0}")]
+    NotHeard(#[from] NotHeard),
+    #[error("sender rejected: {0}")]
+    LeaseMismatch(String),
+    #[error("the sending replica is a member on a different node")]
+    WrongNode,
+    #[error("no such replica")]
+    NoSuchReplica,
+    #[error("{0}")]
+    NotNow(&'static str),
+    #[error(
+        "it needs {needed} free bytes on the receiver, but only {free} are free; free up space or enlarge the disk"
+    )]
+    NoSpace { needed: u64, free: u64 },
+    #[error("too many snapshots are being received")]
+    Busy,
+    #[error("the snapshot contradicts the sender's vote or the receiver's committed log")]
+    Contradiction,
+    #[error("file {0} differs from the manifest")]
+    Corrupt(u64),
+    /// Senders compare this text with `LEGACY_PROBE_ACCEPTED`.
+    #[error("it ends early")]
+    Incomplete,
+    #[error("the transfer failed: {0}")]
+    Broken(String),
+    #[error("cannot store the snapshot files: {0}")]
+    Files(#[from] io::Error),
+    #[error("the replica has stopped")]
+    Stopped,
+}
+
+impl Host {
+    /// Receives and installs a snapshot. Dropping the future discards the received files, unless the installation has
+    /// already started.
+    ///
+    /// # Errors
+    /// If the snapshot is rejected; nothing has changed then. `RESOURCE_EXHAUSTED` asks the sender to offer the same
+    /// files again.
+    pub async fn accept_snapshot(
+        &self,
+        parts: Streaming<v1::SnapshotPart>,
+    ) -> Result<v1::SnapshotReply, Status> {
+        Box::pin(self.take_snapshot(parts)).await.map_err(|refusal| {
+            if matches!(refusal, ReceiveError::Busy) {
+                return Status::resource_exhausted(refusal.to_string());
+            }
+            tracing::info!(reason = %refusal, "snapshot rejected");
+            Status::failed_precondition(refusal.to_string())
+        })
+    }
+
+    async fn take_snapshot(
+        &self,
+        mut parts: Streaming<v1::SnapshotPart>,
+    ) -> Result<v1::SnapshotReply, ReceiveError> {
+        let Some(Part::Header(header)) = next_part(&mut parts).await? else {
+            return Err(Malformed("snapshot without a header").into());
+        };
+        frames::check_sender(&header.cluster_id, header.protocol, self.options.own.cluster)?;
+        self.check_sender_boot(&header).await?;
+        let is_probe = header.probe;
+        let (group, vote, manifest) = self.addressee(header)?;
+        if group.replica.disk_limits.rejects_entries() {
+            return Err(ReceiveError::NotNow("the disk is full"));
+        }
+        let needed = manifest.bytes().saturating_mul(2);
+        let free = self.snapshots.space().await?.free;
+        if free < needed {
+            return Err(ReceiveError::NoSpace { needed, free });
+        }
+        if is_probe {
+            return Ok(v1::SnapshotReply { vote: None });
+        }
+        let Some(_permit) = self.snapshots.try_receive_permit() else {
+            return Err(ReceiveError::Busy);
+        };
+        let mut incoming = IncomingSnapshot::begin(&self.snapshots, manifest).await?;
+        while let Some(part) = next_part(&mut parts).await? {
+            match part {
+                Part::Data(data) => incoming.take(data).await?,
+                Part::Header(_) => return Err(Malformed("a second snapshot header").into()),
+            }
+        }
+        let stored = incoming.finish().await?;
+        install(&group, vote, stored).await
+    }
+
+    /// Validates the sender's boot history in the header, as for a ping (N1).
+    async fn check_sender_boot(&self, header: &v1::SnapshotHeader) -> Result<(), ReceiveError> {
+        if self.weaken.is(Weaken::TrustEveryFrame) {
+            return Ok(());
+        }
+        let about = header.about.as_ref();
+        let is_of = |info: &v1::NodeInfo| info.id == header.node;
+        let about = about.filter(|about| about.info.as_ref().is_some_and(is_of));
+        let about = about.ok_or(Malformed("snapshot header without a sender"))?;
+        if let Some(reason) = self.options.own.other_lease(NodeId(header.node), about.lease_ms) {
+            return Err(ReceiveError::LeaseMismatch(reason));
+        }
+        let boot = Life::told(header.incarnation, about);
+        self.links.lives.hear(NodeId(header.node), boot).await?;
+        Ok(())
+    }
+
+    /// Validates the header and returns the target group, the sender's vote and the manifest.
+    fn addressee(
+        &self,
+        header: v1::SnapshotHeader,
+    ) -> Result<(Arc<Group>, Vote, Manifest), ReceiveError> {
+        let group = self.group(GroupId(header.group)).ok_or(ReceiveError::NoSuchReplica)?;
+        if group.replica.me.0 != header.to {
+            return Err(ReceiveError::NoSuchReplica);
+        }
+        let member = group.replica.members.node_of(ReplicaId(header.from));
+        let sits_elsewhere = member.is_some_and(|member| member.0 != header.node);
+        if sits_elsewhere && !self.weaken.is(Weaken::TrustEveryFrame) {
+            return Err(ReceiveError::WrongNode);
+        }
+        if self.env.tasks.is_stopping() || group.replica.health.halted().is_some() {
+            return Err(ReceiveError::Stopped);
+        }
+        let vote = vote_from_wire(header.vote)?;
+        let manifest = Manifest::decode(header.manifest)?;
+        if manifest.group != group.id() {
+            return Err(Malformed("snapshot of another group").into());
+        }
+        let (last, leads) = (entry_id(&manifest.last()?), wal_vote(&vote));
+        let is_leaders = leads.committed
+            && leads.leader.0 == header.from
+            && (last.term, last.leader) <= (leads.term, leads.leader);
+        if is_leaders { Ok((group, vote, manifest)) } else { Err(ReceiveError::Contradiction) }
+    }
+}
+
+async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, ReceiveError> {
+    match tokio::time::timeout(IDLE_TIMEOUT, parts.message()).await {
+        Ok(Ok(None)) => Ok(None),
+        Ok(Ok(Some(v1::SnapshotPart { part: Some(part) }))) => Ok(Some(part)),
+        Ok(Ok(Some(v1::SnapshotPart { part: None }))) => {
+            Err(Malformed("empty snapshot part").into())
+        }
+        Ok(Err(status)) => Err(ReceiveError::Broken(status.message().to_owned())),
+        Err(_) => Err(ReceiveError::Broken("timed out waiting for data".to_owned())),
+    }
+}
+
+/// Passes a complete snapshot to openraft and waits until it is installed.
+async fn install(
+    group: &Group,
+    vote: Vote,
+    stored: StoredSnapshot,
+) -> Result<v1::SnapshotReply, ReceiveError> {
+    let meta = stored.manifest().meta();
+    let last = stored.manifest().last()?;
+    // Two different committed entries at one index mean that one of the replicas is corrupt.
+    let contradicts = move |state: &RaftState<TypeConfig>| {
+        let committed = state.local_committed();
+        committed.is_some_and(|committed| last > *committed && last.index <= committed.index)
+    };
+    let contradicts = group.raft.with_raft_state(contradicts).await;
+    if contradicts.map_err(|_| ReceiveError::Stopped)? {
+        return Err(ReceiveError::Contradiction);
+    }
+    let snapshot = Snapshot { meta, snapshot: SnapshotContent::Stored(Arc::new(stored)) };
+    let installed = group.raft.install_full_snapshot(vote, snapshot).await;
+    let installed = installed.map_err(|_| ReceiveError::Stopped)?;
+    if installed.vote == vote {
+        group.replica.promises.record_leader_contact(wal_vote(&vote));
+    }
+    Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&installed.vote)) })
+}
+
+/// A snapshot being received.
+struct IncomingSnapshot {
+    place: SnapshotDir,
+    manifest: Manifest,
+    /// The manifest position of the current file.
+    at: usize,
+    writer: Option<FileWriter>,
+    /// Data received but not written yet.
+    buffer: BytesMut,
+    period: ThrottlePeriod,
+}
+
+impl IncomingSnapshot {
+    /// Creates the snapshot's directory.
+    async fn begin(store: &Arc<SnapshotStore>, manifest: Manifest) -> Result<Self, ReceiveError> {
+        let place = store.place(manifest.group, manifest.last()?.index);
+        place.create().await?;
+        let period = store.throttle.begin();
+        Ok(Self { place, manifest, at: 0, writer: None, buffer: BytesMut::new(), period })
+    }
+
+    async fn take(&mut self, data: v1::SnapshotData) -> Result<(), ReceiveError> {
+        let file = usize::try_from(data.file)
+            .map_err(|_| Malformed("snapshot file number is out of range"))?;
+        if file == self.at + 1 {
+            self.close().await?;
+        }
+        let entry = self.manifest.files.get(self.at).filter(|_| file == self.at).copied();
+        let entry = entry.ok_or(Malformed("snapshot parts out of order"))?;
+        let written = self.writer.as_ref().map_or(0, FileWriter::bytes);
+        let bytes = written + (self.buffer.len() + data.data.len()) as u64;
+        if data.data.is_empty() || data.data.len() > PEER_PIECE_BYTES || bytes > entry.bytes {
+            return Err(Malformed("snapshot part has an invalid length").into());
+        }
+        self.buffer.extend_from_slice(&data.data);
+        if self.buffer.len() >= CHUNK_BYTES {
+            self.flush(entry.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, id: u64) -> io::Result<()> {
+        let (store, data) = (Arc::clone(self.place.store()), self.buffer.split());
+        let (disk, dir) = (store.disk(), self.place.path().to_owned());
+        let writer = self.writer.take();
+        let syncs = data.len() >= CHUNK_BYTES && self.period.holds();
+        let write = move || -> io::Result<FileWriter> {
+            let mut writer = match writer {
+                Some(writer) => writer,
+                None => FileWriter::create(disk.as_ref(), &dir, id)?,
+            };
+            writer.write(&data)?;
+            if syncs {
+                writer.sync()?;
+            }
+            Ok(writer)
+        };
+        self.writer = Some(store.run(write).await?);
+        Ok(())
+    }
+
+    /// Finishes the current file and checks it against the manifest.
+    async fn close(&mut self) -> Result<(), ReceiveError> {
+        let entry = self.manifest.files.get(self.at).copied().ok_or(ReceiveError::Incomplete)?;
+        self.flush(entry.id).await?;
+        let writer = self.writer.take().ok_or(ReceiveError::Incomplete)?;
+        if writer.bytes() < entry.bytes {
+            return Err(ReceiveError::Incomplete);
+        }
+        if writer.finish(entry.id) != entry {
+            return Err(ReceiveError::Corrupt(entry.id));
+        }
+        self.at += 1;
+        Ok(())
+    }
+
+    /// Checks that all files arrived, then verifies them on disk.
+    async fn finish(mut self) -> Result<StoredSnapshot, ReceiveError> {
+        if self.at < self.manifest.files.len() {
+            self.close().await?;
+        }
+        if self.at < self.manifest.files.len() {
+            return Err(ReceiveError::Incomplete);
+        }
+        let stored = StoredSnapshot::seal(self.place, self.manifest).await?;
+        stored.verify().await?;
+        Ok(stored)
+    }
+}

@@ -1,0 +1,160 @@
+//! The engine row that holds a replica's Raft state, next to the machine's rows (L7, W5, W8).
+//!
+//! ```text
+//! version u8 = 1 | caught up u8 | group time ms u64 | applied log id | membership, as `codec` stores them
+//! version u8 = 2 | caught up u8 | group time ms u64 | state machine version u16 | applied log id | membership
+//! ```
+//!
+//! Numbers are big-endian. Layout 2 is used once the group's state machine version is above 1; the first release
+//! rejects it. Snapshot manifests embed the same encoding.
+
+use annulus_engine::{Engine, EngineError, key};
+use annulus_peers::MACHINE_OLDEST;
+use annulus_types::GroupId;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::types::codec;
+use crate::types::{LogId, Malformed, StoredMembership};
+
+/// The key part of the [`GroupState`] row.
+const STATE: u8 = 0;
+/// The layout without a version field, which implies state machine version 1.
+const OLDEST_LAYOUT: u8 = 1;
+const NEWEST_LAYOUT: u8 = 2;
+
+/// The engine key of a group's state row. Every entry updates the row, so reading it atomically with data gives the
+/// group time of exactly that data (R3).
+#[must_use]
+pub fn state_key(group: GroupId) -> Bytes {
+    GroupState::key(group)
+}
+
+/// Extracts the group time in milliseconds from a state row; 0 if there is no row.
+///
+/// # Errors
+/// If the row is malformed.
+pub fn group_time_of(row: Option<&[u8]>) -> Result<u64, EngineError> {
+    let Some(mut row) = row else { return Ok(0) };
+    match (row.try_get_u8(), row.try_get_u8(), row.try_get_u64()) {
+        (Ok(OLDEST_LAYOUT..=NEWEST_LAYOUT), Ok(_), Ok(group_time_ms)) => Ok(group_time_ms),
+        _ => Err(EngineError::Failed {
+            action: "read a group's time",
+            reason: "the state row is malformed".to_owned(),
+        }),
+    }
+}
+
+/// The Raft state of a replica at its last applied entry.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct GroupState {
+    pub(crate) applied: Option<LogId>,
+    pub(crate) membership: StoredMembership,
+    pub(crate) group_time_ms: u64,
+    /// Whether the replica has ever applied up to a leader's read index (E6).
+    pub(crate) caught_up: bool,
+    /// The version set by the last upgrade entry (W8).
+    pub(crate) machine_version: u16,
+}
+
+impl Default for GroupState {
+    fn default() -> Self {
+        Self {
+            applied: None,
+            membership: StoredMembership::default(),
+            group_time_ms: 0,
+            caught_up: false,
+            machine_version: MACHINE_OLDEST,
+        }
+    }
+}
+
+impl GroupState {
+    pub(crate) fn key(group: GroupId) -> Bytes {
+        key::group(group, STATE, &[])
+    }
+
+    /// Whether the version is above 1, so that the first release must not read this state.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.machine_version > MACHINE_OLDEST
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u8(if self.is_upgraded() { NEWEST_LAYOUT } else { OLDEST_LAYOUT });
+        out.put_u8(u8::from(self.caught_up));
+        out.put_u64(self.group_time_ms);
+        if self.is_upgraded() {
+            out.put_u16(self.machine_version);
+        }
+        codec::encode_log_id(self.applied.as_ref(), &mut out);
+        codec::encode_stored(&self.membership, &mut out);
+        out.freeze()
+    }
+
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+        let short = |_| Malformed("truncated group state");
+        let layout = bytes.try_get_u8().map_err(short)?;
+        if !(OLDEST_LAYOUT..=NEWEST_LAYOUT).contains(&layout) {
+            return Err(Malformed("unknown group state version"));
+        }
+        let caught_up = bytes.try_get_u8().map_err(short)? == 1;
+        let group_time_ms = bytes.try_get_u64().map_err(short)?;
+        let machine_version = match layout {
+            OLDEST_LAYOUT => MACHINE_OLDEST,
+            _ => bytes.try_get_u16().map_err(short)?,
+        };
+        let applied = codec::decode_log_id(&mut bytes)?;
+        let membership = codec::decode_stored(&mut bytes)?;
+        Ok(Self { applied, membership, group_time_ms, caught_up, machine_version })
+    }
+
+    pub(crate) fn load(engine: &dyn Engine, group: GroupId) -> Result<Self, EngineError> {
+        let found = engine.get(&[&Self::key(group)])?.into_iter().next().flatten();
+        let Some(bytes) = found else { return Ok(Self::default()) };
+        Self::decode(bytes).map_err(|error| EngineError::Failed {
+            action: "read a group's state",
+            reason: error.to_string(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::LeaderId;
+
+    /// A caught-up state without a membership, at time 77 and entry 40 of term 2 and leader 3.
+    fn state(machine_version: u16) -> GroupState {
+        let applied = Some(LogId::new(LeaderId { term: 2, node_id: 3 }, 40));
+        let (group_time_ms, caught_up) = (77, true);
+        GroupState { applied, group_time_ms, caught_up, machine_version, ..GroupState::default() }
+    }
+
+    #[test]
+    fn group_time_is_read_from_state_row() {
+        for version in [1, 2] {
+            let row = state(version).encode();
+            assert_eq!(group_time_of(Some(&row[..])).unwrap(), 77);
+            assert!(group_time_of(Some(&row[..9])).is_err());
+            let later = [&[NEWEST_LAYOUT + 1][..], &row[1..]].concat();
+            assert!(group_time_of(Some(&later[..])).is_err());
+            assert!(GroupState::decode(Bytes::from(later)).is_err());
+        }
+        assert_eq!(group_time_of(None).unwrap(), 0);
+    }
+
+    #[test]
+    fn both_layouts_are_stable() {
+        let head = b"\x01\0\0\0\0\0\0\0\x4d";
+        // The applied log id, then an empty membership without a log id.
+        let applied = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x28";
+        let rest = [&applied[..], &[0; 25], &[0; 3]].concat();
+        for (version, layout) in [(1, &b"\x01"[..]), (2, b"\x02"), (0x0102, b"\x02")] {
+            let state = state(version);
+            let told = if version > 1 { &version.to_be_bytes()[..] } else { &[] };
+            let pinned = [layout, head, told, &rest].concat();
+            assert_eq!(state.encode(), pinned, "{version}");
+            assert_eq!(GroupState::decode(Bytes::from(pinned)).unwrap(), state);
+        }
+    }
+}
