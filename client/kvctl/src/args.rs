@@ -5,12 +5,14 @@
 //! it as the help of the command around them.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::OpIdText;
 use annulus_types::Consistency;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+use crate::commands::incr::Incr;
 use crate::output::Format;
 
 mod bench;
@@ -19,7 +21,7 @@ mod groups;
 mod operate;
 
 pub use bench::Bench;
-pub use data::{Batch, Delete, Get, Incr, Put};
+pub use data::{Batch, Delete, Get, Put};
 pub use groups::GroupName;
 pub use operate::{
     Consent, ExplainGroup, ExplainId, ExplainNode, Leader, LeaderWhat, Manager, ManagerWhat, Moves,
@@ -377,44 +379,88 @@ pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
+/// The properties of a command that the code shared by all commands depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct Properties<'a> {
+    /// The command can change something, so a failure can leave its outcome unknown.
+    pub mutates: bool,
+    /// The command supports `-o value`.
+    pub has_value: bool,
+    /// `--timeout` bounds the whole command instead of each request.
+    pub is_bounded: bool,
+    /// Tells the user how to check the current state before retrying.
+    pub check_hint: &'static str,
+    /// The `--yes` and `--dry-run` flags of a command that makes a change through the manager.
+    pub consent: Option<&'a Consent>,
+    /// The input to read before the timeout starts.
+    pub input: Option<Input<'a>>,
+}
+
+/// The source of a command's input.
+#[derive(Clone, Copy, Debug)]
+pub enum Input<'a> {
+    /// A value on standard input.
+    Value,
+    /// A batch file; `-` means standard input.
+    File(&'a Path),
+}
+
 impl Action {
-    /// Whether there is one value that `-o value` can print.
+    /// Classifies the command. The match has no wildcard, so an unclassified command does not
+    /// compile.
     #[must_use]
-    pub fn has_value(&self) -> bool {
-        matches!(self, Self::Get(_) | Self::Put(_) | Self::Incr(_) | Self::Version)
-    }
-
-    /// What to look at to see how things are, before a command is repeated or given up.
-    #[must_use]
-    pub fn where_to_look(&self) -> &'static str {
+    pub fn properties(&self) -> Properties<'_> {
+        let read_only = Properties {
+            mutates: false,
+            has_value: false,
+            is_bounded: true,
+            check_hint: "look at `kvctl status`",
+            consent: None,
+            input: None,
+        };
+        let key_read = Properties { check_hint: "read the key", ..read_only };
+        let key_write = Properties { mutates: true, ..key_read };
+        let admin = |consent, check_hint| Properties {
+            mutates: matches!(consent, Some(&Consent { dry_run: false, .. })),
+            check_hint,
+            consent,
+            ..read_only
+        };
         match self {
-            Self::Put(_) | Self::Get(_) | Self::Delete(_) | Self::Incr(_) => "read the key",
-            Self::Batch(_) => "read the keys",
-            Self::Moves(_) | Self::Rebalance(_) => "look at `kvctl moves --all`",
-            Self::Node(_) => "look at `kvctl nodes`",
-            Self::Leader(_) => "look at `kvctl groups`",
-            Self::Settings(_) => "look at `kvctl settings get`",
-            _ => "look at `kvctl status`",
+            Self::Put(args) => Properties {
+                has_value: true,
+                input: args.reads_input().then_some(Input::Value),
+                ..key_write
+            },
+            Self::Get(_) => Properties { has_value: true, ..key_read },
+            Self::Delete(_) => key_write,
+            Self::Incr(_) => Properties { has_value: true, ..key_write },
+            Self::Batch(args) => Properties {
+                check_hint: "read the keys",
+                input: Some(Input::File(&args.file)),
+                ..key_write
+            },
+            Self::Moves(args) => admin(args.consent(), "look at `kvctl moves --all`"),
+            Self::Rebalance(args) => admin(args.consent(), "look at `kvctl moves --all`"),
+            Self::Node(args) => Properties {
+                is_bounded: !args.waits(),
+                ..admin(args.consent(), "look at `kvctl nodes`")
+            },
+            Self::Leader(args) => admin(Some(args.consent()), "look at `kvctl groups`"),
+            Self::Settings(args) => admin(args.consent(), "look at `kvctl settings get`"),
+            Self::Bench(_) => Properties { mutates: true, is_bounded: false, ..read_only },
+            Self::Version => Properties { has_value: true, ..read_only },
+            Self::Op(_)
+            | Self::Status
+            | Self::Nodes
+            | Self::Groups
+            | Self::Shards(_)
+            | Self::Ring(_)
+            | Self::Manager(_)
+            | Self::Explain(_)
+            | Self::Verify(_)
+            | Self::Completions(_) => read_only,
         }
-    }
-
-    /// Whether `--timeout` bounds the whole command, and not each of its operations.
-    #[must_use]
-    pub fn is_bounded(&self) -> bool {
-        !matches!(
-            self,
-            Self::Bench(_)
-                | Self::Node(Node { what: NodeWhat::CanStop(NodeCanStop { wait: true, .. }) })
-        )
-    }
-
-    /// Whether the command can change something, so that its failure leaves the question what happened.
-    #[must_use]
-    pub fn mutates(&self) -> bool {
-        matches!(
-            self,
-            Self::Put(_) | Self::Delete(_) | Self::Incr(_) | Self::Batch(_) | Self::Bench(_)
-        ) || self.consent().is_some_and(|consent| !consent.dry_run)
     }
 }
 

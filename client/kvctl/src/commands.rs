@@ -1,9 +1,13 @@
 //! The commands, one module per group of the interface, and what all of them share: the options,
 //! the time that is left, the connection.
 //!
-//! A command returns its [`Answer`](crate::output::Answer) or an error; it prints nothing itself.
+//! A command returns its [`Answer`] or an error; it prints nothing itself.
 //! Each is split into a part that asks the cluster and a pure part that makes the answer, so that
 //! the answer can be tested without a cluster.
+//!
+//! To add a data command, copy [`incr`], which defines its own arguments. Then declare the module
+//! here, add a variant to [`Action`], and fill in the two matches that no longer compile:
+//! [`Action::properties`] and [`dispatch`].
 
 pub mod batch;
 pub mod bench;
@@ -30,15 +34,61 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_runtime::Clock;
 use bytes::Bytes;
+use serde::Serialize;
 
-use crate::args::Global;
+use crate::args::{Action, ExplainWhat, Global, OpWhat, RingWhat};
 use crate::errors::nothing_applied;
-use crate::output::Format;
+use crate::output::{Answer, Format};
 use crate::values::Encoding;
 
 /// What the client library may use less than the command, so that its own error, which knows what
 /// happened, arrives before the command is cut off and can only guess.
 const MARGIN_MOST: Duration = Duration::from_millis(100);
+
+/// Runs the command that `action` names.
+pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
+    match action {
+        Action::Put(args) => data::put(context, args).await,
+        Action::Get(args) => data::get(context, args).await,
+        Action::Delete(args) => data::delete(context, args).await,
+        Action::Incr(args) => incr::incr(context, args).await,
+        Action::Batch(args) => batch::batch(context, args).await,
+        Action::Op(args) => match &args.what {
+            OpWhat::Status(args) => op::status(context, args).await,
+        },
+        Action::Status => look::status(context).await,
+        Action::Nodes => look::nodes(context).await,
+        Action::Groups => look::groups(context).await,
+        Action::Shards(args) => look::shards(context, args).await,
+        Action::Ring(args) => match args.what {
+            RingWhat::Show => ring::show(context).await,
+        },
+        Action::Explain(args) => match &args.what {
+            ExplainWhat::Key(key) => explain::key(context, key).await,
+            other => operate::explain(context, other).await,
+        },
+        Action::Moves(args) => operate::moves(context, args).await,
+        Action::Rebalance(args) => operate::rebalance(context, args).await,
+        Action::Node(args) => operate::node(context, args).await,
+        Action::Leader(args) => operate::leader(context, args).await,
+        Action::Settings(args) => operate::settings(context, args).await,
+        Action::Manager(args) => operate::manager(context, args).await,
+        Action::Verify(args) => verify::verify(context, args).await,
+        Action::Bench(args) => bench::bench(context, args).await,
+        Action::Completions(args) => Ok(completions::script(args.shell)),
+        Action::Version => Ok(version(context.format)),
+    }
+}
+
+fn version(format: Format) -> Answer {
+    let label = if format == Format::Value { "" } else { "kvctl " };
+    #[derive(Serialize)]
+    struct VersionView {
+        version: &'static str,
+    }
+    let view = VersionView { version: env!("CARGO_PKG_VERSION") };
+    Answer::one(format, &view, |view| format!("{label}{}\n", view.version))
+}
 
 /// The options and the state of one command.
 #[derive(Debug)]

@@ -26,15 +26,11 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use clap::CommandFactory;
-use serde::Serialize;
 
 pub use crate::foreign::nearest;
 
-use crate::args::{Action, Cli, ExplainWhat, OpWhat, RingWhat};
-use crate::commands::{
-    Context, batch, bench, completions, consent, data, explain, incr, input, look, op, operate,
-    ring, verify,
-};
+use crate::args::{Action, Cli};
+use crate::commands::{Context, consent, dispatch, input};
 use crate::output::{Answer, Format};
 
 /// The definition of the command line, for help texts and for being embedded.
@@ -61,12 +57,12 @@ async fn answer(args: &[OsString], terminal: bool) -> Answer {
     let format = cli.global.output.unwrap_or(by_default);
     let done = carry_out(&cli, format, terminal).await;
     done.unwrap_or_else(|error| {
-        errors::answer(&error, format, &cli.global.endpoints, cli.action.where_to_look())
+        errors::answer(&error, format, &cli.global.endpoints, cli.action.properties().check_hint)
     })
 }
 
 async fn carry_out(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
-    if format == Format::Value && !cli.action.has_value() {
+    if format == Format::Value && !cli.action.properties().has_value {
         let why = "value is for get, put, incr and version; others have table, json and jsonl";
         return Err(Error::bad_request("output", why));
     }
@@ -83,59 +79,16 @@ async fn carry_out(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, 
 /// Runs a command for as long as `--timeout` allows, and spends what is left of that on leaving nothing
 /// open in the cluster.
 async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
+    let properties = action.properties();
     // Boxed: it holds the futures of all commands.
     let work = Box::pin(dispatch(context, action));
-    let limit = if action.is_bounded() { context.limit } else { Duration::MAX };
+    let limit = if properties.is_bounded { context.limit } else { Duration::MAX };
     let done = match tokio::time::timeout(limit, work).await {
         Ok(done) => done,
         Err(_) => Err(context.out_of_time()),
     };
     Box::pin(context.close()).await;
-    if action.mutates() { done } else { done.map_err(errors::nothing_applied) }
-}
-
-async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
-    match action {
-        Action::Put(args) => data::put(context, args).await,
-        Action::Get(args) => data::get(context, args).await,
-        Action::Delete(args) => data::delete(context, args).await,
-        Action::Incr(args) => incr::incr(context, args).await,
-        Action::Batch(args) => batch::batch(context, args).await,
-        Action::Op(args) => match &args.what {
-            OpWhat::Status(args) => op::status(context, args).await,
-        },
-        Action::Status => look::status(context).await,
-        Action::Nodes => look::nodes(context).await,
-        Action::Groups => look::groups(context).await,
-        Action::Shards(args) => look::shards(context, args).await,
-        Action::Ring(args) => match args.what {
-            RingWhat::Show => ring::show(context).await,
-        },
-        Action::Explain(args) => match &args.what {
-            ExplainWhat::Key(key) => explain::key(context, key).await,
-            other => operate::explain(context, other).await,
-        },
-        Action::Moves(args) => operate::moves(context, args).await,
-        Action::Rebalance(args) => operate::rebalance(context, args).await,
-        Action::Node(args) => operate::node(context, args).await,
-        Action::Leader(args) => operate::leader(context, args).await,
-        Action::Settings(args) => operate::settings(context, args).await,
-        Action::Manager(args) => operate::manager(context, args).await,
-        Action::Verify(args) => verify::verify(context, args).await,
-        Action::Bench(args) => bench::bench(context, args).await,
-        Action::Completions(args) => Ok(completions::script(args.shell)),
-        Action::Version => Ok(version(context.format)),
-    }
-}
-
-fn version(format: Format) -> Answer {
-    let label = if format == Format::Value { "" } else { "kvctl " };
-    #[derive(Serialize)]
-    struct VersionView {
-        version: &'static str,
-    }
-    let view = VersionView { version: env!("CARGO_PKG_VERSION") };
-    Answer::one(format, &view, |view| format!("{label}{}\n", view.version))
+    if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
 }
 
 /// Whether a command line that could not be parsed asked for JSON, so that its error is JSON too.

@@ -72,26 +72,6 @@ pub struct Delete {
 }
 
 #[derive(Debug, Args)]
-pub struct Incr {
-    /// The key
-    #[arg(value_name = "K", allow_negative_numbers = true)]
-    pub key: String,
-    /// What is added
-    #[arg(value_name = "N", allow_negative_numbers = true, default_value_t = 1)]
-    pub delta: i64,
-    /// Nothing is changed when the sum would be below this
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub min: Option<i64>,
-    /// Nothing is changed when the sum would be above this
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    pub max: Option<i64>,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time
-    #[arg(long, value_name = "FILE")]
-    pub session: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
 pub struct Batch {
     /// The changes and their conditions; - reads standard input
     #[arg(short, long, value_name = "FILE")]

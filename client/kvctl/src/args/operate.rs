@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Action, GroupName};
+use super::GroupName;
 
 #[derive(Debug, Args)]
 pub struct Consent {
@@ -244,31 +244,54 @@ pub struct ExplainNode {
     pub id: u32,
 }
 
-impl Action {
-    /// What the caller said about being asked, for a command that changes something through the manager.
-    #[must_use]
-    pub fn consent(&self) -> Option<&Consent> {
-        match self {
-            Self::Moves(Moves { what: Some(MovesWhat::Cancel(args)), .. }) => Some(&args.consent),
-            Self::Rebalance(args) => match &args.what {
-                RebalanceWhat::Plan => None,
-                RebalanceWhat::Apply(args) => Some(&args.consent),
-                RebalanceWhat::Pause(consent) | RebalanceWhat::Resume(consent) => Some(consent),
-            },
-            Self::Node(args) => Some(match &args.what {
-                NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => {
-                    &args.consent
-                }
-                NodeWhat::CanStop(_) => return None,
-                NodeWhat::Weight(args) => &args.consent,
-                NodeWhat::Zone(args) => &args.consent,
-            }),
-            Self::Leader(args) => Some(match &args.what {
-                LeaderWhat::Move(args) => &args.consent,
-                LeaderWhat::Balance(consent) => consent,
-            }),
-            Self::Settings(Settings { what: SettingsWhat::Set(args) }) => Some(&args.consent),
-            _ => None,
+impl Moves {
+    pub(super) fn consent(&self) -> Option<&Consent> {
+        self.what.as_ref().map(|MovesWhat::Cancel(args)| &args.consent)
+    }
+}
+
+impl Rebalance {
+    pub(super) fn consent(&self) -> Option<&Consent> {
+        match &self.what {
+            RebalanceWhat::Plan => None,
+            RebalanceWhat::Apply(args) => Some(&args.consent),
+            RebalanceWhat::Pause(consent) | RebalanceWhat::Resume(consent) => Some(consent),
+        }
+    }
+}
+
+impl Node {
+    pub(super) fn consent(&self) -> Option<&Consent> {
+        match &self.what {
+            NodeWhat::CanStop(_) => None,
+            NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => {
+                Some(&args.consent)
+            }
+            NodeWhat::Weight(args) => Some(&args.consent),
+            NodeWhat::Zone(args) => Some(&args.consent),
+        }
+    }
+
+    /// Whether the command is `node can-stop --wait`.
+    pub(super) fn waits(&self) -> bool {
+        matches!(self.what, NodeWhat::CanStop(NodeCanStop { wait: true, .. }))
+    }
+}
+
+impl Leader {
+    pub(super) fn consent(&self) -> &Consent {
+        match &self.what {
+            LeaderWhat::Move(args) => &args.consent,
+            LeaderWhat::Balance(consent) => consent,
+        }
+    }
+}
+
+impl Settings {
+    pub(super) fn consent(&self) -> Option<&Consent> {
+        match &self.what {
+            SettingsWhat::Get(_) => None,
+            SettingsWhat::Set(args) => Some(&args.consent),
         }
     }
 }
@@ -323,14 +346,17 @@ mod tests {
             "leader balance",
             "settings set paused true",
         ] {
-            assert!(action(&format!("kvctl {change}")).mutates(), "{change}");
+            assert!(action(&format!("kvctl {change}")).properties().mutates, "{change}");
             let dry = action(&format!("kvctl {change} --dry-run -o json"));
-            assert!(dry.consent().is_some_and(|consent| consent.dry_run), "{change}");
-            assert!(!dry.mutates(), "{change}");
+            assert!(dry.properties().consent.is_some_and(|consent| consent.dry_run), "{change}");
+            assert!(!dry.properties().mutates, "{change}");
         }
         for look in ["moves", "moves --all", "rebalance plan", "settings get", "manager export f"] {
             let action = action(&format!("kvctl {look}"));
-            assert!(action.consent().is_none() && !action.mutates(), "{look}");
+            assert!(
+                action.properties().consent.is_none() && !action.properties().mutates,
+                "{look}"
+            );
         }
     }
 }

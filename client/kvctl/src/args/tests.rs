@@ -221,6 +221,6 @@ fn some_commands_change_data() {
         ("kvctl completions zsh", false),
         ("kvctl version", false),
     ] {
-        assert_eq!(parse(line).unwrap().action.mutates(), mutates, "{line}");
+        assert_eq!(parse(line).unwrap().action.properties().mutates, mutates, "{line}");
     }
 }

@@ -37,7 +37,9 @@ fn judge(consent: &Consent, can_ask: bool) -> Verdict {
 /// # Errors
 /// `BadRequest` when nobody can be asked, or what is wanted cannot be.
 pub async fn granted(action: &Action, terminal: bool) -> Result<bool, Error> {
-    let (Some(consent), Some(wish)) = (action.consent(), wish(action)?) else { return Ok(true) };
+    let (Some(consent), Some(wish)) = (action.properties().consent, wish(action)?) else {
+        return Ok(true);
+    };
     let can_ask = terminal && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match judge(consent, can_ask) {
         Verdict::Go => Ok(true),

@@ -3,11 +3,13 @@
 //! A sum out of bounds and a value that is no number are answers, not errors: exit code 1, `result` in
 //! JSON, a message on standard error otherwise.
 
+use std::path::PathBuf;
+
 use annulus_client::{Consistency, Counted, Error, IncrResult, MayHaveApplied};
 use bytes::Bytes;
+use clap::Args;
 use serde::Serialize;
 
-use crate::args::Incr;
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
 use crate::commands::session::Kept;
@@ -17,6 +19,26 @@ use crate::values::{json_forms, unseen};
 
 /// Of a value that is no number, what is shown.
 const SHOWN_CHARS: usize = 40;
+
+#[derive(Debug, Args)]
+pub struct Incr {
+    /// The key
+    #[arg(value_name = "K", allow_negative_numbers = true)]
+    pub key: String,
+    /// What is added
+    #[arg(value_name = "N", allow_negative_numbers = true, default_value_t = 1)]
+    pub delta: i64,
+    /// Nothing is changed when the sum would be below this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub min: Option<i64>,
+    /// Nothing is changed when the sum would be above this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub max: Option<i64>,
+    /// Keeps a session in this file: what this and later commands read is never older than what they have
+    /// seen. One command at a time
+    #[arg(long, value_name = "FILE")]
+    pub session: Option<PathBuf>,
+}
 
 /// The answer in JSON.
 #[derive(Debug, Serialize)]

@@ -7,7 +7,7 @@ use std::path::Path;
 use annulus_client::Error;
 use bytes::Bytes;
 
-use crate::args::Action;
+use crate::args::{Action, Input};
 use crate::values::{read_file, read_stdin};
 
 /// The largest value that any cluster can be set up for, bytes: more is not even read.
@@ -22,13 +22,13 @@ const BATCH_BYTES_MOST: u64 = 32 * 1024 * 1024;
 /// # Errors
 /// `BadRequest` when it cannot be read or is too long.
 pub async fn read(action: &Action) -> Result<Option<Bytes>, Error> {
-    let (field, bytes_most) = match action {
-        Action::Put(args) if args.reads_input() => ("value", VALUE_BYTES_MOST),
-        Action::Batch(args) if args.file == Path::new("-") => ("file", BATCH_BYTES_MOST),
-        Action::Batch(args) => {
-            return read_file("file", &args.file, BATCH_BYTES_MOST).await.map(Some);
+    let (field, bytes_most) = match action.properties().input {
+        Some(Input::Value) => ("value", VALUE_BYTES_MOST),
+        Some(Input::File(path)) if path == Path::new("-") => ("file", BATCH_BYTES_MOST),
+        Some(Input::File(path)) => {
+            return read_file("file", path, BATCH_BYTES_MOST).await.map(Some);
         }
-        _ => return Ok(None),
+        None => return Ok(None),
     };
     if std::io::stdin().is_terminal() {
         eprintln!("reading the {field} from the terminal; Ctrl-D at the start of a line ends it");

@@ -225,7 +225,7 @@ mod tests {
             let action = Cli::try_parse_from(line.split_whitespace()).unwrap().action;
             let wish = wish(&action).unwrap().unwrap();
             assert_eq!(wish.to_string(), words, "{line}");
-            assert!(action.consent().is_some(), "{line}");
+            assert!(action.properties().consent.is_some(), "{line}");
         }
     }
 }
