@@ -1,8 +1,8 @@
-//! The command line: names, options, help texts. Parsing only; what cannot be judged without the
-//! other options (two encodings at once) is judged where it is used.
+//! Command-line definition: commands, options and help texts.
 //!
-//! The types that clap turns into commands carry no documentation of their own: clap would print
-//! it as the help of the command around them.
+//! This module only parses. Checks that involve several options, such as `--hex` with `--base64`, happen where the
+//! options are used. Argument structs have no doc comments, because clap would print them as the help of the enclosing
+//! command.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,19 +15,19 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::commands::incr::Incr;
 use crate::output::Format;
 
+mod admin;
 mod bench;
 mod data;
 mod groups;
-mod operate;
 
+pub use admin::{
+    Consent, ExplainGroup, ExplainId, ExplainNode, Leader, LeaderCommand, Manager, ManagerCommand,
+    Moves, MovesCommand, Node, NodeCanStop, NodeCommand, Rebalance, RebalanceCommand, SettingName,
+    Settings, SettingsCommand,
+};
 pub use bench::Bench;
 pub use data::{Batch, Delete, Get, Put};
 pub use groups::GroupName;
-pub use operate::{
-    Consent, ExplainGroup, ExplainId, ExplainNode, Leader, LeaderWhat, Manager, ManagerWhat, Moves,
-    MovesWhat, Node, NodeCanStop, NodeWhat, Rebalance, RebalanceWhat, SettingName, Settings,
-    SettingsWhat,
-};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,17 +40,22 @@ Examples:
   kvctl shards --node 2 -o json
   kvctl explain key user:1
 
-Exit codes: 0 done; 1 the answer is no (absent key, failed condition); 2 usage; 3 unavailable or
-timed out, nothing applied; 4 outcome unknown; 5 denied.
-An error of exit code 4 prints the id of the operation: kvctl op status ID says what became of it.
-A key or value that begins with a dash goes behind --: kvctl put k -- -v";
+Put -- before a key or value that starts with a dash: kvctl put k -- -v
+
+Exit codes:
+  0  success
+  1  negative result, such as an absent key or a failed condition
+  2  invalid command line
+  3  unavailable or timed out; nothing was applied
+  4  unknown outcome; pass the operation id in the error to `kvctl op status`
+  5  permission denied";
 
 #[derive(Debug, Parser)]
 #[command(
     name = "kvctl",
     version,
-    about = "Reads, writes and explains an Annulus cluster",
-    // The last one counts, so that an alias of the shell can have options that a line changes.
+    about = "Command-line client for an Annulus cluster",
+    // The last occurrence of an option wins, so users can override options set in a shell alias.
     args_override_self = true,
     after_help = EXAMPLES
 )]
@@ -63,7 +68,7 @@ pub struct Cli {
 
 #[derive(Debug, Args)]
 pub struct Global {
-    /// Client addresses of any nodes, host:port
+    /// Client addresses of one or more nodes, as host:port
     #[arg(
         long,
         global = true,
@@ -74,7 +79,7 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub endpoints: Vec<String>,
-    /// How answers are printed [default: table on a terminal, else json]
+    /// Output format [default: table on a terminal, otherwise json]
     #[arg(
         short,
         long,
@@ -84,7 +89,7 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub output: Option<Format>,
-    /// Bounds the whole command: 500ms, 5s, 1m
+    /// Time limit for the whole command, such as 500ms, 5s or 1m
     #[arg(
         long,
         global = true,
@@ -94,17 +99,17 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub timeout: Duration,
-    /// Keys and values on the command line and in tables are hexadecimal digits
+    /// Use hexadecimal for keys and values in arguments and table output
     #[arg(long, global = true, help_heading = "Global options")]
     pub hex: bool,
-    /// Keys and values on the command line and in tables are base64
+    /// Use base64 for keys and values in arguments and table output
     #[arg(long, global = true, help_heading = "Global options")]
     pub base64: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Action {
-    /// Sets a key
+    /// Set the value of a key
     #[command(after_help = "\
 Examples:
   kvctl put user:1 Ada
@@ -116,7 +121,7 @@ Examples:
   kvctl put --hex 00ff c0ffee")]
     #[command(visible_alias = "set")]
     Put(Put),
-    /// Reads a key, or several; exit code 1 when one is absent
+    /// Read one or more keys; exits with 1 if a key is absent
     #[command(
         visible_alias = "mget",
         after_help = "\
@@ -131,16 +136,16 @@ Examples:
   kvctl get report --raw > report.pdf"
     )]
     Get(Get),
-    /// Removes a key; removing an absent key is no error
+    /// Delete a key; succeeds even if the key is absent
     #[command(after_help = "\
 Examples:
   kvctl delete user:1
   kvctl delete user:1 --if-version 12")]
     #[command(visible_aliases = ["del", "rm"])]
     Delete(Delete),
-    /// Adds to the number that a key holds; exit code 1 when that cannot be done
+    /// Add to an integer value; exits with 1 if it is not an integer or the result is out of bounds
     #[command(after_help = "\
-The value is a number in decimal digits; an absent key counts as 0.
+The value must be a signed 64-bit integer in decimal. An absent key counts as 0.
 
 Examples:
   kvctl incr visits
@@ -148,18 +153,20 @@ Examples:
   kvctl incr visits 0 -o json")]
     #[command(visible_alias = "incrby")]
     Incr(Incr),
-    /// Changes several keys, all or none
+    /// Change several keys atomically
     #[command(after_help = "\
-FILE has one JSON object per line, or a JSON array of objects. \"op\" says what to do, in any letter case:
-  put             sets \"key\" to \"value\"; with \"ttl\": \"30s\" the key expires after that
-  delete          removes \"key\"
-  expect_absent   nothing is changed if \"key\" exists
-  expect_present  nothing is changed if \"key\" does not exist
-  expect_version  nothing is changed if \"key\" is not at \"version\"
-All keys must have one routing key, that is the same text in their first braces. Up to 1,000 changes,
-1,000 conditions, 8 MiB of keys and values, 1 MiB in a value. --hex and --base64 apply to keys and values in FILE too.
+FILE holds one JSON object per line, or a JSON array of objects. \"op\" (case-insensitive) is one of:
+  put             set \"key\" to \"value\"; add \"ttl\": \"30s\" to make the key expire
+  delete          delete \"key\"
+  expect_absent   apply the batch only if \"key\" does not exist
+  expect_present  apply the batch only if \"key\" exists
+  expect_version  apply the batch only if \"key\" is at \"version\"
 
-Example, moving money between two accounts that nobody else has touched:
+All keys must have the same routing key: the text inside their first pair of braces.
+Limits: 1,000 changes, 1,000 conditions, 8 MiB of keys and values, and 1 MiB per value.
+--hex and --base64 also apply to the keys and values in FILE.
+
+Example: transfer money between two accounts, unless either has changed since you read it:
   {\"op\": \"expect_version\", \"key\": \"{bank}:ada\", \"version\": 12}
   {\"op\": \"expect_version\", \"key\": \"{bank}:bob\", \"version\": 7}
   {\"op\": \"put\", \"key\": \"{bank}:ada\", \"value\": \"90\"}
@@ -168,43 +175,43 @@ Example, moving money between two accounts that nobody else has touched:
   kvctl batch -f move.jsonl
   make-changes | kvctl batch -f -")]
     Batch(Batch),
-    /// About changes whose outcome was unknown
+    /// Resolve a write whose outcome is unknown
     #[command(after_help = "Example:\n  kvctl op status ID")]
     Op(Op),
-    /// The cluster at a glance: manager, nodes, groups, shards
+    /// Show the health of the cluster: manager, nodes, groups and shards
     #[command(after_help = "\
 Examples:
   kvctl status
   kvctl status -o json --endpoints 10.0.0.1:7400,10.0.0.2:7400")]
     Status,
-    /// The nodes: state, addresses, zone, weight, load
+    /// List nodes with their state, addresses, zone, weight and load
     #[command(after_help = "Example:\n  kvctl nodes")]
     Nodes,
-    /// The groups: home, leader, members and how far behind they are
+    /// List Raft groups with their home node, leader, members and replication lag
     #[command(after_help = "Example:\n  kvctl groups -o jsonl")]
     Groups,
-    /// The shards: tokens, group, leader, revision, size, replicas
+    /// List shards with their token range, group, leader, revision, size and replicas
     #[command(after_help = "\
 Examples:
   kvctl shards
   kvctl shards --node 2")]
     Shards(Shards),
-    /// The division of the token space
+    /// Show how the token space is divided among the nodes
     #[command(after_help = "Example:\n  kvctl ring show")]
     Ring(Ring),
-    /// The moves that have not ended: what they do, how far they are
+    /// List replica and leadership moves with their progress, or cancel one
     #[command(
         after_help = "Examples:\n  kvctl moves\n  kvctl moves --all\n  kvctl moves cancel 12"
     )]
     Moves(Moves),
-    /// Spreads the groups over the nodes
+    /// Plan, apply, pause or resume the rebalancing of groups across nodes
     #[command(after_help = "\
 Examples:
   kvctl rebalance plan
   kvctl rebalance apply 4711
   kvctl rebalance pause --yes")]
     Rebalance(Rebalance),
-    /// Drains, removes or changes a node, or checks that it can be stopped
+    /// Drain, remove or reconfigure a node, or check that it can be stopped
     #[command(after_help = "\
 Examples:
   kvctl node can-stop 2 --wait
@@ -212,41 +219,45 @@ Examples:
   kvctl node weight 2 1.5
   kvctl node zone 2 east --yes")]
     Node(Node),
-    /// Says who leads a group
+    /// Transfer or rebalance leadership
     #[command(after_help = "Examples:\n  kvctl leader move 10 2\n  kvctl leader balance")]
     Leader(Leader),
-    /// The settings of the cluster
+    /// Show or change cluster settings
     #[command(after_help = "\
 Examples:
   kvctl settings get
   kvctl settings set rebalance manual
   kvctl settings set down_after_ms 60000")]
     Settings(Settings),
-    /// What the manager keeps
+    /// Export the state of the cluster manager
     #[command(after_help = "Example:\n  kvctl manager export manager.state")]
     Manager(Manager),
-    /// Why something is where it is
+    /// Explain the placement of a key, or the decisions about a shard, group, node or move
     #[command(after_help = "Examples:\n  kvctl explain key user:1\n  kvctl explain node 2")]
     Explain(Explain),
-    /// Compares the replicas of each group; exit code 1 when two of them hold different data
+    /// Compare the replicas of each group; exits with 1 if their data differs
     #[command(after_help = "\
-Of each group one entry of its log is chosen; every voter computes a digest of what its engine gives back
-there, and the leader compares. Group by group all rows are read, a minute at most for each: give --timeout
-what the data need. Nothing is changed, and nothing is repaired.
+Every voter of a group computes a digest of its stored data at the same log index, and the leader compares
+the digests. Groups are checked one at a time. Each check reads all rows of the group and can take up to a
+minute, so set --timeout to suit the amount of data. Nothing is changed or repaired.
 
 Examples:
   kvctl verify --timeout 10m
   kvctl verify --shard 17 -o json
 
-Exit codes: 0 all replicas are equal; 1 some differ; 3 some could not be asked, and no difference was
-found; others as everywhere.")]
+Exit codes:
+  0  all replicas are equal
+  1  some replicas differ
+  3  some replicas could not be checked, and the rest are equal
+See `kvctl --help` for the other codes.")]
     Verify(Verify),
-    /// Puts load on the cluster and measures it; exit code 1 when a read returned what cannot be right
+    /// Benchmark the cluster; exits with 1 if a read returns an incorrect value
     #[command(after_help = "\
-It writes keys named kvctl-bench:RUN:NUMBER to the cluster, RUN being eight digits of its own, and removes them
-at the end, unless --keep is given. Ctrl-C ends it early and prints what was measured. --timeout bounds each
-operation. All operations go through one client. The costs are those of the nodes' processes, from their HTTP
-ports; other clients' load is in them, too.
+The benchmark writes keys named kvctl-bench:RUN:NUMBER, where RUN is a random id of eight hexadecimal digits.
+It deletes them at the end unless you pass --keep. Ctrl-C stops early and prints the results so far.
+
+All operations go through one client, and --timeout applies to each operation. Resource costs come from the
+nodes' HTTP metrics, so they include the load of other clients.
 
 Examples:
   kvctl bench
@@ -254,47 +265,54 @@ Examples:
   kvctl bench --workload a --rate 2000 -o json
   kvctl bench --remove 00c0ffee --keys 10000
 
-Exit codes: 0 measured; 1 a read returned a value that is wrong or older than an acknowledged one; 3 nothing
-could be measured; others as everywhere.")]
+Exit codes:
+  0  success
+  1  a read returned a wrong value, or one older than an acknowledged write
+  3  nothing could be measured
+See `kvctl --help` for the other codes.")]
     Bench(Bench),
-    /// Prints a script that completes command lines in a shell
+    /// Print a shell completion script
     #[command(after_help = "\
 Examples:
   kvctl completions bash > ~/.local/share/bash-completion/completions/kvctl
   kvctl completions zsh > ~/.zfunc/_kvctl
   kvctl completions fish > ~/.config/fish/completions/kvctl.fish")]
     Completions(Completions),
-    /// Prints the version of this program
+    /// Print the version of kvctl
     Version,
 }
 
 #[derive(Debug, Args)]
 pub struct Op {
     #[command(subcommand)]
-    pub what: OpWhat,
+    pub command: OpCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum OpWhat {
-    /// What became of an operation, by the id that every error of unknown outcome prints
+pub enum OpCommand {
+    /// Check whether an operation with an unknown outcome was applied
     #[command(after_help = "\
-The answer is final: an operation that was not applied is refused from then on. It is kept for ten
-minutes after the last use of the operation's writer.
+The result is final: if the operation has not been applied, the cluster rejects it from now on. Results are
+kept for ten minutes after the last use of the writer that sent the operation.
 
-Exit codes: 0 applied; 1 not applied, now or later; 4 no longer known; others as everywhere.")]
+Exit codes:
+  0  applied
+  1  not applied, and never will be
+  4  the outcome is no longer known
+See `kvctl --help` for the other codes.")]
     Status(OpStatus),
 }
 
 #[derive(Debug, Args)]
 pub struct OpStatus {
-    /// The id: op1-…
+    /// Operation id from the error message (op1-…)
     #[arg(value_name = "ID")]
     pub id: OpIdText,
 }
 
 #[derive(Debug, Args)]
 pub struct Shards {
-    /// Only shards with a replica on this node
+    /// List only shards with a replica on this node
     #[arg(long, value_name = "N")]
     pub node: Option<u32>,
 }
@@ -302,12 +320,12 @@ pub struct Shards {
 #[derive(Debug, Args)]
 pub struct Ring {
     #[command(subcommand)]
-    pub what: RingWhat,
+    pub command: RingCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum RingWhat {
-    /// Every slice with its home and its replicas
+pub enum RingCommand {
+    /// List every slice of the token space with its home node and replicas
     #[command(after_help = "Example:\n  kvctl ring show -o json")]
     Show,
 }
@@ -315,49 +333,49 @@ pub enum RingWhat {
 #[derive(Debug, Args)]
 pub struct Explain {
     #[command(subcommand)]
-    pub what: ExplainWhat,
+    pub command: ExplainCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ExplainWhat {
-    /// Where a key lives and which rules put it there; the key need not exist
+pub enum ExplainCommand {
+    /// Show where a key is stored and which placement rules apply; the key need not exist
     #[command(after_help = "\
 Examples:
   kvctl explain key user:1
   kvctl explain key '{user:1}:cart' -o json")]
     Key(ExplainKey),
-    /// What was decided about a shard's group
+    /// Show the manager's decisions about a shard's group
     Shard(ExplainId),
-    /// What was decided about a group; 0 is the manager's own
+    /// Show the manager's decisions about a group; group 0 is the manager itself
     Group(ExplainGroup),
-    /// What was decided about a node
+    /// Show the manager's decisions about a node
     Node(ExplainNode),
-    /// What was decided about a move
+    /// Show the manager's decisions about a move
     Move(ExplainId),
 }
 
 #[derive(Debug, Args)]
 pub struct ExplainKey {
-    /// The key
+    /// Key to locate
     #[arg(value_name = "K", allow_negative_numbers = true)]
     pub key: String,
 }
 
 #[derive(Debug, Args)]
 pub struct Verify {
-    /// Only the group of this shard, and only what it holds of the shard
+    /// Compare only this shard's data
     #[arg(long, value_name = "N")]
     pub shard: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub struct Completions {
-    /// The shell
+    /// Shell to print the script for
     #[arg(value_enum, value_name = "SHELL")]
     pub shell: ShellName,
 }
 
-/// The shells that there are scripts for.
+/// The shells that have a completion script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ShellName {
     Bash,
@@ -365,21 +383,18 @@ pub enum ShellName {
     Fish,
 }
 
-/// What a whole command line means; it begins with the name of the program.
-///
-/// # Errors
-/// Those of clap, which are also how it hands out help texts.
+/// Parses a command line that starts with the program name. clap also returns help and version output as errors.
 pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
     let mut cli = Cli::try_parse_from(line)?;
     if let Action::Put(put) = &mut cli.action {
-        // The value is the last word that is no option, so whatever stands behind `--` includes it.
+        // The value is the last positional argument, so if anything follows `--`, the value does.
         let dashes = line.iter().position(|word| word == "--");
         put.is_literal = dashes.is_some_and(|place| place + 1 < line.len());
     }
     Ok(cli)
 }
 
-/// The properties of a command that the code shared by all commands depends on.
+/// How the code shared by all commands treats one command.
 #[derive(Clone, Copy, Debug)]
 pub struct Properties<'a> {
     /// The command can change something, so a failure can leave its outcome unknown.
@@ -414,7 +429,7 @@ impl Action {
             mutates: false,
             has_value: false,
             is_bounded: true,
-            check_hint: "look at `kvctl status`",
+            check_hint: "check `kvctl status`",
             consent: None,
             input: None,
         };
@@ -440,14 +455,14 @@ impl Action {
                 input: Some(Input::File(&args.file)),
                 ..key_write
             },
-            Self::Moves(args) => admin(args.consent(), "look at `kvctl moves --all`"),
-            Self::Rebalance(args) => admin(args.consent(), "look at `kvctl moves --all`"),
+            Self::Moves(args) => admin(args.consent(), "check `kvctl moves --all`"),
+            Self::Rebalance(args) => admin(args.consent(), "check `kvctl moves --all`"),
             Self::Node(args) => Properties {
                 is_bounded: !args.waits(),
-                ..admin(args.consent(), "look at `kvctl nodes`")
+                ..admin(args.consent(), "check `kvctl nodes`")
             },
-            Self::Leader(args) => admin(Some(args.consent()), "look at `kvctl groups`"),
-            Self::Settings(args) => admin(args.consent(), "look at `kvctl settings get`"),
+            Self::Leader(args) => admin(Some(args.consent()), "check `kvctl groups`"),
+            Self::Settings(args) => admin(args.consent(), "check `kvctl settings get`"),
             Self::Bench(_) => Properties { mutates: true, is_bounded: false, ..read_only },
             Self::Version => Properties { has_value: true, ..read_only },
             Self::Op(_)
@@ -478,7 +493,7 @@ fn parse_consistency(text: &str) -> Result<Consistency, String> {
         _ => match text.strip_prefix("bounded:") {
             Some(limit) => parse_duration(limit).map(Consistency::Bounded),
             None => {
-                Err("there are linearizable, session, bounded:TIME (as in bounded:500ms) and any"
+                Err("expected linearizable, session, bounded:TIME (as in bounded:500ms) or any"
                     .to_owned())
             }
         },

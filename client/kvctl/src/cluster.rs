@@ -1,16 +1,13 @@
-//! The state of the cluster as `status`, `nodes`, `groups` and `shards` show it, put together from
-//! the one [`StatusReply`](v1::StatusReply) that all of them ask for. Pure: no network, no
-//! printing.
+//! Builds the views for `status`, `nodes`, `groups` and `shards` from one [`StatusReply`](v1::StatusReply). Does no
+//! I/O.
 //!
-//! Two sources meet here and neither is trusted for the other's part. The routing table says what
-//! is *meant*: which shards and groups there are, who their members and homes are. The nodes' own
-//! reports say what *is*: who leads, how far the replicas are, how large the shards are. So a group
-//! has a leader only when a replica says that it leads and that its gate is open (R1), never
-//! because the table believed so some time ago; and a seat counts as filled only when its node
-//! answered and runs that very replica.
+//! The reply combines two sources. The routing table gives the *intended* state: shards, groups, members and homes. The
+//! nodes' reports give the *observed* state: leaders, replica progress and shard sizes. A group therefore has a leader
+//! only if a replica reports that it leads with a valid lease (R1), whatever the table says. A member counts as running
+//! only if its node responded and runs that exact replica.
 //!
-//! Unknown nodes, leaders and lags are `None`; sizes are 0 for a node or shard that nobody reported
-//! (the interface promises numbers there; `state` says `down`).
+//! Unknown nodes, leaders and lags are `None`. Sizes are 0 for a node or shard without a report, because the JSON
+//! format promises numbers there; the node's `state` is then `down`.
 
 mod catch_up;
 
@@ -23,20 +20,20 @@ use serde::Serialize;
 
 pub use self::catch_up::{Baseline, Blocker};
 
-/// `kvctl status`.
+/// Output of `kvctl status`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StatusView {
-    /// `healthy`: all data are served and every replica is up to date; `degraded`: all data are served;
-    /// `unavailable`: some are not, because their groups have no leader.
+    /// `healthy`: every group has a leader and every replica is up to date. `degraded`: every group has a leader.
+    /// `unavailable`: some group has no leader.
     pub verdict: &'static str,
     pub cluster_id: String,
     pub table_version: u64,
-    /// Whether moves are paused; `None` while the manager does not say.
+    /// Whether moves are paused; `None` if the manager did not respond.
     pub paused: Option<bool>,
     pub manager: ManagerView,
     pub nodes: Vec<NodeView>,
-    pub groups: GroupTally,
-    pub shards: ShardTally,
+    pub groups: GroupCounts,
+    pub shards: ShardCounts,
 }
 
 /// The manager's group.
@@ -55,34 +52,34 @@ pub struct NodeView {
     pub http_addr: String,
     pub zone: String,
     pub weight: f64,
-    /// `removed`, `down`, `draining` or `up`. `down`: it did not answer, or the manager does not hear it.
-    /// Without the manager's word, only `up` and `down`.
+    /// `removed`, `down`, `draining` or `up`. `down` means that the node did not respond or the manager considers it
+    /// down. Without the manager's overview, only `up` and `down` occur.
     pub state: &'static str,
-    /// Copies of shards.
+    /// Number of shards with a replica on this node.
     pub shards: usize,
-    /// Shards whose group is at home here.
+    /// Number of shards whose group has this node as its home.
     pub homes: usize,
-    /// Shards led.
+    /// Number of shards that this node leads.
     pub leaders: usize,
-    /// Replicas that are catching up.
+    /// Number of replicas that are catching up.
     pub catching_up: usize,
     pub bytes: u64,
     pub disk_free_bytes: u64,
 }
 
-/// Groups by health, without the manager's.
+/// Group counts by health, excluding the manager's group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct GroupTally {
+pub struct GroupCounts {
     pub total: usize,
     pub healthy: usize,
     pub no_leader: usize,
     pub catching_up: usize,
 }
 
-/// Shards by the health of their groups. A shard can be counted as under-replicated, without
-/// leader and moving at once; healthy ones have a leader and all their voters, up to date.
+/// Shard counts by the health of their groups. A shard can be under-replicated, leaderless and moving at once. A
+/// healthy shard has a leader, and all its voters are running and up to date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ShardTally {
+pub struct ShardCounts {
     pub total: usize,
     pub healthy: usize,
     pub under_replicated: usize,
@@ -91,7 +88,7 @@ pub struct ShardTally {
     pub catching_up: usize,
 }
 
-/// `kvctl groups`.
+/// A row of `kvctl groups`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GroupView {
     pub id: u64,
@@ -103,21 +100,19 @@ pub struct GroupView {
     pub shards: Vec<u64>,
 }
 
-/// A member of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberView {
     pub node: u32,
     pub replica_id: u64,
     pub role: &'static str,
-    /// Entries that the leader has applied and this replica has not; without a leader, counted
-    /// from the replica that is farthest.
+    /// Applied entries behind the leader, or behind the most advanced replica if there is no leader.
     pub lag: Option<u64>,
-    /// Whether everything is being taken off its node. For people.
+    /// Whether the member's node is draining. Shown only in tables.
     #[serde(skip)]
     pub draining: bool,
 }
 
-/// `kvctl shards`.
+/// A row of `kvctl shards`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ShardView {
     pub id: u64,
@@ -126,7 +121,7 @@ pub struct ShardView {
     pub end: u32,
     pub epoch: u64,
     pub group: u64,
-    /// Home and lane of the group: its short name. For people.
+    /// The group's home and lane, which form its short name. Shown only in tables.
     #[serde(skip)]
     pub lane: Option<(u32, u32)>,
     pub leader: Option<u32>,
@@ -136,49 +131,47 @@ pub struct ShardView {
     pub replicas: Vec<MemberView>,
 }
 
-/// A reply, indexed.
+/// A status reply, indexed for lookups.
 #[derive(Debug)]
 pub struct Cluster<'a> {
     reply: &'a v1::StatusReply,
     table: &'a v1::RoutingTable,
     baseline: Baseline,
-    /// What nodes say of themselves, by node.
+    /// Node reports by node id.
     nodes: BTreeMap<u32, &'a v1::NodeStatus>,
-    /// What they say of their replicas, with the node, by group and replica.
+    /// Replica reports and the reporting node, by group and replica id.
     replicas: BTreeMap<(u64, u64), (u32, &'a v1::ReplicaStatus)>,
-    /// What they say of their shards, by shard and node.
+    /// Shard reports by shard and node id.
     shards: BTreeMap<(u64, u32), &'a v1::ShardStatus>,
     /// The ids of each group's shards, in slice order.
     hosted: BTreeMap<u64, Vec<u64>>,
 }
 
-/// What the health of a group's shards follows from.
+/// The health of a group, which its shards share.
 #[derive(Clone, Copy, Debug)]
 struct Health {
     leader: Option<u32>,
-    /// Every voter's node runs its replica.
-    whole: bool,
+    /// Every voter is running.
+    all_voters_running: bool,
     /// A voter is catching up.
     catching_up: bool,
-    /// A learner is being brought up, or the manager replaces a member.
+    /// The group has a learner, or a replica replacement is in progress.
     moving: bool,
 }
 
 impl Health {
     fn is_healthy(self) -> bool {
-        self.leader.is_some() && self.whole && !self.catching_up
+        self.leader.is_some() && self.all_voters_running && !self.catching_up
     }
 }
 
 impl<'a> Cluster<'a> {
-    /// Indexes a reply.
-    ///
-    /// # Errors
-    /// `NotReady` when the node that answered knows no routing table: there is no cluster yet.
+    /// Indexes a reply. Fails with `NotReady` if the responding node has no routing table, which means that there is no
+    /// cluster yet.
     pub fn new(reply: &'a v1::StatusReply) -> Result<Self, Error> {
         let Some(table) = &reply.table else {
             return Err(Error::refused(ErrorKind::NotReady {
-                reason: "it knows no routing table, perhaps `annulus init` was not run".to_owned(),
+                reason: "the node has no routing table; has `annulus init` been run?".to_owned(),
             }));
         };
         let mut cluster = Self {
@@ -191,7 +184,7 @@ impl<'a> Cluster<'a> {
             hosted: BTreeMap::new(),
         };
         for status in &reply.nodes {
-            // A node that does not say who it is cannot be placed.
+            // A report without a node id cannot be indexed.
             let Some(info) = &status.info else { continue };
             cluster.nodes.insert(info.id, status);
             for replica in &status.replicas {
@@ -207,15 +200,11 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
-    /// Like [`Cluster::new`], and counts voters below the baseline as catching up.
-    ///
-    /// # Errors
-    /// See [`Cluster::new`].
+    /// Like [`Cluster::new`], but counts voters behind `baseline` as catching up.
     pub fn since(reply: &'a v1::StatusReply, baseline: &Baseline) -> Result<Self, Error> {
         Ok(Self { baseline: baseline.clone(), ..Self::new(reply)? })
     }
 
-    /// `kvctl status`.
     #[must_use]
     pub fn status(&self) -> StatusView {
         let health: BTreeMap<u64, Health> =
@@ -223,16 +212,17 @@ impl<'a> Cluster<'a> {
         let groups = |wanted: fn(Health) -> bool| {
             health.values().copied().filter(|&health| wanted(health)).count()
         };
-        // A shard of a group that the table does not know has neither leader nor replicas.
-        let homeless = Health { leader: None, whole: false, catching_up: false, moving: false };
+        // A shard whose group is missing from the table has no leader and no replicas.
+        let unknown_group =
+            Health { leader: None, all_voters_running: false, catching_up: false, moving: false };
         let shards = |wanted: fn(Health) -> bool| {
-            let of = |group: u64| health.get(&group).copied().unwrap_or(homeless);
+            let of = |group: u64| health.get(&group).copied().unwrap_or(unknown_group);
             self.table.shards.iter().filter(|shard| wanted(of(shard.group))).count()
         };
         let nodes = self.nodes();
-        let is_whole = health.values().all(|health| health.is_healthy())
+        let all_healthy = health.values().all(|health| health.is_healthy())
             && nodes.iter().all(|node| node.state != "down" && node.catching_up == 0);
-        let verdict = match is_whole {
+        let verdict = match all_healthy {
             _ if groups(|health| health.leader.is_none()) > 0 => "unavailable",
             true => "healthy",
             false => "degraded",
@@ -247,16 +237,16 @@ impl<'a> Cluster<'a> {
                 members: self.reply.manager.iter().map(|member| member.node).collect(),
             },
             nodes,
-            groups: GroupTally {
+            groups: GroupCounts {
                 total: health.len(),
                 healthy: groups(Health::is_healthy),
                 no_leader: groups(|health| health.leader.is_none()),
                 catching_up: groups(|health| health.catching_up),
             },
-            shards: ShardTally {
+            shards: ShardCounts {
                 total: self.table.shards.len(),
                 healthy: shards(Health::is_healthy),
-                under_replicated: shards(|health| !health.whole),
+                under_replicated: shards(|health| !health.all_voters_running),
                 no_leader: shards(|health| health.leader.is_none()),
                 catching_up: shards(|health| health.catching_up),
                 moving: shards(|health| health.moving),
@@ -264,8 +254,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// `kvctl nodes`, by id: those of the table, those that answered and are not in it yet, and
-    /// those that were removed: of these only the id is known, unless they still answer.
+    /// All nodes in id order: those in the routing table, those that responded but are not in it yet, and removed ones.
+    /// Only the id of a removed node is known, unless the node still responds.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeView> {
         let placed: BTreeMap<u32, &v1::NodeInfo> =
@@ -274,21 +264,19 @@ impl<'a> Cluster<'a> {
             .keys()
             .chain(self.nodes.keys())
             .copied()
-            .chain(self.judged().filter(|node| is_removed(node)).map(|node| node.node))
+            .chain(self.overviews().filter(|node| is_removed(node)).map(|node| node.node))
             .collect();
         ids.into_iter().filter_map(|id| self.node(id, placed.get(&id).copied())).collect()
     }
 
-    /// `kvctl groups`, by id.
+    /// All data groups in id order.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupView> {
         self.table.groups.iter().map(|group| self.group(group)).collect()
     }
 
-    /// `kvctl shards`, in slice order; only those with a replica on `node` when one is given.
-    ///
-    /// # Errors
-    /// `BadRequest` when the cluster has no such node.
+    /// Shards in slice order, limited to those with a replica on `node` if one is given. Fails with `BadRequest` for an
+    /// unknown node.
     pub fn shards(&self, node: Option<u32>) -> Result<Vec<ShardView>, Error> {
         if let Some(id) = node {
             let known = self.table.nodes.iter().any(|info| info.id == id);
@@ -311,26 +299,26 @@ impl<'a> Cluster<'a> {
 
     fn node(&self, id: u32, placed: Option<&v1::NodeInfo>) -> Option<NodeView> {
         let status = self.nodes.get(&id).copied();
-        let told = status.and_then(|status| status.info.as_ref());
-        // Zone and weight are the manager's decision; an address is what the node itself says,
-        // because it may have come back on another one.
-        let judged = self.judged().find(|node| node.node == id);
+        let reported = status.and_then(|status| status.info.as_ref());
+        // The manager decides zone and weight. Addresses come from the node itself, which may have restarted with
+        // different ones.
+        let overview = self.overviews().find(|node| node.node == id);
         let unknown = v1::NodeInfo { id, ..v1::NodeInfo::default() };
-        let only_removed = judged.is_some_and(is_removed).then_some(&unknown);
-        let meant = placed.or(told).or(only_removed)?;
-        let listens = told.unwrap_or(meant);
+        let only_removed = overview.is_some_and(is_removed).then_some(&unknown);
+        let intended = placed.or(reported).or(only_removed)?;
+        let addresses = reported.unwrap_or(intended);
         let shards_where = |wanted: &dyn Fn(&v1::GroupRoute) -> bool| -> usize {
             let groups = self.table.groups.iter().filter(|group| wanted(group));
             groups.map(|group| self.hosted.get(&group.id).map_or(0, Vec::len)).sum()
         };
         Some(NodeView {
             id,
-            addr: listens.addr.clone(),
-            peer_addr: listens.peer_addr.clone(),
-            http_addr: listens.http_addr.clone(),
-            zone: meant.zone.clone(),
-            weight: f64::from(meant.weight) / 100.0,
-            state: node_state(status.is_some(), judged),
+            addr: addresses.addr.clone(),
+            peer_addr: addresses.peer_addr.clone(),
+            http_addr: addresses.http_addr.clone(),
+            zone: intended.zone.clone(),
+            weight: f64::from(intended.weight) / 100.0,
+            state: node_state(status.is_some(), overview),
             shards: shards_where(&|group| group.members.iter().any(|member| member.node == id)),
             homes: shards_where(&|group| group.home == id),
             leaders: shards_where(&|group| {
@@ -342,13 +330,13 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// What the manager thinks of the nodes, if it said so.
-    fn judged(&self) -> impl Iterator<Item = &'a v1::NodeOverview> {
+    /// The manager's view of each node; empty if the manager did not respond.
+    fn overviews(&self) -> impl Iterator<Item = &'a v1::NodeOverview> {
         self.reply.overview.iter().flat_map(|overview| &overview.nodes)
     }
 
-    /// Whether the manager says that a member of the group is being replaced just now.
-    fn is_reseated(&self, group: u64) -> bool {
+    /// Whether the manager reports a replica replacement in progress for `group`.
+    fn is_replacing_replica(&self, group: u64) -> bool {
         let moves = self.reply.overview.iter().flat_map(|overview| &overview.moves);
         let mut begun = moves.filter(|step| step.state() != v1::MoveState::Planned);
         begun.any(|step| step.group == group && step.kind() == v1::MoveKind::Reseat)
@@ -388,7 +376,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The leader's word about a shard, or that of the replica which has seen the most of it.
+    /// The leader's report on a shard, or else the report with the highest revision.
     fn shard_state(
         &self,
         route: &v1::ShardRoute,
@@ -396,22 +384,23 @@ impl<'a> Cluster<'a> {
     ) -> Option<&'a v1::ShardStatus> {
         let of_leader = leader.and_then(|node| self.shards.get(&(route.id, node)).copied());
         let of_any = || {
-            let told = self.shards.range((route.id, 0)..=(route.id, u32::MAX));
-            told.map(|(_, state)| *state).max_by_key(|state| state.revision)
+            let reported = self.shards.range((route.id, 0)..=(route.id, u32::MAX));
+            reported.map(|(_, state)| *state).max_by_key(|state| state.revision)
         };
         of_leader.or_else(of_any)
     }
 
     fn members(&self, route: &v1::GroupRoute) -> Vec<MemberView> {
         let leader = self.leader(route.id).map(|(_, replica)| replica);
-        let farthest = match leader {
+        let max_applied = match leader {
             Some(leader) => Some(leader.applied_index),
             None => self.replicas_of(route.id).map(|(_, replica)| replica.applied_index).max(),
         };
         let view = |member: &v1::MemberRoute| {
-            let told = self.replicas.get(&(route.id, member.replica)).map(|(_, told)| *told);
-            // One that is closed tells nothing of how far it is.
-            let told = told.filter(|told| told.halted.is_empty());
+            let reported =
+                self.replicas.get(&(route.id, member.replica)).map(|(_, reported)| *reported);
+            // A halted replica does not report a meaningful position.
+            let reported = reported.filter(|reported| reported.halted.is_empty());
             let role = if leader.is_some_and(|leader| leader.replica == member.replica) {
                 "leader"
             } else if member.learner {
@@ -423,10 +412,10 @@ impl<'a> Cluster<'a> {
                 node: member.node,
                 replica_id: member.replica,
                 role,
-                lag: told
-                    .zip(farthest)
-                    .map(|(told, farthest)| farthest.saturating_sub(told.applied_index)),
-                draining: self.judged().any(|node| node.node == member.node && node.draining),
+                lag: reported.zip(max_applied).map(|(reported, max_applied)| {
+                    max_applied.saturating_sub(reported.applied_index)
+                }),
+                draining: self.overviews().any(|node| node.node == member.node && node.draining),
             }
         };
         route.members.iter().map(view).collect()
@@ -436,14 +425,15 @@ impl<'a> Cluster<'a> {
         let runs = |member: &v1::MemberRoute| self.running(route.id, member).is_some();
         Health {
             leader: self.leader(route.id).map(|(node, _)| node),
-            whole: route.members.iter().filter(|member| !member.learner).all(runs),
+            all_voters_running: route.members.iter().filter(|member| !member.learner).all(runs),
             catching_up: route.members.iter().any(|member| self.is_catching_up(route.id, member)),
-            moving: route.members.iter().any(|member| member.learner) || self.is_reseated(route.id),
+            moving: route.members.iter().any(|member| member.learner)
+                || self.is_replacing_replica(route.id),
         }
     }
 
-    /// The replica that leads `group`, and its node. Of two that say so the one of the higher term:
-    /// the answers were not given at the same instant.
+    /// The leader of `group` and its node. Reports are not simultaneous, so two replicas may claim leadership; the
+    /// higher term wins.
     fn leader(&self, group: u64) -> Option<(u32, &'a v1::ReplicaStatus)> {
         self.replicas_of(group)
             .filter(|(_, replica)| {
@@ -453,7 +443,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn replicas_of(&self, group: u64) -> impl Iterator<Item = (u32, &'a v1::ReplicaStatus)> {
-        self.replicas.range((group, 0)..=(group, u64::MAX)).map(|(_, told)| *told)
+        self.replicas.range((group, 0)..=(group, u64::MAX)).map(|(_, reported)| *reported)
     }
 }
 
@@ -461,18 +451,18 @@ fn is_removed(node: &v1::NodeOverview) -> bool {
     node.state() == v1::NodeState::Removed
 }
 
-/// The state of a node that answered or not, and of which the manager thinks so.
-fn node_state(answered: bool, judged: Option<&v1::NodeOverview>) -> &'static str {
-    match judged.map(|node| (node.state(), node.draining)) {
+/// Combines whether a node responded with the manager's view of it.
+fn node_state(responded: bool, overview: Option<&v1::NodeOverview>) -> &'static str {
+    match overview.map(|node| (node.state(), node.draining)) {
         Some((v1::NodeState::Removed, _)) => "removed",
         Some((v1::NodeState::Down, _)) => "down",
-        _ if !answered => "down",
+        _ if !responded => "down",
         Some((v1::NodeState::Up, true)) => "draining",
         Some((v1::NodeState::Up, false)) | None => "up",
     }
 }
 
-/// Hexadecimal digits; empty when the table carries no proper id.
+/// Formats the cluster id as hexadecimal; empty if the id is malformed.
 fn cluster_id(bytes: &[u8]) -> String {
     <[u8; 16]>::try_from(bytes).map(|id| ClusterId(id).to_string()).unwrap_or_default()
 }

@@ -1,31 +1,28 @@
-//! The commands, one module per group of the interface, and what all of them share: the options,
-//! the time that is left, the connection.
+//! Command dispatch, and the [`Context`] that all commands share: options, deadline and connection.
 //!
-//! A command returns its [`Answer`] or an error; it prints nothing itself.
-//! Each is split into a part that asks the cluster and a pure part that makes the answer, so that
-//! the answer can be tested without a cluster.
+//! A command returns an [`Answer`] or an error instead of printing its result. Each command has one part that queries
+//! the cluster and a pure part that formats the result, so the output can be tested without a cluster.
 //!
-//! To add a data command, copy [`incr`], which defines its own arguments. Then declare the module
-//! here, add a variant to [`Action`], and fill in the two matches that no longer compile:
-//! [`Action::properties`] and [`dispatch`].
+//! To add a data command, copy [`incr`], which defines its own arguments. Then declare the module here, add a variant
+//! to [`Action`], and fill in the two matches that no longer compile: [`Action::properties`] and [`dispatch`].
 
+pub mod admin;
 pub mod batch;
 pub mod bench;
 pub mod can_stop;
+pub mod change;
 pub mod completions;
 pub mod consent;
 pub mod data;
 pub mod explain;
 pub mod incr;
 pub mod input;
-pub mod look;
 pub mod op;
-pub mod operate;
 pub mod plan;
 pub mod ring;
 pub mod session;
+pub mod status;
 pub mod verify;
-pub mod wish;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,14 +33,14 @@ use annulus_runtime::Clock;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::args::{Action, ExplainWhat, Global, OpWhat, RingWhat};
+use crate::args::{Action, ExplainCommand, Global, OpCommand, RingCommand};
 use crate::errors::nothing_applied;
 use crate::output::{Answer, Format};
 use crate::values::Encoding;
 
-/// What the client library may use less than the command, so that its own error, which knows what
-/// happened, arrives before the command is cut off and can only guess.
-const MARGIN_MOST: Duration = Duration::from_millis(100);
+/// Client calls time out up to this much earlier than the command. The client's error, which knows whether the
+/// operation was applied, then arrives before the command's own timeout.
+const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 
 /// Runs the command that `action` names.
 pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
@@ -53,26 +50,26 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Delete(args) => data::delete(context, args).await,
         Action::Incr(args) => incr::incr(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,
-        Action::Op(args) => match &args.what {
-            OpWhat::Status(args) => op::status(context, args).await,
+        Action::Op(args) => match &args.command {
+            OpCommand::Status(args) => op::status(context, args).await,
         },
-        Action::Status => look::status(context).await,
-        Action::Nodes => look::nodes(context).await,
-        Action::Groups => look::groups(context).await,
-        Action::Shards(args) => look::shards(context, args).await,
-        Action::Ring(args) => match args.what {
-            RingWhat::Show => ring::show(context).await,
+        Action::Status => status::status(context).await,
+        Action::Nodes => status::nodes(context).await,
+        Action::Groups => status::groups(context).await,
+        Action::Shards(args) => status::shards(context, args).await,
+        Action::Ring(args) => match args.command {
+            RingCommand::Show => ring::show(context).await,
         },
-        Action::Explain(args) => match &args.what {
-            ExplainWhat::Key(key) => explain::key(context, key).await,
-            other => operate::explain(context, other).await,
+        Action::Explain(args) => match &args.command {
+            ExplainCommand::Key(key) => explain::key(context, key).await,
+            other => admin::explain(context, other).await,
         },
-        Action::Moves(args) => operate::moves(context, args).await,
-        Action::Rebalance(args) => operate::rebalance(context, args).await,
-        Action::Node(args) => operate::node(context, args).await,
-        Action::Leader(args) => operate::leader(context, args).await,
-        Action::Settings(args) => operate::settings(context, args).await,
-        Action::Manager(args) => operate::manager(context, args).await,
+        Action::Moves(args) => admin::moves(context, args).await,
+        Action::Rebalance(args) => admin::rebalance(context, args).await,
+        Action::Node(args) => admin::node(context, args).await,
+        Action::Leader(args) => admin::leader(context, args).await,
+        Action::Settings(args) => admin::settings(context, args).await,
+        Action::Manager(args) => admin::manager(context, args).await,
         Action::Verify(args) => verify::verify(context, args).await,
         Action::Bench(args) => bench::bench(context, args).await,
         Action::Completions(args) => Ok(completions::script(args.shell)),
@@ -90,30 +87,26 @@ fn version(format: Format) -> Answer {
     Answer::one(format, &view, |view| format!("{label}{}\n", view.version))
 }
 
-/// The options and the state of one command.
+/// The options and state of one command.
 #[derive(Debug)]
 pub struct Context {
-    /// How the answer is printed.
     pub format: Format,
-    /// How keys and values are written.
+    /// Encoding of keys and values in arguments and tables.
     pub encoding: Encoding,
-    /// The whole command's time.
+    /// The value of `--timeout`.
     pub limit: Duration,
-    /// What it was given on standard input or in a file.
+    /// The input read from standard input or a file.
     pub input: Option<Bytes>,
     endpoints: Vec<String>,
     clock: Clock,
     started_us: u64,
     mutating: AtomicBool,
-    /// The client, once there is one.
+    /// Set by [`Context::connect`].
     client: OnceLock<Client>,
 }
 
 impl Context {
-    /// Starts the command's clock.
-    ///
-    /// # Errors
-    /// When options contradict each other or name no endpoint.
+    /// Starts the command's clock. Fails if options conflict or no endpoint is given.
     pub fn new(global: &Global, format: Format, input: Option<Bytes>) -> Result<Self, Error> {
         let endpoints: Vec<String> = global
             .endpoints
@@ -122,7 +115,7 @@ impl Context {
             .filter(|endpoint| !endpoint.is_empty())
             .collect();
         if endpoints.is_empty() {
-            return Err(Error::bad_request("endpoints", "at least one host:port is needed"));
+            return Err(Error::bad_request("endpoints", "at least one host:port is required"));
         }
         let clock = Clock::real();
         let started_us = clock.monotonic_us();
@@ -139,10 +132,7 @@ impl Context {
         })
     }
 
-    /// A client of the cluster behind the endpoints. Whatever fails here, no command was sent yet.
-    ///
-    /// # Errors
-    /// Those of the client library.
+    /// Connects to the cluster. Nothing has been sent yet, so every error reports that nothing was applied.
     pub async fn connect(&self) -> Result<Client, Error> {
         let client = Client::builder()
             .endpoints(self.endpoints.clone())
@@ -155,45 +145,45 @@ impl Context {
         Ok(client)
     }
 
-    /// Ends what the command's client has open in the cluster: its writers, but for one whose operation has
-    /// an unknown outcome, which `op status` can then be asked about. What cannot be ended in time ends by
-    /// itself. The answer of the command is made by then, and nothing here changes it.
+    /// Closes the client's writers, except one with an unknown outcome, which stays open for `op status`. Writers that
+    /// cannot be closed in time expire. Failures here do not affect the command's result.
     pub async fn close(&self) {
         if let Some(client) = self.client.get() {
             let _ = tokio::time::timeout(self.budget(), client.close()).await;
         }
     }
 
-    /// The deadline for a call that starts now.
+    /// The timeout for a call that starts now.
     #[must_use]
     pub fn budget(&self) -> Duration {
         let passed_us = self.clock.monotonic_us().saturating_sub(self.started_us);
         budget(self.limit, Duration::from_micros(passed_us))
     }
 
-    /// The same for a call that changes data: from here on, running out of time leaves the outcome
-    /// unknown.
+    /// Like [`Context::budget`], for a mutation. From now on, a timeout leaves the outcome unknown.
     #[must_use]
     pub fn mutation_budget(&self) -> Duration {
         self.mutating.store(true, Ordering::Relaxed);
         self.budget()
     }
 
-    /// The error of a command that was cut off.
+    /// The error for a command that exceeded `--timeout`.
     #[must_use]
-    pub fn out_of_time(&self) -> Error {
+    pub fn timeout_error(&self) -> Error {
         if self.mutating.load(Ordering::Relaxed) {
             Error::unknown(ErrorKind::DeadlineExceeded {
-                stage: "the change was under way".to_owned(),
+                stage: "the change was in flight".to_owned(),
             })
         } else {
-            Error::refused(ErrorKind::DeadlineExceeded { stage: "asking the cluster".to_owned() })
+            Error::refused(ErrorKind::DeadlineExceeded {
+                stage: "waiting for the cluster".to_owned(),
+            })
         }
     }
 }
 
 fn budget(limit: Duration, passed: Duration) -> Duration {
-    let margin = (limit / 20).min(MARGIN_MOST);
+    let margin = (limit / 20).min(MAX_TIMEOUT_MARGIN);
     limit.saturating_sub(passed + margin).max(Duration::from_millis(1))
 }
 
@@ -211,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_end_before_the_command_does() {
+    fn calls_time_out_before_the_command() {
         let ms = Duration::from_millis;
         for (limit, passed, left) in
             [(5_000, 0, 4_900), (5_000, 1_000, 3_900), (200, 50, 140), (200, 500, 1), (1, 0, 1)]
@@ -221,15 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn a_command_cut_off_says_whether_its_change_was_under_way() {
+    fn timeout_leaves_the_outcome_unknown_only_after_a_mutation_starts() {
         let context = context("kvctl --endpoints a:1 put k v").unwrap();
-        assert_eq!(context.out_of_time().may_have_applied, MayHaveApplied::No);
+        assert_eq!(context.timeout_error().may_have_applied, MayHaveApplied::No);
         assert!(context.mutation_budget() <= context.limit);
-        assert_eq!(context.out_of_time().may_have_applied, MayHaveApplied::Unknown);
+        assert_eq!(context.timeout_error().may_have_applied, MayHaveApplied::Unknown);
     }
 
     #[test]
-    fn contradicting_options_are_refused() {
+    fn endpoints_are_trimmed_and_invalid_options_rejected() {
         let spaced = ["kvctl", "get", "k", "--endpoints", " a:1 ,,b:2"];
         let cli = Cli::try_parse_from(spaced).unwrap();
         let context_of = Context::new(&cli.global, Format::Json, None).unwrap();

@@ -1,14 +1,12 @@
-//! From a failure to what the caller sees: the exit code, one line for people, or one JSON
-//! document.
+//! Turns an error into an exit code and either a one-line message or a JSON document.
 //!
-//! Invariant (W4): every exit code of a failure but 4 says that nothing was applied, and it is only
-//! given when the error promises that. An error that promises nothing, and one that says that the change
-//! *was* made although its result got lost, both exit with 4: repeating the command blindly would
-//! be wrong in both cases. Commands that only read cannot apply anything, whatever an error that
-//! lost its details says: their errors pass through [`nothing_applied`] first.
+//! Invariant (W4): every failure exit code except 4 promises that nothing was applied, and is used only if the error
+//! guarantees that. Both an unknown outcome and an applied change whose result was lost exit with 4, because a blind
+//! retry would be wrong in either case. Read-only commands cannot apply anything, so their errors pass through
+//! [`nothing_applied`] first.
 //!
-//! A change with an unknown outcome has an id, and every form of its error says it, together with the
-//! command that asks what became of it.
+//! If the error has an operation id, every format includes it. The one-line message also gives the `op status` command
+//! that resolves it.
 
 use annulus_client::Error;
 use annulus_types::{ErrorKind, MayHaveApplied};
@@ -17,23 +15,23 @@ use serde_json::{Map, Value};
 
 use crate::output::{Answer, Format, json_line};
 
-/// The exit codes.
+/// Process exit codes.
 pub mod exit {
-    /// Done.
+    /// Success.
     pub const DONE: u8 = 0;
-    /// The answer is "no": an absent key, a failed condition.
+    /// A negative result, such as an absent key or a failed condition.
     pub const NO: u8 = 1;
-    /// The command line, or what it asks for, is wrong.
+    /// The command line or request is invalid.
     pub const USAGE: u8 = 2;
     /// Unavailable or timed out; nothing was applied.
     pub const UNAVAILABLE: u8 = 3;
-    /// The outcome is not known.
+    /// The outcome is unknown.
     pub const UNKNOWN: u8 = 4;
-    /// The caller may not do this.
+    /// Permission denied.
     pub const DENIED: u8 = 5;
 }
 
-/// The exit code that tells a script what to do about `error`.
+/// The exit code for `error`.
 #[must_use]
 pub fn exit_code(error: &Error) -> u8 {
     if error.may_have_applied != MayHaveApplied::No {
@@ -67,13 +65,13 @@ pub fn exit_code(error: &Error) -> u8 {
     }
 }
 
-/// The same failure of something that cannot have changed data.
+/// Marks `error` as not applied. For calls that cannot change data.
 #[must_use]
 pub fn nothing_applied(error: Error) -> Error {
     let kind = match error.kind {
-        // There was nothing whose outcome could be unknown.
+        // Without a mutation, there is no outcome to be unknown.
         ErrorKind::OutcomeUnknown => {
-            let reason = "the connection broke before the answer came".to_owned();
+            let reason = "the connection was lost before the response arrived".to_owned();
             ErrorKind::NotReady { reason }
         }
         kind => kind,
@@ -81,25 +79,24 @@ pub fn nothing_applied(error: Error) -> Error {
     Error { kind, may_have_applied: MayHaveApplied::No, op: None, ..error }
 }
 
-/// The failure as it is printed. `look`: what the caller can do to see how things are.
+/// Formats `error` for output. `check_hint` tells the user how to check the current state.
 #[must_use]
-pub fn answer(error: &Error, format: Format, endpoints: &[String], look: &str) -> Answer {
+pub fn answer(error: &Error, format: Format, endpoints: &[String], check_hint: &str) -> Answer {
     let err = match format {
-        Format::Table | Format::Value => line(error, endpoints, look),
+        Format::Table | Format::Value => line(error, endpoints, check_hint),
         Format::Json | Format::Jsonl => document(error),
     };
     Answer { err, code: exit_code(error), ..Answer::default() }
 }
 
-/// What clap has to say: help on standard output, or a refused command line. `sentence`: the same, said
-/// better.
+/// Formats a clap error: help on standard output, or a usage error. `suggestion` replaces clap's message.
 #[must_use]
-pub fn arguments(error: &clap::Error, sentence: Option<String>, json: bool) -> Answer {
-    if let Some(sentence) = sentence {
+pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) -> Answer {
+    if let Some(suggestion) = suggestion {
         let err = if json {
-            document(&Error::bad_request("arguments", sentence))
+            document(&Error::bad_request("arguments", suggestion))
         } else {
-            format!("error: {sentence}\n")
+            format!("error: {suggestion}\n")
         };
         return Answer { err, code: exit::USAGE, ..Answer::default() };
     }
@@ -117,76 +114,74 @@ pub fn arguments(error: &clap::Error, sentence: Option<String>, json: bool) -> A
     Answer { err, code: exit::USAGE, ..Answer::default() }
 }
 
-/// One line: what, where, whether it may have happened, what to do.
-fn line(error: &Error, endpoints: &[String], look: &str) -> String {
+/// Formats one line: the error, the endpoints, whether the change was applied, and advice.
+fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
     let kind = error.kind.name();
     let place = match error.kind {
         ErrorKind::BadRequest { .. } => kind.to_owned(),
         _ => format!("{kind}, endpoints {}", endpoints.join(", ")),
     };
     let what = match &error.kind {
-        // It names its subject: a node, an address, the routing table.
+        // The reason already names its subject, such as a node, an address or the routing table.
         ErrorKind::NotReady { reason } => one_line(reason),
         kind => one_line(&kind.to_string()),
     };
     let happened = match error.may_have_applied {
         MayHaveApplied::No => "nothing was applied",
-        MayHaveApplied::Yes => "it was applied",
-        MayHaveApplied::Unknown => "it may have been applied",
+        MayHaveApplied::Yes => "the change was applied",
+        MayHaveApplied::Unknown => "the change may have been applied",
     };
-    format!("error: {what} ({place}); {happened}; {}\n", what_to_do(error, look))
+    format!("error: {what} ({place}); {happened}; {}\n", advice_for(error, check_hint))
 }
 
-/// `text` without line ends: whatever a node puts into an error, it stays one line.
+/// Joins `text` into one line, whatever control characters a node put into it.
 fn one_line(text: &str) -> String {
     let lines = text.split(char::is_control).map(str::trim).filter(|line| !line.is_empty());
     lines.collect::<Vec<_>>().join(" ")
 }
 
-fn what_to_do(error: &Error, look: &str) -> String {
+fn advice_for(error: &Error, check_hint: &str) -> String {
     match (error.may_have_applied, &error.op) {
         (MayHaveApplied::No, _) => {}
-        (MayHaveApplied::Yes, None) => return format!("{look} to see the result"),
+        (MayHaveApplied::Yes, None) => return format!("{check_hint} to see the result"),
         (MayHaveApplied::Yes, Some(op)) => {
             return format!("run `kvctl op status {op}` to see its version");
         }
         (MayHaveApplied::Unknown, None) => {
-            return format!("{look} before repeating the command");
+            return format!("{check_hint} before retrying");
         }
         (MayHaveApplied::Unknown, Some(op)) => {
-            return format!("run `kvctl op status {op}` before repeating the command");
+            return format!("run `kvctl op status {op}` before retrying");
         }
     }
     let advice = match &error.kind {
         ErrorKind::NotLeader { .. }
         | ErrorKind::StaleRoute { .. }
         | ErrorKind::Moving { .. }
-        | ErrorKind::NoQuorum => "try again, or look at `kvctl status`",
+        | ErrorKind::NoQuorum => "try again, or check `kvctl status`",
         ErrorKind::NotReady { .. } => "try again, or check --endpoints and `kvctl status`",
-        ErrorKind::OutcomeUnknown => return format!("{look} before repeating the command"),
+        ErrorKind::OutcomeUnknown => return format!("{check_hint} before retrying"),
         ErrorKind::Overloaded
         | ErrorKind::WriterExpired
         | ErrorKind::OpIdReused
         | ErrorKind::Cancelled => "try again",
-        ErrorKind::TooStale { .. } => "try again, or ask for another --consistency",
-        ErrorKind::PreconditionFailed { .. } => return format!("{look} and decide again"),
-        ErrorKind::Fenced { .. } => "take the lock again",
-        ErrorKind::HistoryLost => "begin a new session (another file for --session)",
-        ErrorKind::Compacted { .. } | ErrorKind::Lagged { .. } => {
-            "start again from the present state"
-        }
-        ErrorKind::ShardHalted { .. } => "see the log of the node that answered",
+        ErrorKind::TooStale { .. } => "try again, or use a different --consistency",
+        ErrorKind::PreconditionFailed { .. } => return format!("{check_hint} before retrying"),
+        ErrorKind::Fenced { .. } => "acquire the lock again",
+        ErrorKind::HistoryLost => "start a new session with a different --session file",
+        ErrorKind::Compacted { .. } | ErrorKind::Lagged { .. } => "restart from the current state",
+        ErrorKind::ShardHalted { .. } => "check the log of the node that responded",
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
-        ErrorKind::BadRequest { .. } => "correct the command (--help explains it)",
-        ErrorKind::WrongCluster { .. } => "give endpoints of one cluster",
-        ErrorKind::UnsupportedVersion => "use the kvctl of the cluster's version",
+        ErrorKind::BadRequest { .. } => "fix the command (see --help)",
+        ErrorKind::WrongCluster { .. } => "use endpoints from a single cluster",
+        ErrorKind::UnsupportedVersion => "use a kvctl version that matches the cluster",
         ErrorKind::DeadlineExceeded { .. } => {
             "check the endpoints, or try again with a longer --timeout"
         }
-        ErrorKind::Unauthenticated | ErrorKind::Forbidden => "ask whoever runs the cluster",
-        ErrorKind::Unimplemented => "use a cluster of a newer version",
-        ErrorKind::Internal { .. } => "look for that id in the logs of the nodes",
+        ErrorKind::Unauthenticated | ErrorKind::Forbidden => "contact the cluster's administrator",
+        ErrorKind::Unimplemented => "upgrade the cluster",
+        ErrorKind::Internal { .. } => "search the node logs for this id",
     };
     match error.retry_after_ms {
         0 => advice.to_owned(),
@@ -194,7 +189,7 @@ fn what_to_do(error: &Error, look: &str) -> String {
     }
 }
 
-/// The fields of `ErrorDetail`, as one JSON document on one line.
+/// Formats the fields of `ErrorDetail` as a one-line JSON document.
 fn document(error: &Error) -> String {
     #[derive(Serialize)]
     struct Document<'a> {
@@ -202,14 +197,14 @@ fn document(error: &Error) -> String {
         message: String,
         may_have_applied: &'a str,
         retry_after_ms: u32,
-        /// The operation to ask about when it may have been applied.
+        /// The id to pass to `op status` if the operation may have been applied.
         #[serde(skip_serializing_if = "Option::is_none")]
         op: Option<String>,
         #[serde(flatten)]
         own: Map<String, Value>,
     }
     let message = match &error.kind {
-        // It has the field in a field of its own.
+        // The field name is reported separately, in `field`.
         ErrorKind::BadRequest { message, .. } => message.clone(),
         kind => kind.to_string(),
     };
@@ -219,16 +214,15 @@ fn document(error: &Error) -> String {
         may_have_applied: error.may_have_applied.as_str(),
         retry_after_ms: error.retry_after_ms,
         op: error.op.map(|op| op.to_string()),
-        own: own_fields(&error.kind),
+        own: kind_fields(&error.kind),
     })
 }
 
-/// What the kind carries besides its name. An absent node or version is null; a bound that is not
-/// known is left out.
-fn own_fields(kind: &ErrorKind) -> Map<String, Value> {
+/// The fields specific to `kind`. An absent node or version is null, and an unknown staleness bound is omitted.
+fn kind_fields(kind: &ErrorKind) -> Map<String, Value> {
     let pairs: Vec<(&str, Value)> = match kind {
         ErrorKind::NotLeader { leader } => vec![("leader", leader.map(|node| node.0).into())],
-        // The table itself is for programs that route; a person wants to know that it is newer.
+        // Only routing clients need the table itself. Its version is enough for a user.
         ErrorKind::StaleRoute { routes } => {
             vec![("table_version", routes.as_ref().map(|table| table.version.0).into())]
         }

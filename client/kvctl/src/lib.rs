@@ -1,21 +1,20 @@
-//! `kvctl`, the command-line tool of Annulus, as a library: two binaries offer it, `kvctl` and
-//! `annulus kvctl`.
+//! `kvctl`, the Annulus command-line client, as a library. It backs both the `kvctl` binary and `annulus kvctl`.
 //!
-//! A command is parsed (`args`), run against the cluster through the client library
-//! (`commands`), and answered in one piece (`output`), or its error is turned into an exit code
-//! and one line or document (`errors`). Nothing here decides anything about data: routing,
-//! retries and what may have been applied are the client library's business.
+//! A command is parsed (`args`), run through the client library (`commands`) and printed in one piece (`output`). A
+//! failure becomes an exit code and one line or JSON document (`errors`). The client library handles routing and
+//! retries, and determines whether an operation may have been applied.
 //!
-//! Invariants: `--timeout` bounds the whole command, closing writers included, from the moment when its input has
-//! been read; apart from `bench` and `--wait`, where it bounds each request;
-//! the process is never ended here, only `main` does that with the code that [`run`] returns.
+//! Invariants:
+//! - `--timeout` bounds the whole command, including closing writers, and starts once the input has been read. For
+//!   `bench` and `--wait` it bounds each request instead.
+//! - This crate never exits the process. `main` does, with the code that [`run`] returns.
 
 mod args;
 mod cluster;
 mod commands;
 mod errors;
-mod foreign;
 pub mod output;
+mod suggest;
 pub mod text;
 pub mod units;
 mod values;
@@ -27,20 +26,20 @@ use std::time::Duration;
 use annulus_client::Error;
 use clap::CommandFactory;
 
-pub use crate::foreign::nearest;
+pub use crate::suggest::nearest;
 
 use crate::args::{Action, Cli};
 use crate::commands::{Context, consent, dispatch, input};
 use crate::output::{Answer, Format};
 
-/// The definition of the command line, for help texts and for being embedded.
+/// The clap definition of the command line, for help texts and embedding.
 #[must_use]
 pub fn command() -> clap::Command {
     Cli::command()
 }
 
-/// Runs one command, prints its answer and returns the exit code. `args` begins with the name of
-/// the program, like [`std::env::args_os`]. Needs a tokio runtime with timers and I/O.
+/// Runs one command, prints its output and returns the exit code. `args` starts with the program name, like
+/// [`std::env::args_os`]. Requires a tokio runtime with timers and I/O.
 pub async fn run(args: Vec<OsString>) -> u8 {
     answer(&args, std::io::stdout().is_terminal()).await.deliver()
 }
@@ -49,25 +48,25 @@ async fn answer(args: &[OsString], terminal: bool) -> Answer {
     let cli = match args::parse(args) {
         Ok(cli) => cli,
         Err(error) => {
-            let sentence = foreign::sentence(&error, args);
-            return errors::arguments(&error, sentence, asks_for_json(args));
+            let suggestion = suggest::suggestion(&error, args);
+            return errors::arguments(&error, suggestion, asks_for_json(args));
         }
     };
-    let by_default = if terminal { Format::Table } else { Format::Json };
-    let format = cli.global.output.unwrap_or(by_default);
-    let done = carry_out(&cli, format, terminal).await;
+    let default = if terminal { Format::Table } else { Format::Json };
+    let format = cli.global.output.unwrap_or(default);
+    let done = execute(&cli, format, terminal).await;
     done.unwrap_or_else(|error| {
         errors::answer(&error, format, &cli.global.endpoints, cli.action.properties().check_hint)
     })
 }
 
-async fn carry_out(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
+async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
     if format == Format::Value && !cli.action.properties().has_value {
-        let why = "value is for get, put, incr and version; others have table, json and jsonl";
+        let why = "only get, put, incr and version support -o value; use table, json or jsonl";
         return Err(Error::bad_request("output", why));
     }
-    // Before the time of the command begins: people may think as long as they like, and programs may work on
-    // its input.
+    // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
+    // any amount of time.
     if !consent::granted(&cli.action, terminal).await? {
         return Ok(consent::declined());
     }
@@ -76,22 +75,21 @@ async fn carry_out(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, 
     bounded(&context, &cli.action).await
 }
 
-/// Runs a command for as long as `--timeout` allows, and spends what is left of that on leaving nothing
-/// open in the cluster.
+/// Runs a command within `--timeout`, then uses the remaining time to close its writers.
 async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
     let properties = action.properties();
-    // Boxed: it holds the futures of all commands.
+    // Boxed because this future contains those of all commands.
     let work = Box::pin(dispatch(context, action));
     let limit = if properties.is_bounded { context.limit } else { Duration::MAX };
     let done = match tokio::time::timeout(limit, work).await {
         Ok(done) => done,
-        Err(_) => Err(context.out_of_time()),
+        Err(_) => Err(context.timeout_error()),
     };
     Box::pin(context.close()).await;
     if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
 }
 
-/// Whether a command line that could not be parsed asked for JSON, so that its error is JSON too.
+/// Whether an unparsable command line requested JSON, so that its error can be JSON too.
 fn asks_for_json(args: &[OsString]) -> bool {
     let words: Vec<_> = args.iter().map(|word| word.to_string_lossy()).collect();
     let is_json = |format: &str| format == "json" || format == "jsonl";
@@ -124,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_command_line_exits_with_2() {
+    async fn invalid_command_line_exits_with_2() {
         for line in [
             "kvctl",
             "kvctl fly",
@@ -170,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_json_a_refused_command_line_is_one_document() {
+    async fn usage_error_is_one_json_document_with_json_output() {
         for line in [
             "kvctl -o json get k --consistency strong",
             "kvctl get k --consistency strong --output=jsonl",
@@ -181,7 +179,7 @@ mod tests {
             assert_eq!((answer.code, &error["kind"]), (2, &Value::from("BadRequest")), "{line}");
             assert_eq!(error["may_have_applied"], "no", "{line}");
             let message = error["message"].as_str().unwrap();
-            assert!(message.contains("there are linearizable, session"), "{message}");
+            assert!(message.contains("expected linearizable, session"), "{message}");
         }
         let error = error_of(&run_line("kvctl -o json get zz --hex").await);
         assert_eq!(error["field"], "key");
@@ -202,7 +200,7 @@ mod tests {
             ("kvctl -o table version", "kvctl "),
             ("kvctl version -o json", "{\"version\":\""),
             ("kvctl version -o value", concat!(env!("CARGO_PKG_VERSION"), "\n")),
-            ("kvctl verify --help", "3 some could not be asked"),
+            ("kvctl verify --help", "3  some replicas could not be checked"),
             ("kvctl bench --help", "kvctl-bench:RUN:NUMBER"),
             ("kvctl completions fish", "complete -c kvctl"),
         ] {
@@ -214,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_format_follows_the_terminal_unless_it_is_named() {
+    async fn default_format_depends_on_the_terminal() {
         for (line, terminal, json) in [
             ("kvctl version", false, true),
             ("kvctl version", true, false),
@@ -226,9 +224,9 @@ mod tests {
         }
     }
 
-    /// A server that takes connections and never says a word.
+    /// The server accepts connections but never responds.
     #[tokio::test]
-    async fn the_timeout_bounds_the_whole_command() {
+    async fn timeout_bounds_the_whole_command() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = silent.local_addr().unwrap();
         for command in ["get k", "status", "ring show", "explain key k", "verify", "bench"] {

@@ -1,9 +1,7 @@
-//! The output of a command: an [`Answer`] made in full before any of it is written, JSON documents,
-//! and a small printer of aligned columns.
+//! Command output: the [`Answer`] type, which is built in full before it is written, JSON helpers and tables.
 //!
-//! Data go to standard output, messages to standard error. There is no colour anywhere, so there
-//! is nothing for `NO_COLOR` to turn off. A reader that closes the pipe early has seen enough and
-//! is no error.
+//! Data goes to standard output and messages to standard error. Output is never coloured, so `NO_COLOR` has no effect.
+//! A reader that closes the pipe early is not an error.
 
 use std::fmt;
 use std::io::{ErrorKind, Write};
@@ -17,38 +15,37 @@ use tabled::settings::{Alignment, Padding, Style};
 
 use crate::errors::exit;
 
-/// How answers are printed.
+/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Aligned columns, for people
+    /// Human-readable aligned columns
     Table,
     /// One JSON document on one line
     Json,
-    /// One JSON document per line: lists are printed item by item
+    /// One JSON document per list item, each on its own line
     Jsonl,
     /// Only the value, as in NAME=$(kvctl get user:1 -o value)
     Value,
 }
 
-/// Everything that a command has to say, and its exit code.
+/// A command's complete output and exit code.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// For standard output.
+    /// Standard output.
     pub out: Vec<u8>,
-    /// For standard error.
+    /// Standard error.
     pub err: String,
-    /// The exit code.
     pub code: u8,
 }
 
 impl Answer {
-    /// Text for people on standard output.
+    /// Plain text on standard output.
     #[must_use]
     pub fn text(out: String) -> Self {
         Self { out: out.into_bytes(), ..Self::default() }
     }
 
-    /// One thing.
+    /// Formats one item as JSON, or with `table`.
     pub fn one<T: Serialize>(format: Format, view: &T, table: impl FnOnce(&T) -> String) -> Self {
         Self::text(match format {
             Format::Table | Format::Value => table(view),
@@ -56,7 +53,7 @@ impl Answer {
         })
     }
 
-    /// A list of things.
+    /// Formats a list as JSON, as JSON lines, or with `table`.
     pub fn list<T: Serialize>(
         format: Format,
         views: &[T],
@@ -69,33 +66,33 @@ impl Answer {
         })
     }
 
-    /// Writes the answer and returns the exit code.
+    /// Prints the output and returns the exit code.
     #[must_use]
     pub fn deliver(self) -> u8 {
         let mut out = std::io::stdout().lock();
         let written = out.write_all(&self.out).and_then(|()| out.flush());
         let mut err = std::io::stderr().lock();
-        // Where even standard error is gone, nobody is left to be told.
+        // A failure to write to standard error cannot be reported anywhere.
         let _ = err.write_all(self.err.as_bytes());
         match written {
             Ok(()) => self.code,
             Err(error) if error.kind() == ErrorKind::BrokenPipe => self.code,
             Err(error) => {
-                let _ = writeln!(err, "error: the answer could not be written: {error}");
-                // The command ran, but its caller cannot know how it went.
+                let _ = writeln!(err, "error: could not write the output: {error}");
+                // The command ran, but the caller cannot know its result.
                 exit::UNKNOWN
             }
         }
     }
 }
 
-/// `view` as one line of JSON with its line end.
+/// Serializes `view` as one line of JSON, including the newline.
 ///
 /// # Panics
-/// Never for views: they are made of strings, numbers, lists and objects with string keys, and
-/// writing those to memory cannot fail.
+/// If serialization fails. It cannot fail for views, which hold only strings, numbers, lists and objects with string
+/// keys.
 pub fn json_line<T: Serialize + ?Sized>(view: &T) -> String {
-    let mut line = serde_json::to_string(view).expect("a view is plain data");
+    let mut line = serde_json::to_string(view).expect("views always serialize");
     line.push('\n');
     line
 }
@@ -111,29 +108,29 @@ pub fn progress_line(template: &str) -> ProgressBar {
     ProgressBar::no_length().with_style(style)
 }
 
-/// A column: its heading and the side on which its cells are aligned.
+/// A column's header and alignment.
 #[derive(Clone, Copy, Debug)]
 pub struct Column {
     name: &'static str,
     alignment: Alignment,
 }
 
-/// A column of words.
+/// A left-aligned text column.
 #[must_use]
 pub const fn words(name: &'static str) -> Column {
     Column { name, alignment: Alignment::left() }
 }
 
-/// A column of numbers.
+/// A right-aligned numeric column.
 #[must_use]
 pub const fn numbers(name: &'static str) -> Column {
     Column { name, alignment: Alignment::right() }
 }
 
-/// A column, and what it shows of an item.
-pub type Shown<T> = (Column, fn(&T) -> String);
+/// A column and the function that renders its cell for an item.
+pub type ColumnSpec<T> = (Column, fn(&T) -> String);
 
-/// Rows under headings, each column as wide as its widest cell.
+/// A table with headers. Each column is as wide as its widest cell.
 #[derive(Clone, Debug)]
 pub struct Table<const N: usize> {
     columns: [Column; N],
@@ -141,14 +138,14 @@ pub struct Table<const N: usize> {
 }
 
 impl<const N: usize> Table<N> {
-    /// A table without rows.
+    /// Creates an empty table.
     #[must_use]
     pub fn new(columns: [Column; N]) -> Self {
         Self { columns, rows: Vec::new() }
     }
 
-    /// A table with a row for each item; beside each column stands what it shows.
-    pub fn of<T>(items: &[T], columns: [Shown<T>; N]) -> Self {
+    /// Creates a table with one row per item.
+    pub fn of<T>(items: &[T], columns: [ColumnSpec<T>; N]) -> Self {
         let rows = items.iter().map(|item| columns.map(|(_, shown)| shown(item))).collect();
         Self { columns: columns.map(|(column, _)| column), rows }
     }
@@ -172,20 +169,20 @@ impl<const N: usize> fmt::Display for Table<N> {
     }
 }
 
-/// Lines of a name and what belongs to it, aligned.
+/// Formats aligned name-value lines.
 #[must_use]
 pub fn pairs(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     lines.iter().map(|(name, text)| format!("{name:<width$}  {text}\n")).collect()
 }
 
-/// `-` for what is not known or not there.
+/// Formats `value`, or `-` for `None`.
 #[must_use]
 pub fn or_dash<T: fmt::Display>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Items with commas between them, `-` for none.
+/// Joins items with commas, or returns `-` if there are none.
 pub fn commas<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     let words: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     if words.is_empty() { "-".to_owned() } else { words.join(", ") }
@@ -209,12 +206,12 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_table_still_has_headings() {
+    fn empty_table_still_has_headers() {
         assert_eq!(Table::new([numbers("id"), words("home")]).to_string(), "id  home\n");
     }
 
     #[test]
-    fn pairs_align_what_belongs_to_the_names() {
+    fn pairs_align_their_values() {
         assert_eq!(
             pairs(&[("key", "a".to_owned()), ("routing key", "b".to_owned())]),
             "key          a\nrouting key  b\n"
@@ -222,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_one_document_or_one_per_item() {
+    fn list_is_one_json_document_or_one_per_item() {
         let table = |items: &[u32]| format!("{} items\n", items.len());
         let printed = |format| Answer::list(format, &[1, 2], table).out;
         assert_eq!(printed(Format::Table), b"2 items\n");
@@ -231,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_a_dash() {
+    fn missing_values_print_as_a_dash() {
         assert_eq!(or_dash(None::<u32>), "-");
         assert_eq!(or_dash(Some(3)), "3");
         assert_eq!(commas(Vec::<u32>::new()), "-");

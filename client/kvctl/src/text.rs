@@ -1,15 +1,13 @@
-//! The text of a file as people and their editors save it: UTF-8, with a byte order mark or without one, or
-//! UTF-16, which some Windows programs write.
+//! Decodes text files: UTF-8 with or without a byte order mark, or UTF-16, which some Windows programs write.
 //!
-//! Nothing is guessed: other encodings have no sign by which they could be told apart, so a file with a byte
-//! that is not UTF-8 is refused, with the line where it stands.
+//! Other encodings cannot be detected reliably, so invalid UTF-8 is rejected with its line number.
 
 use std::borrow::Cow;
 
-/// Why a file is no text.
+/// The error for a file that is neither UTF-8 nor UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// From 1.
+    /// 1-based.
     line: usize,
     why: String,
 }
@@ -22,24 +20,20 @@ impl std::fmt::Display for NotText {
 
 impl std::error::Error for NotText {}
 
-/// The text in `bytes`, without its byte order mark.
-///
-/// # Errors
-/// When it is neither UTF-8 nor UTF-16.
+/// Decodes `bytes` as UTF-8 or UTF-16, and strips the byte order mark.
 pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        // No text for people has a zero byte in UTF-8; what is written in Latin letters has one in every
-        // unit of UTF-16.
+        // UTF-8 text has no zero bytes, whereas Latin text in UTF-16 has one in every code unit.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         _ => utf8(bytes),
     }
 }
 
-/// `text` with CRLF and CR line ends converted to LF.
+/// Converts CRLF and CR line endings to LF.
 pub(crate) fn with_lf(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
@@ -61,10 +55,7 @@ fn utf8(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'static, str>, NotText> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
-    let broken = |text: &str| NotText {
-        line: line_after(text),
-        why: "the file begins as UTF-16 and does not go on so".to_owned(),
-    };
+    let broken = |text: &str| NotText { line: line_after(text), why: "invalid UTF-16".to_owned() };
     for read in char::decode_utf16(pairs.iter().copied().map(unit)) {
         text.push(read.map_err(|_| broken(&text))?);
     }
@@ -82,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_the_same_however_it_was_saved() {
+    fn decodes_utf8_and_utf16_with_or_without_bom() {
         let marked = format!("\u{feff}{TEXT}");
         for bytes in [
             TEXT.as_bytes().to_vec(),
@@ -98,13 +89,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_refused_with_its_line() {
+    fn invalid_text_is_rejected_with_its_line() {
         let latin = text_of(b"one\ntwo\nZo\xeb").unwrap_err();
         assert_eq!(latin.to_string(), "line 3: the byte 0xeb is not UTF-8; save the file as UTF-8");
         assert_eq!(text_of(b"one\rtwo\r\nZo\xeb").unwrap_err(), latin);
         let mut odd = as_utf16("a\nb", u16::to_le_bytes);
         odd.push(b'c');
         assert!(text_of(&odd).unwrap_err().to_string().starts_with("line 2: "));
-        assert!(text_of(&[0xff, 0xfe, 0x00, 0xd8, b'a', 0]).is_err(), "half a pair");
+        assert!(text_of(&[0xff, 0xfe, 0x00, 0xd8, b'a', 0]).is_err(), "unpaired surrogate");
     }
 }

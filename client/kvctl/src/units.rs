@@ -92,7 +92,7 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// Formats a size for people, rounded to one decimal place: `1.5 KiB`.
+/// Formats a human-readable size, rounded to one decimal place: `1.5 KiB`.
 #[must_use]
 pub fn human_bytes(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()

@@ -1,10 +1,8 @@
-//! Keys and values between the command line, the wire and the screen: UTF-8 text, hexadecimal
-//! digits or base64, and standard input or a file for what is too much for a line.
+//! Encodes and decodes keys and values (UTF-8, hexadecimal or base64), and reads input from standard input or files.
 //!
-//! Does not know any command. Decoding is strict: a digit out of place, a missing digit or bits
-//! that no encoder would write are refused instead of guessed at, because a key that is decoded
-//! differently twice is two keys. Every failure is a [`BadRequest`](annulus_types::ErrorKind)
-//! raised before anything was sent.
+//! Decoding is strict. Invalid digits, missing digits and non-canonical trailing bits are rejected, because a guess
+//! could address the wrong key. Every failure is a [`BadRequest`](annulus_types::ErrorKind). Decoding and reading
+//! happen before anything is sent.
 
 use std::io::{self, BufRead, Read};
 use std::path::Path;
@@ -15,10 +13,10 @@ use annulus_types::limits;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 
-/// More than anybody answers to a question.
-const LINE_BYTES: u64 = 1024;
+/// Maximum length of a reply to a prompt.
+const MAX_LINE_BYTES: u64 = 1024;
 
-/// How keys and values are written on the command line and in tables.
+/// Encoding of keys and values in arguments and tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     /// UTF-8.
@@ -30,23 +28,19 @@ pub enum Encoding {
 }
 
 impl Encoding {
-    /// The encoding that the two flags ask for.
-    ///
-    /// # Errors
-    /// When both are given.
+    /// The encoding that `--hex` and `--base64` select. Fails if both are given.
     pub fn from_flags(hex: bool, base64: bool) -> Result<Self, Error> {
         match (hex, base64) {
             (false, false) => Ok(Self::Text),
             (true, false) => Ok(Self::Hex),
             (false, true) => Ok(Self::Base64),
-            (true, true) => Err(Error::bad_request("hex", "--hex and --base64 exclude each other")),
+            (true, true) => {
+                Err(Error::bad_request("hex", "use either --hex or --base64, not both"))
+            }
         }
     }
 
-    /// The bytes that `text` stands for; `field` names it in the error.
-    ///
-    /// # Errors
-    /// When `text` is not written in this encoding.
+    /// Decodes `text`. `field` names the argument in errors.
     pub fn decode(self, field: &str, text: &str) -> Result<Bytes, Error> {
         let decoded = match self {
             Self::Text => Ok(text.as_bytes().to_vec()),
@@ -59,23 +53,21 @@ impl Encoding {
         decoded.map(Bytes::from).map_err(|why| Error::bad_request(field, why))
     }
 
-    /// Like [`Self::decode`], for keys, whose length has limits that never depend on the cluster.
-    ///
-    /// # Errors
-    /// When `text` is not written in this encoding, or the key is empty or too long.
+    /// Like [`Self::decode`], but also rejects an empty or oversized key. The key size limit is the same in every
+    /// cluster.
     pub fn decode_key(self, text: &str) -> Result<Bytes, Error> {
         let key = self.decode("key", text)?;
-        let most = limits::KEY_BYTES;
+        let max = limits::KEY_BYTES;
         match key.len() {
-            0 => Err(Error::bad_request("key", "a key has at least 1 byte")),
-            length if length > most => {
-                Err(Error::bad_request("key", format!("{length} bytes, the limit is {most}")))
+            0 => Err(Error::bad_request("key", "must not be empty")),
+            length if length > max => {
+                Err(Error::bad_request("key", format!("{length} bytes, the limit is {max}")))
             }
             _ => Ok(key),
         }
     }
 
-    /// Like [`Self::show`], for what has a line end printed behind it: a carriage return there does no harm.
+    /// Like [`Self::show`], for output that a newline follows. A trailing carriage return is harmless there.
     #[must_use]
     pub fn show_line(self, bytes: &[u8]) -> (String, bool) {
         match (self, bytes.strip_suffix(b"\r").and_then(printable)) {
@@ -84,8 +76,8 @@ impl Encoding {
         }
     }
 
-    /// `bytes` for a person: in this encoding, or as base64 when they are not text that a terminal
-    /// can show. The flag says whether that happened.
+    /// Encodes `bytes` for display. Text that a terminal cannot show safely falls back to base64, and the returned flag
+    /// is then true.
     #[must_use]
     pub fn show(self, bytes: &[u8]) -> (String, bool) {
         match (self, printable(bytes)) {
@@ -97,21 +89,20 @@ impl Encoding {
     }
 }
 
-/// `bytes` as text when it is UTF-8 without anything that would steer a terminal. A carriage return does,
-/// unless a line end follows, as in texts from Windows.
+/// Returns `bytes` as text if it is UTF-8 without control characters other than tab, LF and CRLF.
 fn printable(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
-    let steers = |(place, c): (usize, char)| match c {
+    let is_control = |(place, c): (usize, char)| match c {
         '\n' | '\t' => false,
         '\r' => !text[place..].starts_with("\r\n"),
         c => c.is_control(),
     };
-    (!text.char_indices().any(steers)).then_some(text)
+    (!text.char_indices().any(is_control)).then_some(text)
 }
 
-/// What is at the ends of a key or value and cannot be seen: the usual reason why it is not what it looks like.
+/// Describes invisible characters at either end of a key or value, a common cause of unexpected mismatches.
 #[must_use]
-pub fn unseen(bytes: &[u8]) -> Option<&'static str> {
+pub fn invisible_chars(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [.., b'\r', b'\n'] => Some("ends with a Windows line end"),
         [.., b'\n'] => Some("ends with a line end"),
@@ -123,7 +114,7 @@ pub fn unseen(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// The two forms that a byte string has in JSON: text when it is UTF-8, else base64.
+/// The plain and `_base64` JSON fields for a byte string. The first is set for UTF-8, otherwise the second.
 #[must_use]
 pub fn json_forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
@@ -132,120 +123,104 @@ pub fn json_forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// All of standard input, as it is; `field` names it in errors.
-///
-/// # Errors
-/// When standard input cannot be read or holds more than `bytes_most`.
-pub async fn read_stdin(field: &str, bytes_most: u64) -> Result<Bytes, Error> {
-    let read = read_aside(move || {
+/// Reads all of standard input verbatim, and fails if it exceeds `max_bytes`. `field` names the argument in errors.
+pub async fn read_stdin(field: &str, max_bytes: u64) -> Result<Bytes, Error> {
+    let read = run_blocking(move || {
         let mut bytes = Vec::new();
-        // One byte more than allowed, to tell "exactly full" from "too much".
-        std::io::stdin().lock().take(bytes_most + 1).read_to_end(&mut bytes)?;
+        // Read one extra byte to detect oversized input.
+        std::io::stdin().lock().take(max_bytes + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     });
     let failed = |why: String| Error::bad_request(field, format!("standard input: {why}"));
     match read.await {
-        Ok(bytes) if bytes.len() as u64 > bytes_most => {
-            Err(failed(format!("more than {bytes_most} bytes")))
+        Ok(bytes) if bytes.len() as u64 > max_bytes => {
+            Err(failed(format!("more than {max_bytes} bytes")))
         }
         Ok(bytes) => Ok(bytes),
         Err(why) => Err(failed(why)),
     }
 }
 
-/// The next line of standard input, for the answer to a question; empty at its end.
-///
-/// # Errors
-/// When standard input cannot be read or the line is not text.
+/// Reads the reply to a prompt from standard input. Returns an empty string at end of input.
 pub async fn read_line() -> Result<String, Error> {
-    let read = read_aside(|| {
+    let read = run_blocking(|| {
         let mut line = Vec::new();
-        std::io::stdin().lock().take(LINE_BYTES).read_until(b'\n', &mut line)?;
+        std::io::stdin().lock().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
         Ok(line)
     });
     let failed =
-        |why: String| Error::bad_request("yes", format!("the answer could not be read: {why}"));
+        |why: String| Error::bad_request("yes", format!("could not read the confirmation: {why}"));
     let line = read.await.map_err(failed)?;
-    String::from_utf8(line.to_vec()).map_err(|_| failed("it is not text".to_owned()))
+    String::from_utf8(line.to_vec()).map_err(|_| failed("invalid UTF-8".to_owned()))
 }
 
-/// All of a file or pipe; `field` names it in errors.
-///
-/// # Errors
-/// When it cannot be read or holds more than `bytes_most`.
-pub async fn read_file(field: &str, path: &Path, bytes_most: u64) -> Result<Bytes, Error> {
+/// Reads a whole file or pipe, and fails if it exceeds `max_bytes`. `field` names the argument in errors.
+pub async fn read_file(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
     let owned = path.to_owned();
     let failed = |why: String| Error::bad_request(field, format!("{}: {why}", path.display()));
-    match read_aside(move || read_to_end(&owned, bytes_most)).await {
-        Ok(bytes) if bytes.len() as u64 > bytes_most => {
-            Err(failed(format!("more than {bytes_most} bytes")))
+    match run_blocking(move || read_to_end(&owned, max_bytes)).await {
+        Ok(bytes) if bytes.len() as u64 > max_bytes => {
+            Err(failed(format!("more than {max_bytes} bytes")))
         }
         Ok(bytes) => Ok(bytes),
         Err(why) => Err(failed(why)),
     }
 }
 
-/// At most one byte more than allowed, to tell "exactly full" from "too much".
+/// Reads up to one byte more than `max_bytes`, so that the caller can detect oversized input.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a pipe, as shells make of <(…), has no length to read by"
+    reason = "the path may be a pipe, as with <(…) in a shell, which has no known length"
 )]
-fn read_to_end(path: &Path, bytes_most: u64) -> io::Result<Vec<u8>> {
+fn read_to_end(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(bytes_most + 1).read_to_end(&mut bytes)?;
+    std::fs::File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// All of a file, nothing if there is none; `field` names it in errors.
-///
-/// # Errors
-/// When the file is there but cannot be read or holds more than `bytes_most`.
-pub async fn read_file_if_any(field: &str, path: &Path, bytes_most: u64) -> Result<Bytes, Error> {
+/// Like [`read_file`] for a regular file, but returns no bytes if the file does not exist.
+pub async fn read_file_if_any(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
     let owned = path.to_owned();
-    let read = read_aside(move || match disk::read_file(&RealDisk, &owned, bytes_most) {
+    let read = run_blocking(move || match disk::read_file(&RealDisk, &owned, max_bytes) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read,
     });
     read.await.map_err(|why| Error::bad_request(field, format!("{}: {why}", path.display())))
 }
 
-/// Replaces a file, or makes it: whoever reads it finds the old content or the new one, whole. `field` names
-/// it in errors.
-///
-/// # Errors
-/// When the file cannot be written.
+/// Atomically replaces or creates a file. `field` names the argument in errors.
 pub async fn replace_file(field: &str, path: &Path, content: Bytes) -> Result<(), Error> {
     let owned = path.to_owned();
-    let written = read_aside(move || {
+    let written = run_blocking(move || {
         let Some(name) = owned.file_name().and_then(|name| name.to_str()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not the name of a file"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid file name"));
         };
-        // The folder of a bare name is the current one.
-        let folder = owned.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or_else(|| Path::new("."));
-        disk::replace_file(&RealDisk, folder, name, &content)?;
+        // A bare file name refers to the current directory.
+        let dir = owned.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or_else(|| Path::new("."));
+        disk::replace_file(&RealDisk, dir, name, &content)?;
         Ok(Vec::new())
     });
     let failed = |why: String| Error::bad_request(field, format!("{}: {why}", path.display()));
     written.await.map(|_| ()).map_err(failed)
 }
 
-/// Works on a thread of its own: that cannot be interrupted, so a command whose time is up leaves it behind
+/// Runs blocking I/O on its own thread. The I/O cannot be cancelled, so a command that times out abandons the thread
 /// instead of waiting for it.
-async fn read_aside(
+async fn run_blocking(
     read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
 ) -> Result<Bytes, String> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     Tasks::new()
         .spawn_thread("input", OnEnd::Ignore, move || {
-            // Nobody listens any more when the command ran out of time.
+            // The receiver is gone if the command timed out.
             let _ = sender.send(read());
         })
         .map_err(|error| error.to_string())?;
     match receiver.await {
         Ok(Ok(bytes)) => Ok(Bytes::from(bytes)),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("the reader ended early".to_owned()),
+        Err(_) => Err("the I/O thread exited unexpectedly".to_owned()),
     }
 }
 
@@ -269,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_encoder_writes_is_refused() {
+    fn rejects_malformed_and_non_canonical_input() {
         for bad in ["Zg", "Zg=", "Z===", "====", "Zh==", "Zm9=", "Zg==Zg==", "Zm-v", "Zm v", "Zmé"]
         {
             assert!(Encoding::Base64.decode("value", bad).is_err(), "{bad}");
@@ -280,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_flags_exclude_each_other() {
+    fn hex_and_base64_are_mutually_exclusive() {
         assert_eq!(Encoding::from_flags(false, false), Ok(Encoding::Text));
         assert_eq!(Encoding::from_flags(true, false), Ok(Encoding::Hex));
         assert_eq!(Encoding::from_flags(false, true), Ok(Encoding::Base64));
@@ -288,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_one_byte_to_the_limit() {
+    fn key_length_is_between_one_and_the_limit() {
         let longest = "k".repeat(limits::KEY_BYTES);
         assert_eq!(Encoding::Text.decode_key(&longest).map(|key| key.len()), Ok(4096));
         assert_eq!(Encoding::Hex.decode_key("ff00").as_deref(), Ok(&[255u8, 0][..]));
@@ -302,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_steer_a_terminal_is_shown_as_base64() {
+    fn control_characters_are_shown_as_base64() {
         assert_eq!(Encoding::Text.show("Zoë\n\t1".as_bytes()), ("Zoë\n\t1".to_owned(), false));
         assert_eq!(Encoding::Text.show(b"\x1b[2J"), ("G1sySg==".to_owned(), true));
         assert_eq!(Encoding::Text.show(&[255]), ("/w==".to_owned(), true));
@@ -311,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn line_ends_of_windows_are_text() {
+    fn crlf_is_printable_but_a_bare_cr_is_not() {
         let lines = "one\r\ntwo\r\n";
         assert_eq!(Encoding::Text.show(lines.as_bytes()), (lines.to_owned(), false));
         for hides in ["secret\rshown", "key\r"] {
@@ -323,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_seen_is_named() {
+    fn describes_invisible_characters() {
         for (bytes, word) in [
             ("5\r\n", "Windows"),
             ("5\n", "line end"),
@@ -332,34 +307,37 @@ mod tests {
             (" 5", "begins with a space"),
             ("\u{feff}5", "byte order mark"),
         ] {
-            assert!(unseen(bytes.as_bytes()).unwrap().contains(word), "{bytes:?}");
+            assert!(invisible_chars(bytes.as_bytes()).unwrap().contains(word), "{bytes:?}");
         }
-        assert_eq!((unseen(b"5"), unseen(b""), unseen(b"a b")), (None, None, None));
+        assert_eq!(
+            (invisible_chars(b"5"), invisible_chars(b""), invisible_chars(b"a b")),
+            (None, None, None)
+        );
     }
 
     #[test]
-    fn json_holds_text_when_it_can() {
+    fn json_uses_base64_only_for_non_utf8() {
         assert_eq!(json_forms(b"a\x1b"), (Some("a\x1b".to_owned()), None));
         assert_eq!(json_forms(&[0xc3]), (None, Some("ww==".to_owned())));
     }
 
     #[tokio::test]
-    async fn a_file_is_replaced_and_may_be_absent() {
+    async fn file_is_replaced_and_may_be_absent() {
         use annulus_runtime::Disk;
 
-        let folder = std::env::temp_dir().join(format!("annulus-values-{}", std::process::id()));
-        RealDisk.create_dir_all(&folder).unwrap();
-        let path = folder.join("kept");
+        let dir = std::env::temp_dir().join(format!("annulus-values-{}", std::process::id()));
+        RealDisk.create_dir_all(&dir).unwrap();
+        let path = dir.join("kept");
         let none = read_file_if_any("session", &path, 8).await;
         for content in ["first", "second"] {
             let written = replace_file("session", &path, Bytes::from(content)).await;
             assert_eq!(written, Ok(()));
             assert_eq!(read_file_if_any("session", &path, 8).await, Ok(Bytes::from(content)));
         }
-        let names = RealDisk.list(&folder).unwrap();
+        let names = RealDisk.list(&dir).unwrap();
         let too_long = read_file_if_any("session", &path, 5).await;
         let nowhere = replace_file("session", &path.join("below"), Bytes::new()).await;
-        RealDisk.remove_dir_all(&folder).unwrap();
+        RealDisk.remove_dir_all(&dir).unwrap();
         assert_eq!(none, Ok(Bytes::new()));
         assert_eq!(names, ["kept"]);
         for error in [too_long.unwrap_err(), nowhere.unwrap_err()] {
@@ -370,7 +348,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_is_read_whole_up_to_its_limit() {
+    async fn file_is_read_whole_up_to_the_limit() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
         let text = include_bytes!("../Cargo.toml");
         let read = read_file("file", &path, text.len() as u64).await;

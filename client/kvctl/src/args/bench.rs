@@ -1,70 +1,70 @@
-//! The command line of `bench`.
+//! Arguments of `bench`.
 
 use annulus_benches::{Distribution, Workload, drive, space};
 use clap::{Args, ValueEnum};
 
-/// Keys of one run: what the program remembers of each takes 24 bytes.
-pub const KEYS_MOST: u64 = 10_000_000;
-/// The longest run: longer ones say nothing more.
-const SECONDS_MOST: u64 = 3_600;
+/// The benchmark keeps 24 bytes of state per key.
+pub const MAX_KEYS: u64 = 10_000_000;
+/// Longer runs yield no further information.
+const MAX_SECONDS: u64 = 3_600;
 
 #[derive(Debug, Args)]
 pub struct Bench {
-    /// What is done
+    /// Mix of operations to run
     #[arg(long, value_enum, value_name = "NAME", default_value = "b")]
     pub workload: WorkloadName,
-    /// Operations in flight, 1 to 65,536 [default: 64; with --rate 1,024]
+    /// Concurrent operations, 1 to 65,536 [default: 64, or 1,024 with --rate]
     #[arg(long, value_name = "N", value_parser = in_flight)]
     pub in_flight: Option<usize>,
-    /// Seconds that are measured, 1 to 3,600; one more goes before
+    /// Seconds to measure after a one-second warm-up, 1 to 3,600
     #[arg(long, value_name = "S", value_parser = seconds, default_value = "10")]
     pub seconds: u64,
-    /// Offers so many operations a second, whether earlier ones have ended or not; latencies then count from
-    /// the moment an operation was due. Without it each operation that ends makes room for the next
+    /// Start this many operations per second, whether or not earlier ones have finished (open loop). Latency is
+    /// measured from each operation's scheduled start. Without --rate, an operation starts when another finishes
     #[arg(long, value_name = "R", value_parser = rate)]
     pub rate: Option<f64>,
-    /// Bytes of a value, 20 to 1,048,576
+    /// Value size in bytes, 20 to 1,048,576
     #[arg(long, value_name = "B", value_parser = value_bytes, default_value = "100")]
     pub value_bytes: usize,
-    /// Keys, 1 to 10,000,000
+    /// Number of keys, 1 to 10,000,000
     #[arg(long, value_name = "K", value_parser = keys, default_value = "10000")]
     pub keys: u64,
-    /// How keys are chosen [default: as the workload says]
+    /// Key distribution [default: depends on the workload]
     #[arg(long, value_enum, value_name = "NAME")]
     pub distribution: Option<DistributionName>,
-    /// Leaves the keys in the cluster
+    /// Keep the benchmark's keys instead of deleting them
     #[arg(long)]
     pub keep: bool,
-    /// Measures nothing: removes the keys 0 to --keys that an earlier run has left, by the eight digits of that run
+    /// Only delete the keys left by the earlier run with this id; --keys gives their number
     #[arg(long, value_name = "RUN", value_parser = run, conflicts_with_all = ["keep", "rate"])]
     pub remove: Option<String>,
 }
 
-/// The mixes that have a name here.
+/// Values of `--workload`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum WorkloadName {
-    /// YCSB A: half reads, half updates
+    /// YCSB A: 50% reads, 50% updates
     A,
-    /// YCSB B: 95 % reads, 5 % updates
+    /// YCSB B: 95% reads, 5% updates
     B,
-    /// YCSB C: only reads
+    /// YCSB C: reads only
     C,
-    /// YCSB D: 95 % reads of the newest keys, 5 % new keys
+    /// YCSB D: 95% reads of the newest keys, 5% inserts
     D,
-    /// YCSB F: half reads, half reads followed by an update
+    /// YCSB F: 50% reads, 50% read-modify-writes
     F,
-    /// Only updates, all keys equally often
+    /// Updates only, uniform distribution
     Put,
-    /// Only reads, all keys equally often
+    /// Reads only, uniform distribution
     Get,
 }
 
-/// The distributions that have a name here.
+/// Values of `--distribution`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DistributionName {
-    /// All keys equally often
+    /// All keys are equally likely
     Uniform,
-    /// A few keys most of the time; the hottest gets 4 %
+    /// A few keys get most operations; the hottest gets 4%
     Zipfian,
 }
 
@@ -91,41 +91,41 @@ impl From<DistributionName> for Distribution {
     }
 }
 
-/// A whole number within limits; `remedy` says what to do instead.
-fn within(text: &str, least: u64, most: u64, remedy: &str) -> Result<u64, String> {
-    let number = text.parse::<u64>().ok().filter(|number| (least..=most).contains(number));
-    number.ok_or_else(|| format!("a whole number from {least} to {most} is needed; {remedy}"))
+/// Parses an integer in `min..=max`. `remedy` is appended to the error.
+fn parse_in_range(text: &str, min: u64, max: u64, remedy: &str) -> Result<u64, String> {
+    let number = text.parse::<u64>().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("expected an integer from {min} to {max}; {remedy}"))
 }
 
 fn in_flight(text: &str) -> Result<usize, String> {
-    let remedy = "for more, run this on several machines";
-    within(text, 1, drive::IN_FLIGHT_MOST as u64, remedy).map(|number| number as usize)
+    let remedy = "for more concurrency, run the benchmark on several machines";
+    parse_in_range(text, 1, drive::IN_FLIGHT_MOST as u64, remedy).map(|number| number as usize)
 }
 
 fn seconds(text: &str) -> Result<u64, String> {
-    within(text, 1, SECONDS_MOST, "for longer, run it several times")
+    parse_in_range(text, 1, MAX_SECONDS, "to measure for longer, run the benchmark several times")
 }
 
 fn value_bytes(text: &str) -> Result<usize, String> {
-    let (least, most) = (space::VALUE_BYTES_LEAST as u64, space::VALUE_BYTES_MOST as u64);
-    let remedy = "a value has to name its key and its write, and the cluster takes no larger one";
-    within(text, least, most, remedy).map(|number| number as usize)
+    let (min, max) = (space::VALUE_BYTES_LEAST as u64, space::VALUE_BYTES_MOST as u64);
+    let remedy = "each value must identify its key and write, and fit the cluster's size limit";
+    parse_in_range(text, min, max, remedy).map(|number| number as usize)
 }
 
 fn keys(text: &str) -> Result<u64, String> {
-    within(text, 1, KEYS_MOST, "for more data, use larger values (--value-bytes)")
+    parse_in_range(text, 1, MAX_KEYS, "for more data, use larger values (--value-bytes)")
 }
 
 fn rate(text: &str) -> Result<f64, String> {
-    let is_right = |rate: &f64| (0.1..=drive::RATE_MOST).contains(rate);
-    let problem = "operations a second from 0.1 to 1000000 are needed; \
-                   leave --rate out for as many as the cluster can do";
-    text.parse::<f64>().ok().filter(is_right).ok_or_else(|| problem.to_owned())
+    let is_valid = |rate: &f64| (0.1..=drive::RATE_MOST).contains(rate);
+    let problem =
+        "expected 0.1 to 1000000 operations per second; omit --rate to run as fast as possible";
+    text.parse::<f64>().ok().filter(is_valid).ok_or_else(|| problem.to_owned())
 }
 
 fn run(text: &str) -> Result<String, String> {
-    let is_right = text.len() == 8 && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
+    let is_valid = text.len() == 8 && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
     let problem =
-        "eight hexadecimal digits are needed: what stands behind \"kvctl-bench:\" in the keys";
-    if is_right { Ok(text.to_owned()) } else { Err(problem.to_owned()) }
+        "expected eight hexadecimal digits: the run id after \"kvctl-bench:\" in the keys";
+    if is_valid { Ok(text.to_owned()) } else { Err(problem.to_owned()) }
 }

@@ -1,4 +1,4 @@
-//! The command lines that read and write keys.
+//! Arguments of `put`, `get`, `delete` and `batch`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,74 +10,74 @@ use super::{parse_consistency, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Put {
-    /// The key
+    /// Key to set
     #[arg(value_name = "K", allow_negative_numbers = true)]
     pub key: String,
-    /// The value; - reads its bytes from standard input, as they are; behind -- it is a dash
+    /// Value to store; - reads it verbatim from standard input (after --, it is a literal dash)
     #[arg(value_name = "V", allow_negative_numbers = true)]
     pub value: String,
-    /// It stands behind `--`.
+    /// The value follows `--`, so `-` does not mean standard input.
     #[arg(skip)]
     pub is_literal: bool,
-    /// Only when the key does not exist
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_version")]
     pub if_absent: bool,
-    /// Only when the key is at this version
+    /// Write only if the key is at this version
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub if_version: Option<u64>,
-    /// The key expires after this time: 500ms, 30s, 5m, 1h, 7d. Without it the key never expires, even if it
-    /// had a TTL before
+    /// Expire the key after this time, such as 500ms, 30s, 5m, 1h or 7d. Without --ttl the key never expires, even if
+    /// it had a TTL before
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time
+    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
+    /// a time
     #[arg(long, value_name = "FILE")]
     pub session: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct Get {
-    /// The key, or several
+    /// Keys to read
     #[arg(value_name = "K", required = true, allow_negative_numbers = true)]
     pub keys: Vec<String>,
-    /// linearizable: the newest acknowledged value; session: at least what --session has seen;
-    /// bounded:TIME: nothing acknowledged longer ago than that is missing; any: whatever a whole replica
-    /// holds [default: linearizable, with --session session]
+    /// Read consistency. linearizable: the latest acknowledged value; session: at least as new as anything --session
+    /// has seen; bounded:TIME: at most TIME out of date; any: from any replica that has caught up at least once
+    /// [default: linearizable, or session with --session]
     #[arg(long, value_name = "MODE", value_parser = parse_consistency)]
     pub consistency: Option<Consistency>,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time; makes session the default mode
+    /// Keep a session in this file, so that reads never return older data than the session has seen. Makes session the
+    /// default consistency. Use the file for one command at a time
     #[arg(long, value_name = "FILE")]
     pub session: Option<PathBuf>,
-    /// Also says who answered and on whose word (JSON always does)
+    /// Also show which replica served the read, and how (always included in JSON)
     #[arg(long)]
     pub receipt: bool,
-    /// Only the bytes of the value, whatever the output format; a receipt goes to standard error
+    /// Print only the value's bytes, whatever the output format; --receipt then prints to standard error
     #[arg(long)]
     pub raw: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct Delete {
-    /// The key
+    /// Key to delete
     #[arg(value_name = "K", allow_negative_numbers = true)]
     pub key: String,
-    /// Only when the key is at this version
+    /// Delete only if the key is at this version
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub if_version: Option<u64>,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time
+    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
+    /// a time
     #[arg(long, value_name = "FILE")]
     pub session: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub struct Batch {
-    /// The changes and their conditions; - reads standard input
+    /// File with the changes and conditions; - reads standard input
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time
+    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
+    /// a time
     #[arg(long, value_name = "FILE")]
     pub session: Option<PathBuf>,
 }
@@ -91,7 +91,7 @@ impl Put {
 }
 
 impl Get {
-    /// The consistency asked for.
+    /// The requested consistency, or the default.
     #[must_use]
     pub fn mode(&self) -> Consistency {
         match (&self.consistency, &self.session) {

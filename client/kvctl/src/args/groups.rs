@@ -1,4 +1,4 @@
-//! How a person names a group: by its id, or shorter by its home and its lane there.
+//! Group arguments: a group id, or the shorter `home/lane`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use annulus_client::Error;
 use annulus_types::RoutingTable;
 
-/// A group. No two groups have the same home and lane at any moment; a rebalance may give them others.
+/// A group as the user names it. `home/lane` is unique at any time, but a rebalance can change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupName {
     Id(u64),
@@ -14,10 +14,7 @@ pub enum GroupName {
 }
 
 impl GroupName {
-    /// The id of the group.
-    ///
-    /// # Errors
-    /// `BadRequest` when no group has this home and lane.
+    /// Resolves the name to a group id. Fails with `BadRequest` if no group has this home and lane.
     pub fn id_in(self, table: &RoutingTable) -> Result<u64, Error> {
         let (home, lane) = match self {
             Self::Id(id) => return Ok(id),
@@ -63,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_found_by_its_id_or_its_home_and_lane() {
+    fn resolves_by_id_or_by_home_and_lane() {
         let group = |id, home, lane| GroupRoute {
             id: GroupId(id),
             home: NodeId(home),

@@ -1,4 +1,4 @@
-//! How command lines parse.
+//! Tests of command-line parsing.
 
 use std::path::PathBuf;
 
@@ -12,12 +12,12 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 }
 
 #[test]
-fn the_definition_is_consistent() {
+fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn global_options_stand_anywhere_on_the_line() {
+fn global_options_are_accepted_in_any_position() {
     let globals = "--endpoints a:1,b:2 -o jsonl --timeout 300ms --hex";
     for line in [
         format!("kvctl {globals} get 00"),
@@ -37,16 +37,16 @@ fn global_options_stand_anywhere_on_the_line() {
 }
 
 #[test]
-fn of_an_option_given_twice_the_last_one_counts() {
+fn last_occurrence_of_an_option_wins() {
     for line in ["kvctl -o table -o json get k", "kvctl -o table get k -o json"] {
         assert_eq!(parse(line).unwrap().global.output, Some(Format::Json), "{line}");
     }
     let global = parse("kvctl --endpoints a:1 --endpoints b:2 status").unwrap().global;
-    assert_eq!(global.endpoints, ["a:1", "b:2"], "of a list all count");
+    assert_eq!(global.endpoints, ["a:1", "b:2"], "list options accumulate");
 }
 
 #[test]
-fn the_endpoints_have_a_default_and_an_environment_variable() {
+fn endpoints_have_a_default_and_an_environment_variable() {
     let command = Cli::command();
     let endpoints = command.get_arguments().find(|arg| arg.get_id() == "endpoints").unwrap();
     assert_eq!(endpoints.get_default_values(), ["127.0.0.1:7400"]);
@@ -54,14 +54,14 @@ fn the_endpoints_have_a_default_and_an_environment_variable() {
 }
 
 #[test]
-fn without_options_five_seconds_and_no_format() {
+fn global_options_have_defaults() {
     let global = parse("kvctl status").unwrap().global;
     assert_eq!(global.timeout, Duration::from_secs(5));
     assert_eq!((global.output, global.hex, global.base64), (None, false, false));
 }
 
 #[test]
-fn put_takes_one_condition_at_most() {
+fn put_takes_at_most_one_condition() {
     let Action::Put(put) = parse("kvctl put k - --if-version 7").unwrap().action else {
         panic!("not a put");
     };
@@ -85,7 +85,7 @@ fn put_takes_one_condition_at_most() {
 }
 
 #[test]
-fn get_knows_every_mode() {
+fn get_parses_every_consistency_mode() {
     for (line, expected) in [
         ("kvctl get k", Consistency::Linearizable),
         ("kvctl get k --consistency linearizable", Consistency::Linearizable),
@@ -107,7 +107,7 @@ fn get_knows_every_mode() {
 }
 
 #[test]
-fn reads_and_writes_of_keys_take_a_session() {
+fn data_commands_accept_a_session() {
     for line in [
         "kvctl put k v --session f",
         "kvctl get k --session f",
@@ -135,7 +135,7 @@ fn durations_need_a_unit_and_must_be_positive() {
 }
 
 #[test]
-fn a_dash_is_standard_input_unless_it_stands_behind_dashes() {
+fn dash_means_stdin_unless_it_follows_double_dash() {
     for (line, reads) in [
         ("kvctl put k -", true),
         ("kvctl put - -", true),
@@ -150,7 +150,7 @@ fn a_dash_is_standard_input_unless_it_stands_behind_dashes() {
 }
 
 #[test]
-fn commands_have_the_names_that_other_tools_gave_them() {
+fn redis_and_etcd_aliases_are_accepted() {
     let is = |line: &str, wanted: fn(&Action) -> bool| wanted(&parse(line).unwrap().action);
     assert!(is("kvctl set k v", |action| matches!(action, Action::Put(_))));
     assert!(is("kvctl del k", |action| matches!(action, Action::Delete(_))));
@@ -162,7 +162,7 @@ fn commands_have_the_names_that_other_tools_gave_them() {
 }
 
 #[test]
-fn incr_adds_one_unless_told_otherwise() {
+fn incr_delta_defaults_to_one() {
     let incr = |line: &str| match parse(line).unwrap().action {
         Action::Incr(Incr { delta, min, max, .. }) => (delta, min, max),
         other => panic!("{other:?}"),
@@ -175,7 +175,7 @@ fn incr_adds_one_unless_told_otherwise() {
 }
 
 #[test]
-fn op_status_takes_a_whole_id_and_nothing_else() {
+fn op_status_requires_a_valid_id() {
     let id = OpIdText {
         cluster: annulus_client::ClusterId([7; 16]),
         shard: annulus_client::ShardId(5),
@@ -186,7 +186,7 @@ fn op_status_takes_a_whole_id_and_nothing_else() {
     let Action::Op(op) = parse(&format!("kvctl op status {id}")).unwrap().action else {
         panic!("not an op");
     };
-    let OpWhat::Status(status) = op.what;
+    let OpCommand::Status(status) = op.command;
     assert_eq!(status.id, id);
     let error = parse(&format!("kvctl op status {id}0")).unwrap_err();
     assert_eq!(error.exit_code(), 2);
@@ -195,7 +195,7 @@ fn op_status_takes_a_whole_id_and_nothing_else() {
 }
 
 #[test]
-fn a_batch_needs_a_file() {
+fn batch_requires_a_file() {
     let Action::Batch(batch) = parse("kvctl batch -f -").unwrap().action else {
         panic!("not a batch");
     };
@@ -204,7 +204,7 @@ fn a_batch_needs_a_file() {
 }
 
 #[test]
-fn some_commands_change_data() {
+fn write_commands_are_classified_as_mutating() {
     for (line, mutates) in [
         ("kvctl put k v", true),
         ("kvctl delete k", true),

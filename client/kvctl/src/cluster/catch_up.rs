@@ -19,7 +19,7 @@ use crate::output::commas;
 pub struct Baseline(BTreeMap<u64, u64>);
 
 impl Baseline {
-    /// The positions in a status reply.
+    /// Takes the baseline from a status reply.
     #[must_use]
     pub fn of(reply: &v1::StatusReply) -> Self {
         let mut applied = BTreeMap::new();
@@ -47,7 +47,7 @@ impl<'a> Cluster<'a> {
         data.chain([(GroupId::MANAGER.0, &self.reply.manager[..])])
     }
 
-    /// The member's own report, if its node answered and the replica is running.
+    /// The member's own report, if its node responded and the replica is running.
     pub(super) fn running(
         &self,
         group: u64,
@@ -70,10 +70,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// The groups that could stop serving without `node`.
-    ///
-    /// # Errors
-    /// `BadRequest` for an unknown node.
+    /// The groups that could become unavailable without `node`. Fails with `BadRequest` for an unknown node.
     pub fn blockers(&self, node: u32) -> Result<Vec<Blocker>, Error> {
         let known: BTreeSet<u32> = self.nodes().iter().map(|node| node.id).collect();
         if !known.contains(&node) {
@@ -94,7 +91,10 @@ impl<'a> Cluster<'a> {
     fn blocker(&self, node: u32, group: u64, members: &[v1::MemberRoute]) -> Option<Blocker> {
         let blocked = |reason: String| Some(Blocker { group, reason, permanent: false });
         let Some((leader, _)) = self.leader(group) else { return blocked("no leader".to_owned()) };
-        if members.is_empty() || members.iter().any(|it| it.learner) || self.is_reseated(group) {
+        if members.is_empty()
+            || members.iter().any(|it| it.learner)
+            || self.is_replacing_replica(group)
+        {
             return blocked("a replica is being moved (see `kvctl moves`)".to_owned());
         }
         let others: Vec<_> = members.iter().filter(|member| member.node != node).collect();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_is_caught_up_at_the_baseline_even_if_the_leader_moved_on() {
+    fn follower_at_the_baseline_is_caught_up_even_if_the_leader_advanced() {
         let mut reply = connected();
         let baseline = Baseline::of(&reply);
         let status = Cluster::since(&reply, &baseline).unwrap().status();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_with_two_voters_can_spare_neither() {
+    fn manager_with_two_voters_can_spare_neither() {
         let reply = connected();
         let cluster = Cluster::new(&reply).unwrap();
         assert!(matches!(

@@ -1,11 +1,11 @@
-//! How replies of the cluster become what the commands show.
+//! Tests of the views built from status replies.
 
 use serde_json::{json, to_value};
 
 use super::*;
 
-/// Three nodes, two groups of one shard each, the manager on nodes 1 and 2. Node 1 leads group 10
-/// and the manager, node 2 leads group 11; node 3 follows with 4 entries to go.
+/// Three nodes and two groups of one shard each, with the manager on nodes 1 and 2. Node 1 leads group 10 and the
+/// manager, node 2 leads group 11, and node 3 is 4 entries behind.
 pub fn reply() -> v1::StatusReply {
     let info = |id: u32| v1::NodeInfo {
         id,
@@ -22,7 +22,7 @@ pub fn reply() -> v1::StatusReply {
         home,
         lane: 0,
         members: nodes.into_iter().map(|node| member(id, node)).collect(),
-        // Stale on purpose: who leads is for the nodes to say.
+        // Deliberately stale: the nodes' reports determine the leader.
         leader: Some(3),
         term: 1,
         membership_index: 1,
@@ -89,7 +89,7 @@ fn replica(group: u64, node: u32, leads: bool) -> v1::ReplicaStatus {
     }
 }
 
-/// The reply without what node `id` said.
+/// The reply without the report of node `id`.
 fn without(id: u32) -> v1::StatusReply {
     let mut reply = reply();
     reply.nodes.retain(|node| node.info.as_ref().is_none_or(|info| info.id != id));
@@ -97,7 +97,7 @@ fn without(id: u32) -> v1::StatusReply {
 }
 
 #[test]
-fn status_has_the_promised_shape() {
+fn status_json_is_stable() {
     let reply = reply();
     let status = Cluster::new(&reply).unwrap().status();
     let node = |id: u32, zone: &str, weight: f64, homes: u32| {
@@ -140,7 +140,7 @@ fn status_has_the_promised_shape() {
 }
 
 #[test]
-fn groups_have_the_promised_shape() {
+fn groups_json_is_stable() {
     let reply = reply();
     let groups = Cluster::new(&reply).unwrap().groups();
     assert_eq!(
@@ -163,7 +163,7 @@ fn groups_have_the_promised_shape() {
 }
 
 #[test]
-fn shards_have_the_promised_shape() {
+fn shards_json_is_stable() {
     let reply = reply();
     let shards = Cluster::new(&reply).unwrap().shards(None).unwrap();
     assert_eq!(
@@ -186,20 +186,20 @@ fn shards_have_the_promised_shape() {
             ],
         })
     );
-    // Node 2 is ahead with shard 0 as well, but does not lead it.
+    // Node 2 has a higher revision of shard 0 too, but the leader's report wins.
     assert_eq!((shards.len(), shards[0].revision), (2, 100));
 }
 
 #[test]
-fn a_silent_node_is_down_and_what_it_led_has_no_leader() {
+fn unresponsive_node_is_down_and_its_groups_have_no_leader() {
     let reply = without(2);
     let cluster = Cluster::new(&reply).unwrap();
     let status = cluster.status();
     let node = &status.nodes[1];
     assert_eq!((node.id, node.state, node.shards, node.leaders), (2, "down", 2, 0));
     assert_eq!((node.bytes, node.addr.as_str()), (0, "n2:7400"));
-    assert_eq!(status.groups, GroupTally { total: 2, healthy: 0, no_leader: 1, catching_up: 0 });
-    let expected = ShardTally {
+    assert_eq!(status.groups, GroupCounts { total: 2, healthy: 0, no_leader: 1, catching_up: 0 });
+    let expected = ShardCounts {
         total: 2,
         healthy: 0,
         under_replicated: 2,
@@ -217,14 +217,14 @@ fn a_silent_node_is_down_and_what_it_led_has_no_leader() {
 }
 
 #[test]
-fn the_verdict_is_about_what_is_served() {
+fn verdict_reflects_availability() {
     let verdict = |reply: &v1::StatusReply| Cluster::new(reply).unwrap().status().verdict;
     assert_eq!(verdict(&without(3)), "degraded", "a follower is missing");
     assert_eq!(verdict(&without(2)), "unavailable", "group 11 has no leader");
 }
 
 #[test]
-fn only_an_open_gate_makes_a_leader_and_the_higher_term_wins() {
+fn leader_needs_a_valid_lease_and_the_higher_term_wins() {
     let mut reply = reply();
     reply.nodes[0].replicas[0].gate_open = false;
     assert_eq!(Cluster::new(&reply).unwrap().groups()[0].leader, None);
@@ -240,18 +240,18 @@ fn only_an_open_gate_makes_a_leader_and_the_higher_term_wins() {
 }
 
 #[test]
-fn halted_and_foreign_replicas_fill_no_seat() {
+fn halted_and_unknown_replicas_do_not_count_as_running() {
     let healthy = |reply: &v1::StatusReply| Cluster::new(reply).unwrap().status().groups.healthy;
     let mut halted = reply();
     halted.nodes[2].replicas[0].halted = "damage".to_owned();
     assert_eq!(healthy(&halted), 1);
-    let mut foreign = reply();
-    foreign.nodes[2].replicas[0].replica = 999;
-    assert_eq!(healthy(&foreign), 1);
+    let mut unknown = reply();
+    unknown.nodes[2].replicas[0].replica = 999;
+    assert_eq!(healthy(&unknown), 1);
 }
 
 #[test]
-fn a_learner_is_a_member_on_the_move() {
+fn learner_marks_its_shards_as_moving() {
     let mut reply = reply();
     let table = reply.table.as_mut().unwrap();
     let learner = v1::MemberRoute { node: 3, replica: 777, learner: true };
@@ -264,7 +264,7 @@ fn a_learner_is_a_member_on_the_move() {
 }
 
 #[test]
-fn shards_of_a_node_are_those_with_a_replica_there() {
+fn node_filter_keeps_shards_with_a_replica_on_that_node() {
     let mut reply = reply();
     let table = reply.table.as_mut().unwrap();
     table.groups[0].members.pop();
@@ -278,13 +278,13 @@ fn shards_of_a_node_are_those_with_a_replica_there() {
 }
 
 #[test]
-fn a_node_without_a_table_has_no_cluster_to_show() {
+fn reply_without_a_routing_table_is_not_ready() {
     let kind = Cluster::new(&v1::StatusReply::default()).map(|_| ()).map_err(|error| error.kind);
     assert!(matches!(kind, Err(ErrorKind::NotReady { .. })), "{kind:?}");
 }
 
 #[test]
-fn the_manager_says_what_it_thinks_of_the_nodes() {
+fn manager_overview_determines_node_states() {
     let node = |node, state: v1::NodeState, draining| v1::NodeOverview {
         node,
         state: state.into(),

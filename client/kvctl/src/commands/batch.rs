@@ -1,4 +1,4 @@
-//! `batch`: several changes, all or none, from a JSON file.
+//! `batch`: applies the changes in a JSON file atomically.
 //!
 //! The whole file is parsed before anything is sent. The client library checks that the keys share a routing key.
 
@@ -12,11 +12,11 @@ use self::file::{Step, parse};
 use crate::args::Batch;
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
-use crate::commands::session::Kept;
+use crate::commands::session::CommandSession;
 use crate::output::{Answer, Format, Table, numbers, words};
 use crate::values::{Encoding, json_forms};
 
-/// The answer in JSON.
+/// JSON output of `batch`.
 #[derive(Debug, Serialize)]
 struct BatchView {
     keys: Vec<KeyView>,
@@ -30,26 +30,23 @@ struct KeyView {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    /// 0 when the key does not exist any more.
+    /// 0 if the key was deleted.
     version: u64,
 }
 
-/// `kvctl batch`.
-///
-/// # Errors
-/// Those of the client library, and a file that cannot be read or understood.
+/// Runs `kvctl batch`.
 pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
     let steps: Vec<Step> = lines.iter().map(|(_, step)| step.clone()).collect();
-    let kept = Kept::open(context, args.session.as_deref()).await?;
-    let written = call(&kept.session, &steps).deadline(context.mutation_budget()).await;
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let written = call(&stored.session, &steps).deadline(context.mutation_budget()).await;
     let written = written.map_err(|error| with_line(error, &lines))?;
-    kept.save(MayHaveApplied::Yes).await?;
+    stored.save(MayHaveApplied::Yes).await?;
     Ok(batch_answer(context.format, context.encoding, &changed(&steps), &written))
 }
 
-/// Names the line of a value that is too long: how long one may be is for the cluster to say, and it knows no
-/// lines.
+/// Adds the line number to an error about an oversized value. The cluster enforces the limit but knows nothing about
+/// lines, so this picks the line with the longest value.
 fn with_line(error: Error, lines: &[(usize, Step)]) -> Error {
     let ErrorKind::BadRequest { field, message } = &error.kind else { return error };
     let length = |step: &Step| match step {
@@ -80,7 +77,7 @@ fn call(session: &Session, steps: &[Step]) -> Call {
     })
 }
 
-/// The keys that are changed, in the order of the file: that of the versions in the answer.
+/// The changed keys in file order, which is also the order of the versions in the response.
 fn changed(steps: &[Step]) -> Vec<Bytes> {
     let keys = steps.iter().filter_map(|step| match step {
         Step::Put(key, ..) | Step::Delete(key) => Some(key.clone()),
@@ -147,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_is_a_step() {
+    fn parses_one_step_per_line() {
         let windows = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
         assert_eq!(
             parse(windows.as_bytes(), Encoding::Text),
@@ -174,8 +171,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_means_nothing_is_refused_with_its_number() {
-        for (line, told) in [
+    fn invalid_line_is_rejected_with_its_number() {
+        for (line, fragment) in [
             ("nonsense", "one JSON object per line"),
             ("{", "one JSON object per line"),
             (r#"[{"op": "delete", "key": "k"}"#, "never closed"),
@@ -192,7 +189,7 @@ mod tests {
             (r#"{"op": "put", "key": "k"}"#, "value"),
             (r#"{"op": "put", "key": "k", "value": "v", "ttl": "30"}"#, "ttl"),
             (r#"{"op": "delete", "key": "k", "value": "v"}"#, "value"),
-            (r#"{"op": "delete", "key": ""}"#, "at least 1 byte"),
+            (r#"{"op": "delete", "key": ""}"#, "must not be empty"),
             (r#"{"op": "expect_version", "key": "k", "version": -1}"#, "-1"),
         ] {
             let file = format!("{{\"op\": \"delete\", \"key\": \"k\"}}\n{line}\n");
@@ -200,7 +197,7 @@ mod tests {
             let ErrorKind::BadRequest { field, message } = &error.kind else { panic!("{error:?}") };
             assert_eq!(field, "file", "{line}");
             assert!(message.starts_with("line 2: "), "{message}");
-            assert!(message.contains(told), "{message}");
+            assert!(message.contains(fragment), "{message}");
         }
         let error = parse(br#"{"op": "delete", "key": "0g"}"#, Encoding::Hex).unwrap_err();
         assert!(error.to_string().contains("line 1"), "{error}");
@@ -210,16 +207,16 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_too_long_is_named_by_its_line() {
+    fn oversized_value_error_names_its_line() {
         let put = |value: &'static str| Step::Put(bytes("k"), bytes(value), None);
         let lines = [(1, put("a")), (3, put("long")), (4, Step::Delete(bytes("longer key")))];
-        let told = |field| with_line(Error::bad_request(field, "has 5"), &lines).to_string();
-        assert_eq!(told("values"), "file: line 3: the value has 5");
-        assert_eq!(told("keys"), "keys: has 5");
+        let message = |field| with_line(Error::bad_request(field, "has 5"), &lines).to_string();
+        assert_eq!(message("values"), "file: line 3: the value has 5");
+        assert_eq!(message("keys"), "keys: has 5");
     }
 
     #[test]
-    fn the_answer_names_every_key_that_was_changed() {
+    fn output_lists_every_changed_key() {
         let written = BatchWritten {
             versions: vec![Revision(40), Revision(0)],
             receipt: write_receipt(),

@@ -1,8 +1,8 @@
-//! `bench`: puts load on the cluster, prints what it measured, and removes its keys.
+//! `bench`: loads the cluster, prints the measurements and deletes its keys.
 //!
-//! It is no ordinary command: it runs for as long as it is told, `--timeout` bounds each operation, and a line
-//! on standard error shows how it goes when that is a terminal. Ctrl-C ends the measuring, and what was measured
-//! is printed; once more ends the removal of keys, and what is left is said.
+//! Unlike other commands, it runs for `--seconds`, and `--timeout` applies to each operation. A progress line appears
+//! on standard error if that is a terminal. The first Ctrl-C stops the measurement, and the results so far are printed.
+//! A second one stops the cleanup, and the remaining keys are reported.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -19,57 +19,54 @@ use crate::commands::Context;
 use crate::errors::exit;
 use crate::output::{Answer, Format, json_line, progress_line};
 
-/// What all keys of all runs begin with.
+/// Key prefix shared by all runs.
 const PREFIX: &str = "kvctl-bench:";
-const IN_FLIGHT: usize = 64;
-const IN_FLIGHT_OPEN: usize = 1_024;
-/// Keys are written before, and removed after, so many at a time.
+const DEFAULT_IN_FLIGHT: usize = 64;
+const DEFAULT_OPEN_LOOP_IN_FLIGHT: usize = 1_024;
+/// Concurrency for loading keys before a run and deleting them afterwards.
 const SETUP_IN_FLIGHT: usize = 256;
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Characters of a line.
+/// Width of the plot in characters.
 const COLUMNS: usize = 80;
 
-/// The answer in JSON.
+/// JSON output of `bench`.
 #[derive(Debug, Serialize)]
 struct BenchView<'a> {
-    /// Left out when nothing was measured.
+    /// Omitted if nothing was measured.
     #[serde(flatten)]
     report: Option<&'a Report>,
     value_bytes: usize,
-    keys: Remains,
+    keys: Cleanup,
 }
 
-/// What became of the keys.
+/// The result of deleting the benchmark's keys.
 #[derive(Debug, Serialize)]
-struct Remains {
+struct Cleanup {
     prefix: String,
     written: u64,
-    /// In the cluster, at the end.
+    /// Keys still in the cluster.
     left: u64,
-    /// Why they could not be removed.
+    /// Why keys could not be deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     problem: Option<String>,
 }
 
-impl Remains {
-    /// What people are told.
+impl Cleanup {
+    /// The summary shown to the user.
     fn text(&self, run: &str, keys: u64) -> String {
         let Self { prefix, written, left, problem } = self;
         if *left == 0 {
-            return format!("removed all {written} keys that it had written ({prefix}…)\n");
+            return format!("removed all {written} keys that the benchmark wrote ({prefix}…)\n");
         }
         let why = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
         format!(
-            "{left} keys named {prefix}… are left in the cluster{why}; \
-             `kvctl bench --remove {run} --keys {keys}` removes them\n"
+            "{left} keys named {prefix}… remain in the cluster{why}; \
+             run `kvctl bench --remove {run} --keys {keys}` to remove them\n"
         )
     }
 }
 
-/// `kvctl bench`.
-///
-/// # Errors
-/// When the cluster cannot be reached, or refuses the first keys.
+/// Runs `kvctl bench`. Fails if the cluster is unreachable or the initial keys cannot be written.
 pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
     let env = Env::real().map_err(|error| internal(&error))?;
     let client = context.connect().await?;
@@ -95,32 +92,32 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
         true => (count, None),
         false => {
             progress.set_message("removing the keys");
-            Box::pin(clear(&cluster, &space, written)).await
+            Box::pin(remove_keys(&cluster, &space, written)).await
         }
     };
     progress.finish_and_clear();
-    // Writers that cannot be closed in time end by themselves.
+    // Writers that cannot be closed in time expire.
     let _ = tokio::time::timeout(context.limit, client.close()).await;
-    let remains = Remains { prefix, written: count, left, problem };
-    let notes = remains.text(&run, keys);
+    let cleanup = Cleanup { prefix, written: count, left, problem };
+    let notes = cleanup.text(&run, keys);
     let report = match measured {
         Ok(report) => report,
         Err(error) => {
-            // The error is the answer; where there is something left, that has to be said too.
+            // The error replaces the normal output, but leftover keys must still be reported.
             if left > 0 {
                 eprint!("{notes}");
             }
             return Err(error);
         }
     };
-    Ok(answer(context.format, args, report.as_ref(), remains, &notes))
+    Ok(answer(context.format, args, report.as_ref(), cleanup, &notes))
 }
 
 fn internal(error: &dyn std::fmt::Display) -> Error {
     Error::refused(ErrorKind::Internal { id: error.to_string() })
 }
 
-/// Writes the keys and runs the load; `None` when it was interrupted before anything was measured.
+/// Writes the keys and runs the load. Returns `None` if interrupted before anything was measured.
 async fn measure(
     env: &Env,
     client: &Client,
@@ -140,21 +137,21 @@ async fn measure(
         }
     }
     let table = client.routes().await?;
-    let by_default = if args.rate.is_some() { IN_FLIGHT_OPEN } else { IN_FLIGHT };
+    let default = if args.rate.is_some() { DEFAULT_OPEN_LOOP_IN_FLIGHT } else { DEFAULT_IN_FLIGHT };
     let plan = Plan {
         workload,
         distribution: args.distribution.map_or(workload.distribution(), Into::into),
-        in_flight: args.in_flight.unwrap_or(by_default),
+        in_flight: args.in_flight.unwrap_or(default),
         rate: args.rate,
         warm_up: WARM_UP,
         length: Duration::from_secs(args.seconds),
         seed: env.random.u64(),
     };
-    let meter = Meter { pages: pages(&table), processes: Vec::new() };
+    let meter = Meter { pages: metrics_addrs(&table), processes: Vec::new() };
     let target = cluster.clone();
     let driven =
         annulus_benches::drive(env, target, space, &plan, &meter, interrupted(), |second| {
-            progress.set_message(live(second));
+            progress.set_message(progress_text(second));
         });
     let outcome = driven.await.map_err(|error| internal(&error))?;
     let is_empty = outcome.seconds.is_empty();
@@ -163,13 +160,13 @@ async fn measure(
 
 fn not_written(failure: &Failure) -> Error {
     Error::refused(ErrorKind::NotReady {
-        reason: format!("the keys of the benchmark could not be written: {failure}"),
+        reason: format!("could not write the benchmark's keys: {failure}"),
     })
 }
 
-/// Where the nodes tell their counters. An address of one machine's own is used on that machine only: elsewhere
-/// somebody else may listen there.
-fn pages(table: &RoutingTable) -> Vec<String> {
+/// The HTTP addresses to read the nodes' metrics from. A loopback address is usable only for a local node: for a remote
+/// node it would reach an unrelated process.
+fn metrics_addrs(table: &RoutingTable) -> Vec<String> {
     let is_local = |addr: &str| {
         let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
         host == "localhost" || host.starts_with("127.") || host == "[::1]"
@@ -178,12 +175,12 @@ fn pages(table: &RoutingTable) -> Vec<String> {
     let usable = nodes.clone().all(|node| {
         !node.http_addr.is_empty() && (is_local(&node.addr) || !is_local(&node.http_addr))
     });
-    // The sum over some nodes would mislead.
+    // A sum over only some nodes would be misleading.
     if usable { nodes.map(|node| node.http_addr.clone()).collect() } else { Vec::new() }
 }
 
-/// Removes the keys unless that is interrupted; returns how many are left, at most, and why.
-async fn clear(cluster: &Cluster, space: &Space, keys: Vec<u64>) -> (u64, Option<String>) {
+/// Deletes the keys unless interrupted. Returns an upper bound on the number left, and the reason.
+async fn remove_keys(cluster: &Cluster, space: &Space, keys: Vec<u64>) -> (u64, Option<String>) {
     let all = keys.len() as u64;
     tokio::select! {
         (left, why) = annulus_benches::remove(cluster, space, keys, SETUP_IN_FLIGHT) => {
@@ -193,14 +190,14 @@ async fn clear(cluster: &Cluster, space: &Space, keys: Vec<u64>) -> (u64, Option
     }
 }
 
-/// Resolves with the next Ctrl-C; never where there are no signals.
+/// Resolves on the next Ctrl-C, or never if signals are unavailable.
 async fn interrupted() {
     if tokio::signal::ctrl_c().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-fn live(second: &Second) -> String {
+fn progress_text(second: &Second) -> String {
     let mut line = format!(
         "{:5.0} s  {:8.0} operations/s  p50 {:.2} ms  p99 {:.2} ms",
         second.at,
@@ -220,13 +217,13 @@ fn answer(
     format: Format,
     args: &Bench,
     report: Option<&Report>,
-    remains: Remains,
+    cleanup: Cleanup,
     notes: &str,
 ) -> Answer {
     let code = match report {
         Some(report) if report.violations > 0 => exit::NO,
         Some(report) if report.latency.count == 0 => exit::UNAVAILABLE,
-        None if args.remove.is_none() || remains.left > 0 => exit::UNAVAILABLE,
+        None if args.remove.is_none() || cleanup.left > 0 => exit::UNAVAILABLE,
         _ => exit::DONE,
     };
     let mut err = String::new();
@@ -235,7 +232,7 @@ fn answer(
     }
     let out = match format {
         Format::Json | Format::Jsonl => {
-            json_line(&BenchView { report, value_bytes: args.value_bytes, keys: remains })
+            json_line(&BenchView { report, value_bytes: args.value_bytes, keys: cleanup })
         }
         Format::Table | Format::Value => {
             let plot = report.and_then(|report| report.plot(COLUMNS));
@@ -263,29 +260,29 @@ mod tests {
         args
     }
 
-    fn remains(left: u64) -> Remains {
+    fn cleanup(left: u64) -> Cleanup {
         let prefix = "kvctl-bench:00c0ffee:".to_owned();
-        Remains { prefix, written: 9, left, problem: None }
+        Cleanup { prefix, written: 9, left, problem: None }
     }
 
     #[test]
-    fn what_is_left_is_said_with_the_command_that_removes_it() {
-        let text = remains(9).text("00c0ffee", 9);
+    fn leftover_keys_message_includes_the_removal_command() {
+        let text = cleanup(9).text("00c0ffee", 9);
         let command = text.split('`').nth(1).unwrap();
         let again = args(command);
         assert_eq!((again.remove.as_deref(), again.keys), (Some("00c0ffee"), 9));
-        assert!(remains(0).text("00c0ffee", 9).starts_with("removed all 9 keys"));
+        assert!(cleanup(0).text("00c0ffee", 9).starts_with("removed all 9 keys"));
     }
 
     #[test]
-    fn without_a_measurement_the_exit_code_says_so() {
+    fn exit_code_without_a_measurement() {
         for (line, left, code) in [
             ("kvctl bench", 0, 3),
             ("kvctl bench --remove 00c0ffee", 0, 0),
             ("kvctl bench --remove 00c0ffee", 2, 3),
         ] {
             let args = args(line);
-            let answer = answer(Format::Json, &args, None, remains(left), "");
+            let answer = answer(Format::Json, &args, None, cleanup(left), "");
             assert_eq!(answer.code, code, "{line} {left}");
             let document: Value = serde_json::from_slice(&answer.out).unwrap();
             assert_eq!(document["keys"]["left"], left);
@@ -294,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_address_of_another_machine_is_not_asked() {
+    fn loopback_metrics_address_of_a_remote_node_is_not_used() {
         let node = |addr: &str, http: &str| NodeInfo {
             id: NodeId(1),
             addr: addr.to_owned(),
@@ -308,7 +305,7 @@ mod tests {
             (vec![node("10.0.0.1:1", "")], 0),
         ] {
             let table = RoutingTable { nodes, ..RoutingTable::default() };
-            assert_eq!(pages(&table).len(), used, "{:?}", table.nodes);
+            assert_eq!(metrics_addrs(&table).len(), used, "{:?}", table.nodes);
         }
     }
 }

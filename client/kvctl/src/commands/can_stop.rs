@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::args::NodeCanStop;
 use crate::cluster::{Blocker, Cluster};
-use crate::commands::{Context, look};
+use crate::commands::{Context, status};
 use crate::errors::{exit, exit_code};
 use crate::output::{Answer, Format};
 
@@ -22,10 +22,7 @@ struct CanStopView {
     blockers: Vec<Blocker>,
 }
 
-/// Runs the command.
-///
-/// # Errors
-/// `BadRequest` for an unknown node, or an error of the client library.
+/// Runs `kvctl node can-stop`. Fails with `BadRequest` for an unknown node.
 pub async fn can_stop(context: &Context, args: &NodeCanStop) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let mut shown = String::new();
@@ -52,12 +49,12 @@ pub async fn can_stop(context: &Context, args: &NodeCanStop) -> Result<Answer, E
 }
 
 async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopView, Error> {
-    let (reply, baseline) = look::sample(client, limit).await?;
+    let (reply, baseline) = status::sample(client, limit).await?;
     let blockers = Cluster::since(&reply, &baseline)?.blockers(node)?;
     Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers })
 }
 
-/// Each distinct reason, with the groups that it affects.
+/// Each distinct reason, with the number of groups it affects.
 fn reasons(blockers: &[Blocker]) -> Vec<String> {
     let mut groups: BTreeMap<(bool, &str), usize> = BTreeMap::new();
     for blocker in blockers {

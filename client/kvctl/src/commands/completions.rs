@@ -1,12 +1,14 @@
-//! `completions`: scripts for shells, made from the definition of the command line. Asks no cluster, and
-//! knows no keys, nodes or shards. The scripts complete `kvctl`, not `annulus kvctl`.
+//! `completions`: generates shell completion scripts from the clap definition.
+//!
+//! The scripts do not contact the cluster, so they cannot complete keys, nodes or shards. They complete `kvctl`, not
+//! `annulus kvctl`.
 
 use clap_complete::{Shell, generate};
 
 use crate::args::ShellName;
 use crate::output::Answer;
 
-/// `kvctl completions`. The same in every output format: it is for the shell to read.
+/// Runs `kvctl completions`. Ignores the output format, because a shell reads the result.
 pub fn script(shell: ShellName) -> Answer {
     let shell = match shell {
         ShellName::Bash => Shell::Bash,
@@ -25,12 +27,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_script_names_every_command() {
+    fn each_script_includes_every_command() {
         for shell in [ShellName::Bash, ShellName::Zsh, ShellName::Fish] {
             let Answer { out, code, .. } = script(shell);
             let text = String::from_utf8(out).unwrap();
             assert_eq!(code, 0);
-            // Whole words: `op` is also a part of `option`.
+            // Compare whole words, because `op` is a substring of `option`.
             let is_apart = |c: char| !c.is_ascii_alphanumeric() && c != '-';
             let words: BTreeSet<&str> = text.split(is_apart).collect();
             for command in crate::command().get_subcommands() {
@@ -41,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_knows_options_and_the_commands_below_a_command() {
+    fn each_script_includes_options_and_subcommands() {
         for shell in [ShellName::Bash, ShellName::Zsh, ShellName::Fish] {
             let text = String::from_utf8(script(shell).out).unwrap();
             for word in ["consistency", "endpoints", "drain", "jsonl"] {

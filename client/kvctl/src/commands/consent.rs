@@ -1,59 +1,58 @@
-//! Asking before something is changed.
+//! Confirmation of admin changes.
 //!
-//! Invariant: what changes the cluster through its manager does so only after `--yes` or after a person said
-//! yes at a terminal. Where nobody can be asked, it is refused, as a wrong command line: a script has to say
-//! what it wants. A dry run changes nothing and needs no consent.
+//! Invariant: a command changes the cluster through the manager only with `--yes` or after the user confirms at a
+//! terminal. With neither, it fails with a usage error, so scripts must be explicit. A dry run changes nothing and
+//! needs no confirmation.
 
 use std::io::{IsTerminal, Write};
 
 use annulus_client::Error;
 
 use crate::args::{Action, Consent};
-use crate::commands::wish::wish;
+use crate::commands::change::change;
 use crate::errors::exit;
 use crate::output::Answer;
 use crate::values::read_line;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    Go,
-    Ask,
-    Refuse,
+    Proceed,
+    Prompt,
+    Reject,
 }
 
-fn judge(consent: &Consent, can_ask: bool) -> Verdict {
+fn decide(consent: &Consent, can_prompt: bool) -> Verdict {
     if consent.dry_run || consent.yes {
-        Verdict::Go
-    } else if can_ask {
-        Verdict::Ask
+        Verdict::Proceed
+    } else if can_prompt {
+        Verdict::Prompt
     } else {
-        Verdict::Refuse
+        Verdict::Reject
     }
 }
 
-/// Whether the command may go on. `terminal`: whether standard output is one; standard input and standard
-/// error must be, too, for a question.
+/// Returns whether the command may proceed, prompting if necessary. `terminal` is true if standard output is a
+/// terminal. Prompting also requires standard input and standard error to be terminals.
 ///
 /// # Errors
-/// `BadRequest` when nobody can be asked, or what is wanted cannot be.
+/// `BadRequest` if confirmation is needed but prompting is impossible, or if the change is invalid.
 pub async fn granted(action: &Action, terminal: bool) -> Result<bool, Error> {
-    let (Some(consent), Some(wish)) = (action.properties().consent, wish(action)?) else {
+    let (Some(consent), Some(change)) = (action.properties().consent, change(action)?) else {
         return Ok(true);
     };
-    let can_ask = terminal && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-    match judge(consent, can_ask) {
-        Verdict::Go => Ok(true),
-        Verdict::Refuse => Err(Error::bad_request(
+    let can_prompt = terminal && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    match decide(consent, can_prompt) {
+        Verdict::Proceed => Ok(true),
+        Verdict::Reject => Err(Error::bad_request(
             "yes",
             format!(
-                "to {wish} needs --yes where there is no terminal to ask at; --dry-run only tells \
-                 what would be decided"
+                "no terminal to confirm on: pass --yes to {change}, or --dry-run to preview the change"
             ),
         )),
-        Verdict::Ask => {
+        Verdict::Prompt => {
             let mut err = std::io::stderr();
-            // Whoever does not see the question does not say yes.
-            let _ = write!(err, "{wish}? [y/N] ").and_then(|()| err.flush());
+            // If the prompt cannot be written, the user will not confirm, which is safe.
+            let _ = write!(err, "{change}? [y/N] ").and_then(|()| err.flush());
             Ok(is_yes(&read_line().await?))
         }
     }
@@ -64,7 +63,7 @@ fn is_yes(line: &str) -> bool {
     word.eq_ignore_ascii_case("y") || word.eq_ignore_ascii_case("yes")
 }
 
-/// The answer when the person said no.
+/// The output when the user declines.
 #[must_use]
 pub fn declined() -> Answer {
     Answer { err: "nothing was changed\n".to_owned(), code: exit::NO, ..Answer::default() }
@@ -75,20 +74,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_changed_without_yes_or_a_terminal() {
-        for (dry_run, yes, can_ask, expected) in [
-            (false, false, false, Verdict::Refuse),
-            (false, false, true, Verdict::Ask),
-            (false, true, false, Verdict::Go),
-            (true, false, false, Verdict::Go),
-            (true, false, true, Verdict::Go),
+    fn changes_need_yes_or_a_terminal() {
+        for (dry_run, yes, can_prompt, expected) in [
+            (false, false, false, Verdict::Reject),
+            (false, false, true, Verdict::Prompt),
+            (false, true, false, Verdict::Proceed),
+            (true, false, false, Verdict::Proceed),
+            (true, false, true, Verdict::Proceed),
         ] {
-            assert_eq!(judge(&Consent { dry_run, yes }, can_ask), expected);
+            assert_eq!(decide(&Consent { dry_run, yes }, can_prompt), expected);
         }
     }
 
     #[test]
-    fn only_yes_is_yes() {
+    fn only_y_and_yes_confirm() {
         assert!(is_yes("y\n") && is_yes(" YES \r\n"));
         assert!(!is_yes("") && !is_yes("\n") && !is_yes("yeah\n") && !is_yes("n\n"));
     }

@@ -1,7 +1,7 @@
-//! `put`, `get`, `delete`.
+//! `put`, `get` and `delete`.
 //!
-//! An absent key is an answer, not an error: exit code 1, `found: false` in JSON, a message on
-//! standard error otherwise.
+//! An absent key is a result, not an error. The exit code is 1, with `found: false` in JSON or a message on standard
+//! error in other formats.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use serde::Serialize;
 
 use crate::args::{Delete, Get, Put};
 use crate::commands::Context;
-use crate::commands::session::Kept;
+use crate::commands::session::CommandSession;
 use crate::errors::exit;
 use crate::output::{Answer, Format, or_dash, pairs};
-use crate::values::{Encoding, json_forms, unseen};
+use crate::values::{Encoding, invisible_chars, json_forms};
 
-/// A receipt in JSON.
+/// JSON form of a receipt.
 #[derive(Debug, Serialize)]
 pub struct ReceiptView {
     mode: &'static str,
@@ -53,7 +53,7 @@ impl From<&Receipt> for ReceiptView {
 }
 
 impl ReceiptView {
-    /// The receipt for people, below the key's version and what it has left to live, if there are such.
+    /// Formats the receipt as a table, preceded by the key's version and remaining TTL if given.
     fn table(&self, version: Option<u64>, expires_in_ms: Option<u64>) -> String {
         let bound = self.staleness_bound_us.map(|bound| format!("{bound} us"));
         let mut lines = Vec::new();
@@ -73,20 +73,19 @@ impl ReceiptView {
     }
 }
 
-/// The answer to a write in JSON. Keys and values are text under one name when they are UTF-8, else
-/// base64 under another.
+/// JSON output of a write. A key or value that is not UTF-8 appears in a separate `_base64` field.
 #[derive(Debug, Serialize)]
 struct WriteView {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    /// 0 when the key does not exist any more.
+    /// 0 if the key was deleted.
     version: u64,
     receipt: ReceiptView,
 }
 
-/// The answer to a read in JSON.
+/// JSON output of a read.
 #[derive(Debug, Serialize)]
 struct GetView {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -100,69 +99,60 @@ struct GetView {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
-    /// At the state that was read; left out when the key does not end by time.
+    /// Remaining TTL in the state that was read; omitted if the key has no TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_in_ms: Option<u64>,
     receipt: ReceiptView,
 }
 
-/// `kvctl put`.
-///
-/// # Errors
-/// Those of the client library, and an argument that cannot be decoded.
+/// Runs `kvctl put`.
 pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let value = match &context.input {
         Some(input) => input.clone(),
         None => context.encoding.decode("value", &args.value)?,
     };
-    let kept = Kept::open(context, args.session.as_deref()).await?;
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
     let budget = context.mutation_budget();
     let written = if args.if_absent || args.if_version.is_some() {
         let expected = args.if_version.map(Revision);
-        let call = kept.session.cas(key.clone(), expected, value).deadline(budget);
+        let call = stored.session.cas(key.clone(), expected, value).deadline(budget);
         match args.ttl {
             Some(ttl) => call.ttl(ttl).await?,
             None => call.await?,
         }
     } else {
-        let call = kept.session.put(key.clone(), value).deadline(budget);
+        let call = stored.session.put(key.clone(), value).deadline(budget);
         match args.ttl {
             Some(ttl) => call.ttl(ttl).await?,
             None => call.await?,
         }
     };
-    kept.save(MayHaveApplied::Yes).await?;
+    stored.save(MayHaveApplied::Yes).await?;
     Ok(put_answer(context.format, &key, written.version, &written.receipt))
 }
 
-/// `kvctl delete`.
-///
-/// # Errors
-/// Those of the client library, and a key that cannot be decoded.
+/// Runs `kvctl delete`.
 pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
-    let kept = Kept::open(context, args.session.as_deref()).await?;
-    let mut call = kept.session.delete(key.clone()).deadline(context.mutation_budget());
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let mut call = stored.session.delete(key.clone()).deadline(context.mutation_budget());
     if let Some(version) = args.if_version {
         call = call.if_version(Revision(version));
     }
     let written = call.await?;
-    kept.save(MayHaveApplied::Yes).await?;
+    stored.save(MayHaveApplied::Yes).await?;
     Ok(delete_answer(context.format, &key, written.version, &written.receipt))
 }
 
-/// `kvctl get`.
-///
-/// # Errors
-/// Those of the client library, and a key that cannot be decoded.
+/// Runs `kvctl get`.
 pub async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
-    let [key] = args.keys.as_slice() else { return several::get(context, args).await };
+    let [key] = args.keys.as_slice() else { return multi_get::get(context, args).await };
     let key = context.encoding.decode_key(key)?;
-    let kept = Kept::open(context, args.session.as_deref()).await?;
-    let call = kept.session.get(key.clone()).consistency(args.mode());
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let call = stored.session.get(key.clone()).consistency(args.mode());
     let found = call.deadline(context.budget()).await?;
-    kept.save(MayHaveApplied::No).await?;
+    stored.save(MayHaveApplied::No).await?;
     let read = Read {
         key: &key,
         value: found.value.as_ref(),
@@ -177,7 +167,7 @@ pub async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
     })
 }
 
-/// What a read brought.
+/// The result of reading one key.
 #[derive(Clone, Copy, Debug)]
 struct Read<'a> {
     key: &'a Bytes,
@@ -212,11 +202,11 @@ fn delete_answer(format: Format, key: &Bytes, version: Revision, receipt: &Recei
     let view = write_view(key, version, receipt);
     Answer::one(format, &view, |view| {
         let ReceiptView { revision, shard, .. } = view.receipt;
-        format!("the key is gone (revision {revision} of shard {shard})\n")
+        format!("deleted (revision {revision} of shard {shard})\n")
     })
 }
 
-/// The bytes of the value and nothing else on standard output.
+/// Output for `--raw`: standard output gets only the value's bytes.
 fn raw_answer(read: &Read<'_>, receipt: bool) -> Answer {
     let out = read.value.map(|value| value.to_vec()).unwrap_or_default();
     let version = read.value.map(|_| read.version.0);
@@ -242,15 +232,15 @@ impl From<&Read<'_>> for GetView {
     }
 }
 
-/// That a key is absent, and what may be the reason.
+/// The message for an absent key, with a hint if the key starts or ends with invisible characters.
 fn absent(named: &str, key: &[u8]) -> String {
-    match unseen(key) {
-        Some(what) => format!("{named} is absent; as it was given, it {what}\n"),
+    match invisible_chars(key) {
+        Some(what) => format!("{named} is absent; note that the key you gave {what}\n"),
         None => format!("{named} is absent\n"),
     }
 }
 
-/// The bytes of the value and a line end, which a shell takes away.
+/// Output for `-o value`: the value's bytes and a newline, which shell command substitution strips.
 fn value_answer(read: &Read<'_>) -> Answer {
     let (mut out, mut err) = (Vec::new(), String::new());
     match read.value {
@@ -273,7 +263,9 @@ fn get_answer(format: Format, encoding: Encoding, read: &Read<'_>, receipt: bool
         let mut out = match read.value.map(|value| encoding.show_line(value)) {
             Some((text, false)) => text + "\n",
             Some((text, true)) => {
-                err.push_str("the value is not plain text: shown as base64, --raw for its bytes\n");
+                err.push_str(
+                    "the value is not plain text and is shown as base64; use --raw for its bytes\n",
+                );
                 text + "\n"
             }
             None => {
@@ -289,7 +281,7 @@ fn get_answer(format: Format, encoding: Encoding, read: &Read<'_>, receipt: bool
     Answer { err, code: read.code(), ..answer }
 }
 
-mod several;
+mod multi_get;
 
 #[cfg(test)]
 pub mod tests;

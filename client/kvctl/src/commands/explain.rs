@@ -1,8 +1,8 @@
-//! `explain key`: where a key lives, and which placement rules put it there.
+//! `explain key`: shows where a key is stored and which placement rules apply.
 //!
-//! Everything follows from the routing table, computed here: token and slice from the key, home
-//! from the walk of the ring, the other members from zones and seats. The rules speak of the table
-//! as it was placed; whether the nodes are up is for `status` to say.
+//! Everything is computed locally from the routing table: the token and slice from the key, the home from the ring
+//! walk, and the other members from zones and replica quotas. The rules describe placement only; `status` shows whether
+//! the nodes are up.
 
 use std::collections::BTreeSet;
 
@@ -31,22 +31,19 @@ struct KeyView {
     slice: u32,
     shard: u64,
     group: u64,
-    /// Of the group. For people.
+    /// The group's lane. Shown only in tables.
     #[serde(skip)]
     lane: u32,
     home: u32,
     leader: Option<u32>,
-    /// Home first.
+    /// Node ids, home first.
     replicas: Vec<u32>,
-    /// From the first token of the slice, which is what decides the home.
+    /// The nodes in ring order from the slice's first token. This order determines the home.
     ring_walk: Vec<u32>,
     rules: Vec<String>,
 }
 
-/// `kvctl explain key`.
-///
-/// # Errors
-/// Those of the client library, and a key that cannot be decoded.
+/// Runs `kvctl explain key`.
 pub async fn key(context: &Context, args: &ExplainKey) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let table = context.connect().await?.routes().await?;
@@ -64,7 +61,7 @@ fn key_view(
     let found = table.shard_of(token).and_then(|shard| Some((shard, table.group(shard.group)?)));
     let Some((shard, group)) = found else {
         return Err(Error::refused(ErrorKind::NotReady {
-            reason: "its routing table does not say where this key lives".to_owned(),
+            reason: "the routing table has no shard or group for this key".to_owned(),
         }));
     };
     let walk = walk(table.bounds(shard).0);
@@ -87,7 +84,7 @@ fn key_view(
             slice_rule(key, token, table, shard),
             home_rule(table, shard, group, &walk),
             lane_rule(shard, group),
-            seats_rule(group),
+            replicas_rule(group),
             zones_rule(table, group),
             leader_rule(group),
         ],
@@ -136,7 +133,7 @@ fn lane_rule(shard: &ShardRoute, group: &GroupRoute) -> String {
     )
 }
 
-fn seats_rule(group: &GroupRoute) -> String {
+fn replicas_rule(group: &GroupRoute) -> String {
     if group.members.len() == 1 {
         return "seats: one replica, on the home".to_owned();
     }

@@ -1,7 +1,7 @@
-//! `incr`.
+//! `incr`: adds to an integer value.
 //!
-//! A sum out of bounds and a value that is no number are answers, not errors: exit code 1, `result` in
-//! JSON, a message on standard error otherwise.
+//! An out-of-bounds sum or a non-numeric value is a result, not an error. The exit code is 1, with `result` in JSON or
+//! a message on standard error in other formats.
 
 use std::path::PathBuf;
 
@@ -12,35 +12,35 @@ use serde::Serialize;
 
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
-use crate::commands::session::Kept;
+use crate::commands::session::CommandSession;
 use crate::errors::exit;
 use crate::output::{Answer, Format};
-use crate::values::{json_forms, unseen};
+use crate::values::{invisible_chars, json_forms};
 
-/// Of a value that is no number, what is shown.
-const SHOWN_CHARS: usize = 40;
+/// How much of a non-numeric value the message quotes.
+const MAX_QUOTED_CHARS: usize = 40;
 
 #[derive(Debug, Args)]
 pub struct Incr {
-    /// The key
+    /// Key to increment
     #[arg(value_name = "K", allow_negative_numbers = true)]
     pub key: String,
-    /// What is added
+    /// Amount to add; may be negative
     #[arg(value_name = "N", allow_negative_numbers = true, default_value_t = 1)]
     pub delta: i64,
-    /// Nothing is changed when the sum would be below this
+    /// Change nothing if the result would be below this value
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub min: Option<i64>,
-    /// Nothing is changed when the sum would be above this
+    /// Change nothing if the result would be above this value
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub max: Option<i64>,
-    /// Keeps a session in this file: what this and later commands read is never older than what they have
-    /// seen. One command at a time
+    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
+    /// a time
     #[arg(long, value_name = "FILE")]
     pub session: Option<PathBuf>,
 }
 
-/// The answer in JSON.
+/// JSON output of `incr`.
 #[derive(Debug, Serialize)]
 struct IncrView {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,26 +48,23 @@ struct IncrView {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     result: &'static str,
-    /// The number now; left out when there is none.
+    /// The current value; omitted if it is not a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
-    /// Left out when nothing was changed.
+    /// Omitted if nothing changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
-    /// Why the value is no number.
+    /// Why the value is not a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     receipt: ReceiptView,
 }
 
-/// `kvctl incr`.
-///
-/// # Errors
-/// Those of the client library, and a key that cannot be decoded.
+/// Runs `kvctl incr`.
 pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
-    let kept = Kept::open(context, args.session.as_deref()).await?;
-    let mut call = kept.session.incr(key.clone(), args.delta).deadline(context.mutation_budget());
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let mut call = stored.session.incr(key.clone(), args.delta).deadline(context.mutation_budget());
     if let Some(min) = args.min {
         call = call.min(min);
     }
@@ -79,30 +76,30 @@ pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
         IncrResult::Done => MayHaveApplied::Yes,
         IncrResult::OutOfBounds | IncrResult::NotANumber => MayHaveApplied::No,
     };
-    kept.save(applied).await?;
+    stored.save(applied).await?;
     let reason = match counted.result {
-        // The answer does not say what is there. It may be another value by now, or a read may fail; then the
-        // reason is left out.
+        // The response does not include the value, so read it. This is best effort: the value may have changed since,
+        // and the reason is omitted if the read fails.
         IncrResult::NotANumber => {
-            let read = kept.session.get(key.clone()).consistency(Consistency::Linearizable);
+            let read = stored.session.get(key.clone()).consistency(Consistency::Linearizable);
             let found = read.deadline(context.budget()).await.ok();
-            found.and_then(|found| found.value).map(|value| why_no_number(&value))
+            found.and_then(|found| found.value).map(|value| why_not_a_number(&value))
         }
         IncrResult::Done | IncrResult::OutOfBounds => None,
     };
     Ok(incr_answer(context.format, &key, &counted, reason))
 }
 
-/// What keeps a value from being a number.
-fn why_no_number(value: &[u8]) -> String {
+/// Explains why `value` does not parse as an integer.
+fn why_not_a_number(value: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(value) else {
         return "it is not even text".to_owned();
     };
     let number = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
-    if let (Some(what), Ok(number)) = (unseen(value), number.parse::<i64>()) {
+    if let (Some(what), Ok(number)) = (invisible_chars(value), number.parse::<i64>()) {
         return format!("it {what}; `kvctl put K {number}` writes it without");
     }
-    let start: String = text.chars().take(SHOWN_CHARS).collect();
+    let start: String = text.chars().take(MAX_QUOTED_CHARS).collect();
     let more = if start.len() < text.len() { " and more" } else { "" };
     format!("it is {start:?}{more}, and whole numbers of 64 bits are expected")
 }
@@ -111,7 +108,10 @@ fn incr_answer(format: Format, key: &Bytes, counted: &Counted, reason: Option<St
     let (result, value, problem) = match counted.result {
         IncrResult::Done => ("done", Some(counted.value), None),
         IncrResult::OutOfBounds => {
-            let problem = format!("the sum is out of bounds: the number is {}\n", counted.value);
+            let problem = format!(
+                "the result would be out of bounds; the value is still {}\n",
+                counted.value
+            );
             ("out_of_bounds", Some(counted.value), Some(problem))
         }
         IncrResult::NotANumber => {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_the_answer() {
+    fn prints_the_new_value() {
         let done = counted(IncrResult::Done, -7);
         let json = answer(Format::Json, &done);
         let rest = json!({"result": "done", "value": -7, "version": 40});
@@ -177,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_added_to_is_an_answer_with_exit_code_1() {
+    fn out_of_bounds_and_non_numeric_values_exit_with_1() {
         let bounds = counted(IncrResult::OutOfBounds, 5);
         let json = answer(Format::Json, &bounds);
         let rest = json!({"result": "out_of_bounds", "value": 5});
         assert_eq!((document(&json), json.err.as_str(), json.code), (expected(rest), "", 1));
         let table = answer(Format::Table, &bounds);
         assert_eq!((text(&table), table.code), ("", 1));
-        assert_eq!(table.err, "the sum is out of bounds: the number is 5\n");
+        assert_eq!(table.err, "the result would be out of bounds; the value is still 5\n");
 
         let text_value = counted(IncrResult::NotANumber, 0);
         let json = answer(Format::Json, &text_value);
@@ -197,16 +197,16 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_names_what_cannot_be_seen() {
-        for (value, told) in [
+    fn reason_points_out_invisible_characters() {
+        for (value, fragment) in [
             ("5\n", "it ends with a line end; `kvctl put K 5` writes it without"),
             ("-7\r\n", "it ends with a Windows line end; `kvctl put K -7` writes it without"),
             ("1.5", "it is \"1.5\", and whole numbers of 64 bits are expected"),
             ("one\n", "it is \"one\\n\", and whole numbers of 64 bits are expected"),
         ] {
-            assert_eq!(why_no_number(value.as_bytes()), told);
+            assert_eq!(why_not_a_number(value.as_bytes()), fragment);
         }
-        assert!(why_no_number(&[255]).contains("not even text"));
-        assert!(why_no_number("é".repeat(99).as_bytes()).contains("and more"));
+        assert!(why_not_a_number(&[255]).contains("not even text"));
+        assert!(why_not_a_number("é".repeat(99).as_bytes()).contains("and more"));
     }
 }

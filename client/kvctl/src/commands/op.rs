@@ -1,6 +1,6 @@
-//! `op status`.
+//! `op status`: resolves an operation with an unknown outcome.
 //!
-//! The exit code answers whether the operation was applied: 0 yes, 1 no, and it never will be, 4 it is no
+//! The exit code is 0 if the operation was applied, 1 if it was not and never will be, and 4 if the outcome is no
 //! longer known.
 
 use annulus_client::{Error, OpIdText, OpReport, OpState};
@@ -12,7 +12,7 @@ use crate::commands::data::ReceiptView;
 use crate::errors::exit;
 use crate::output::{Answer, Format, pairs};
 
-/// The answer in JSON. What was not applied has no version, revision or value.
+/// JSON output of `op status`. Only an applied operation has a version, revision or value.
 #[derive(Debug, Serialize)]
 struct OpView {
     op: String,
@@ -21,42 +21,39 @@ struct OpView {
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
-    /// Of an addition: the sum.
+    /// The new value, for `incr`.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
     receipt: ReceiptView,
 }
 
-/// `kvctl op status`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl op status`.
 pub async fn status(context: &Context, args: &OpStatus) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let report = client.op_status(args.id).deadline(context.budget()).await?;
     Ok(status_answer(context.format, &args.id, &report))
 }
 
-/// The word used in JSON, what it means, and the exit code.
-fn words(state: OpState) -> (&'static str, &'static str, u8) {
+/// The state's JSON name, explanation and exit code.
+fn describe(state: OpState) -> (&'static str, &'static str, u8) {
     match state {
-        OpState::Applied => ("applied", "it was applied", exit::DONE),
-        OpState::Failed => ("failed", "its condition did not hold; nothing was changed", exit::NO),
+        OpState::Applied => ("applied", "the operation was applied", exit::DONE),
+        OpState::Failed => ("failed", "the condition failed; nothing was changed", exit::NO),
         OpState::NotApplied => {
-            ("not_applied", "it was not applied and never will be; repeat the command", exit::NO)
+            ("not_applied", "not applied and never will be; it is safe to retry", exit::NO)
         }
         OpState::Settled => {
-            ("settled", "its client had the answer, which is not kept", exit::UNKNOWN)
+            ("settled", "the client received the result, which is no longer stored", exit::UNKNOWN)
         }
         OpState::Ended => {
-            let meaning = "it cannot be applied any more; whether it was is no longer known";
+            let meaning = "expired: it can no longer be applied, but whether it was is unknown";
             ("ended", meaning, exit::UNKNOWN)
         }
     }
 }
 
 fn status_answer(format: Format, id: &OpIdText, report: &OpReport) -> Answer {
-    let (state, meaning, code) = words(report.state);
+    let (state, meaning, code) = describe(report.state);
     let is_applied = report.state == OpState::Applied;
     let view = OpView {
         op: id.to_string(),
@@ -105,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_applied_has_version_revision_and_sum() {
+    fn applied_operation_has_version_revision_and_value() {
         let json = answer(Format::Json, OpState::Applied);
         assert_eq!(
             document(&json),
@@ -122,7 +119,7 @@ mod tests {
         assert_eq!(
             text(&answer(Format::Table, OpState::Applied)),
             "state     applied\n\
-             meaning   it was applied\n\
+             meaning   the operation was applied\n\
              version   12\n\
              revision  12\n\
              value     -3\n"
@@ -130,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_has_its_word_and_exit_code() {
+    fn every_state_has_a_name_and_exit_code() {
         for (state, word, code) in [
             (OpState::Applied, "applied", 0),
             (OpState::Failed, "failed", 1),
@@ -146,11 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_applied_says_what_to_do() {
+    fn unapplied_operation_advises_a_retry() {
         assert_eq!(
             text(&answer(Format::Table, OpState::NotApplied)),
             "state    not_applied\n\
-             meaning  it was not applied and never will be; repeat the command\n"
+             meaning  not applied and never will be; it is safe to retry\n"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Moves, plans and decisions as they are shown.
+//! JSON and table output for moves, rebalance plans and decisions.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,9 @@ use serde::Serialize;
 use crate::output::{Table, numbers, or_dash, words};
 use crate::units::human_bytes;
 
-/// What a reseat is assumed to copy in a second. A guess that leaves room for traffic: no promise.
-const BYTES_PER_S: u64 = 16 << 20;
+/// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
+const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
 
-/// A move.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct MoveView {
     pub id: u64,
@@ -30,7 +29,7 @@ pub struct MoveView {
     pub waiting: String,
 }
 
-/// A step of a plan.
+/// A step of a rebalance plan.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct StepView {
     pub kind: &'static str,
@@ -44,7 +43,7 @@ pub struct StepView {
     pub rule: String,
 }
 
-/// What a node has.
+/// A node's number of homes, replicas (`seats`) and shard copies.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct LoadView {
     pub homes: u32,
@@ -52,7 +51,7 @@ pub struct LoadView {
     pub copies: u32,
 }
 
-/// A plan. Loads are by node id.
+/// A rebalance plan. Loads are keyed by node id.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct PlanView {
     pub plan: u64,
@@ -62,7 +61,7 @@ pub struct PlanView {
     pub unmet: Vec<String>,
 }
 
-/// A decision.
+/// A decision that the manager recorded, with its reason.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct DecisionView {
     pub at_ms: u64,
@@ -124,7 +123,7 @@ impl From<&v1::Move> for MoveView {
 
 impl From<&v1::Move> for StepView {
     fn from(step: &v1::Move) -> Self {
-        // Only a new member has something to copy; the rest takes an election at most.
+        // Only a new replica needs a copy. Other steps take at most an election.
         let copied =
             if step.kind() == v1::MoveKind::Reseat && step.to.is_some() { step.bytes } else { 0 };
         Self {
@@ -133,7 +132,7 @@ impl From<&v1::Move> for StepView {
             from: node_of(step.from.as_ref()),
             to: node_of(step.to.as_ref()),
             bytes: step.bytes,
-            estimated_s: 1 + copied / BYTES_PER_S,
+            estimated_s: 1 + copied / ASSUMED_COPY_BYTES_PER_S,
             rule: step.rule.clone(),
         }
     }
@@ -172,7 +171,6 @@ impl From<&v1::Decision> for DecisionView {
     }
 }
 
-/// Moves for people.
 pub fn moves_table(moves: &[MoveView]) -> String {
     Table::of(
         moves,
@@ -194,7 +192,6 @@ pub fn moves_table(moves: &[MoveView]) -> String {
     .to_string()
 }
 
-/// A plan for people.
 pub fn plan_table(plan: &PlanView) -> String {
     let steps = Table::of(
         &plan.steps,
@@ -219,7 +216,7 @@ pub fn plan_table(plan: &PlanView) -> String {
             format!("{} -> {}", before.copies, after.copies),
         ]);
     }
-    let unmet: String = plan.unmet.iter().map(|rule| format!("not reached: {rule}\n")).collect();
+    let unmet: String = plan.unmet.iter().map(|rule| format!("unmet goal: {rule}\n")).collect();
     let head = if plan.steps.is_empty() {
         "nothing to do\n".to_owned()
     } else {
@@ -228,7 +225,7 @@ pub fn plan_table(plan: &PlanView) -> String {
     format!("{head}\n{nodes}{unmet}")
 }
 
-/// Decisions for people, one per line.
+/// Formats decisions, one per line.
 pub fn decisions_lines(decisions: &[DecisionView]) -> String {
     decisions.iter().map(|decision| format!("{}: {}\n", decision.what, decision.why)).collect()
 }
@@ -255,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_have_the_promised_shape() {
+    fn move_json_is_stable() {
         assert_eq!(
             to_value(MoveView::from(&step())).unwrap(),
             json!({
@@ -272,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_has_the_promised_shape() {
+    fn plan_output_is_stable() {
         let load = |node, seats| v1::NodeLoad { node, homes: 1, seats, copies: 2 * seats };
         let plan = PlanView::from(&v1::RebalancePlan {
             plan: 77,
@@ -306,7 +303,7 @@ reseat     10     1   4  64.0 MiB        5  seats
 node  homes   seats   copies
    1  1 -> 1  2 -> 1  4 -> 2
    4  0 -> 1  0 -> 1  0 -> 2
-not reached: zones: only one
+unmet goal: zones: only one
 ";
         assert_eq!(plan_table(&plan), expected);
     }

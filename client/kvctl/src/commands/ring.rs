@@ -1,5 +1,5 @@
-//! `ring show`: the division of the token space among the nodes, from the routing table alone, so
-//! that it works whoever is down.
+//! `ring show`: shows how the token space is divided among the nodes. It needs only the routing table, so it works
+//! while nodes are down.
 
 use annulus_client::Error;
 use annulus_types::{NodeId, RoutingTable, Token};
@@ -20,9 +20,9 @@ struct RingNode {
     id: u32,
     zone: String,
     weight: f64,
-    /// Shards whose group is at home here.
+    /// Number of shards whose group has this node as its home.
     homes: usize,
-    /// Copies of shards.
+    /// Number of shards with a replica on this node.
     shards: usize,
 }
 
@@ -34,17 +34,13 @@ struct SliceView {
     shard: u64,
     group: u64,
     home: Option<u32>,
-    /// The node that the walk from `start` meets first: another one than the home where quotas
-    /// decided.
+    /// The first node on the ring walk from `start`. Differs from the home if that node's quota was full.
     walk_first: Option<u32>,
-    /// Nodes, home first.
+    /// Node ids, home first.
     replicas: Vec<u32>,
 }
 
-/// `kvctl ring show`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl ring show`.
 pub async fn show(context: &Context) -> Result<Answer, Error> {
     let table = context.connect().await?.routes().await?;
     let view = ring_view(&table, |token| annulus_client::ring_walk(&table, token));
@@ -84,9 +80,9 @@ fn ring_view(table: &RoutingTable, walk: impl Fn(Token) -> Vec<NodeId>) -> RingV
 
 fn ring_table(ring: &RingView) -> String {
     let copies = |view: &SliceView| view.replicas.len();
-    let least = ring.slices.iter().map(copies).min().unwrap_or(0);
-    let most = ring.slices.iter().map(copies).max().unwrap_or(0);
-    let replicas = if least == most { most.to_string() } else { format!("{least} to {most}") };
+    let min = ring.slices.iter().map(copies).min().unwrap_or(0);
+    let max = ring.slices.iter().map(copies).max().unwrap_or(0);
+    let replicas = if min == max { max.to_string() } else { format!("{min} to {max}") };
     let nodes = Table::of(
         &ring.nodes,
         [
@@ -131,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slice_has_home_walk_and_replicas() {
+    fn every_slice_has_a_home_first_walk_node_and_replicas() {
         let view = serde_json::to_value(ring_view(&table(), walk)).unwrap();
         assert_eq!(
             view["slices"][1],
@@ -157,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_begins_with_shards_times_replicas() {
+    fn table_starts_with_shard_and_replica_counts() {
         let printed = ring_table(&ring_view(&table(), walk));
         assert_eq!(printed.lines().next(), Some("2 shards x 3 replicas, table version 6"));
         assert_eq!(printed.lines().count(), 10);

@@ -1,11 +1,11 @@
-//! A session that outlives its command: kept in a file, read before the command asks anything and replaced
-//! after its answer. The content is the session's token and nothing else.
+//! Sessions that span commands (`--session`). The file holds only the session token. It is read before the command's
+//! first request and replaced after the response.
 //!
-//! One command at a time may use a file: of two at once, the later one forgets what the other has seen.
+//! Only one command at a time may use a file. With two, the last to finish overwrites the other's token.
 //!
-//! Failure: a file that cannot be read, or is no token, ends the command before anything is sent. One that
-//! cannot be written ends it with an error in place of the answer, because the next command would not know
-//! what this one has seen; after a change the error says that it was applied.
+//! An unreadable or invalid file fails the command before anything is sent. An unwritable file replaces the result with
+//! an error, because the next command would lose the session guarantee. After a write, that error reports that the
+//! write was applied.
 
 use std::path::Path;
 
@@ -15,23 +15,22 @@ use annulus_types::limits::SESSION_TOKEN_BYTES;
 use crate::commands::Context;
 use crate::values::{read_file_if_any, replace_file};
 
-/// The option, in errors.
+/// The option name used in errors.
 const FIELD: &str = "session";
 
-/// The session of a command.
+/// A command's session, and the file that stores it, if any.
 #[derive(Debug)]
-pub struct Kept<'a> {
-    /// What the command reads and writes with.
+pub struct CommandSession<'a> {
     pub session: Session,
     file: Option<&'a Path>,
 }
 
-impl<'a> Kept<'a> {
-    /// Connects, and goes on with the session in `file`, or begins one if it is not there. Without a file the
-    /// session ends with the command.
+impl<'a> CommandSession<'a> {
+    /// Connects and resumes the session in `file`, or starts a new one if the file does not exist. Without `file`, the
+    /// session lasts for this command only.
     ///
     /// # Errors
-    /// Those of the client library, and a file without a session of this cluster.
+    /// Fails if the cluster is unreachable, or the file does not hold a session token of this cluster.
     pub async fn open(context: &Context, file: Option<&'a Path>) -> Result<Self, Error> {
         let token = match file {
             Some(path) => Some(read_file_if_any(FIELD, path, SESSION_TOKEN_BYTES as u64).await?),
@@ -42,10 +41,8 @@ impl<'a> Kept<'a> {
         Ok(Self { session, file })
     }
 
-    /// Keeps what the session has seen. `applied`: whether the command has changed data by now.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Saves the session token. `applied` is whether the command has changed data, and goes into the error if the file
+    /// cannot be written.
     pub async fn save(&self, applied: MayHaveApplied) -> Result<(), Error> {
         let Some(path) = self.file else { return Ok(()) };
         replace_file(FIELD, path, self.session.token())

@@ -1,11 +1,11 @@
-//! `verify`: do the replicas of each group hold the same (E5)?
+//! `verify`: checks that the replicas of each group hold the same data (E5).
 //!
-//! The groups are asked one after another, so that no node reads more than one of them for this command.
-//! Every voter of a group is compared with its leader at one entry; with `--shard`, by what they hold of that
-//! shard alone. The comparison is the leader's; here it is taken apart by shards and shown.
+//! Groups are checked one at a time, so that no node scans more than one group at once for this command. The leader
+//! compares each voter with itself at the same log index. This module breaks the result down by shard and prints it.
+//! With `--shard`, only that shard's data counts.
 //!
-//! Failure: a group that cannot be asked, also because the time is over, is shown as unknown, and the others
-//! are shown all the same. A difference outweighs what is not known: the exit code says the worst.
+//! A group that cannot be checked, including for lack of time, is reported as unknown, and the other groups are still
+//! reported. The exit code reflects the worst verdict, and a difference is worse than unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::commands::Context;
 use crate::errors::exit;
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
 
-/// The manager's own group, which the routing table does not have.
+/// The manager's group, which is not in the routing table.
 const MANAGER: u64 = 0;
-/// With less time than this left no group is asked any more.
-const TIME_LEAST: Duration = Duration::from_millis(10);
+/// A group is skipped if less time than this remains.
+const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
 
-/// What is known of a replica, or of the replicas of a group. The worst is the greatest.
+/// The result for a replica or group, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Verdict {
@@ -38,15 +38,15 @@ enum Verdict {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct GroupView {
     group: u64,
-    /// What was compared; nothing for the manager's group.
+    /// The shards compared; empty for the manager's group.
     shards: Vec<u64>,
     verdict: Verdict,
-    /// The entry at which all looked.
+    /// The log index at which the digests were computed.
     #[serde(skip_serializing_if = "Option::is_none")]
     index: Option<u64>,
     /// The leader, then the other voters.
     members: Vec<MemberView>,
-    /// Why the group could not be asked.
+    /// Why the group could not be checked.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
@@ -56,41 +56,40 @@ struct MemberView {
     node: u32,
     replica_id: u64,
     role: &'static str,
-    /// 32 hexadecimal digits; null when there is none.
+    /// 32 hexadecimal digits, or null if there is no digest.
     digest: Option<String>,
     verdict: Verdict,
-    /// The shards in which it differs from the leader.
+    /// The shards in which this replica differs from the leader.
     different_shards: Vec<u64>,
     /// Why there is no digest.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
 
-/// `kvctl verify`.
-///
-/// # Errors
-/// Those of the client library before the first group is asked; `BadRequest` for a shard that the cluster
-/// does not have.
+/// Runs `kvctl verify`. Fails only before the first group is checked, for example with `BadRequest` for an unknown
+/// shard.
 pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let table = client.routes().await?;
     let mut views = Vec::new();
-    for (group, shards) in chosen(&table, args.shard)? {
+    for (group, shards) in groups_to_check(&table, args.shard)? {
         let budget = context.budget();
-        let asked = if budget < TIME_LEAST {
+        let reply = if budget < MIN_TIME_PER_GROUP {
             Err("no time was left; give more with --timeout".to_owned())
         } else {
-            let asked = client.admin().deadline(budget).verify(group).await;
-            asked.map_err(|error| error.to_string())
+            let reply = client.admin().deadline(budget).verify(group).await;
+            reply.map_err(|error| error.to_string())
         };
-        views.push(view(group, shards, args.shard, asked));
+        views.push(view(group, shards, args.shard, reply));
     }
     Ok(answer(context.format, &views, args.shard))
 }
 
-/// The groups to be asked, with their shards in slice order, the manager's first; of one shard its group
-/// alone.
-fn chosen(table: &RoutingTable, shard: Option<u64>) -> Result<Vec<(u64, Vec<u64>)>, Error> {
+/// The groups to check, manager first, each with its shards in slice order. With `shard`, only that shard's group.
+fn groups_to_check(
+    table: &RoutingTable,
+    shard: Option<u64>,
+) -> Result<Vec<(u64, Vec<u64>)>, Error> {
     if let Some(id) = shard {
         let known = table.shards.iter().find(|shard| shard.id.0 == id);
         let unknown = || Error::bad_request("shard", format!("the cluster has no shard {id}"));
@@ -108,7 +107,7 @@ fn view(
     group: u64,
     shards: Vec<u64>,
     shard: Option<u64>,
-    asked: Result<v1::VerifyReply, String>,
+    reply: Result<v1::VerifyReply, String>,
 ) -> GroupView {
     let unknown = |reason: String| GroupView {
         group,
@@ -118,7 +117,7 @@ fn view(
         members: Vec::new(),
         reason: Some(reason),
     };
-    let (index, leader, others) = match asked {
+    let (index, leader, others) = match reply {
         Ok(v1::VerifyReply { index, leader: Some(leader), others }) => (index, leader, others),
         Ok(_) => return unknown("the answer names no leader".to_owned()),
         Err(reason) => return unknown(reason),
@@ -136,48 +135,51 @@ fn view(
 }
 
 fn member(
-    told: &v1::ReplicaDigest,
+    replica_digest: &v1::ReplicaDigest,
     leader: &v1::ReplicaDigest,
     shard: Option<u64>,
     role: &'static str,
 ) -> MemberView {
-    let different = different_files(told, leader);
-    let verdict = match (told.verdict(), shard) {
+    let different = different_files(replica_digest, leader);
+    let verdict = match (replica_digest.verdict(), shard) {
         (v1::Verdict::Unspecified | v1::Verdict::Unknown, _) => Verdict::Unknown,
         (v1::Verdict::Equal, _) => Verdict::Equal,
-        // It differs, but perhaps not in this shard. Without a digest its rows did not read.
+        // The replica differs, but not in this shard. An empty digest would mean that its rows are unreadable.
         (v1::Verdict::Different, Some(id))
-            if !told.digest.is_empty() && !different.contains(&id) =>
+            if !replica_digest.digest.is_empty() && !different.contains(&id) =>
         {
             Verdict::Equal
         }
         (v1::Verdict::Different, _) => Verdict::Different,
     };
     let digest = match shard {
-        Some(id) => told.files.iter().find(|file| file.id == id).map(|file| &file.digest),
-        None => Some(&told.digest),
+        Some(id) => replica_digest.files.iter().find(|file| file.id == id).map(|file| &file.digest),
+        None => Some(&replica_digest.digest),
     };
-    let asked_about = |id: &u64| shard.is_none_or(|shard| shard == *id);
+    let is_selected = |id: &u64| shard.is_none_or(|shard| shard == *id);
     MemberView {
-        node: told.node,
-        replica_id: told.replica,
+        node: replica_digest.node,
+        replica_id: replica_digest.replica,
         role,
         digest: digest.and_then(hex),
         verdict,
-        different_shards: different.into_iter().filter(asked_about).collect(),
-        reason: (!told.reason.is_empty()).then(|| told.reason.clone()),
+        different_shards: different.into_iter().filter(is_selected).collect(),
+        reason: (!replica_digest.reason.is_empty()).then(|| replica_digest.reason.clone()),
     }
 }
 
-/// The files that only one of the two has, or that are not equal; none where one has told no digest.
-fn different_files(told: &v1::ReplicaDigest, leader: &v1::ReplicaDigest) -> BTreeSet<u64> {
-    if told.digest.is_empty() {
+/// The ids of the files (one per shard) that differ or exist on only one side. Empty if the replica sent no digest.
+fn different_files(
+    replica_digest: &v1::ReplicaDigest,
+    leader: &v1::ReplicaDigest,
+) -> BTreeSet<u64> {
+    if replica_digest.digest.is_empty() {
         return BTreeSet::new();
     }
     let files = |of: &v1::ReplicaDigest| -> BTreeMap<u64, Bytes> {
         of.files.iter().map(|file| (file.id, file.digest.clone())).collect()
     };
-    let (own, its) = (files(leader), files(told));
+    let (own, its) = (files(leader), files(replica_digest));
     let ids = own.keys().chain(its.keys()).copied();
     ids.filter(|id| own.get(id) != its.get(id)).collect()
 }
@@ -219,7 +221,7 @@ fn table(views: &[GroupView], shard: Option<u64>) -> String {
                 member.role.to_owned(),
                 or_dash(view.index),
                 or_dash(member.digest.as_ref()),
-                in_words(member),
+                verdict_text(member),
             ]);
         }
         if let Some(reason) = &view.reason {
@@ -242,7 +244,7 @@ fn table(views: &[GroupView], shard: Option<u64>) -> String {
     format!("{table}\ngroups: {equal} equal, {different} different, {unknown} unknown\n")
 }
 
-fn in_words(member: &MemberView) -> String {
+fn verdict_text(member: &MemberView) -> String {
     let reason = member.reason.as_deref().unwrap_or_default();
     match member.verdict {
         Verdict::Equal => "equal".to_owned(),

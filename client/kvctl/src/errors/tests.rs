@@ -1,4 +1,4 @@
-//! Exit codes and texts for every kind of error.
+//! Tests of the exit code and output for every error kind.
 
 use annulus_client::OpIdText;
 use annulus_types::{ClusterId, NodeId, Revision, RoutingTable, ShardId, TableVersion, Token};
@@ -8,7 +8,7 @@ use super::*;
 
 const KEY: &str = "read the key";
 
-/// Every kind with the exit code that it has when nothing was applied, and its own fields.
+/// Every error kind, with its exit code when nothing was applied and its specific JSON fields.
 fn table() -> Vec<(ErrorKind, u8, Value)> {
     let routes =
         Some(Box::new(RoutingTable { version: TableVersion(9), ..RoutingTable::default() }));
@@ -71,7 +71,7 @@ fn every_kind_has_its_exit_code() {
 }
 
 #[test]
-fn whatever_may_have_applied_is_an_unknown_outcome() {
+fn possibly_applied_errors_exit_with_4() {
     for (kind, _, _) in table() {
         assert_eq!(exit_code(&Error::unknown(kind.clone())), 4, "{kind:?}");
         let applied = Error { may_have_applied: MayHaveApplied::Yes, ..Error::refused(kind) };
@@ -80,7 +80,7 @@ fn whatever_may_have_applied_is_an_unknown_outcome() {
 }
 
 #[test]
-fn a_read_never_leaves_an_unknown_outcome() {
+fn reads_never_have_an_unknown_outcome() {
     let error = nothing_applied(Error::unknown(ErrorKind::Internal { id: "x".to_owned() }));
     assert_eq!(exit_code(&error), 3);
     let broken = nothing_applied(Error::unknown(ErrorKind::OutcomeUnknown));
@@ -88,11 +88,11 @@ fn a_read_never_leaves_an_unknown_outcome() {
 }
 
 #[test]
-fn a_command_without_a_key_is_not_told_to_read_one() {
+fn advice_uses_the_commands_check_hint() {
     let unknown = Error::unknown(ErrorKind::OutcomeUnknown);
-    let told = answer(&unknown, Format::Table, &[], "look at `kvctl nodes`").err;
-    assert!(told.ends_with("; look at `kvctl nodes` before repeating the command\n"), "{told}");
-    assert!(!told.contains("key"), "{told}");
+    let text = answer(&unknown, Format::Table, &[], "check `kvctl nodes`").err;
+    assert!(text.ends_with("; check `kvctl nodes` before retrying\n"), "{text}");
+    assert!(!text.contains("key"), "{text}");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn every_kind_is_one_json_document_with_its_own_fields() {
 }
 
 #[test]
-fn every_kind_is_one_line_with_place_fate_and_advice() {
+fn every_kind_is_one_line_with_endpoints_outcome_and_advice() {
     let endpoints = ["a:1".to_owned(), "b:2".to_owned()];
     for (kind, _, _) in table() {
         let refused = Error::refused(kind.clone());
@@ -138,12 +138,12 @@ fn every_kind_is_one_line_with_place_fate_and_advice() {
 }
 
 #[test]
-fn the_line_tells_what_may_have_happened() {
+fn message_states_whether_the_change_was_applied() {
     let printed = |error: &Error| answer(error, Format::Table, &["n:1".to_owned()], KEY).err;
     assert_eq!(
         printed(&Error::unknown(ErrorKind::NoQuorum)),
-        "error: no majority of replicas answered in time (NoQuorum, endpoints n:1); it may have \
-         been applied; read the key before repeating the command\n"
+        "error: no majority of replicas answered in time (NoQuorum, endpoints n:1); the change may have \
+         been applied; read the key before retrying\n"
     );
     let overloaded = Error { retry_after_ms: 20, ..Error::refused(ErrorKind::Overloaded) };
     assert_eq!(
@@ -154,13 +154,13 @@ fn the_line_tells_what_may_have_happened() {
     let two_lines = Error::bad_request("key", "first\r\nsecond");
     assert_eq!(
         printed(&two_lines),
-        "error: key: first second (BadRequest); nothing was applied; correct the command (--help \
-         explains it)\n"
+        "error: key: first second (BadRequest); nothing was applied; fix the command (see \
+         --help)\n"
     );
 }
 
 #[test]
-fn an_unknown_outcome_says_whom_to_ask() {
+fn unknown_outcome_includes_the_op_status_command() {
     let op = OpIdText {
         cluster: ClusterId([7; 16]),
         shard: ShardId(5),
@@ -173,8 +173,8 @@ fn an_unknown_outcome_says_whom_to_ask() {
     assert_eq!(
         table.err,
         format!(
-            "error: the outcome is not known (OutcomeUnknown, endpoints n:1); it may have been \
-             applied; run `kvctl op status {op}` before repeating the command\n"
+            "error: the outcome is not known (OutcomeUnknown, endpoints n:1); the change may have been \
+             applied; run `kvctl op status {op}` before retrying\n"
         )
     );
     let json = answer(&unknown, Format::Json, &[], KEY);

@@ -27,7 +27,7 @@ pub(super) enum Step {
     ExpectVersion(Bytes, Revision),
 }
 
-/// An object of the file.
+/// One JSON object in the file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
@@ -82,7 +82,7 @@ impl Record {
     }
 }
 
-/// The steps of a file, each with the line on which it starts.
+/// Parses a file into steps, each with the line on which it starts.
 pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
     let text = text_of(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
     let text = with_lf(&text);
@@ -108,7 +108,7 @@ fn error_at(line: usize, why: &str) -> Error {
 
 struct Parser<'a> {
     rest: &'a str,
-    /// The position of `rest`, from 1. Columns count bytes, as in serde_json.
+    /// The 1-based position of `rest`. Columns count bytes, as in serde_json.
     line: usize,
     column: usize,
     encoding: Encoding,
@@ -207,7 +207,7 @@ mod tests {
         choices[random.below(choices.len() as u64) as usize].clone()
     }
 
-    /// A step and its JSON object, with strings full of characters that matter outside strings.
+    /// A step and its JSON object. Its strings are full of JSON syntax characters.
     fn random_step(random: &Random) -> (Step, Value) {
         let letters: Vec<char> = "aZ \r\n\"\\[]{},“ë🦀\u{feff}\u{2028}".chars().collect();
         let text = || (0..=random.below(6)).map(|_| pick(random, &letters)).collect::<String>();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn positional_records_stay_accepted() {
+    fn positional_records_are_still_accepted() {
         let file = br#"["put", "k", "v", null] ["expect_version", "k", 7]"#;
         let steps = parse(file, Encoding::from_flags(false, false).unwrap()).unwrap();
         let put = Step::Put("k".into(), "v".into(), None);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_line_ends_letter_case_and_encoding_do_not_change_a_batch() {
+    fn parsing_ignores_layout_line_endings_case_and_encoding() {
         for seed in 0..500 {
             let random = &Random::seeded(seed);
             let (open, separator, close) = pick(random, &[("", "\n", ""), ("[", ",", "]")]);

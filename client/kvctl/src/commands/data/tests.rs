@@ -1,4 +1,4 @@
-//! The JSON of data commands, from literal answers.
+//! Tests of the output of `put`, `get` and `delete`, using fixed responses.
 
 use annulus_types::{Epoch, Mode, NodeId, ReplicaId, Role, ServedBy, ShardId, TableVersion};
 use serde_json::{Value, json};
@@ -22,7 +22,6 @@ fn receipt(mode: Mode, served_by: ServedBy) -> Receipt {
     }
 }
 
-/// The receipt of a change.
 pub fn write_receipt() -> Receipt {
     receipt(Mode::Write, ServedBy::Log)
 }
@@ -52,7 +51,7 @@ pub fn text(answer: &Answer) -> &str {
     std::str::from_utf8(&answer.out).unwrap()
 }
 
-/// The answer to a linearizable read, with `--receipt` or without.
+/// The output of a linearizable read, with or without `--receipt`.
 fn answer(
     format: Format,
     encoding: Encoding,
@@ -73,7 +72,7 @@ fn answer(
 }
 
 #[test]
-fn a_value_that_is_found_has_the_promised_shape() {
+fn get_json_is_stable() {
     let found = answer(Format::Json, Encoding::Text, b"k", Some(b"Ada"), false);
     assert_eq!(
         document(&found),
@@ -89,7 +88,7 @@ fn a_value_that_is_found_has_the_promised_shape() {
 }
 
 #[test]
-fn a_key_that_ends_says_when() {
+fn get_shows_the_remaining_ttl() {
     let receipt = receipt(Mode::Any, ServedBy::Local);
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"Ada"));
     for (left_ms, line) in [(29_500, "expires in       29500 ms"), (0, "expires in       0 ms")] {
@@ -101,7 +100,7 @@ fn a_key_that_ends_says_when() {
             receipt: &receipt,
         };
         let found = get_answer(Format::Json, Encoding::Text, &read, false);
-        assert_eq!(document(&found)["expires_in_ms"], json!(left_ms), "also when it is over");
+        assert_eq!(document(&found)["expires_in_ms"], json!(left_ms), "also when the TTL is zero");
         assert_eq!(found.code, 0);
         let found = get_answer(Format::Table, Encoding::Text, &read, true);
         assert_eq!(text(&found).lines().nth(2), Some(line));
@@ -110,7 +109,7 @@ fn a_key_that_ends_says_when() {
 }
 
 #[test]
-fn an_absent_key_is_an_answer_with_exit_code_1() {
+fn absent_key_is_a_result_with_exit_code_1() {
     let absent = answer(Format::Json, Encoding::Text, b"k", None, false);
     assert_eq!(
         document(&absent),
@@ -128,7 +127,7 @@ fn an_absent_key_is_an_answer_with_exit_code_1() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_base64_in_json_whatever_the_option() {
+fn json_uses_base64_for_non_utf8_regardless_of_encoding() {
     for encoding in [Encoding::Text, Encoding::Hex] {
         let found = document(&answer(Format::Json, encoding, b"\xff", Some(b"\xfe"), false));
         assert_eq!(
@@ -140,7 +139,7 @@ fn bytes_that_are_no_text_are_base64_in_json_whatever_the_option() {
 }
 
 #[test]
-fn an_unknown_staleness_bound_is_left_out() {
+fn unknown_staleness_bound_is_omitted() {
     let mut receipt = receipt(Mode::Any, ServedBy::Local);
     receipt.staleness_bound_us = None;
     let view = serde_json::to_value(ReceiptView::from(&receipt)).unwrap();
@@ -149,7 +148,7 @@ fn an_unknown_staleness_bound_is_left_out() {
 }
 
 #[test]
-fn a_table_is_the_value_alone_until_the_receipt_is_asked_for() {
+fn table_prints_only_the_value_without_receipt_flag() {
     let found = answer(Format::Table, Encoding::Text, b"k", Some(b"Ada"), false);
     assert_eq!((text(&found), found.err.as_str()), ("Ada\n", ""));
     let found = answer(Format::Table, Encoding::Hex, b"k", Some(b"Ada"), false);
@@ -165,7 +164,7 @@ fn a_table_is_the_value_alone_until_the_receipt_is_asked_for() {
 }
 
 #[test]
-fn raw_is_the_bytes_and_the_receipt_goes_elsewhere() {
+fn raw_prints_bytes_to_stdout_and_the_receipt_to_stderr() {
     let receipt = receipt(Mode::Linearizable, ServedBy::Lease);
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"\xff\n\x00"));
     let read = Read {
@@ -185,7 +184,7 @@ fn raw_is_the_bytes_and_the_receipt_goes_elsewhere() {
 }
 
 #[test]
-fn a_write_has_the_promised_shape() {
+fn write_output_is_stable() {
     let receipt = receipt(Mode::Write, ServedBy::Log);
     let key = Bytes::from_static(b"k");
     let put = put_answer(Format::Json, &key, Revision(40), &receipt);
@@ -197,5 +196,5 @@ fn a_write_has_the_promised_shape() {
     let delete = delete_answer(Format::Jsonl, &key, Revision(0), &receipt);
     assert_eq!(document(&delete)["version"], json!(0));
     let delete = delete_answer(Format::Table, &key, Revision(0), &receipt);
-    assert_eq!(text(&delete), "the key is gone (revision 40 of shard 5)\n");
+    assert_eq!(text(&delete), "deleted (revision 40 of shard 5)\n");
 }

@@ -1,4 +1,4 @@
-//! Answers of `explain key` for a known table.
+//! Tests of `explain key` with a fixed routing table.
 
 use annulus_types::routes::MemberRole;
 use annulus_types::{
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Two shards, both at home on node 1, in groups 10 and 11, on nodes 1 to 3 in the zones a, b, b.
+/// Two shards in groups 10 and 11, both with node 1 as home. Nodes 1 to 3 are in zones a, b and b.
 pub fn table() -> RoutingTable {
     let group = |id: u64, lane: u32, nodes: [u32; 3]| GroupRoute {
         id: GroupId(id),
@@ -54,17 +54,17 @@ fn nodes(ids: &[u32]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
 }
 
-/// A key and the slice, 0 or 1, that it must lie in.
+/// Finds a key that hashes to `slice` (0 or 1).
 fn key_of_slice(slice: u32) -> String {
     let mut keys = (0..).map(|number: u32| format!("{{user{number}}}:cart"));
     keys.find(|key| token_of(key.as_bytes()).slice(2) == slice).unwrap()
 }
 
 #[test]
-fn a_key_has_the_promised_shape() {
+fn explain_key_json_is_stable() {
     let key = key_of_slice(1);
     let view = key_view(key.as_bytes(), &table(), |token| {
-        assert_eq!(token, Token(1 << 31), "homes follow the walk from the slice's first token");
+        assert_eq!(token, Token(1 << 31), "the ring walk starts at the slice's first token");
         nodes(&[2, 3, 1])
     })
     .unwrap();
@@ -112,7 +112,7 @@ fn a_key_has_the_promised_shape() {
 }
 
 #[test]
-fn the_home_rule_tells_how_far_the_walk_went() {
+fn home_rule_lists_the_skipped_nodes() {
     let table = table();
     let (shard, group) = (&table.shards[0], &table.groups[0]);
     for (walk, end) in [
@@ -130,7 +130,7 @@ fn the_home_rule_tells_how_far_the_walk_went() {
 }
 
 #[test]
-fn zones_and_leaders_are_told_as_they_are() {
+fn rules_describe_leader_replicas_and_zones() {
     let mut table = table();
     table.nodes[0].zone.clear();
     let group = &mut table.groups[0];
@@ -139,14 +139,14 @@ fn zones_and_leaders_are_told_as_they_are() {
     group.leader = None;
     assert!(leader_rule(group).contains("knows none"));
     group.members.truncate(1);
-    assert_eq!(seats_rule(group), "seats: one replica, on the home");
+    assert_eq!(replicas_rule(group), "seats: one replica, on the home");
     assert_eq!(zones_rule(&table, &table.groups[1]), "zones: the replicas use 2 of 2: (unset), b");
     table.nodes.iter_mut().for_each(|node| node.zone.clear());
     assert!(zones_rule(&table, &table.groups[1]).contains("decide nothing"));
 }
 
 #[test]
-fn a_key_without_text_is_shown_as_asked_and_as_base64_in_json() {
+fn binary_key_uses_the_chosen_encoding_in_tables_and_base64_in_json() {
     let view = key_view(&[255], &table(), |_| nodes(&[1])).unwrap();
     assert!(key_table(&view, &[255], Encoding::Hex).starts_with("key          ff\n"));
     let view = serde_json::to_value(view).unwrap();
@@ -158,7 +158,7 @@ fn a_key_without_text_is_shown_as_asked_and_as_base64_in_json() {
 }
 
 #[test]
-fn a_table_without_the_shard_explains_nothing() {
+fn missing_shard_or_group_is_not_ready() {
     let kind = |table: &RoutingTable| key_view(b"k", table, |_| Vec::new()).unwrap_err().kind;
     assert!(matches!(kind(&RoutingTable::default()), ErrorKind::NotReady { .. }));
     let mut no_groups = table();

@@ -1,4 +1,4 @@
-//! How `verify` reads the leaders' comparisons.
+//! Tests of how `verify` interprets the leaders' replies.
 
 use annulus_types::{Epoch, GroupId, GroupRoute, NodeId, ShardId, ShardRoute};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ const UNKNOWN: v1::Verdict = v1::Verdict::Unknown;
 const EQUAL: v1::Verdict = v1::Verdict::Equal;
 const DIFFERENT: v1::Verdict = v1::Verdict::Different;
 
-/// Two groups with two shards each, by turns.
+/// Four shards that alternate between two groups.
 fn routes() -> RoutingTable {
     let shard = |slice: u32| ShardRoute {
         id: ShardId(u64::from(slice)),
@@ -40,7 +40,7 @@ fn bytes(last: u8) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// A replica with this digest, and these of shards 0 and 2.
+/// A replica with the given overall digest and digests for shards 0 and 2.
 fn replica(node: u32, verdict: v1::Verdict, digest: u8, files: [u8; 2]) -> v1::ReplicaDigest {
     let file = |(id, last)| v1::FileDigest { id, digest: bytes(last) };
     v1::ReplicaDigest {
@@ -69,18 +69,18 @@ fn compared(others: Vec<v1::ReplicaDigest>, shard: Option<u64>) -> GroupView {
 }
 
 #[test]
-fn all_groups_are_asked_or_that_of_one_shard() {
+fn checks_all_groups_or_only_the_shards_group() {
     let table = routes();
     let group = |id: u64, shards: &[u64]| (id, shards.to_vec());
     let all = vec![group(0, &[]), group(10, &[0, 2]), group(11, &[1, 3])];
-    assert_eq!(chosen(&table, None).unwrap(), all);
-    assert_eq!(chosen(&table, Some(3)).unwrap(), vec![group(11, &[3])]);
-    let refused = chosen(&table, Some(4)).unwrap_err();
+    assert_eq!(groups_to_check(&table, None).unwrap(), all);
+    assert_eq!(groups_to_check(&table, Some(3)).unwrap(), vec![group(11, &[3])]);
+    let refused = groups_to_check(&table, Some(4)).unwrap_err();
     assert!(refused.to_string().contains("no shard 4"), "{refused}");
 }
 
 #[test]
-fn equal_replicas_exit_with_0_and_have_the_promised_shape() {
+fn equal_replicas_exit_with_0_and_json_is_stable() {
     let views = [compared(vec![replica(2, EQUAL, 9, [1, 2])], None)];
     let answer = answer(Format::Json, &views, None);
     assert_eq!(answer.code, 0);
@@ -105,7 +105,7 @@ fn equal_replicas_exit_with_0_and_have_the_promised_shape() {
 }
 
 #[test]
-fn a_difference_is_named_by_its_shards_and_outweighs_what_is_not_known() {
+fn difference_names_its_shards_and_outranks_unknown() {
     let differs = compared(vec![replica(2, DIFFERENT, 8, [1, 7]), silent(3)], None);
     assert_eq!(differs.verdict, Verdict::Different);
     assert_eq!(differs.members[1].different_shards, [2]);
@@ -122,33 +122,33 @@ fn a_difference_is_named_by_its_shards_and_outweighs_what_is_not_known() {
 }
 
 #[test]
-fn a_shard_is_judged_by_itself() {
+fn shard_filter_ignores_differences_in_other_shards() {
     let others = || vec![replica(2, DIFFERENT, 8, [1, 7])];
-    let sound = compared(others(), Some(0));
-    assert_eq!(sound.verdict, Verdict::Equal);
-    assert_eq!(sound.members[1].digest.as_deref(), Some("00000000000000000000000000000001"));
-    let rotten = compared(others(), Some(2));
+    let intact = compared(others(), Some(0));
+    assert_eq!(intact.verdict, Verdict::Equal);
+    assert_eq!(intact.members[1].digest.as_deref(), Some("00000000000000000000000000000001"));
+    let corrupt = compared(others(), Some(2));
     assert_eq!(
-        (rotten.verdict, &rotten.members[1].different_shards[..]),
+        (corrupt.verdict, &corrupt.members[1].different_shards[..]),
         (Verdict::Different, &[2][..])
     );
-    assert_eq!(compared(others(), Some(5)).verdict, Verdict::Unknown, "the leader lacks it");
+    assert_eq!(compared(others(), Some(5)).verdict, Verdict::Unknown, "the leader lacks the shard");
 }
 
 #[test]
-fn rows_that_do_not_read_are_a_difference() {
+fn unreadable_rows_count_as_a_difference() {
     let mut unreadable = replica(2, DIFFERENT, 0, [0, 0]);
     (unreadable.digest, unreadable.files) = (Bytes::new(), Vec::new());
-    unreadable.reason = "its rows do not read: rot".to_owned();
+    unreadable.reason = "unreadable rows: corruption".to_owned();
     for shard in [None, Some(0)] {
         let view = compared(vec![unreadable.clone()], shard);
         assert_eq!(view.verdict, Verdict::Different, "{shard:?}");
-        assert_eq!(in_words(&view.members[1]), "different: its rows do not read: rot");
+        assert_eq!(verdict_text(&view.members[1]), "different: unreadable rows: corruption");
     }
 }
 
 #[test]
-fn a_group_that_cannot_be_asked_is_shown() {
+fn unreachable_group_is_reported_as_unknown() {
     let view = view(10, vec![0, 2], None, Err("no majority".to_owned()));
     let printed = answer(Format::Table, &[view], None);
     let text = String::from_utf8(printed.out).unwrap();

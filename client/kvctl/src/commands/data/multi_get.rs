@@ -1,4 +1,4 @@
-//! `get` with several keys: one question, and an answer for each of them in the order of the line.
+//! `get` with several keys: one multi-get, with results in argument order.
 
 use annulus_client::{Error, Found, MayHaveApplied};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::{GetView, Read, absent};
 use crate::args::Get;
 use crate::commands::Context;
-use crate::commands::session::Kept;
+use crate::commands::session::CommandSession;
 use crate::errors::exit;
 use crate::output::{Answer, Format};
 use crate::values::Encoding;
@@ -14,16 +14,18 @@ use crate::values::Encoding;
 pub(super) async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
     if args.raw || args.receipt {
         let option = if args.raw { "raw" } else { "receipt" };
-        let why = format!("--{option} is for one key; -o json tells everything of each");
+        let why = format!(
+            "--{option} works with a single key only; use -o json for the details of each key"
+        );
         return Err(Error::bad_request(option, why));
     }
     let keys: Result<Vec<Bytes>, Error> =
         args.keys.iter().map(|key| context.encoding.decode_key(key)).collect();
     let keys = keys?;
-    let kept = Kept::open(context, args.session.as_deref()).await?;
-    let call = kept.session.multi_get(keys.clone()).consistency(args.mode());
+    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let call = stored.session.multi_get(keys.clone()).consistency(args.mode());
     let found = call.deadline(context.budget()).await?;
-    kept.save(MayHaveApplied::No).await?;
+    stored.save(MayHaveApplied::No).await?;
     let reads: Vec<Read<'_>> = keys.iter().zip(&found).map(read).collect();
     Ok(answer(context.format, context.encoding, &reads))
 }
@@ -62,7 +64,7 @@ fn answer(format: Format, encoding: Encoding, reads: &[Read<'_>]) -> Answer {
             Answer { out: out.into_bytes(), err: missing(), code }
         }
         Format::Value => {
-            // An absent key has an empty line, so that the others keep their places.
+            // An absent key prints an empty line, so that lines still match the arguments.
             let line = |read: &Read<'_>| {
                 let mut line = read.value.map(|value| value.to_vec()).unwrap_or_default();
                 line.push(b'\n');
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_its_answer_and_one_that_is_absent_decides_the_exit_code() {
+    fn every_key_has_a_result_and_an_absent_key_exits_with_1() {
         let some = [Some("one"), None, Some("three")];
         let json = shown(Format::Json, some);
         let found: Vec<_> = document(&json).as_array().unwrap().clone();

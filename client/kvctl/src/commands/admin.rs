@@ -1,5 +1,5 @@
-//! The commands of operators: what they ask the manager, and how its answers are printed. [`super::wish`]
-//! names a change, [`super::consent`] decides whether it may be made.
+//! Admin commands: requests to the manager, and their output. [`super::change`] describes a change, and
+//! [`super::consent`] confirms it.
 
 use std::path::Path;
 
@@ -10,23 +10,25 @@ use annulus_runtime::{RealDisk, disk};
 use serde::Serialize;
 
 use crate::args::{
-    Consent, ExplainWhat, Leader, LeaderWhat, Manager, ManagerWhat, Moves, MovesWhat, Node,
-    NodeWhat, Rebalance, RebalanceWhat, SettingName, Settings, SettingsWhat,
+    Consent, ExplainCommand, Leader, LeaderCommand, Manager, ManagerCommand, Moves, MovesCommand,
+    Node, NodeCommand, Rebalance, RebalanceCommand, SettingName, Settings, SettingsCommand,
 };
 use crate::commands::Context;
 use crate::commands::can_stop::can_stop;
+use crate::commands::change::{
+    AdminChange, group_id, leader_change, mode, node_change, settings_change,
+};
 use crate::commands::plan::{
     DecisionView, MoveView, PlanView, decisions_lines, moves_table, plan_table,
 };
-use crate::commands::wish::{Wish, group_id, mode, of_leader, of_node, of_settings};
 use crate::output::{Answer, Format, pairs};
 
 #[derive(Debug, Serialize)]
 struct ChangeView {
-    /// What was asked for, in words.
+    /// A description of the requested change.
     asked: String,
     dry_run: bool,
-    /// The plan or move that it made.
+    /// The id of the resulting plan or move.
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<u64>,
     decisions: Vec<DecisionView>,
@@ -64,17 +66,26 @@ fn admin_of(context: &Context, client: &Client) -> Admin {
     client.admin().deadline(context.budget())
 }
 
-/// Asks for a change, or in a dry run what it would decide.
-async fn change(context: &Context, wish: &Wish, consent: &Consent) -> Result<Answer, Error> {
+/// Submits a change. In a dry run, the manager only reports what it would decide.
+async fn submit_change(
+    context: &Context,
+    change: &AdminChange,
+    consent: &Consent,
+) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let budget = if consent.dry_run { context.budget() } else { context.mutation_budget() };
-    let reply = wish.ask(&client, &client.admin().deadline(budget), consent.dry_run).await?;
-    Ok(changed(context.format, wish, consent.dry_run, &reply))
+    let reply = change.submit(&client, &client.admin().deadline(budget), consent.dry_run).await?;
+    Ok(change_answer(context.format, change, consent.dry_run, &reply))
 }
 
-fn changed(format: Format, wish: &Wish, dry_run: bool, reply: &v1::ChangeReply) -> Answer {
+fn change_answer(
+    format: Format,
+    change: &AdminChange,
+    dry_run: bool,
+    reply: &v1::ChangeReply,
+) -> Answer {
     let view = ChangeView {
-        asked: wish.to_string(),
+        asked: change.to_string(),
         dry_run,
         id: (reply.id != 0).then_some(reply.id),
         decisions: reply.decisions.iter().map(DecisionView::from).collect(),
@@ -86,75 +97,68 @@ fn changed(format: Format, wish: &Wish, dry_run: bool, reply: &v1::ChangeReply) 
     })
 }
 
-/// `kvctl moves`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl moves`.
 pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
-    if let Some(MovesWhat::Cancel(args)) = &args.what {
-        return change(context, &Wish::Cancel(args.id), &args.consent).await;
+    if let Some(MovesCommand::Cancel(args)) = &args.command {
+        return submit_change(context, &AdminChange::Cancel(args.id), &args.consent).await;
     }
     let moves = admin(context).await?.moves(args.all).await?;
     let views: Vec<MoveView> = moves.iter().map(MoveView::from).collect();
     Ok(Answer::list(context.format, &views, moves_table))
 }
 
-/// `kvctl rebalance`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl rebalance`.
 pub async fn rebalance(context: &Context, args: &Rebalance) -> Result<Answer, Error> {
-    match &args.what {
-        RebalanceWhat::Plan => {
+    match &args.command {
+        RebalanceCommand::Plan => {
             let plan = admin(context).await?.plan_rebalance().await?;
             Ok(Answer::one(context.format, &PlanView::from(&plan), plan_table))
         }
-        RebalanceWhat::Apply(args) => change(context, &Wish::Apply(args.plan), &args.consent).await,
-        RebalanceWhat::Pause(consent) => change(context, &Wish::Pause(true), consent).await,
-        RebalanceWhat::Resume(consent) => change(context, &Wish::Pause(false), consent).await,
+        RebalanceCommand::Apply(args) => {
+            submit_change(context, &AdminChange::Apply(args.plan), &args.consent).await
+        }
+        RebalanceCommand::Pause(consent) => {
+            submit_change(context, &AdminChange::Pause(true), consent).await
+        }
+        RebalanceCommand::Resume(consent) => {
+            submit_change(context, &AdminChange::Pause(false), consent).await
+        }
     }
 }
 
-/// `kvctl node`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl node`.
 pub async fn node(context: &Context, args: &Node) -> Result<Answer, Error> {
-    let consent = match &args.what {
-        NodeWhat::CanStop(args) => return can_stop(context, args).await,
-        NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => &args.consent,
-        NodeWhat::Weight(args) => &args.consent,
-        NodeWhat::Zone(args) => &args.consent,
+    let consent = match &args.command {
+        NodeCommand::CanStop(args) => return can_stop(context, args).await,
+        NodeCommand::Drain(args) | NodeCommand::Undrain(args) | NodeCommand::Remove(args) => {
+            &args.consent
+        }
+        NodeCommand::Weight(args) => &args.consent,
+        NodeCommand::Zone(args) => &args.consent,
     };
-    let wish = of_node(args).expect("the other node commands are changes");
-    change(context, &wish, consent).await
+    let change = node_change(args).expect("every node command except can-stop is a change");
+    submit_change(context, &change, consent).await
 }
 
-/// `kvctl leader`.
-///
-/// # Errors
-/// Those of the client library.
+/// Runs `kvctl leader`.
 pub async fn leader(context: &Context, args: &Leader) -> Result<Answer, Error> {
-    let consent = match &args.what {
-        LeaderWhat::Move(args) => &args.consent,
-        LeaderWhat::Balance(consent) => consent,
+    let consent = match &args.command {
+        LeaderCommand::Move(args) => &args.consent,
+        LeaderCommand::Balance(consent) => consent,
     };
-    change(context, &of_leader(args), consent).await
+    submit_change(context, &leader_change(args), consent).await
 }
 
-/// `kvctl settings`.
-///
-/// # Errors
-/// Those of the client library; a value that cannot be.
+/// Runs `kvctl settings`.
 pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Error> {
-    let name = match &args.what {
-        SettingsWhat::Set(set) => {
-            return match of_settings(args)? {
-                Some(wish) => change(context, &wish, &set.consent).await,
+    let name = match &args.command {
+        SettingsCommand::Set(set) => {
+            return match settings_change(args)? {
+                Some(change) => submit_change(context, &change, &set.consent).await,
                 None => Err(Error::bad_request("name", "nothing to set")),
             };
         }
-        SettingsWhat::Get(args) => args.name,
+        SettingsCommand::Get(args) => args.name,
     };
     let settings = admin(context).await?.settings().await?;
     Ok(Answer::one(context.format, &settings_view(&settings, name), settings_table))
@@ -177,12 +181,9 @@ fn settings_table(view: &SettingsView) -> String {
     pairs(&lines)
 }
 
-/// `kvctl manager`.
-///
-/// # Errors
-/// Those of the client library; `BadRequest` for a file that cannot be written.
+/// Runs `kvctl manager`. Fails with `BadRequest` if the file cannot be written.
 pub async fn manager(context: &Context, args: &Manager) -> Result<Answer, Error> {
-    let ManagerWhat::Export(args) = &args.what;
+    let ManagerCommand::Export(args) = &args.command;
     let exported = admin(context).await?.export_manager().await?;
     write_file(&args.file, &exported.state)?;
     let view = ExportView { file: args.file.display().to_string(), bytes: exported.state.len() };
@@ -194,7 +195,7 @@ pub async fn manager(context: &Context, args: &Manager) -> Result<Answer, Error>
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let failed = |why: String| Error::bad_request("file", format!("{}: {why}", path.display()));
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
-        return Err(failed("not the name of a file".to_owned()));
+        return Err(failed("not a valid file name".to_owned()));
     };
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -203,22 +204,19 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     disk::replace_file(&RealDisk, dir, name, bytes).map_err(|error| failed(error.to_string()))
 }
 
-/// `kvctl explain shard|group|node|move`.
-///
-/// # Errors
-/// Those of the client library; `BadRequest` for what does not exist.
-pub async fn explain(context: &Context, what: &ExplainWhat) -> Result<Answer, Error> {
+/// Runs `kvctl explain shard|group|node|move`. Fails with `BadRequest` if the subject does not exist.
+pub async fn explain(context: &Context, command: &ExplainCommand) -> Result<Answer, Error> {
     let client = context.connect().await?;
-    let (about, id, asked) = match what {
-        ExplainWhat::Shard(args) => ("shard", args.id, About::Shard(args.id)),
-        ExplainWhat::Group(args) => {
+    let (about, id, asked) = match command {
+        ExplainCommand::Shard(args) => ("shard", args.id, About::Shard(args.id)),
+        ExplainCommand::Group(args) => {
             let id = group_id(&client, args.group).await?;
             ("group", id, About::Group(id))
         }
-        ExplainWhat::Node(args) => ("node", u64::from(args.id), About::Node(args.id)),
-        ExplainWhat::Move(args) => ("move", args.id, About::MoveId(args.id)),
-        // It follows from the routing table, not from the manager.
-        ExplainWhat::Key(_) => return Err(Error::refused(ErrorKind::Unimplemented)),
+        ExplainCommand::Node(args) => ("node", u64::from(args.id), About::Node(args.id)),
+        ExplainCommand::Move(args) => ("move", args.id, About::MoveId(args.id)),
+        // `explain key` uses the routing table instead of the manager, and is dispatched elsewhere.
+        ExplainCommand::Key(_) => return Err(Error::refused(ErrorKind::Unimplemented)),
     };
     let reply = admin_of(context, &client).explain(Some(asked)).await?;
     let view = ExplainView {
@@ -232,7 +230,7 @@ pub async fn explain(context: &Context, what: &ExplainWhat) -> Result<Answer, Er
 
 fn explain_table(view: &ExplainView) -> String {
     let decisions = if view.decisions.is_empty() {
-        format!("nothing is on record about {} {}\n", view.about, view.id)
+        format!("no decisions are recorded for {} {}\n", view.about, view.id)
     } else {
         decisions_lines(&view.decisions)
     };
@@ -260,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dry_run_says_what_would_be_done() {
-        let wish = Wish::Cancel(3);
+    fn dry_run_reports_what_would_be_done() {
+        let change = AdminChange::Cancel(3);
         let text = |dry_run| {
-            String::from_utf8(changed(Format::Table, &wish, dry_run, &reply()).out).unwrap()
+            String::from_utf8(change_answer(Format::Table, &change, dry_run, &reply()).out).unwrap()
         };
         assert_eq!(text(true), "would cancel move 3\nnode 2 drains: an operator asked\n");
         assert_eq!(text(false), "done: cancel move 3\nnode 2 drains: an operator asked\n");
-        let printed = changed(Format::Json, &wish, true, &reply()).out;
+        let printed = change_answer(Format::Json, &change, true, &reply()).out;
         let view: Value = serde_json::from_slice(&printed).unwrap();
         assert_eq!(
             view,
@@ -282,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_shown_all_or_one() {
+    fn shows_all_settings_or_one() {
         let settings =
             v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
         let all = settings_view(&settings, None);

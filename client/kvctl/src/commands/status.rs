@@ -1,5 +1,5 @@
-//! `status`, `nodes`, `groups`, `shards`: one question to the cluster, several ways to look at the
-//! answer. [`crate::cluster`] explains the numbers.
+//! `status`, `nodes`, `groups` and `shards`: different views of the same status reply. [`crate::cluster`] explains the
+//! numbers.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::units::human_bytes;
 const MAX_LAG: Duration = Duration::from_secs(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Samples the status until every voter has reached the first sample's positions, or [`MAX_LAG`] has passed.
-/// Returns the last sample that arrived within `limit`, and the baseline.
+/// Samples the status until every voter has reached the first sample's positions, or [`MAX_LAG`] has passed. Returns
+/// the last sample that arrived within `limit`, and the baseline.
 ///
 /// # Errors
-/// Those of the client library, for the first sample; `NotReady` while there is no cluster.
+/// Fails if the first request fails, or with `NotReady` if there is no cluster yet.
 pub async fn sample(client: &Client, limit: Duration) -> Result<(StatusReply, Baseline), Error> {
     let deadline = Instant::now() + limit;
     let mut reply = client.status(false).await?;
@@ -39,44 +39,31 @@ pub async fn sample(client: &Client, limit: Duration) -> Result<(StatusReply, Ba
     Ok((reply, baseline))
 }
 
-async fn ask(context: &Context) -> Result<StatusReply, Error> {
+async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
     context.connect().await?.status(false).await
 }
 
-/// `kvctl status`.
-///
-/// # Errors
-/// Those of the client library; `NotReady` while there is no cluster.
+/// Runs `kvctl status`.
 pub async fn status(context: &Context) -> Result<Answer, Error> {
     let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
     Ok(Answer::one(context.format, &Cluster::since(&reply, &baseline)?.status(), status_table))
 }
 
-/// `kvctl nodes`.
-///
-/// # Errors
-/// Those of the client library; `NotReady` while there is no cluster.
+/// Runs `kvctl nodes`.
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
     let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
     Ok(Answer::list(context.format, &Cluster::since(&reply, &baseline)?.nodes(), nodes_table))
 }
 
-/// `kvctl groups`.
-///
-/// # Errors
-/// Those of the client library; `NotReady` while there is no cluster.
+/// Runs `kvctl groups`.
 pub async fn groups(context: &Context) -> Result<Answer, Error> {
-    let reply = ask(context).await?;
+    let reply = fetch_status(context).await?;
     Ok(Answer::list(context.format, &Cluster::new(&reply)?.groups(), groups_table))
 }
 
-/// `kvctl shards`.
-///
-/// # Errors
-/// Those of the client library; `NotReady` while there is no cluster; `BadRequest` for a node that
-/// the cluster does not have.
+/// Runs `kvctl shards`.
 pub async fn shards(context: &Context, args: &Shards) -> Result<Answer, Error> {
-    let reply = ask(context).await?;
+    let reply = fetch_status(context).await?;
     let shards = Cluster::new(&reply)?.shards(args.node)?;
     Ok(Answer::list(context.format, &shards, shards_table))
 }
@@ -123,7 +110,7 @@ fn status_table(status: &StatusView) -> String {
     format!("{}\n\n{head}\n{nodes}", verdict(status))
 }
 
-/// What a person wants to know first.
+/// The one-line health summary at the top of `status`.
 fn verdict(status: &StatusView) -> String {
     let groups = &status.groups;
     let down: Vec<u32> =
@@ -141,16 +128,16 @@ fn verdict(status: &StatusView) -> String {
     }));
     let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
     match status.verdict {
-        "healthy" => "All data are served, and every replica is there.".to_owned(),
-        "degraded" => format!("All data are served{reasons}."),
+        "healthy" => "All data is available, and all replicas are up to date.".to_owned(),
+        "degraded" => format!("All data is available{reasons}."),
         _ => format!(
-            "Part of the data is not served: {} of {} groups have no leader{reasons}.",
+            "Some data is unavailable: {} of {} groups have no leader{reasons}.",
             groups.no_leader, groups.total
         ),
     }
 }
 
-/// Groups or shards: whether they are served comes first.
+/// Summarizes groups or shards: availability first, then replication.
 fn tally(total: usize, no_leader: usize, healthy: usize, catching_up: usize) -> String {
     let served = match no_leader {
         0 => format!("{total}, all with a leader"),
@@ -232,12 +219,12 @@ fn zone(node: &NodeView) -> String {
     or_dash((!node.zone.is_empty()).then_some(&node.zone))
 }
 
-/// A size that the node told; a node that is down or gone told none.
+/// Formats a size that the node reported, or `-` if the node is down or removed.
 fn size(node: &NodeView, bytes: u64) -> String {
     or_dash((!matches!(node.state, "down" | "removed")).then(|| human_bytes(bytes)))
 }
 
-/// The node of a member, and what is worth a look about it: a learner, a lag, silence.
+/// Formats a member as its node id plus anything notable: learner, draining, lag, or `silent` if it did not report.
 fn member(member: &MemberView) -> String {
     let learner = if member.role == "learner" { " learner" } else { "" };
     let lag = match member.lag {
@@ -255,12 +242,12 @@ mod tests {
     use crate::cluster::tests::reply;
 
     #[test]
-    fn status_is_a_summary_and_a_table_of_nodes() {
+    fn status_prints_a_summary_and_a_node_table() {
         let mut reply = reply();
         reply.nodes.remove(1);
         let status = Cluster::new(&reply).unwrap().status();
         let expected = "\
-Part of the data is not served: 1 of 2 groups have no leader; node 2 is down.
+Some data is unavailable: 1 of 2 groups have no leader; node 2 is down.
 
 cluster        abababababababababababababababab
 table version  4
@@ -278,17 +265,17 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     }
 
     #[test]
-    fn a_node_that_is_down_is_no_outage() {
+    fn down_follower_does_not_make_data_unavailable() {
         let mut reply = reply();
         reply.nodes.remove(2);
         let status = Cluster::new(&reply).unwrap().status();
         let shown = status_table(&status);
-        assert!(shown.starts_with("All data are served; node 3 is down.\n"), "{shown}");
+        assert!(shown.starts_with("All data is available; node 3 is down.\n"), "{shown}");
         assert!(shown.contains("groups         2, all with a leader; 2 lack a replica"), "{shown}");
     }
 
     #[test]
-    fn members_show_what_is_worth_a_look() {
+    fn members_column_shows_lag_and_missing_reports() {
         let mut reply = reply();
         reply.nodes.remove(1);
         let groups = Cluster::new(&reply).unwrap().groups();
@@ -301,7 +288,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     }
 
     #[test]
-    fn nodes_and_shards_have_a_row_each() {
+    fn nodes_and_shards_print_one_row_each() {
         let reply = reply();
         let cluster = Cluster::new(&reply).unwrap();
         let nodes = nodes_table(&cluster.nodes());

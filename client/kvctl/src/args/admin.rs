@@ -1,4 +1,4 @@
-//! The command lines of operators: what they look at and change through the manager.
+//! Arguments of the admin commands, most of which go through the manager.
 
 use std::path::PathBuf;
 
@@ -8,10 +8,10 @@ use super::GroupName;
 
 #[derive(Debug, Args)]
 pub struct Consent {
-    /// Only tells what would be decided; changes nothing
+    /// Show what would happen without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Does not ask before it acts
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -19,21 +19,21 @@ pub struct Consent {
 #[derive(Debug, Args)]
 pub struct Moves {
     #[command(subcommand)]
-    pub what: Option<MovesWhat>,
-    /// Those that have ended, too, as far back as they are kept
+    pub command: Option<MovesCommand>,
+    /// Include finished moves that are still in the history
     #[arg(long)]
     pub all: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum MovesWhat {
-    /// Undoes a move that has not begun to change the membership
+pub enum MovesCommand {
+    /// Cancel a move that has not started to change the group's membership
     Cancel(MovesCancel),
 }
 
 #[derive(Debug, Args)]
 pub struct MovesCancel {
-    /// The move
+    /// Move id, from `kvctl moves`
     #[arg(value_name = "ID")]
     pub id: u64,
     #[command(flatten)]
@@ -43,24 +43,24 @@ pub struct MovesCancel {
 #[derive(Debug, Args)]
 pub struct Rebalance {
     #[command(subcommand)]
-    pub what: RebalanceWhat,
+    pub command: RebalanceCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum RebalanceWhat {
-    /// What a rebalance would do now; changes nothing
+pub enum RebalanceCommand {
+    /// Show what a rebalance would do now, without changing anything
     Plan,
-    /// Starts a plan, by the number that `rebalance plan` prints
+    /// Start a plan shown by `rebalance plan`
     Apply(RebalanceApply),
-    /// Lets no further move begin; those that have begun go on
+    /// Stop new moves from starting; moves in progress continue
     Pause(Consent),
-    /// Lets moves begin again
+    /// Allow new moves to start again
     Resume(Consent),
 }
 
 #[derive(Debug, Args)]
 pub struct RebalanceApply {
-    /// The plan
+    /// Plan number, from `kvctl rebalance plan`
     #[arg(value_name = "PLAN")]
     pub plan: u64,
     #[command(flatten)]
@@ -70,38 +70,38 @@ pub struct RebalanceApply {
 #[derive(Debug, Args)]
 pub struct Node {
     #[command(subcommand)]
-    pub what: NodeWhat,
+    pub command: NodeCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum NodeWhat {
-    /// Checks that every group keeps an up-to-date majority without a node; exit code 1 if not
+pub enum NodeCommand {
+    /// Check that every group keeps an up-to-date majority without this node; exits with 1 if not
     CanStop(NodeCanStop),
-    /// Takes everything off a node
+    /// Move all replicas and leaderships off a node
     Drain(NodeId),
-    /// Ends a drain: the node gets its share again
+    /// Stop draining a node, so that it gets its share of replicas again
     Undrain(NodeId),
-    /// Takes an empty node out of the cluster for ever
+    /// Permanently remove an empty node from the cluster
     Remove(NodeId),
-    /// Changes the weight of a node; plans by `rebalance plan` go by it
+    /// Change a node's weight; takes effect at the next `rebalance apply`
     Weight(NodeWeight),
-    /// Changes the zone of a node; plans by `rebalance plan` go by it
+    /// Change a node's failure zone; takes effect at the next `rebalance apply`
     Zone(NodeZone),
 }
 
 #[derive(Debug, Args)]
 pub struct NodeCanStop {
-    /// The node
+    /// Node id
     #[arg(value_name = "ID")]
     pub id: u32,
-    /// Waits until the node can be stopped; --timeout then bounds each request
+    /// Wait until the node can be stopped; --timeout then applies to each request
     #[arg(long)]
     pub wait: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct NodeId {
-    /// The node
+    /// Node id
     #[arg(value_name = "ID")]
     pub id: u32,
     #[command(flatten)]
@@ -110,10 +110,10 @@ pub struct NodeId {
 
 #[derive(Debug, Args)]
 pub struct NodeWeight {
-    /// The node
+    /// Node id
     #[arg(value_name = "ID")]
     pub id: u32,
-    /// A decimal from 0.01 to 100 with at most two digits after the point
+    /// Relative share of the load, from 0.01 to 100 with at most two decimal places
     #[arg(value_name = "W", value_parser = parse_weight)]
     pub hundredths: u32,
     #[command(flatten)]
@@ -122,10 +122,10 @@ pub struct NodeWeight {
 
 #[derive(Debug, Args)]
 pub struct NodeZone {
-    /// The node
+    /// Node id
     #[arg(value_name = "ID")]
     pub id: u32,
-    /// The zone, at most 64 bytes
+    /// Zone name, at most 64 bytes
     #[arg(value_name = "Z")]
     pub zone: String,
     #[command(flatten)]
@@ -135,23 +135,23 @@ pub struct NodeZone {
 #[derive(Debug, Args)]
 pub struct Leader {
     #[command(subcommand)]
-    pub what: LeaderWhat,
+    pub command: LeaderCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum LeaderWhat {
-    /// Hands the leadership of a group to a member, which keeps it until `leader balance`
+pub enum LeaderCommand {
+    /// Transfer a group's leadership to a member, which keeps it until `leader balance`
     Move(LeaderMove),
-    /// Lets every group be led by its home again
+    /// Return each group's leadership to its home node
     Balance(Consent),
 }
 
 #[derive(Debug, Args)]
 pub struct LeaderMove {
-    /// The group: its id, or home/lane as in 2/0
+    /// Group id, or home/lane such as 2/0
     #[arg(value_name = "GROUP")]
     pub group: GroupName,
-    /// The node that shall lead it; must vote in it
+    /// Id of the node to become leader; must be a voter in the group
     #[arg(value_name = "NODE")]
     pub node: u32,
     #[command(flatten)]
@@ -161,30 +161,30 @@ pub struct LeaderMove {
 #[derive(Debug, Args)]
 pub struct Settings {
     #[command(subcommand)]
-    pub what: SettingsWhat,
+    pub command: SettingsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum SettingsWhat {
-    /// Prints all settings, or one
+pub enum SettingsCommand {
+    /// Show one setting, or all
     Get(SettingsGet),
-    /// Changes one
+    /// Change a setting
     Set(SettingsSet),
 }
 
 #[derive(Debug, Args)]
 pub struct SettingsGet {
-    /// Only this one
+    /// Show only this setting
     #[arg(value_name = "NAME")]
     pub name: Option<SettingName>,
 }
 
 #[derive(Debug, Args)]
 pub struct SettingsSet {
-    /// The setting
+    /// Setting to change
     #[arg(value_name = "NAME")]
     pub name: SettingName,
-    /// Its new value
+    /// New value
     #[arg(value_name = "VALUE")]
     pub value: String,
     #[command(flatten)]
@@ -193,10 +193,10 @@ pub struct SettingsSet {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum SettingName {
-    /// Milliseconds after which a node that is down is replaced, at least 1000
+    /// Milliseconds before the replicas of a down node are replaced; at least 1000
     #[value(name = "down_after_ms")]
     DownAfterMs,
-    /// auto: a rebalance starts by itself; manual: it waits for `rebalance apply`
+    /// auto: rebalances start automatically; manual: they wait for `rebalance apply`
     #[value(name = "rebalance")]
     Rebalance,
     /// Whether moves are paused: true or false
@@ -207,98 +207,98 @@ pub enum SettingName {
 #[derive(Debug, Args)]
 pub struct Manager {
     #[command(subcommand)]
-    pub what: ManagerWhat,
+    pub command: ManagerCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ManagerWhat {
-    /// Writes everything that the manager keeps to a file, which is replaced if it exists
+pub enum ManagerCommand {
+    /// Save the manager's state to a file, for disaster recovery
     Export(ManagerExport),
 }
 
 #[derive(Debug, Args)]
 pub struct ManagerExport {
-    /// The file
+    /// Output file; overwritten if it exists
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub struct ExplainId {
-    /// Its id
+    /// Id of the shard or move
     #[arg(value_name = "ID")]
     pub id: u64,
 }
 
 #[derive(Debug, Args)]
 pub struct ExplainGroup {
-    /// Its id, or home/lane as in 2/0
+    /// Group id, or home/lane such as 2/0
     #[arg(value_name = "GROUP")]
     pub group: GroupName,
 }
 
 #[derive(Debug, Args)]
 pub struct ExplainNode {
-    /// The node
+    /// Node id
     #[arg(value_name = "ID")]
     pub id: u32,
 }
 
 impl Moves {
     pub(super) fn consent(&self) -> Option<&Consent> {
-        self.what.as_ref().map(|MovesWhat::Cancel(args)| &args.consent)
+        self.command.as_ref().map(|MovesCommand::Cancel(args)| &args.consent)
     }
 }
 
 impl Rebalance {
     pub(super) fn consent(&self) -> Option<&Consent> {
-        match &self.what {
-            RebalanceWhat::Plan => None,
-            RebalanceWhat::Apply(args) => Some(&args.consent),
-            RebalanceWhat::Pause(consent) | RebalanceWhat::Resume(consent) => Some(consent),
+        match &self.command {
+            RebalanceCommand::Plan => None,
+            RebalanceCommand::Apply(args) => Some(&args.consent),
+            RebalanceCommand::Pause(consent) | RebalanceCommand::Resume(consent) => Some(consent),
         }
     }
 }
 
 impl Node {
     pub(super) fn consent(&self) -> Option<&Consent> {
-        match &self.what {
-            NodeWhat::CanStop(_) => None,
-            NodeWhat::Drain(args) | NodeWhat::Undrain(args) | NodeWhat::Remove(args) => {
+        match &self.command {
+            NodeCommand::CanStop(_) => None,
+            NodeCommand::Drain(args) | NodeCommand::Undrain(args) | NodeCommand::Remove(args) => {
                 Some(&args.consent)
             }
-            NodeWhat::Weight(args) => Some(&args.consent),
-            NodeWhat::Zone(args) => Some(&args.consent),
+            NodeCommand::Weight(args) => Some(&args.consent),
+            NodeCommand::Zone(args) => Some(&args.consent),
         }
     }
 
     /// Whether the command is `node can-stop --wait`.
     pub(super) fn waits(&self) -> bool {
-        matches!(self.what, NodeWhat::CanStop(NodeCanStop { wait: true, .. }))
+        matches!(self.command, NodeCommand::CanStop(NodeCanStop { wait: true, .. }))
     }
 }
 
 impl Leader {
     pub(super) fn consent(&self) -> &Consent {
-        match &self.what {
-            LeaderWhat::Move(args) => &args.consent,
-            LeaderWhat::Balance(consent) => consent,
+        match &self.command {
+            LeaderCommand::Move(args) => &args.consent,
+            LeaderCommand::Balance(consent) => consent,
         }
     }
 }
 
 impl Settings {
     pub(super) fn consent(&self) -> Option<&Consent> {
-        match &self.what {
-            SettingsWhat::Get(_) => None,
-            SettingsWhat::Set(args) => Some(&args.consent),
+        match &self.command {
+            SettingsCommand::Get(_) => None,
+            SettingsCommand::Set(args) => Some(&args.consent),
         }
     }
 }
 
-/// A decimal with at most two digits after the point, as hundredths.
+/// Parses a number with at most two decimal places into hundredths.
 fn parse_weight(text: &str) -> Result<u32, String> {
-    let wrong = || "expected a decimal from 0.01 to 100 with at most two digits, as 1.5".to_owned();
+    let wrong = || "expected 0.01 to 100 with at most two decimal places, as in 1.5".to_owned();
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     if !digits(whole) || !digits(part) || whole.len() > 3 || part.len() > 2 {
@@ -318,7 +318,7 @@ mod tests {
     use crate::args::Cli;
 
     #[test]
-    fn weights_are_hundredths() {
+    fn weights_parse_into_hundredths() {
         for (text, hundredths) in
             [("1", 100), ("1.0", 100), ("0.01", 1), ("1.5", 150), ("100", 10_000), ("2.25", 225)]
         {
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_commands_that_change_something_need_consent() {
+    fn only_mutating_commands_need_confirmation() {
         let action = |line: &str| Cli::try_parse_from(line.split_whitespace()).unwrap().action;
         for change in [
             "moves cancel 3",
@@ -351,11 +351,13 @@ mod tests {
             assert!(dry.properties().consent.is_some_and(|consent| consent.dry_run), "{change}");
             assert!(!dry.properties().mutates, "{change}");
         }
-        for look in ["moves", "moves --all", "rebalance plan", "settings get", "manager export f"] {
-            let action = action(&format!("kvctl {look}"));
+        for read_only in
+            ["moves", "moves --all", "rebalance plan", "settings get", "manager export f"]
+        {
+            let action = action(&format!("kvctl {read_only}"));
             assert!(
                 action.properties().consent.is_none() && !action.properties().mutates,
-                "{look}"
+                "{read_only}"
             );
         }
     }

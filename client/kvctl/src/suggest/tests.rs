@@ -1,4 +1,4 @@
-//! Answers to people who know other tools.
+//! Tests of the suggestions for typos and for other tools' commands.
 
 use clap::Parser;
 
@@ -12,14 +12,14 @@ fn words(line: &str) -> Vec<OsString> {
 fn answer(line: &str) -> String {
     let line = words(line);
     let error = parse(&line).unwrap_err();
-    sentence(&error, &line).unwrap_or_default()
+    suggestion(&error, &line).unwrap_or_default()
 }
 
 #[test]
-fn what_an_answer_names_exists() {
+fn suggested_commands_parse() {
     let all = COMMANDS.iter().chain(OPTIONS).chain(PUT_WORDS);
     for (words, answer) in all {
-        // Every second part stands between the marks.
+        // Every second part is inside backticks.
         for line in answer.split('`').skip(1).step_by(2).filter(|line| line.starts_with("kvctl ")) {
             let parsed = Cli::try_parse_from(line.split_whitespace());
             assert!(parsed.is_ok(), "{words:?}: {line}");
@@ -28,7 +28,7 @@ fn what_an_answer_names_exists() {
 }
 
 #[test]
-fn a_word_is_listed_only_while_it_is_none_of_ours() {
+fn listed_words_are_not_kvctl_commands() {
     let all = crate::command();
     for word in COMMANDS.iter().flat_map(|(words, _)| *words) {
         assert!(all.find_subcommand(word).is_none(), "{word}");
@@ -36,7 +36,7 @@ fn a_word_is_listed_only_while_it_is_none_of_ours() {
 }
 
 #[test]
-fn a_wrong_letter_is_corrected() {
+fn typos_suggest_the_nearest_name() {
     for (line, near) in [
         ("kvctl stauts", "`kvctl status`"),
         ("kvctl gte k", "`kvctl get`"),
@@ -52,28 +52,28 @@ fn a_wrong_letter_is_corrected() {
 }
 
 #[test]
-fn lines_of_other_tools_lead_to_ours() {
+fn commands_of_other_tools_suggest_the_equivalent() {
     for (line, part) in [
         ("kvctl keys *", "cannot list"),
         ("kvctl get --prefix foo", "kvctl get A B C"),
         ("kvctl set foo bar EX 10", "--ttl 10s"),
-        ("kvctl put greeting hello world", "in quotes"),
+        ("kvctl put greeting hello world", "quote a value"),
         ("kvctl put greeting", "standard input"),
         ("kvctl del a b", "batch"),
         ("kvctl member list", "kvctl nodes"),
-        ("kvctl node list", "`kvctl nodes` lists them"),
+        ("kvctl node list", "to list nodes, use `kvctl nodes`"),
         ("kvctl drain 2", "`kvctl node drain`"),
-        ("kvctl --consistency any get k", "stands behind its command: `kvctl get …"),
+        ("kvctl --consistency any get k", "must come after the command: `kvctl get …"),
         ("kvctl -h 127.0.0.1 -p 7401 get a", "--endpoints 127.0.0.1:7401"),
         ("kvctl -h localhost get a", "--endpoints localhost:7400"),
     ] {
         assert!(answer(line).contains(part), "{line}: {}", answer(line));
     }
-    assert_eq!(answer("kvctl get -h"), "", "help is help");
+    assert_eq!(answer("kvctl get -h"), "", "-h without a host prints help");
 
     use std::os::unix::ffi::OsStringExt as _;
     let latin = OsString::from_vec(b"Zo\xeb".to_vec());
     let line = [words("kvctl put name"), vec![latin]].concat();
-    let told = sentence(&parse(&line).unwrap_err(), &line).unwrap();
-    assert!(told.contains("UTF-8") && told.contains("--hex"), "{told}");
+    let text = suggestion(&parse(&line).unwrap_err(), &line).unwrap();
+    assert!(text.contains("UTF-8") && text.contains("--hex"), "{text}");
 }

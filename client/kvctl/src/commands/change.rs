@@ -1,4 +1,4 @@
-//! Changes that a command line asks of the manager, in words and as calls.
+//! Admin changes: parsed from arguments, described for prompts and output, and submitted to the manager.
 
 use std::fmt;
 
@@ -7,92 +7,82 @@ use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change;
 
 use crate::args::{
-    Action, GroupName, Leader, LeaderWhat, Moves, MovesWhat, Node, NodeWhat, Rebalance,
-    RebalanceWhat, SettingName, Settings, SettingsWhat,
+    Action, GroupName, Leader, LeaderCommand, Moves, MovesCommand, Node, NodeCommand, Rebalance,
+    RebalanceCommand, SettingName, Settings, SettingsCommand,
 };
 use crate::errors::nothing_applied;
 
-/// A change.
+/// A change to request from the manager.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Wish {
-    /// See [`Admin::cancel_move`].
+pub enum AdminChange {
+    /// Cancels the move with this id.
     Cancel(u64),
-    /// See [`Admin::apply_rebalance`].
+    /// Applies the rebalance plan with this number.
     Apply(u64),
-    /// See [`Admin::pause_rebalance`].
+    /// Pauses (`true`) or resumes (`false`) moves.
     Pause(bool),
-    /// Of this node. See [`Admin::change_node`].
+    /// Changes the node with this id.
     Node(u32, Change),
-    /// The group and the node that shall lead it. See [`Admin::move_leader`].
+    /// Transfers the group's leadership to the node.
     Leader(GroupName, u32),
-    /// See [`Admin::balance_leaders`].
+    /// Returns every leadership to its home.
     Balance,
-    /// See [`Admin::change_settings`].
+    /// Changes cluster settings.
     Settings(v1::SettingsChange),
 }
 
-/// What a command asks for; `None`: it only looks.
-///
-/// # Errors
-/// `BadRequest` for the value of a setting that cannot be.
-pub fn wish(action: &Action) -> Result<Option<Wish>, Error> {
+/// The change that a command requests, if any. Fails with `BadRequest` for an invalid setting value.
+pub fn change(action: &Action) -> Result<Option<AdminChange>, Error> {
     match action {
-        Action::Moves(args) => Ok(of_moves(args)),
-        Action::Rebalance(args) => Ok(of_rebalance(args)),
-        Action::Node(args) => Ok(of_node(args)),
-        Action::Leader(args) => Ok(Some(of_leader(args))),
-        Action::Settings(args) => of_settings(args),
+        Action::Moves(args) => Ok(moves_change(args)),
+        Action::Rebalance(args) => Ok(rebalance_change(args)),
+        Action::Node(args) => Ok(node_change(args)),
+        Action::Leader(args) => Ok(Some(leader_change(args))),
+        Action::Settings(args) => settings_change(args),
         _ => Ok(None),
     }
 }
 
-/// Of `moves`.
 #[must_use]
-pub fn of_moves(args: &Moves) -> Option<Wish> {
-    args.what.as_ref().map(|MovesWhat::Cancel(args)| Wish::Cancel(args.id))
+pub fn moves_change(args: &Moves) -> Option<AdminChange> {
+    args.command.as_ref().map(|MovesCommand::Cancel(args)| AdminChange::Cancel(args.id))
 }
 
-/// Of `rebalance`.
 #[must_use]
-pub fn of_rebalance(args: &Rebalance) -> Option<Wish> {
-    match &args.what {
-        RebalanceWhat::Plan => None,
-        RebalanceWhat::Apply(args) => Some(Wish::Apply(args.plan)),
-        RebalanceWhat::Pause(_) => Some(Wish::Pause(true)),
-        RebalanceWhat::Resume(_) => Some(Wish::Pause(false)),
+pub fn rebalance_change(args: &Rebalance) -> Option<AdminChange> {
+    match &args.command {
+        RebalanceCommand::Plan => None,
+        RebalanceCommand::Apply(args) => Some(AdminChange::Apply(args.plan)),
+        RebalanceCommand::Pause(_) => Some(AdminChange::Pause(true)),
+        RebalanceCommand::Resume(_) => Some(AdminChange::Pause(false)),
     }
 }
 
-/// Of `node`.
 #[must_use]
-pub fn of_node(args: &Node) -> Option<Wish> {
-    Some(match &args.what {
-        NodeWhat::CanStop(_) => return None,
-        NodeWhat::Drain(args) => Wish::Node(args.id, Change::Draining(true)),
-        NodeWhat::Undrain(args) => Wish::Node(args.id, Change::Draining(false)),
-        NodeWhat::Remove(args) => Wish::Node(args.id, Change::Remove(v1::Plain {})),
-        NodeWhat::Weight(args) => Wish::Node(args.id, Change::Weight(args.hundredths)),
-        NodeWhat::Zone(args) => Wish::Node(args.id, Change::Zone(args.zone.clone())),
+pub fn node_change(args: &Node) -> Option<AdminChange> {
+    Some(match &args.command {
+        NodeCommand::CanStop(_) => return None,
+        NodeCommand::Drain(args) => AdminChange::Node(args.id, Change::Draining(true)),
+        NodeCommand::Undrain(args) => AdminChange::Node(args.id, Change::Draining(false)),
+        NodeCommand::Remove(args) => AdminChange::Node(args.id, Change::Remove(v1::Plain {})),
+        NodeCommand::Weight(args) => AdminChange::Node(args.id, Change::Weight(args.hundredths)),
+        NodeCommand::Zone(args) => AdminChange::Node(args.id, Change::Zone(args.zone.clone())),
     })
 }
 
-/// Of `leader`.
 #[must_use]
-pub fn of_leader(args: &Leader) -> Wish {
-    match &args.what {
-        LeaderWhat::Move(args) => Wish::Leader(args.group, args.node),
-        LeaderWhat::Balance(_) => Wish::Balance,
+pub fn leader_change(args: &Leader) -> AdminChange {
+    match &args.command {
+        LeaderCommand::Move(args) => AdminChange::Leader(args.group, args.node),
+        LeaderCommand::Balance(_) => AdminChange::Balance,
     }
 }
 
-/// Of `settings`.
-///
-/// # Errors
-/// `BadRequest` for a value that cannot be.
-pub fn of_settings(args: &Settings) -> Result<Option<Wish>, Error> {
-    let args = match &args.what {
-        SettingsWhat::Get(_) => return Ok(None),
-        SettingsWhat::Set(args) => args,
+/// Fails with `BadRequest` for an invalid value.
+pub fn settings_change(args: &Settings) -> Result<Option<AdminChange>, Error> {
+    let args = match &args.command {
+        SettingsCommand::Get(_) => return Ok(None),
+        SettingsCommand::Set(args) => args,
     };
     let value = args.value.as_str();
     let wrong = |expected: &str| {
@@ -111,13 +101,10 @@ pub fn of_settings(args: &Settings) -> Result<Option<Wish>, Error> {
         (SettingName::Paused, "false") => settings.paused = Some(false),
         (SettingName::Paused, _) => return wrong("true or false"),
     }
-    Ok(Some(Wish::Settings(settings)))
+    Ok(Some(AdminChange::Settings(settings)))
 }
 
-/// The id of a group, which the routing table knows by its home and lane.
-///
-/// # Errors
-/// When there is no such group, or no table to look in.
+/// Resolves a group name to its id, fetching the routing table for `home/lane`.
 pub async fn group_id(client: &Client, group: GroupName) -> Result<u64, Error> {
     match group {
         GroupName::Id(id) => Ok(id),
@@ -125,12 +112,9 @@ pub async fn group_id(client: &Client, group: GroupName) -> Result<u64, Error> {
     }
 }
 
-impl Wish {
-    /// Asks for it.
-    ///
-    /// # Errors
-    /// Those of the client library.
-    pub async fn ask(
+impl AdminChange {
+    /// Sends the change to the manager.
+    pub async fn submit(
         &self,
         client: &Client,
         admin: &Admin,
@@ -154,7 +138,7 @@ impl Wish {
     }
 }
 
-impl fmt::Display for Wish {
+impl fmt::Display for AdminChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cancel(id) => write!(f, "cancel move {id}"),
@@ -189,7 +173,7 @@ impl fmt::Display for Wish {
     }
 }
 
-/// The setting `rebalance`.
+/// The value of the `rebalance` setting.
 #[must_use]
 pub fn mode(manual: bool) -> &'static str {
     if manual { "manual" } else { "auto" }
@@ -203,7 +187,7 @@ mod tests {
     use crate::args::Cli;
 
     #[test]
-    fn every_change_is_said_in_words() {
+    fn every_change_has_a_description() {
         for (line, words) in [
             ("moves cancel 3", "cancel move 3"),
             ("rebalance apply 7", "apply plan 7"),
@@ -223,8 +207,8 @@ mod tests {
         ] {
             let line = format!("kvctl {line}");
             let action = Cli::try_parse_from(line.split_whitespace()).unwrap().action;
-            let wish = wish(&action).unwrap().unwrap();
-            assert_eq!(wish.to_string(), words, "{line}");
+            let change = change(&action).unwrap().unwrap();
+            assert_eq!(change.to_string(), words, "{line}");
             assert!(action.properties().consent.is_some(), "{line}");
         }
     }

@@ -1,0 +1,138 @@
+//! Suggestions for typos and for command lines meant for `redis-cli` or `etcdctl`.
+//!
+//! clap only reports that a word is unknown. A suggestion names the closest `kvctl` equivalent, or says that there is
+//! none. Words of other tools are listed in [`words`]. Any other word is matched against the existing names by edit
+//! distance.
+
+mod words;
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+use self::words::{COMMANDS, OPTIONS, PUT_WORDS};
+
+const VALUE_MISSING: &str =
+    "missing value: use `kvctl put K V`, or `kvctl put K -` to read it from standard input";
+
+const NOT_UTF8: &str = "keys and values on the command line must be UTF-8; use --hex or --base64 for other bytes, or \
+    `kvctl put K -` to read a value verbatim from standard input";
+
+/// A message to print instead of clap's, or `None` if clap's is sufficient.
+#[must_use]
+pub fn suggestion(error: &clap::Error, line: &[OsString]) -> Option<String> {
+    let line: Vec<_> = line.iter().skip(1).map(|word| word.to_string_lossy()).collect();
+    let line: Vec<&str> = line.iter().map(|word| &**word).collect();
+    let context = |kind| match error.get(kind) {
+        Some(ContextValue::String(word)) => Some(word.as_str()),
+        _ => None,
+    };
+    match error.kind() {
+        ErrorKind::DisplayHelp => address(&line),
+        ErrorKind::InvalidSubcommand => {
+            Some(command(context(ContextKind::InvalidSubcommand)?, &line))
+        }
+        ErrorKind::MissingRequiredArgument => {
+            let missing = error.get(ContextKind::InvalidArg)?.to_string();
+            let is_value = missing == "<V>" && find_command(&line)?.get_name() == "put";
+            is_value.then(|| VALUE_MISSING.to_owned())
+        }
+        ErrorKind::InvalidUtf8 => Some(NOT_UTF8.to_owned()),
+        ErrorKind::UnknownArgument => argument(context(ContextKind::InvalidArg)?, &line),
+        _ => None,
+    }
+}
+
+/// The definition of the first top-level command that appears in `line`.
+fn find_command(line: &[&str]) -> Option<clap::Command> {
+    let all = crate::command();
+    line.iter().find_map(|word| all.find_subcommand(word)).cloned()
+}
+
+/// Detects `-h HOST [-p PORT]` from `redis-cli`. In `kvctl`, `-h` means help.
+fn address(line: &[&str]) -> Option<String> {
+    let after = |option: &str| {
+        let place = line.iter().position(|word| *word == option)?;
+        line.get(place + 1).copied()
+    };
+    let host = after("-h").filter(|host| host.contains(['.', ':']) || *host == "localhost")?;
+    let port = after("-p").unwrap_or("7400");
+    Some(format!("-h prints help; to connect to a node, use `--endpoints {host}:{port}`"))
+}
+
+fn command(word: &str, line: &[&str]) -> String {
+    if let Some(parent) = find_command(line).filter(|parent| parent.has_subcommands()) {
+        let names: Vec<&str> = parent.get_subcommands().map(clap::Command::get_name).collect();
+        let plural = format!("{}s", parent.get_name());
+        let all = crate::command();
+        let list = match all.find_subcommand(&plural) {
+            Some(_) => format!("; to list {plural}, use `kvctl {plural}`"),
+            None => String::new(),
+        };
+        let names = names.join(", ");
+        return format!(
+            "`kvctl {}` has no subcommand {word:?}; expected one of: {names}{list}",
+            parent.get_name()
+        );
+    }
+    let lowercase = word.to_lowercase();
+    let all = crate::command();
+    if all.find_subcommand(&lowercase).is_some() {
+        return format!("commands are lowercase: `kvctl {lowercase}`");
+    }
+    if let Some((_, hint)) = COMMANDS.iter().find(|(words, _)| words.contains(&&*lowercase)) {
+        return format!("unknown command {word:?}: {hint}");
+    }
+    let names = all.get_subcommands().flat_map(clap::Command::get_name_and_visible_aliases);
+    let parent = || all.get_subcommands().find(|one| one.find_subcommand(&lowercase).is_some());
+    let intended = match nearest(&lowercase, names) {
+        Some(name) => Some(name.to_owned()),
+        None => parent().map(|parent| format!("{} {lowercase}", parent.get_name())),
+    };
+    match intended {
+        Some(name) => format!("unknown command {word:?}; did you mean `kvctl {name}`?"),
+        None => format!("unknown command {word:?}; `kvctl --help` lists all commands"),
+    }
+}
+
+fn argument(word: &str, line: &[&str]) -> Option<String> {
+    let command = find_command(line);
+    let name = command.as_ref().map_or("", clap::Command::get_name);
+    if !word.starts_with('-') {
+        let lower = word.to_lowercase();
+        let for_put = PUT_WORDS.iter().find(|(words, _)| words.contains(&&*lower));
+        return match (name, for_put) {
+            ("put", Some((_, hint))) => Some(format!("unexpected argument {word:?}: {hint}")),
+            ("put", None) => Some(format!(
+                "unexpected argument {word:?}; quote a value that contains spaces: `kvctl put K 'two words'`"
+            )),
+            ("delete", _) => Some(format!(
+                "unexpected argument {word:?}: `kvctl delete K` takes one key; use `kvctl batch -f FILE` to delete \
+                    several atomically"
+            )),
+            _ => None,
+        };
+    }
+    let bare = word.split('=').next().unwrap_or(word);
+    if let Some((_, hint)) = OPTIONS.iter().find(|(words, _)| words.contains(&bare)) {
+        return Some(format!("unknown option {bare}: {hint}"));
+    }
+    let all = crate::command();
+    let own = command.iter().flat_map(clap::Command::get_arguments);
+    let names: Vec<&str> = own.chain(all.get_arguments()).filter_map(clap::Arg::get_long).collect();
+    let near = nearest(bare.trim_start_matches('-'), names)?;
+    if bare.strip_prefix("--") == Some(near) {
+        return Some(format!("{bare} must come after the command: `kvctl {name} … {bare}`"));
+    }
+    Some(format!("unknown option {bare}; did you mean --{near}?"))
+}
+
+/// The name closest to `word`, if the edit distance is at most a third of the word's length (rounded up) and at most 3.
+pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let max_distance = word.chars().count().div_ceil(3).min(3);
+    let near = names.into_iter().map(|name| (strsim::osa_distance(word, name), name));
+    near.filter(|(distance, _)| *distance <= max_distance).min().map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,125 @@
+//! Commands and options of other tools, with their `kvctl` equivalents.
+
+/// Lists of words, each with the suggestion for those words.
+type Suggestions = &'static [(&'static [&'static str], &'static str)];
+
+/// Suggestions for unknown commands.
+pub(super) const COMMANDS: Suggestions = &[
+    (
+        &["keys", "scan", "ls", "list", "range", "count", "dbsize", "randomkey"],
+        "this version cannot list or count keys by name; `kvctl shards` shows the key count per shard",
+    ),
+    (
+        &["watch", "subscribe", "psubscribe", "publish", "monitor", "observe"],
+        "this version cannot watch keys; `kvctl get K` reads the current value",
+    ),
+    (
+        &["lock", "elect", "setnx"],
+        "use `kvctl put K V --if-absent --ttl 30s`, which succeeds for only one caller",
+    ),
+    (&["setex", "psetex"], "use `kvctl put K V --ttl 10s`"),
+    (
+        &["getset", "getdel", "getex"],
+        "read the version with `kvctl get K --receipt`, then use `kvctl put K V --if-version 12`",
+    ),
+    (&["exists"], "`kvctl get K` exits with 1 if the key is absent"),
+    (&["ttl", "pttl"], "`kvctl get K --receipt` shows when the key expires"),
+    (
+        &["expire", "pexpire", "expireat", "persist", "touch"],
+        "set the TTL with the value: `kvctl put K V --ttl 10s`; omit --ttl for no expiry",
+    ),
+    (&["lease"], "each key has its own TTL: `kvctl put K V --ttl 60s`"),
+    (
+        &["mset", "msetnx", "txn", "multi", "exec"],
+        "`kvctl batch -f FILE` changes several keys atomically",
+    ),
+    (&["decr", "decrby"], "use `kvctl incr K -1` to decrement"),
+    (&["incrbyfloat"], "only integers are supported: `kvctl incr K 5`"),
+    (
+        &["append", "strlen", "getrange", "setrange", "type"],
+        "values are read and written as a whole: `kvctl get K`, `kvctl put K V`",
+    ),
+    (
+        &[
+            "hset", "hget", "hgetall", "lpush", "rpush", "lrange", "sadd", "smembers", "zadd",
+            "zrange", "xadd",
+        ],
+        "values are plain bytes, not hashes, lists or sets: `kvctl put K V`",
+    ),
+    (&["member", "members"], "`kvctl nodes` lists the nodes"),
+    (
+        &["cluster", "info", "endpoint", "health", "ping", "stats", "top", "doctor", "alarm"],
+        "`kvctl status` shows the cluster's health, and `kvctl nodes` lists its nodes",
+    ),
+    (
+        &["snapshot", "save", "bgsave", "backup", "restore", "dump", "export", "import"],
+        "this version has no backups; `kvctl verify` compares the replicas",
+    ),
+    (
+        &["flushall", "flushdb", "clear"],
+        "no command deletes all keys; `kvctl delete K` deletes one",
+    ),
+    (&["auth", "user", "role", "acl"], "this version has no authentication"),
+    (
+        &["config"],
+        "`kvctl settings get` shows cluster settings, and `annulus config print` shows a node's",
+    ),
+    (&["move-leader"], "`kvctl leader move 2/0 3` makes node 3 the leader of group 2/0"),
+    (&["compaction", "compact", "defrag"], "nodes compact their data automatically"),
+    (&["check"], "`kvctl bench` measures performance, and `kvctl verify` compares the replicas"),
+    (&["select"], "there is a single keyspace; use a prefix to separate keys: `kvctl put app:K V`"),
+    (&["quit", "exit"], "kvctl is not interactive; it runs one command and exits"),
+    (
+        &["dev", "demo", "start", "init", "debug"],
+        "this is an `annulus` command, not a kvctl command",
+    ),
+];
+
+/// Suggestions for unknown options.
+pub(super) const OPTIONS: Suggestions = &[
+    (
+        &[
+            "--prefix",
+            "--from-key",
+            "--keys-only",
+            "--count-only",
+            "--limit",
+            "--order",
+            "--sort-by",
+        ],
+        "this version cannot list keys; `kvctl get A B C` reads keys by name",
+    ),
+    (&["--rev"], "only the latest version of a key is stored"),
+    (&["--prev-kv"], "read the previous value first with `kvctl get K`"),
+    (&["--lease", "--ex", "--px"], "use `kvctl put K V --ttl 60s` to make a key expire"),
+    (&["-w", "--write-out"], "use `-o json` or `-o table` to choose the format"),
+    (&["--print-value-only"], "`kvctl get K -o value` prints only the value"),
+    (
+        &["-p", "--host", "--port", "--endpoint"],
+        "to connect to a node, use `--endpoints 127.0.0.1:7400`",
+    ),
+    (&["--user", "--password", "-a", "--pass"], "this version has no authentication"),
+    (
+        &[
+            "--cacert",
+            "--cert",
+            "--key",
+            "--tls",
+            "--insecure-transport",
+            "--insecure-skip-tls-verify",
+        ],
+        "this version does not support TLS",
+    ),
+    (&["-n"], "there is a single keyspace"),
+];
+
+/// Suggestions for Redis `SET` modifiers after the value of `put`.
+pub(super) const PUT_WORDS: Suggestions = &[
+    (&["ex"], "use `kvctl put K V --ttl 10s` to expire the key after ten seconds"),
+    (&["px"], "use `kvctl put K V --ttl 500ms` to expire the key after half a second"),
+    (&["nx"], "use `kvctl put K V --if-absent`"),
+    (
+        &["xx"],
+        "use `kvctl put K V --if-version 12` to update an existing key at the version you read",
+    ),
+];
