@@ -104,8 +104,8 @@ fn printable(bytes: &[u8]) -> Option<&str> {
 #[must_use]
 pub fn invisible_chars(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
-        [.., b'\r', b'\n'] => Some("ends with a Windows line end"),
-        [.., b'\n'] => Some("ends with a line end"),
+        [.., b'\r', b'\n'] => Some("ends with a Windows line ending (CRLF)"),
+        [.., b'\n'] => Some("ends with a newline"),
         [.., b'\r'] => Some("ends with a carriage return, as lines of Windows files do"),
         [.., b' ' | b'\t'] => Some("ends with a space"),
         [b' ' | b'\t', ..] => Some("begins with a space"),
@@ -301,7 +301,7 @@ mod tests {
     fn describes_invisible_characters() {
         for (bytes, word) in [
             ("5\r\n", "Windows"),
-            ("5\n", "line end"),
+            ("5\n", "newline"),
             ("5\r", "carriage return"),
             ("5 ", "ends with a space"),
             (" 5", "begins with a space"),

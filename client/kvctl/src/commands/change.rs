@@ -144,18 +144,18 @@ impl fmt::Display for AdminChange {
             Self::Cancel(id) => write!(f, "cancel move {id}"),
             Self::Apply(plan) => write!(f, "apply plan {plan}"),
             Self::Pause(true) => f.write_str("pause all moves"),
-            Self::Pause(false) => f.write_str("let moves go on"),
+            Self::Pause(false) => f.write_str("resume moves"),
             Self::Node(node, change) => match change {
                 Change::Draining(true) => write!(f, "drain node {node}"),
-                Change::Draining(false) => write!(f, "end the drain of node {node}"),
-                Change::Remove(_) => write!(f, "remove node {node} for ever"),
+                Change::Draining(false) => write!(f, "stop draining node {node}"),
+                Change::Remove(_) => write!(f, "permanently remove node {node}"),
                 Change::Weight(weight) => {
-                    write!(f, "give node {node} the weight {:?}", f64::from(*weight) / 100.0)
+                    write!(f, "set the weight of node {node} to {:?}", f64::from(*weight) / 100.0)
                 }
-                Change::Zone(zone) => write!(f, "put node {node} into zone {zone:?}"),
+                Change::Zone(zone) => write!(f, "set the zone of node {node} to {zone:?}"),
             },
-            Self::Leader(group, node) => write!(f, "let node {node} lead group {group}"),
-            Self::Balance => f.write_str("let every group be led by its home"),
+            Self::Leader(group, node) => write!(f, "make node {node} the leader of group {group}"),
+            Self::Balance => f.write_str("return every leadership to its home node"),
             Self::Settings(settings) => {
                 f.write_str("set")?;
                 if let Some(ms) = settings.down_after_ms {
@@ -192,15 +192,15 @@ mod tests {
             ("moves cancel 3", "cancel move 3"),
             ("rebalance apply 7", "apply plan 7"),
             ("rebalance pause", "pause all moves"),
-            ("rebalance resume", "let moves go on"),
+            ("rebalance resume", "resume moves"),
             ("node drain 2", "drain node 2"),
-            ("node undrain 2", "end the drain of node 2"),
-            ("node remove 2", "remove node 2 for ever"),
-            ("node weight 2 1.5", "give node 2 the weight 1.5"),
-            ("node zone 2 east", "put node 2 into zone \"east\""),
-            ("leader move 10 2", "let node 2 lead group 10"),
-            ("leader move 3/0 2", "let node 2 lead group 3/0"),
-            ("leader balance", "let every group be led by its home"),
+            ("node undrain 2", "stop draining node 2"),
+            ("node remove 2", "permanently remove node 2"),
+            ("node weight 2 1.5", "set the weight of node 2 to 1.5"),
+            ("node zone 2 east", "set the zone of node 2 to \"east\""),
+            ("leader move 10 2", "make node 2 the leader of group 10"),
+            ("leader move 3/0 2", "make node 2 the leader of group 3/0"),
+            ("leader balance", "return every leadership to its home node"),
             ("settings set down_after_ms 60000", "set down_after_ms to 60000"),
             ("settings set rebalance manual", "set rebalance to manual"),
             ("settings set paused true", "set paused to true"),

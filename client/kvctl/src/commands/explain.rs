@@ -109,13 +109,13 @@ fn home_rule(
     walk: &[NodeId],
 ) -> String {
     let (start, _) = table.bounds(shard);
-    let from = format!("the walk from token {start}, the first of slice {}", shard.slice);
+    let from = format!("the ring walk from token {start}, the start of slice {}", shard.slice);
     match walk.iter().position(|node| *node == group.home) {
         Some(0) => format!("home: node {} is the first on {from}", group.home),
         Some(position) => {
             let (before, had) = match &walk[..position] {
-                [one] => (format!("node {one}"), "had its"),
-                several => (format!("nodes {}", commas(several)), "had their"),
+                [one] => (format!("node {one}"), "had reached its"),
+                several => (format!("nodes {}", commas(several)), "had reached their"),
             };
             format!(
                 "home: node {} is the first with room on {from}; {before} {had} quota of homes",
@@ -128,19 +128,19 @@ fn home_rule(
 
 fn lane_rule(shard: &ShardRoute, group: &GroupRoute) -> String {
     format!(
-        "group: {} is lane {} of node {}, the emptiest of its lanes when slice {} was placed",
+        "group: {} is lane {} of node {}, its least loaded lane when slice {} was placed",
         group.id, group.lane, group.home, shard.slice
     )
 }
 
 fn replicas_rule(group: &GroupRoute) -> String {
     if group.members.len() == 1 {
-        return "seats: one replica, on the home".to_owned();
+        return "replicas: one, on the home node".to_owned();
     }
     let nodes: BTreeSet<NodeId> = group.members.iter().map(|member| member.node).collect();
     format!(
-        "seats: {} replicas on {} different nodes, the home first; each further one is, of the \
-         nodes whose zones the group uses least, the one with the largest share of free seats left",
+        "replicas: {} on {} different nodes, home first; each further replica goes to the node with \
+             the largest share of its quota free, among the zones that the group uses least",
         group.members.len(),
         nodes.len()
     )
@@ -149,7 +149,7 @@ fn replicas_rule(group: &GroupRoute) -> String {
 fn zones_rule(table: &RoutingTable, group: &GroupRoute) -> String {
     let all: BTreeSet<&str> = table.nodes.iter().map(|node| node.zone.as_str()).collect();
     if all.iter().all(|zone| zone.is_empty()) {
-        return "zones: no node names one, so they decide nothing".to_owned();
+        return "zones: no node has a zone, so zones do not affect placement".to_owned();
     }
     let members = group.members.iter().filter_map(|member| table.node(member.node));
     let used: BTreeSet<&str> = members.map(|node| node.zone.as_str()).collect();
@@ -160,18 +160,15 @@ fn zones_rule(table: &RoutingTable, group: &GroupRoute) -> String {
 fn leader_rule(group: &GroupRoute) -> String {
     match group.leader {
         Some(leader) if leader == group.home => {
-            format!("leader: node {leader}, because the home is meant to lead")
+            format!("leader: node {leader}, because the home is the preferred leader")
         }
         Some(leader) => {
             format!(
-                "leader: node {leader} for now; the home, node {}, is meant to lead",
+                "leader: node {leader} for now; the home, node {}, is the preferred leader",
                 group.home
             )
         }
-        None => format!(
-            "leader: the routing table knows none; the home, node {}, is meant to lead",
-            group.home
-        ),
+        None => format!("leader: unknown; the home, node {}, is the preferred leader", group.home),
     }
 }
 

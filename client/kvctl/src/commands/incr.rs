@@ -93,15 +93,15 @@ pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
 /// Explains why `value` does not parse as an integer.
 fn why_not_a_number(value: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(value) else {
-        return "it is not even text".to_owned();
+        return "it is not valid UTF-8".to_owned();
     };
     let number = text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     if let (Some(what), Ok(number)) = (invisible_chars(value), number.parse::<i64>()) {
-        return format!("it {what}; `kvctl put K {number}` writes it without");
+        return format!("it {what}; `kvctl put K {number}` stores a clean value");
     }
     let start: String = text.chars().take(MAX_QUOTED_CHARS).collect();
-    let more = if start.len() < text.len() { " and more" } else { "" };
-    format!("it is {start:?}{more}, and whole numbers of 64 bits are expected")
+    let more = if start.len() < text.len() { " (truncated)" } else { "" };
+    format!("it is {start:?}{more}, not a 64-bit integer")
 }
 
 fn incr_answer(format: Format, key: &Bytes, counted: &Counted, reason: Option<String>) -> Answer {
@@ -191,22 +191,25 @@ mod tests {
         assert_eq!(document(&json), expected(json!({"result": "not_a_number"})));
         let table = answer(Format::Table, &text_value);
         assert_eq!((table.err.as_str(), table.code), ("the value is not a number\n", 1));
-        let why = Some("it ends with a line end".to_owned());
+        let why = Some("it ends with a newline".to_owned());
         let json = incr_answer(Format::Json, &Bytes::from_static(b"n"), &text_value, why);
-        assert_eq!(document(&json)["reason"], "it ends with a line end");
+        assert_eq!(document(&json)["reason"], "it ends with a newline");
     }
 
     #[test]
     fn reason_points_out_invisible_characters() {
         for (value, fragment) in [
-            ("5\n", "it ends with a line end; `kvctl put K 5` writes it without"),
-            ("-7\r\n", "it ends with a Windows line end; `kvctl put K -7` writes it without"),
-            ("1.5", "it is \"1.5\", and whole numbers of 64 bits are expected"),
-            ("one\n", "it is \"one\\n\", and whole numbers of 64 bits are expected"),
+            ("5\n", "it ends with a newline; `kvctl put K 5` stores a clean value"),
+            (
+                "-7\r\n",
+                "it ends with a Windows line ending (CRLF); `kvctl put K -7` stores a clean value",
+            ),
+            ("1.5", "it is \"1.5\", not a 64-bit integer"),
+            ("one\n", "it is \"one\\n\", not a 64-bit integer"),
         ] {
             assert_eq!(why_not_a_number(value.as_bytes()), fragment);
         }
-        assert!(why_not_a_number(&[255]).contains("not even text"));
-        assert!(why_not_a_number("é".repeat(99).as_bytes()).contains("and more"));
+        assert!(why_not_a_number(&[255]).contains("not valid UTF-8"));
+        assert!(why_not_a_number("é".repeat(99).as_bytes()).contains("(truncated)"));
     }
 }

@@ -75,7 +75,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     for (group, shards) in groups_to_check(&table, args.shard)? {
         let budget = context.budget();
         let reply = if budget < MIN_TIME_PER_GROUP {
-            Err("no time was left; give more with --timeout".to_owned())
+            Err("out of time; increase --timeout".to_owned())
         } else {
             let reply = client.admin().deadline(budget).verify(group).await;
             reply.map_err(|error| error.to_string())
@@ -119,7 +119,7 @@ fn view(
     };
     let (index, leader, others) = match reply {
         Ok(v1::VerifyReply { index, leader: Some(leader), others }) => (index, leader, others),
-        Ok(_) => return unknown("the answer names no leader".to_owned()),
+        Ok(_) => return unknown("the reply has no leader digest".to_owned()),
         Err(reason) => return unknown(reason),
     };
     if let Some(id) = shard

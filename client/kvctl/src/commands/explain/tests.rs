@@ -99,14 +99,12 @@ fn explain_key_json_is_stable() {
     assert_eq!(
         rules[1..],
         [
-            "home: node 1 is the first with room on the walk from token 2147483648, the first of \
-             slice 1; nodes 2, 3 had their quota of homes",
-            "group: 11 is lane 1 of node 1, the emptiest of its lanes when slice 1 was placed",
-            "seats: 3 replicas on 3 different nodes, the home first; each further one is, of the \
-             nodes whose zones the group uses least, the one with the largest share of free seats \
-             left",
+            "home: node 1 is the first with room on the ring walk from token 2147483648, the start of slice 1; nodes 2, 3 had reached their quota of homes",
+            "group: 11 is lane 1 of node 1, its least loaded lane when slice 1 was placed",
+            "replicas: 3 on 3 different nodes, home first; each further replica goes to the node with \
+             the largest share of its quota free, among the zones that the group uses least",
             "zones: the replicas use 2 of 2: a, b",
-            "leader: node 1, because the home is meant to lead",
+            "leader: node 1, because the home is the preferred leader",
         ]
     );
 }
@@ -118,11 +116,11 @@ fn home_rule_lists_the_skipped_nodes() {
     for (walk, end) in [
         (
             nodes(&[1, 2, 3]),
-            "home: node 1 is the first on the walk from token 0, the first of slice 0",
+            "home: node 1 is the first on the ring walk from token 0, the start of slice 0",
         ),
-        (nodes(&[3, 1, 2]), "; node 3 had its quota of homes"),
-        (nodes(&[3, 2, 1]), "; nodes 3, 2 had their quota of homes"),
-        (nodes(&[2, 3]), "though it is not on the walk from token 0, the first of slice 0"),
+        (nodes(&[3, 1, 2]), "; node 3 had reached its quota of homes"),
+        (nodes(&[3, 2, 1]), "; nodes 3, 2 had reached their quota of homes"),
+        (nodes(&[2, 3]), "though it is not on the ring walk from token 0, the start of slice 0"),
     ] {
         let rule = home_rule(&table, shard, group, &walk);
         assert!(rule.ends_with(end), "{rule}");
@@ -135,14 +133,17 @@ fn rules_describe_leader_replicas_and_zones() {
     table.nodes[0].zone.clear();
     let group = &mut table.groups[0];
     group.leader = Some(NodeId(2));
-    assert_eq!(leader_rule(group), "leader: node 2 for now; the home, node 1, is meant to lead");
+    assert_eq!(
+        leader_rule(group),
+        "leader: node 2 for now; the home, node 1, is the preferred leader"
+    );
     group.leader = None;
-    assert!(leader_rule(group).contains("knows none"));
+    assert!(leader_rule(group).contains("leader: unknown"));
     group.members.truncate(1);
-    assert_eq!(replicas_rule(group), "seats: one replica, on the home");
+    assert_eq!(replicas_rule(group), "replicas: one, on the home node");
     assert_eq!(zones_rule(&table, &table.groups[1]), "zones: the replicas use 2 of 2: (unset), b");
     table.nodes.iter_mut().for_each(|node| node.zone.clear());
-    assert!(zones_rule(&table, &table.groups[1]).contains("decide nothing"));
+    assert!(zones_rule(&table, &table.groups[1]).contains("do not affect placement"));
 }
 
 #[test]
