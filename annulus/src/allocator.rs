@@ -1,36 +1,39 @@
-//! Has the allocator of glibc give memory back.
+//! Tunes glibc's allocator so that it returns free memory to the system.
 //!
-//! By itself it has up to eight areas for each processor, and keeps in them what large values left: a node with 2
-//! processors under puts of 100 KB had 560 MB, of which it used 200. With one area for each processor, which gives back
-//! what is free at its end, it has 300 MB and is no slower. glibc reads these settings from the environment when a
-//! program begins, so the program begins once more.
+//! By default glibc keeps up to eight arenas per CPU and retains memory freed by large values. A 2-CPU node under 100
+//! KB puts held 560 MB and used 200 MB. With one arena per CPU and trimming, it holds 300 MB and is no slower. glibc
+//! reads these settings from the environment at startup, so the process re-executes itself.
 
 use std::env;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::thread::available_parallelism;
 
-const AREAS: &str = "MALLOC_ARENA_MAX";
-/// Larger buffers lie outside of the areas. With less, the reading of a log takes twice the time.
-const LARGE: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "2097152");
-/// So much free memory at the end of an area is given back.
-const FREE: (&str, &str) = ("MALLOC_TRIM_THRESHOLD_", "8388608");
-/// A program with privileges of its own does not see the settings above, and must not begin for ever.
-const BEGUN_AGAIN: &str = "ANNULUS_BEGUN_AGAIN";
+const ARENA_MAX: &str = "MALLOC_ARENA_MAX";
+/// Larger buffers are mapped outside the arenas. A lower threshold doubles the time to read a log.
+const MMAP_THRESHOLD: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "2097152");
+/// An arena is trimmed when this much memory is free at its end.
+const TRIM_THRESHOLD: (&str, &str) = ("MALLOC_TRIM_THRESHOLD_", "8388608");
+/// Prevents an exec loop: a privileged (setuid) process does not see the variables above.
+const REEXEC_MARKER: &str = "ANNULUS_BEGUN_AGAIN";
 
-/// Begins the program again with the settings, unless there are some. Returns if that is not needed, or not possible.
-pub fn settle() {
+/// Re-executes the process with these settings. Returns only if the allocator is already tuned or `exec` fails.
+pub fn tune() {
     let is_set = |name| env::var_os(name).is_some();
-    let known = [AREAS, LARGE.0, FREE.0, "GLIBC_TUNABLES", BEGUN_AGAIN];
+    let known = [ARENA_MAX, MMAP_THRESHOLD.0, TRIM_THRESHOLD.0, "GLIBC_TUNABLES", REEXEC_MARKER];
     if cfg!(not(target_env = "gnu")) || known.into_iter().any(is_set) {
         return;
     }
-    let (Ok(program), mut words) = (env::current_exe(), env::args_os()) else { return };
-    let mut again = Command::new(program);
-    if let Some(name) = words.next() {
-        again.arg0(name);
+    let (Ok(program), mut args) = (env::current_exe(), env::args_os()) else { return };
+    let mut command = Command::new(program);
+    if let Some(name) = args.next() {
+        command.arg0(name);
     }
-    let areas = available_parallelism().map_or(1, usize::from).to_string();
-    // Comes back only when it failed. Then the node needs more memory, and works.
-    let _ = again.args(words).env(AREAS, areas).envs([LARGE, FREE, (BEGUN_AGAIN, "1")]).exec();
+    let arenas = available_parallelism().map_or(1, usize::from).to_string();
+    // `exec` returns only on failure. The node then still works, but uses more memory.
+    let _ = command
+        .args(args)
+        .env(ARENA_MAX, arenas)
+        .envs([MMAP_THRESHOLD, TRIM_THRESHOLD, (REEXEC_MARKER, "1")])
+        .exec();
 }

@@ -1,4 +1,4 @@
-//! The command line of `annulus`.
+//! The `annulus` command line.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -25,43 +25,43 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// One node in the foreground.
+    /// Run a node in the foreground
     Start(Box<Flags>),
-    /// Creates the cluster, once.
+    /// Bootstrap a cluster from running nodes, or replace a lost manager
     Init(init::InitArgs),
-    /// A local cluster of real processes.
+    /// Run a local cluster for development
     Dev(dev::DevArgs),
-    /// A guided tour on real data; exit 0 only if every check held.
+    /// Run a self-checking tour on a temporary cluster
     Demo(demo::DemoArgs),
-    /// The command-line client.
+    /// Run the command-line client
     #[command(disable_help_flag = true)]
     Kvctl {
         /// See `annulus kvctl --help`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
-    /// Checks, prints or explains the configuration.
+    /// Validate, print or document the node configuration
     Config {
         #[command(subcommand)]
         what: ConfigCommand,
     },
-    /// Looks into a stopped node's folder.
+    /// Inspect the data directory of a stopped node
     Debug(debug::DebugArgs),
-    /// The version of this binary.
+    /// Print the version
     Version,
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Reports every problem at once.
+    /// Validate the configuration and report all problems
     Check(Box<Flags>),
-    /// Prints what is in effect.
+    /// Print the effective configuration as TOML
     Print(Box<Flags>),
-    /// Prints every field with its meaning and default.
+    /// Print every setting with its default and description
     Docs,
 }
 
-/// The definition of the command line.
+/// Returns the command-line definition.
 #[must_use]
 pub fn command() -> clap::Command {
     Cli::command()
@@ -69,59 +69,59 @@ pub fn command() -> clap::Command {
 
 fn runtime() -> Result<tokio::runtime::Runtime, ExitCode> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        stderr::print_and_flush(&format!("annulus: the runtime did not start: {error}"));
+        stderr::print_and_flush(&format!("annulus: failed to start the async runtime: {error}"));
         ExitCode::from(3)
     })
 }
 
-/// Open files that leave room for a few thousand clients; the node itself has some hundred.
-const FILES_WANTED: u64 = 4_096;
+/// Enough open files for a few thousand clients. The node itself uses a few hundred.
+const RECOMMENDED_OPEN_FILES: u64 = 4_096;
 /// macOS reports an unlimited hard limit of open files but does not grant it. Its `setrlimit(2)` manual says to ask
 /// for at most `OPEN_MAX`.
 const MAX_FILES_REQUESTED: Option<u64> =
     if cfg!(target_os = "macos") { Some(10_240) } else { None };
-/// How long an ending process waits for threads that are blocked.
-const BLOCKING_ENDS: Duration = Duration::from_secs(1);
+/// How long an exiting process waits for blocked threads.
+const BLOCKING_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn block_on(work: impl Future<Output = u8>) -> ExitCode {
     match runtime() {
         Ok(runtime) => {
             let code = runtime.block_on(work);
-            // Work that waits for a disk may wait for ever.
-            runtime.shutdown_timeout(BLOCKING_ENDS);
+            // A task that is blocked on a disk may never finish.
+            runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
             ExitCode::from(code)
         }
         Err(code) => code,
     }
 }
 
-/// Runs `kvctl` with a whole command line, program name first.
+/// Runs `kvctl`. `args` starts with the program name.
 #[must_use]
 pub fn kvctl(args: Vec<OsString>) -> ExitCode {
     block_on(annulus_kvctl::run(args))
 }
 
-/// A way on from a command that `annulus` does not have: people take it for its client, or mistype.
-fn sentence(error: &clap::Error) -> Option<String> {
-    let told = (error.kind(), error.get(ContextKind::InvalidSubcommand));
-    let (ErrorKind::InvalidSubcommand, Some(ContextValue::String(word))) = told else {
+/// Suggests a fix for an unknown subcommand, which is usually a `kvctl` command or a typo.
+fn suggestion(error: &clap::Error) -> Option<String> {
+    let actual = (error.kind(), error.get(ContextKind::InvalidSubcommand));
+    let (ErrorKind::InvalidSubcommand, Some(ContextValue::String(word))) = actual else {
         return None;
     };
     if annulus_kvctl::command().find_subcommand(word).is_some() {
-        return Some(format!("{word:?} is a command of the client: `annulus kvctl {word}`"));
+        return Some(format!("{word:?} is a client command; use `annulus kvctl {word}`"));
     }
     let all = command();
     let parts = all.get_subcommands().flat_map(clap::Command::get_subcommands);
     let names = all.get_subcommands().chain(parts).map(clap::Command::get_name);
     let near = annulus_kvctl::nearest(word, names)?;
-    Some(format!("there is no {word:?}; did you mean {near:?}?"))
+    Some(format!("unknown command {word:?}; did you mean {near:?}?"))
 }
 
 fn parse() -> Result<Cli, ExitCode> {
     Cli::try_parse().map_err(|error| {
-        match sentence(&error) {
-            Some(sentence) => eprintln!("error: {sentence}"),
-            // A reader that has gone needs no help.
+        match suggestion(&error) {
+            Some(suggestion) => eprintln!("error: {suggestion}"),
+            // Ignore a closed pipe.
             None => drop(error.print()),
         }
         ExitCode::from(if error.use_stderr() { 2 } else { 0 })
@@ -138,7 +138,7 @@ pub fn main() -> ExitCode {
     match cli.command {
         Command::Start(flags) => match load(*flags) {
             Ok(config) => {
-                allocator::settle();
+                allocator::tune();
                 let code = block_on(start(config));
                 stderr::flush();
                 code
@@ -175,8 +175,8 @@ fn config(what: ConfigCommand) -> ExitCode {
     let text = match what {
         ConfigCommand::Docs => Config::docs(),
         ConfigCommand::Check(flags) => match load(*flags) {
-            Ok(config) => match config.folder_problem() {
-                None => "the configuration is good\n".to_owned(),
+            Ok(config) => match config.data_dir_problem() {
+                None => "the configuration is valid\n".to_owned(),
                 Some(problem) => {
                     eprintln!("annulus: {problem}");
                     return ExitCode::from(2);
@@ -193,9 +193,9 @@ fn config(what: ConfigCommand) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs one node until SIGTERM, SIGINT, or the end of a vital part.
+/// Runs a node until SIGTERM, SIGINT or the exit of a critical task.
 async fn start(config: Config) -> u8 {
-    logs::begin(config.log_format, NodeId(config.node_id));
+    logs::init(config.log_format, NodeId(config.node_id));
     match serve(config).await {
         Ok(code) => code,
         Err(error) => {
@@ -211,18 +211,19 @@ fn raised_soft_limit(limit: Rlimit, cap: Option<u64>) -> Option<u64> {
     Some(highest.max(limit.current?))
 }
 
-/// Lets the node open as many files as the system permits: each connection of a client is one.
+/// Raises the open file limit as far as permitted, because each client connection needs a file descriptor.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: raised_soft_limit(limit, MAX_FILES_REQUESTED), ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "the limit of open files is not raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
-    if let Some(most) = limit.maximum.filter(|most| *most < FILES_WANTED) {
+    if let Some(most) = limit.maximum.filter(|most| *most < RECOMMENDED_OPEN_FILES) {
         tracing::warn!(
             most,
-            wanted = FILES_WANTED,
-            "few files may be open: with more than some hundred clients connections will have to wait (ulimit -Hn, LimitNOFILE)"
+            wanted = RECOMMENDED_OPEN_FILES,
+            "the open file limit is low: beyond a few hundred clients, connections will wait; raise it with ulimit \
+                -Hn or LimitNOFILE"
         );
     }
 }
@@ -235,18 +236,18 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     if config.insecure {
-        tracing::warn!("--insecure: listening beyond loopback without TLS");
+        tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
     }
     if config.unsafe_slow_apply_ms > 0 {
         tracing::warn!(
             most_ms = config.unsafe_slow_apply_ms,
-            "--unsafe-slow-apply-ms: what this node applies as a leader is delayed"
+            "--unsafe-slow-apply-ms: this node delays applying entries while it is a leader"
         );
     }
     if config.unsafe_machine_version != annulus_peers::MACHINE_PROPOSED {
         tracing::warn!(
             version = config.unsafe_machine_version,
-            "--unsafe-machine-version: the cluster may go over to it, and older programs cannot go on then"
+            "--unsafe-machine-version: the cluster may upgrade to this version, after which older releases cannot run"
         );
     }
     let env = Env::real()?;
@@ -261,7 +262,7 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
         addr = info.addr,
         peer = info.peer_addr,
         http = info.http_addr,
-        "node is listening; others are told these addresses"
+        "node is listening and advertises these addresses"
     );
     let (reason, code) = tokio::select! {
         _ = terminate.recv() => ("SIGTERM".to_owned(), 0),
@@ -278,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_limit_is_raised_up_to_the_cap_and_never_lowered() {
+    fn file_limit_is_raised_up_to_the_cap_and_never_lowered() {
         for (current, maximum, cap, raised) in [
             (1_024, Some(524_288), None, 524_288),
             (256, None, Some(10_240), 10_240),
@@ -291,8 +292,8 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_is_none_leads_to_one_that_is() {
-        for (line, told) in [
+    fn unknown_command_gets_a_suggestion() {
+        for (line, expected) in [
             ("annulus get k", Some("`annulus kvctl get`")),
             ("annulus status", Some("`annulus kvctl status`")),
             ("annulus satrt", Some("\"start\"")),
@@ -301,10 +302,10 @@ mod tests {
             ("annulus dev --no-such-option", None),
         ] {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
-            let sentence = sentence(&error);
-            match told {
-                Some(part) => assert!(sentence.unwrap().contains(part), "{line}"),
-                None => assert_eq!(sentence, None, "{line}"),
+            let suggestion = suggestion(&error);
+            match expected {
+                Some(part) => assert!(suggestion.unwrap().contains(part), "{line}"),
+                None => assert_eq!(suggestion, None, "{line}"),
             }
         }
     }

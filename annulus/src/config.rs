@@ -1,22 +1,18 @@
-//! The configuration of a node: its settings, where their values come from, and what they may be.
+//! The configuration of a node: settings, their sources and their limits.
 //!
-//! Owns the order default < TOML file < environment < flags, the limits of single values and of
-//! values together, and the texts that `annulus config print` and `annulus config docs` show. Does
-//! not act on any setting: who listens or opens a folder finds out there whether it can be done.
-//! No setting is read again while the node runs.
+//! Flags override environment variables, which override the TOML file, which overrides the defaults. Settings are read
+//! once at startup. Whether an address or directory is usable is found out where it is used.
 //!
-//! A setting is declared once, with its type, its default and its doc comment, which is the
-//! documentation for users: [`Config::docs`] is made from it. The default stands in a column of its
-//! own there and is not repeated in the text.
+//! Each setting is declared once, with its type, default and doc comment. [`Config::docs`] builds the user
+//! documentation from these comments. It has a column for the default, so the comments do not repeat it.
 //!
-//! The file is the only thing that is refused for names nobody knows. Variables are looked up by
-//! name and others that begin with `ANNULUS_` are passed over: other programs own some, and an
-//! orchestrator makes its own up for a service that is called annulus.
+//! Unknown settings are rejected only in the file. Unknown `ANNULUS_*` variables are ignored, because other programs
+//! use some, and orchestrators generate them for a service named annulus.
 //!
-//! On failure everything that is wrong is reported, not the first thing: [`ConfigErrors`].
+//! Loading reports all problems at once ([`ConfigErrors`]).
 
 mod checks;
-mod folder;
+mod data_dir;
 mod listen;
 mod settings;
 mod sources;
@@ -31,10 +27,10 @@ use annulus_types::NodeId;
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
-pub use self::listen::{BadListenAddr, ListenAddr};
-pub use self::units::{BadText, ByteSize, Duration, Weight};
+pub use self::listen::{ListenAddr, ListenAddrError};
+pub use self::units::{ByteSize, Duration, FormatError, Weight};
 
-/// Declares a table of settings: a struct with its defaults, and the texts for its documentation.
+/// Declares a settings struct with its defaults and its user documentation.
 macro_rules! settings {
     (
         $(#[$about:meta])*
@@ -64,7 +60,7 @@ macro_rules! settings {
         }
 
         impl $name {
-            /// The fields in their order, each with its doc comment.
+            /// The name and doc comment of each field, in declaration order.
             const FIELDS: &'static [(&'static str, &'static str)] =
                 &[$((stringify!($field), concat!($($text),+)),)+];
         }
@@ -72,115 +68,109 @@ macro_rules! settings {
 }
 
 settings! {
-    /// All settings of a node. A value that was not made by [`Config::load`] may break limits:
-    /// [`Config::validate`] tells.
+    /// All settings of a node. Call [`Config::validate`] on values that did not come from [`Config::load`].
     Config {
-        /// Number of this node, a whole number from 1 to 4294967295. No other node of the cluster
-        /// ever has the same one, not even after this node is gone.
+        /// Id of this node, from 1 to 4294967295. It must be unique in the cluster, and must not be reused even after
+        /// the node is removed.
         node_id: u32 = 0,
-        /// Folder of everything that the node stores. One node at a time uses it.
+        /// Directory for all of the node's data. Only one node may use it at a time.
         #[serde(serialize_with = "units::lossy_path")]
         data_dir: PathBuf = PathBuf::new(),
-        /// Where clients connect: an IP address or a name of this machine, with a port. Other addresses than
-        /// loopback need `insecure`.
+        /// Address for client connections: an IP address or a host name of this machine, with a port. Non-loopback
+        /// addresses require `insecure`.
         #[serde(with = "units::text")]
         listen: ListenAddr = loopback(7400),
-        /// Where other nodes connect: an IP address or a name of this machine, with a port. Other addresses
-        /// than loopback need `insecure`.
+        /// Address for connections from other nodes: an IP address or a host name of this machine, with a port.
+        /// Non-loopback addresses require `insecure`.
         #[serde(with = "units::text")]
         peer_listen: ListenAddr = loopback(7401),
-        /// Where health checks, metrics and the console are served: an IP address or a name of this machine,
-        /// with a port. Other addresses than loopback need `insecure`.
+        /// Address for health checks and metrics: an IP address or a host name of this machine, with a port.
+        /// Non-loopback addresses require `insecure`.
         #[serde(with = "units::text")]
         http_listen: ListenAddr = loopback(7402),
-        /// The address that clients are told to connect to, `host:port`, where it is another one
-        /// than `listen`: behind a proxy, or when the node listens on all addresses. Empty for the
-        /// one listened on, or the name that `listen` gives it.
+        /// Address advertised to clients, as `host:port`. Set it behind a proxy, or when the node listens on all
+        /// interfaces. If empty, the address or host name in `listen` is used.
         advertise: String = String::new(),
-        /// The address that other nodes are told to connect to, `host:port`, where it is another one
-        /// than `peer-listen`. Empty for the one listened on.
+        /// Address advertised to other nodes, as `host:port`. If empty, the address or host name in `peer-listen` is
+        /// used.
         peer_advertise: String = String::new(),
-        /// Peer addresses, `host:port`, of nodes by which this one finds its cluster.
+        /// Peer addresses, as `host:port`, of nodes through which this node finds its cluster.
         join: Vec<String> = Vec::new(),
-        /// What the node is for: `storage` holds data, `manager` takes part in managing the
-        /// cluster. At least one.
+        /// Roles of the node, at least one: `storage` holds data, and `manager` takes part in managing the cluster.
         roles: Vec<Role> = vec![Role::Storage, Role::Manager],
-        /// Failure domain: the copies of a shard are spread over zones. At most 64 bytes without
-        /// commas, white space and control characters; empty for none.
+        /// Failure domain. The replicas of a shard are spread across zones. At most 64 bytes, without commas,
+        /// whitespace or control characters. Empty means no zone.
         zone: String = String::new(),
-        /// Share of the data in proportion to other nodes: a decimal with at most two digits, from
-        /// 0.01 to 100.0.
+        /// Share of the data relative to other nodes, from 0.01 to 100.0, with at most two decimal places.
         weight: Weight = Weight(100),
-        /// Storage engine: `fjall`, `sled` or `memory`, which is for tests.
+        /// Storage engine: `fjall`, `sled` or `memory` (for tests).
         #[serde(with = "units::text")]
         engine: EngineKind = EngineKind::Fjall,
-        /// Memory for caches, buffers and queues together: a size in MiB or GiB, at least 64MiB.
-        /// The process needs about half as much again, and more with many connections.
+        /// Total memory for caches, buffers and queues, in MiB or GiB, at least 64MiB. The process uses about 50% more
+        /// than this, and more still with many connections.
         #[serde(with = "units::text")]
         memory: ByteSize = ByteSize(512 << 20),
-        /// How often this node reads its log back and has the replicas of a group that it leads compared, as
-        /// `kvctl verify` does: a time in ms, s or m, at most 1440m; 0ms for never. It takes a twentieth of the
-        /// disk's time at most, and so longer where there are many data.
+        /// How often the node verifies its log and compares the replicas of the groups that it leads, as `kvctl verify`
+        /// does. A duration in ms, s or m, at most 1440m; 0ms disables it. Verification uses at most 5% of the disk's
+        /// time, so it takes longer with a lot of data.
         #[serde(with = "units::text")]
         verify_every: Duration = Duration::from_millis(10 * 60_000),
-        /// Bytes a second that this node spends on making, sending and installing snapshots, for moves and for nodes
-        /// that were away: a size in MiB or GiB, at least 8MiB; 0B for no limit. A step that takes longer than a
-        /// minute for one snapshot continues at full speed.
+        /// Limit in bytes per second on creating, sending and installing snapshots, which moves and lagging nodes need.
+        /// A size in MiB or GiB, at least 8MiB; 0B means no limit. A step that takes more than a minute for one
+        /// snapshot continues at full speed.
         #[serde(with = "units::text")]
         snapshot_rate: ByteSize = ByteSize(64 << 20),
-        /// How a line of the log on standard error looks: `text` or `json`.
+        /// Format of the log on standard error: `text` or `json`.
         log_format: LogFormat = LogFormat::Text,
-        /// Lets the node listen on addresses that are not loopback, although nothing is encrypted
-        /// and nobody has to prove who they are. Logged at every start.
+        /// Allows listening on non-loopback addresses, although there is no encryption or authentication. Logs a
+        /// warning at every start.
         insecure: bool = false,
-        /// Delays every batch of entries that this node applies as a leader, at random by up to so
-        /// many milliseconds, from 0 to 10000: to try reads on a leader that is behind its
-        /// followers. All writes get slower. Logged at every start.
+        /// For testing reads on a leader that lags behind its followers. While the node is a leader, it delays applying
+        /// each batch of entries by a random time of up to this many milliseconds, from 0 to 10000. Slows down all
+        /// writes. Logs a warning at every start.
         unsafe_slow_apply_ms: u64 = 0,
-        /// The state machine version to which this node, while it leads the manager's group, lets the
-        /// cluster go over once every node knows it, from 1 to 2: to try the last step of an
-        /// upgrade. There is no way back, and older programs refuse the folders from then on. Logged
-        /// at every start.
+        /// For testing the last step of an upgrade. While this node leads the manager group, it upgrades the cluster to
+        /// this state machine version, from 1 to 2, once every node supports it. The upgrade is irreversible, and older
+        /// releases reject the data directories afterwards. Logs a warning at every start.
         unsafe_machine_version: u16 = annulus_peers::MACHINE_PROPOSED,
-        /// Times that all nodes of a cluster have in common.
+        /// Raft and failure detection timing. Use the same values on all nodes of a cluster.
         timing: Timing = Timing::default(),
-        /// The log that all replicas of the node share.
+        /// The write-ahead log, which all replicas on the node share.
         wal: Wal = Wal::default(),
     }
 }
 
 settings! {
-    /// The table `timing`.
+    /// The `[timing]` table.
     Timing {
-        /// Between heartbeats of a leader: a time in ms, s or m, at least 1ms, at most a third of
+        /// Interval between a leader's heartbeats. A duration in ms, s or m, from 1ms to a third of
         /// `timing.election-min`.
         #[serde(with = "units::text")]
         heartbeat: Duration = Duration::from_millis(100),
-        /// Shortest election timeout: a time in ms, s or m, at least three times
-        /// `timing.heartbeat`, below `timing.lease`.
+        /// Minimum election timeout. A duration in ms, s or m, at least three times `timing.heartbeat` and less than
+        /// `timing.lease`.
         #[serde(with = "units::text")]
         election_min: Duration = Duration::from_millis(400),
-        /// Longest election timeout, and how long a leader is trusted: a time in ms, s or m, above
-        /// `timing.election-min`, at most 1m.
+        /// Maximum election timeout, and how long a follower votes for no other candidate after hearing from its
+        /// leader. A duration in ms, s or m, greater than `timing.election-min` and at most 1m.
         #[serde(with = "units::text")]
         lease: Duration = Duration::from_millis(600),
-        /// Between pings of another node, which is suspected after three misses: a time in ms, s or
-        /// m, from 1ms to 1m.
+        /// Interval between pings to each other node. A node is suspected to be down after three missed pings. A
+        /// duration in ms, s or m, from 1ms to 1m.
         #[serde(with = "units::text")]
         ping: Duration = Duration::from_millis(100),
     }
 }
 
 settings! {
-    /// The table `wal`.
+    /// The `[wal]` table.
     Wal {
-        /// Length of one file of the log: a size in B, KiB, MiB or GiB, from 1MiB to 128MiB,
-        /// rounded up to a multiple of 4KiB.
+        /// Size of one log segment file, in B, KiB, MiB or GiB, from 1MiB to 128MiB. Rounded up to a multiple of 4KiB.
         #[serde(with = "units::text")]
         segment_bytes: ByteSize = ByteSize(16 << 20),
-        /// All files of the log together: a size in B, KiB, MiB or GiB, at least four files. When they
-        /// are longer, entries go that the engines of a majority hold; a node that was away for
-        /// longer than the rest tells gets the state instead.
+        /// Total size of the log, in B, KiB, MiB or GiB, at least four segments. Beyond this size, entries that a
+        /// majority of replicas has stored in the engine are purged. A node that needs purged entries catches up from a
+        /// snapshot.
         #[serde(with = "units::text")]
         budget: ByteSize = ByteSize(512 << 20),
     }
@@ -190,99 +180,97 @@ fn loopback(port: u16) -> ListenAddr {
     SocketAddr::from(([127, 0, 0, 1], port)).into()
 }
 
-/// The address that others are told in place of the one listened on; empty for none.
-fn told(advertised: &str, listen: &ListenAddr) -> String {
+/// The address to advertise. Empty means the bound address.
+fn advertised_addr(advertised: &str, listen: &ListenAddr) -> String {
     if advertised.is_empty() { listen.name().unwrap_or_default() } else { advertised }.to_owned()
 }
 
-/// What a node is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Holds data.
+    /// Holds data
     Storage,
-    /// Takes part in managing the cluster.
+    /// Takes part in managing the cluster
     Manager,
 }
 
-/// How a line of the log looks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text
     Text,
-    /// One JSON object.
+    /// One JSON object per line
     Json,
 }
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Flags {
-    /// TOML file with settings; ANNULUS_* variables and flags win over it
+    /// TOML configuration file; ANNULUS_* variables and flags override it
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Number of this node, from 1
+    /// Unique id of this node, 1 or higher
     #[arg(long, value_name = "N")]
     pub node_id: Option<u32>,
-    /// Folder of everything that the node stores
-    #[arg(long, value_name = "D")]
+    /// Directory for all of the node's data
+    #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Where clients connect
-    #[arg(long, value_name = "A")]
+    /// Address for client connections
+    #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<ListenAddr>,
-    /// Where other nodes connect
-    #[arg(long, value_name = "A")]
+    /// Address for connections from other nodes
+    #[arg(long, value_name = "HOST:PORT")]
     pub peer_listen: Option<ListenAddr>,
-    /// Where health checks, metrics and the console are served
-    #[arg(long, value_name = "A")]
+    /// Address for health checks and metrics
+    #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<ListenAddr>,
-    /// Where clients are told to connect, host:port, if not where the node listens
-    #[arg(long, value_name = "A")]
+    /// Address advertised to clients, if it differs from --listen
+    #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
-    /// Where other nodes are told to connect, host:port, if not where the node listens
-    #[arg(long, value_name = "A")]
+    /// Address advertised to other nodes, if it differs from --peer-listen
+    #[arg(long, value_name = "HOST:PORT")]
     pub peer_advertise: Option<String>,
-    /// Peer addresses of nodes by which this one finds its cluster, host:port
-    #[arg(long, value_name = "A,…", value_delimiter = ',')]
+    /// Peer addresses of nodes through which this node finds its cluster
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// What the node is for
-    #[arg(long, value_name = "R,…", value_delimiter = ',', value_enum)]
+    /// Roles of this node
+    #[arg(long, value_name = "ROLE,…", value_delimiter = ',', value_enum)]
     pub roles: Option<Vec<Role>>,
-    /// Failure domain
-    #[arg(long, value_name = "Z")]
+    /// Failure domain; replicas are spread across zones
+    #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// Share of the data in proportion to other nodes, as in 1.0
-    #[arg(long, value_name = "W")]
+    /// Share of the data relative to other nodes, such as 1.0
+    #[arg(long, value_name = "WEIGHT")]
     pub weight: Option<Weight>,
     /// Storage engine: fjall, sled or memory
-    #[arg(long, value_name = "E")]
+    #[arg(long, value_name = "ENGINE")]
     pub engine: Option<EngineKind>,
-    /// Memory for caches, buffers and queues, as in 512MiB
+    /// Memory for caches, buffers and queues, such as 512MiB
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<ByteSize>,
-    /// How often replicas are compared, as in 10m; 0ms for never
+    /// How often to verify the log and compare replicas, such as 10m; 0ms disables it
     #[arg(long, value_name = "TIME")]
     pub verify_every: Option<Duration>,
-    /// Bytes a second for snapshots, as in 64MiB; 0B for no limit
+    /// Snapshot rate limit per second, such as 64MiB; 0B means no limit
     #[arg(long, value_name = "SIZE")]
     pub snapshot_rate: Option<ByteSize>,
-    /// How a line of the log looks
+    /// Format of the log on standard error
     #[arg(long, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
-    /// Lets the node listen on other addresses than loopback, unencrypted and open to everybody
+    /// Allow non-loopback addresses, without encryption or authentication
     #[arg(long)]
     pub insecure: bool,
-    /// Delays what this node applies as a leader at random by up to so many ms; for tests
+    /// For tests: as a leader, delay applying entries by a random time of up to MS milliseconds
     #[arg(long, value_name = "MS")]
     pub unsafe_slow_apply_ms: Option<u64>,
-    /// Lets the cluster go over to a state machine version that older programs do not know; for tests
-    #[arg(long, value_name = "V")]
+    /// For tests: irreversibly upgrade the cluster to a state machine version that older releases do not support
+    #[arg(long, value_name = "VERSION")]
     pub unsafe_machine_version: Option<u16>,
 }
 
 impl Flags {
     fn apply(self, config: &mut Config) {
-        /// Takes the flags apart as a whole, so that none can be forgotten.
+        /// Destructures `self`, so that a forgotten flag is a compile error.
         macro_rules! set {
             ($($setting:ident),+ $(,)?) => {
                 let Self { config: _, insecure, $($setting),+ } = self;
@@ -315,21 +303,21 @@ impl Flags {
     }
 }
 
-/// One thing that is wrong.
+/// One configuration error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{setting}: {reason}")]
 pub struct Problem {
-    /// The setting as it is spelled in the file, `timing.lease`, or the file itself.
+    /// The setting's name in the file, such as `timing.lease`, or the path of an unreadable file.
     pub setting: String,
-    /// What is wrong, with the limit.
+    /// The problem, including the violated limit.
     pub reason: String,
 }
 
-/// Everything that is wrong with a configuration; at least one thing. Shown as one line for each.
+/// All errors in a configuration, at least one. Displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", lines(.problems))]
 pub struct ConfigErrors {
-    /// In no order that means anything.
+    /// In no particular order.
     pub problems: Vec<Problem>,
 }
 
@@ -338,13 +326,12 @@ fn lines(problems: &[Problem]) -> String {
 }
 
 impl Config {
-    /// The settings of a node, checked: what `flags` say, else the environment, else the file, else
-    /// the default. The file is `file`, else the one that `--config` or `ANNULUS_CONFIG` names; it
-    /// may be missing altogether only when none is named.
+    /// Loads and validates the configuration. The file is `file`, else `--config`, else `ANNULUS_CONFIG`. It is
+    /// optional, but must exist if it is named.
     ///
     /// # Errors
-    /// All problems at once: values that cannot be understood, each named with its place, and
-    /// limits that the rest breaks. The limits are not looked at when the file could not be read.
+    /// Returns all unparsable values, each with its source, and all violated limits. Limits are not checked if the file
+    /// could not be read.
     pub fn load(
         file: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
@@ -363,16 +350,16 @@ impl Config {
         let file_was_read = problems.is_empty();
         given.extend(sources::from_env(&env));
 
-        // Each value is first understood alone, so that all that are wrong can be named.
+        // Parse each value separately, so that all invalid ones are reported.
         let mut merged = Table::new();
         for one in given {
-            match one.understood() {
+            match one.check() {
                 Ok(()) => sources::put(&mut merged, &one.path, one.value),
                 Err(problem) => problems.push(problem),
             }
         }
-        let understood: Result<Self, toml::de::Error> = merged.try_into();
-        let mut config = match understood {
+        let parsed: Result<Self, toml::de::Error> = merged.try_into();
+        let mut config = match parsed {
             Ok(config) => config,
             Err(error) => {
                 let reason = error.message().to_owned();
@@ -383,7 +370,7 @@ impl Config {
         flags.apply(&mut config);
 
         if file_was_read && let Err(broken) = config.validate() {
-            // What was not understood has its default now, and complaints about that mislead.
+            // Unparsable settings now have their defaults, and errors about those would mislead.
             let named: BTreeSet<String> =
                 problems.iter().map(|problem| problem.setting.clone()).collect();
             let others = broken.problems.into_iter();
@@ -392,31 +379,24 @@ impl Config {
         if problems.is_empty() { Ok(config) } else { Err(ConfigErrors { problems }) }
     }
 
-    /// Checks every limit.
-    ///
-    /// # Errors
-    /// All limits that do not hold, each with the setting that breaks it.
+    /// Checks all limits and returns every violation.
     pub fn validate(&self) -> Result<(), ConfigErrors> {
         let problems = checks::problems(self);
         if problems.is_empty() { Ok(()) } else { Err(ConfigErrors { problems }) }
     }
 
-    /// The whole configuration as a TOML file that [`Config::load`] reads back.
-    ///
-    /// # Panics
-    /// Never: every setting has a TOML form.
+    /// Renders the configuration as a TOML file that [`Config::load`] accepts.
     #[must_use]
     pub fn print(&self) -> String {
-        toml::to_string(self).expect("every setting has a TOML form")
+        toml::to_string(self).expect("every setting serialises to TOML")
     }
 
-    /// A Markdown table of all settings: name, default, flag, variable, meaning.
+    /// Renders a Markdown table of all settings: name, default, flag, variable and description.
     #[must_use]
     pub fn docs() -> String {
         settings::docs()
     }
 
-    /// The settings of the node itself.
     #[must_use]
     pub fn node_options(&self) -> annulus_node::Options {
         let memory = annulus_node::Memory::of(self.memory.0);
@@ -426,8 +406,8 @@ impl Config {
             listen: self.listen.get(),
             peer_listen: self.peer_listen.get(),
             http_listen: self.http_listen.get(),
-            advertise: told(&self.advertise, &self.listen),
-            peer_advertise: told(&self.peer_advertise, &self.peer_listen),
+            advertise: advertised_addr(&self.advertise, &self.listen),
+            peer_advertise: advertised_addr(&self.peer_advertise, &self.peer_listen),
             join: self.join.clone(),
             zone: self.zone.clone(),
             weight: self.weight.0,
@@ -451,12 +431,12 @@ impl Config {
         }
     }
 
-    /// The part of the log that a start reads whole.
+    /// How much of the log is read in full at startup.
     fn checked_log_bytes(&self) -> u64 {
         annulus_wal::Options::default().checked_bytes.min(self.wal.budget.0 / 4)
     }
 
-    /// The times, as the Raft host takes them.
+    /// The timing in the form that the Raft host takes.
     fn timing(&self) -> annulus_peers::Timing {
         let Timing { heartbeat, election_min, lease, ping } = &self.timing;
         annulus_peers::Timing {
@@ -464,7 +444,7 @@ impl Config {
             election_min: election_min.get(),
             lease: lease.get(),
             ping: ping.get(),
-            // The rest is no setting: nothing that nodes must agree on depends on it.
+            // The remaining values are not configurable. Nodes need not agree on them.
             ..annulus_peers::Timing::default()
         }
     }

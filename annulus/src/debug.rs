@@ -1,13 +1,13 @@
-//! `annulus debug`: a look into the folder of a stopped node.
+//! `annulus debug`: inspects the data directory of a stopped node.
 //!
-//! `debug find` says which replicas of the folder hold a key. It finds the shards by their records,
-//! not by a routing table: what counts is what this node would serve. Only what the engine holds is
-//! seen; entries of the log that were not applied yet are not.
+//! `debug find` lists the local replicas that hold a key. It locates shards by their stored records rather than a
+//! routing table, so it shows what this node would serve. It reads only the engine and does not see unapplied log
+//! entries.
 //!
-//! Invariants: the folder is locked while it is read, so a running node refuses; its identity is
-//! left as it is: looking is no start (N1). Opening an engine may repair it as a start would.
+//! The directory is locked while it is read, so the command fails on a running node. The identity file is not changed,
+//! because an inspection is not a boot (N1). Opening the engine may repair it, as a start would.
 //!
-//! Failure: exit code 3, and what is wrong with the folder. 1 is an answer: no replica holds the key.
+//! Exit codes: 1 if no replica holds the key, 2 for a usage error, 3 if the directory cannot be read.
 
 use std::io::{ErrorKind, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -24,30 +24,30 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::cluster::{Usage, exit_code};
+use crate::cluster::{UsageError, exit_code};
 
-/// Records read at once.
-const PAGE: usize = 1_000;
+/// Records per engine read.
+const PAGE_SIZE: usize = 1_000;
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]
 pub struct DebugArgs {
     #[command(subcommand)]
-    what: What,
+    what: DebugCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    /// Which replicas in the folder of a stopped node hold a key; exit code 1 when none does
+enum DebugCommand {
+    /// List the replicas in a stopped node's data directory that hold a key; exits with 1 if none does
     #[command(after_help = "Example:\n  annulus debug find user:1 --data-dir /var/lib/annulus")]
     Find {
-        /// The key
-        #[arg(value_name = "K")]
+        /// The key to look for
+        #[arg(value_name = "KEY")]
         key: String,
-        /// The folder of the node
-        #[arg(long, value_name = "D")]
+        /// Data directory of the node
+        #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
-        /// How the answer is printed [default: table on a terminal, else json]
+        /// Output format [default: table on a terminal, otherwise json]
         #[arg(short, long, value_enum, value_name = "FORMAT")]
         output: Option<Format>,
     },
@@ -70,12 +70,12 @@ struct Replica {
     engine: &'static str,
     group: u64,
     shard: u64,
-    /// The shard's.
+    /// The shard's revision.
     revision: u64,
     found: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
-    /// Of the value.
+    /// The size of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
     /// Whether the value matches its checksum.
@@ -85,7 +85,7 @@ struct Replica {
 
 /// Runs the command and returns the exit code.
 pub async fn run(args: DebugArgs) -> u8 {
-    let What::Find { key, data_dir, output } = args.what;
+    let DebugCommand::Find { key, data_dir, output } = args.what;
     let env = Env::real().map_err(anyhow::Error::from);
     let replicas = match env.and_then(|env| find(&env, &data_dir, &key)) {
         Ok(replicas) => replicas,
@@ -95,7 +95,7 @@ pub async fn run(args: DebugArgs) -> u8 {
         }
     };
     let by_default = if std::io::stdout().is_terminal() { Format::Table } else { Format::Json };
-    match shown(&replicas, output.unwrap_or(by_default)) {
+    match render(&replicas, output.unwrap_or(by_default)) {
         Ok(text) => print!("{text}"),
         Err(error) => {
             eprintln!("annulus debug: {error}");
@@ -103,21 +103,21 @@ pub async fn run(args: DebugArgs) -> u8 {
         }
     }
     if replicas.is_empty() {
-        eprintln!("no replica in {} has the shard of this key", data_dir.display());
+        eprintln!("no replica in {} hosts the shard of this key", data_dir.display());
     }
     u8::from(!replicas.iter().any(|replica| replica.found))
 }
 
-/// Every replica in the folder whose shard owns `key`.
+/// Returns every replica in `dir` whose shard owns `key`.
 fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
     let disk = env.disk.as_ref();
     let place = dir.display();
     if key.is_empty() {
-        return Err(Usage("a key is never empty".to_owned()).into());
+        return Err(UsageError("the key must not be empty".to_owned()).into());
     }
     let Some(identity) = Identity::read(disk, dir).with_context(|| format!("reading {place}"))?
     else {
-        return Err(Usage(format!("{place} is not the folder of a node")).into());
+        return Err(UsageError(format!("{place} is not the data directory of a node")).into());
     };
     let _lock = match disk.lock_dir(dir) {
         Ok(lock) => lock,
@@ -128,24 +128,26 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
     };
     let mut replicas = Vec::new();
     let mut engines = 0;
-    // A node whose engine was changed has the folder of the former one still.
+    // After a change of engine, the previous engine's directory is still there.
     for kind in [EngineKind::Fjall, EngineKind::Sled] {
-        let folder = dir.join(format!("engine-{kind}"));
-        if !disk.exists(&folder)? {
+        let node_dir = dir.join(format!("engine-{kind}"));
+        if !disk.exists(&node_dir)? {
             continue;
         }
         engines += 1;
-        let engine = annulus_engine::open(kind, &folder, annulus_engine::MEMORY_USUAL)?;
+        let engine = annulus_engine::open(kind, &node_dir, annulus_engine::MEMORY_USUAL)?;
         let found = find_in(engine.as_ref(), key.as_bytes())?;
         replicas.extend(found.into_iter().map(|found| found.on(identity.node.0, kind)));
     }
     if engines == 0 {
-        bail!("{place} holds no engine: the node keeps its data in memory, or never had any");
+        bail!(
+            "{place} contains no engine: the node uses the memory engine or has never stored data"
+        );
     }
     Ok(replicas)
 }
 
-/// A shard that owns the key, and what it holds of it.
+/// A shard that owns the key, and the stored value, if any.
 #[derive(Debug)]
 struct Found {
     group: GroupId,
@@ -187,15 +189,15 @@ fn find_in(engine: &dyn Engine, user_key: &[u8]) -> anyhow::Result<Vec<Found>> {
     Ok(found)
 }
 
-/// The heads of all shards' records, whatever their groups. Group 0's record is the manager's state.
+/// Reads the record head of every shard in every group. Skips group 0, whose record is the manager's state.
 fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, Head)>> {
-    // From the first group that there can be to the last.
+    // Scan the records of all possible data groups.
     let mut from = key::records_range(GroupId::MANAGER).end;
     let end = key::records_range(GroupId(u64::MAX)).end;
     let mut heads = Vec::new();
     loop {
-        let page = engine.rows(from..end.clone(), PAGE)?;
-        let is_last = page.len() < PAGE;
+        let page = engine.rows(from..end.clone(), PAGE_SIZE)?;
+        let is_last = page.len() < PAGE_SIZE;
         let last = page.last().map(|(record, _)| record.clone());
         for (record, stored) in page {
             let Some((group, shard)) = head_of(&record) else { continue };
@@ -207,7 +209,7 @@ fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, Head)>> {
     }
 }
 
-/// Group and shard, when the key is that of a record's head.
+/// Returns the group and shard if `record` is the key of a record head.
 fn head_of(record: &Bytes) -> Option<(GroupId, ShardId)> {
     let number = |at: std::ops::Range<usize>| {
         let bytes: [u8; 8] = record.get(at)?.try_into().ok()?;
@@ -217,7 +219,7 @@ fn head_of(record: &Bytes) -> Option<(GroupId, ShardId)> {
     (*record == key::record(group, shard, 0, &[])).then_some((group, shard))
 }
 
-fn shown(replicas: &[Replica], format: Format) -> serde_json::Result<String> {
+fn render(replicas: &[Replica], format: Format) -> serde_json::Result<String> {
     match format {
         Format::Json => Ok(serde_json::to_string(replicas)? + "\n"),
         Format::Jsonl => {
@@ -275,8 +277,8 @@ mod tests {
         }
     }
 
-    /// A folder of node 3 with two shards; the one that owns `user_key` holds it.
-    fn folder(user_key: &str) -> tempfile::TempDir {
+    /// Creates a data directory for node 3 with two shards, and stores `user_key` in the shard that owns it.
+    fn node_dir(user_key: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         Folder::open(&env, dir.path(), NodeId(3)).unwrap();
@@ -306,8 +308,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_in_the_shard_that_owns_it() {
-        let dir = folder("k");
+    fn key_is_found_in_the_shard_that_owns_it() {
+        let dir = node_dir("k");
         let env = Env::real().unwrap();
         let before = Identity::read(env.disk.as_ref(), dir.path()).unwrap();
         let found = find(&env, dir.path(), "k").unwrap();
@@ -318,26 +320,26 @@ mod tests {
             (replica.version, replica.bytes, replica.intact),
             (Some(4), Some(5), Some(true))
         );
-        let lines = shown(&found, Format::Jsonl).unwrap();
+        let lines = render(&found, Format::Jsonl).unwrap();
         assert!(lines.starts_with(r#"{"node":3,"engine":"fjall","group":9,"#), "{lines}");
         assert_eq!(lines.lines().count(), 1);
-        assert_eq!(shown(&found, Format::Table).unwrap().lines().count(), 2);
+        assert_eq!(render(&found, Format::Table).unwrap().lines().count(), 2);
         let absent = find(&env, dir.path(), "another key").unwrap();
         assert_eq!(absent.iter().map(|replica| replica.found).collect::<Vec<_>>(), [false]);
         assert_eq!(Identity::read(env.disk.as_ref(), dir.path()).unwrap(), before);
     }
 
     #[test]
-    fn a_running_node_and_a_strange_folder_are_refused() {
-        let dir = folder("k");
+    fn running_node_and_unrelated_directory_are_rejected() {
+        let dir = node_dir("k");
         let env = Env::real().unwrap();
         let running = Folder::open(&env, dir.path(), NodeId(3)).unwrap();
         let error = find(&env, dir.path(), "k").unwrap_err();
         assert!(error.to_string().contains("in use by a running node"), "{error:#}");
         assert_eq!(exit_code(&error), 3);
         drop(running);
-        let strange = tempfile::tempdir().unwrap();
-        let error = find(&env, strange.path(), "k").unwrap_err();
+        let unrelated = tempfile::tempdir().unwrap();
+        let error = find(&env, unrelated.path(), "k").unwrap_err();
         assert_eq!(exit_code(&error), 2, "{error:#}");
     }
 }

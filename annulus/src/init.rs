@@ -1,13 +1,11 @@
-//! `annulus init`: creates the cluster, once; with `--adopt` makes a new manager for one that has lost its own
+//! `annulus init`: bootstraps a cluster. With `--adopt`, it creates a new manager for a cluster that has lost its own
 //! ([`adopt`]).
 //!
-//! The nodes may still be starting, so what only says "not yet" is asked again for a while; asking
-//! twice is always safe, because the birth goes on where it stopped (H5). A cluster that already
-//! has a routing table is not asked to be born again: its nodes may have moved to other addresses
-//! than the plan of the birth knows.
+//! The nodes may still be starting, so transient errors are retried for a while. Retries are safe, because the
+//! bootstrap resumes where it stopped (H5). A cluster that already has a routing table is not asked to bootstrap again,
+//! because its nodes may no longer have the addresses in the bootstrap plan.
 //!
-//! Failure: the exit code says whether anything may have been created: 3 no, 4 perhaps. Either way
-//! the remedy is to run the command again.
+//! Exit code 3 means that nothing was created, and 4 that the outcome is unknown. In both cases, run the command again.
 
 use std::time::Duration;
 
@@ -18,67 +16,70 @@ use futures_util::future::join_all;
 
 pub mod adopt;
 
-/// How long nodes are waited for.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// One connection attempt; several fit into the whole.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(200);
-/// How long a created cluster is waited for until its nodes know it.
-const TOLD_MOST: Duration = Duration::from_secs(2);
-/// Replicas of a group in a new cluster.
-const REPLICATION: u32 = 3;
+/// How long to wait for the nodes.
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of one connection attempt. Several fit into [`STARTUP_TIMEOUT`].
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for the nodes of a new cluster to receive the routing table.
+const ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replicas per group in a new cluster.
+const DEFAULT_REPLICATION: u32 = 3;
 
 const EXAMPLES: &str = "\
-Example:
+Examples:
   annulus init --endpoints 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --shards 256
   annulus init --adopt --from manager.export --endpoints 10.0.0.1:7400
 
-Exit codes: 0 created, or it existed before; 2 usage; 3 not created; 4 perhaps created, run the
-command again. With --adopt: 0 the new manager works; 1 you said no; 2 usage, or a manager works
-already; 3 nothing was changed; 4 a new era may have begun, run the command again.";
+Exit codes:
+  0  the cluster was created or already exists; with --adopt, the new manager is working
+  1  with --adopt, you declined the confirmation
+  2  usage error; with --adopt, also if a manager is already working
+  3  nothing was created or changed
+  4  the outcome is unknown; run the command again";
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct InitArgs {
-    /// Client addresses of nodes, host:port; the first one creates the cluster
+    /// Client addresses of the nodes; the first one coordinates the bootstrap
     #[arg(
         long,
         env = "ANNULUS_ENDPOINTS",
-        value_name = "A,…",
+        value_name = "HOST:PORT,…",
         value_delimiter = ',',
         default_value = "127.0.0.1:7400"
     )]
     endpoints: Vec<String>,
-    /// Shards: a power of two from 1 to 1024; fixed for the life of the cluster
+    /// Number of shards, a power of two from 1 to 1024; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 128)]
     shards: u32,
-    /// Groups per node, 1 to 64; fixed for the life of the cluster
+    /// Raft groups per node, 1 to 64; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 4)]
     lanes: u32,
-    /// Replicas of each group, 1 to 7; as many as there are nodes when these are fewer. Default: 3; with
-    /// --adopt as the export says, or without one as many as the group with the most has
+    /// Replicas per group, 1 to 7, limited by the number of storage nodes [default: 3]. With --adopt, the default comes
+    /// from the export. Without an export it is the most common number of voters per group (the smaller on a tie),
+    /// raised to 3 if there are no more storage nodes than that number
     #[arg(long, value_name = "N")]
     replication: Option<u32>,
     #[command(flatten)]
     adoption: adopt::AdoptArgs,
 }
 
-/// What a cluster is created with. The nodes judge it.
+/// The parameters of a new cluster. The nodes validate them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Shards: a power of two from 1 to 1,024.
+    /// A power of two from 1 to 1,024.
     pub shards: u32,
     /// Groups per node, 1 to 64.
     pub lanes: u32,
-    /// Replicas of each group, 1 to 7.
+    /// Replicas per group, 1 to 7.
     pub replication: u32,
 }
 
-/// The cluster that exists now.
+/// A new or existing cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Created {
-    /// Its id.
     pub cluster: ClusterId,
     /// Whether this call created it.
     pub now: bool,
@@ -89,7 +90,7 @@ pub async fn run(args: InitArgs) -> u8 {
     let env = match Env::real() {
         Ok(env) => env,
         Err(error) => {
-            eprintln!("annulus init: no randomness to be had: {error}");
+            eprintln!("annulus init: cannot get random numbers from the system: {error}");
             return 3;
         }
     };
@@ -97,8 +98,9 @@ pub async fn run(args: InitArgs) -> u8 {
     if adoption.adopt {
         return Box::pin(adopt::run(&env, &endpoints, &adoption, replication)).await;
     }
-    let settings = Settings { shards, lanes, replication: replication.unwrap_or(REPLICATION) };
-    match Box::pin(create(&env, &endpoints, settings, PATIENCE)).await {
+    let settings =
+        Settings { shards, lanes, replication: replication.unwrap_or(DEFAULT_REPLICATION) };
+    match Box::pin(create(&env, &endpoints, settings, STARTUP_TIMEOUT)).await {
         Ok(created) => {
             println!("{}", created.cluster);
             if created.now {
@@ -107,29 +109,28 @@ pub async fn run(args: InitArgs) -> u8 {
                     "created the cluster: {shards} shards, {lanes} lanes, replication {replication}"
                 );
             } else {
-                eprintln!("the cluster exists already; nothing was changed");
+                eprintln!("the cluster already exists; nothing was changed");
             }
             0
         }
         Err(error) => {
             let happened = match error.may_have_applied {
                 MayHaveApplied::No => "nothing was created",
-                MayHaveApplied::Yes | MayHaveApplied::Unknown => "it may have been created",
+                MayHaveApplied::Yes | MayHaveApplied::Unknown => {
+                    "the cluster may have been created"
+                }
             };
             let place = endpoints.join(", ");
             eprintln!(
-                "annulus init: {error} (endpoints {place}); {happened}; see whether all nodes run, \
-                 then run the command again"
+                "annulus init: {error} (endpoints {place}); {happened}; check that all nodes are running, then run \
+                    the command again"
             );
             exit_code(&error)
         }
     }
 }
 
-/// Creates the cluster, or finds the one that exists, within `limit`.
-///
-/// # Errors
-/// The last answer, when the limit was over or asking again would not help.
+/// Creates the cluster, or finds the existing one. Returns the last error if `limit` expires or a retry would not help.
 pub async fn create(
     env: &Env,
     endpoints: &[String],
@@ -143,18 +144,18 @@ pub async fn create(
     loop {
         let error = match attempt(env, endpoints, settings, left()).await {
             Ok(created) => {
-                // The next command asks for the routing table, which each node is told a moment after the birth.
-                let told = endpoints.iter().map(|node| table_told(env, node));
-                let _ = tokio::time::timeout(left().min(TOLD_MOST), join_all(told)).await;
+                // The user's next command needs the routing table, which reaches the nodes shortly after the bootstrap.
+                let waits = endpoints.iter().map(|node| wait_for_routes(env, node));
+                let _ = tokio::time::timeout(left().min(ROUTES_TIMEOUT), join_all(waits)).await;
                 return Ok(created);
             }
             Err(error) => error,
         };
         applied = applied.and_then(error.may_have_applied);
-        if !may_change(&error) || left().is_zero() {
+        if !is_transient(&error) || left().is_zero() {
             return Err(Error { may_have_applied: applied, ..error });
         }
-        tokio::time::sleep(PAUSE.min(left())).await;
+        tokio::time::sleep(RETRY_INTERVAL.min(left())).await;
     }
 }
 
@@ -165,32 +166,32 @@ async fn attempt(
     left: Duration,
 ) -> Result<Created, Error> {
     let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
-    let client = builder.deadline(left.min(CONNECT_LIMIT)).connect().await?;
+    let client = builder.deadline(left.min(CONNECT_TIMEOUT)).connect().await?;
     if let Ok(table) = client.routes().await {
         return Ok(Created { cluster: table.cluster, now: false });
     }
     let Settings { shards, lanes, replication } = settings;
     let init = client.init(shards, lanes, replication);
-    match tokio::time::timeout(left.max(PAUSE), init).await {
+    match tokio::time::timeout(left.max(RETRY_INTERVAL), init).await {
         Ok(answer) => answer.map(|(cluster, now)| Created { cluster, now }),
         Err(_) => {
-            let stage = "waiting for the cluster's birth".to_owned();
+            let stage = "waiting for the bootstrap".to_owned();
             Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
         }
     }
 }
 
-/// Waits until a node has a routing table to give, unless it cannot be reached.
-async fn table_told(env: &Env, node: &str) {
+/// Waits until a node can serve the routing table, unless the node is unreachable.
+async fn wait_for_routes(env: &Env, node: &str) {
     let builder = Client::builder().endpoints([node]).env(env.clone());
-    let Ok(client) = builder.deadline(TOLD_MOST).connect().await else { return };
+    let Ok(client) = builder.deadline(ROUTES_TIMEOUT).connect().await else { return };
     while client.routes().await.is_err() {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Whether the same question may be answered otherwise a moment later.
-fn may_change(error: &Error) -> bool {
+/// Whether a retry may succeed.
+fn is_transient(error: &Error) -> bool {
     error.is_retryable()
         || matches!(
             error.kind,
@@ -212,21 +213,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_promise_nothing_that_is_not_known() {
+    fn exit_code_reflects_an_unknown_outcome() {
         let not_yet = ErrorKind::NotReady { reason: String::new() };
         assert_eq!(exit_code(&Error::refused(not_yet.clone())), 3);
         assert_eq!(exit_code(&Error::unknown(not_yet.clone())), 4);
         assert_eq!(exit_code(&Error::bad_request("shards", "must be a power of two")), 2);
         assert_eq!(exit_code(&Error::refused(ErrorKind::Forbidden)), 5);
-        assert!(may_change(&Error::refused(not_yet)));
-        assert!(may_change(&Error::unknown(ErrorKind::OutcomeUnknown)));
-        assert!(!may_change(&Error::bad_request("shards", "must be a power of two")));
+        assert!(is_transient(&Error::refused(not_yet)));
+        assert!(is_transient(&Error::unknown(ErrorKind::OutcomeUnknown)));
+        assert!(!is_transient(&Error::bad_request("shards", "must be a power of two")));
     }
 
     #[tokio::test]
-    async fn nodes_that_do_not_answer_are_given_up_with_nothing_created() {
+    async fn unreachable_nodes_time_out_with_nothing_created() {
         let env = Env::real().unwrap();
-        // A port that was free a moment ago: nobody answers there.
+        // The port was free a moment ago, so nothing listens on it.
         let addr = {
             let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
             env.network.listen(any).await.unwrap().local_addr()

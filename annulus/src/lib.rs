@@ -1,10 +1,9 @@
-//! The `annulus` binary as a library: the command line, a local cluster of real
-//! processes, and the guided tour.
+//! The `annulus` binary as a library.
 //!
-//! [`dev`] starts several; [`demo`] shows them to a person.
-//! `main.rs` only reads the command line ([`cli`]).
+//! `main.rs` only calls [`cli`], which runs a node or dispatches to a subcommand. [`dev`] and [`demo`] share the local
+//! multi-process [`cluster`].
 
-// First: the others print with its macros.
+// Must come first, because the other modules use its macros.
 #[macro_use]
 mod out;
 

@@ -18,8 +18,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::config::LogFormat;
 use crate::stderr;
 
-/// Begins to log. A second call changes nothing.
-pub fn begin(format: LogFormat, node: NodeId) {
+/// Initialises logging. Later calls have no effect.
+pub fn init(format: LogFormat, node: NodeId) {
     // openraft logs each replayed chunk and each lost heartbeat.
     let targets = Targets::new()
         .with_default(Level::INFO)
@@ -30,18 +30,18 @@ pub fn begin(format: LogFormat, node: NodeId) {
         .with_target("h2", Level::WARN);
     let registry = tracing_subscriber::registry().with(targets);
     let layer = tracing_subscriber::fmt::layer().with_writer(stderr::queue).with_ansi(false);
-    let begun = match format {
+    let installed = match format {
         LogFormat::Text => {
-            let lines = OfNode { node, lines: Format::default() };
+            let lines = WithNodeId { node, lines: Format::default() };
             registry.with(layer.event_format(lines)).try_init()
         }
         LogFormat::Json => {
-            let lines = OfNode { node, lines: Format::default().json() };
+            let lines = WithNodeId { node, lines: Format::default().json() };
             registry.with(layer.json().event_format(lines)).try_init()
         }
     };
     // An error means that a subscriber is already installed.
-    if begun.is_ok() {
+    if installed.is_ok() {
         annulus_node::export_dropped_log_lines(|| stderr::queue().dropped_lines());
         std::panic::set_hook(Box::new(log_panic));
     }
@@ -62,14 +62,13 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     stderr::flush();
 }
 
-/// Lines of which each names the node: also those of tasks and threads that libraries start, which
-/// no span reaches.
-struct OfNode<F> {
+/// Adds the node id to every line. A span would miss the tasks and threads that libraries start.
+struct WithNodeId<F> {
     node: NodeId,
     lines: F,
 }
 
-/// A line that begins with a brace is JSON; a text begins with its time.
+/// Inserts the node id as the first field of a JSON line, or after the timestamp of a text line.
 fn with_node(line: &str, node: NodeId) -> String {
     if let Some(rest) = line.strip_prefix('{') {
         return format!("{{\"node\":{node},{rest}");
@@ -80,7 +79,7 @@ fn with_node(line: &str, node: NodeId) -> String {
     }
 }
 
-impl<S, N, F> FormatEvent<S, N> for OfNode<F>
+impl<S, N, F> FormatEvent<S, N> for WithNodeId<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -109,7 +108,7 @@ mod tests {
         const CHILD: &str = "LOGS_TEST_CHILD";
         const LINES: usize = 1_000;
         if std::env::var_os(CHILD).is_some() {
-            begin(LogFormat::Json, NodeId(3));
+            init(LogFormat::Json, NodeId(3));
             let blocked = std::io::stderr().lock();
             (0..LINES).for_each(|line| tracing::info!(line));
             drop(blocked);
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_line_name_the_node() {
+    fn text_and_json_lines_include_the_node_id() {
         assert_eq!(
             with_node("{\"level\":\"INFO\"}\n", NodeId(3)),
             "{\"node\":3,\"level\":\"INFO\"}\n"

@@ -1,4 +1,4 @@
-//! See `annulus --help`.
+//! The entry point of the `annulus` binary.
 
 use std::process::ExitCode;
 

@@ -1,14 +1,13 @@
-//! Printing for people and pipes.
+//! Print macros that ignore write errors.
 //!
-//! The macros of the standard library end the program when nobody reads any more, as behind `| head`. Those of
-//! this crate have the same names, so that nobody has to remember: a reader that has gone has seen enough.
+//! The standard macros panic on a closed pipe, as in `annulus … | head`. These macros shadow them throughout the crate.
 
 use std::fmt::Arguments;
 use std::io::Write;
 
-/// Writes to standard output, or `is_err` to standard error.
-pub(crate) fn say(text: Arguments<'_>, is_err: bool) {
-    // Nobody is left to be told of a failure.
+/// Writes to standard output, or to standard error if `is_err` is set.
+pub(crate) fn write(text: Arguments<'_>, is_err: bool) {
+    // There is nowhere to report a failure.
     let _ = if is_err {
         std::io::stderr().lock().write_fmt(text)
     } else {
@@ -18,17 +17,17 @@ pub(crate) fn say(text: Arguments<'_>, is_err: bool) {
 }
 
 macro_rules! print {
-    ($($text:tt)*) => { $crate::out::say(format_args!($($text)*), false) };
+    ($($text:tt)*) => { $crate::out::write(format_args!($($text)*), false) };
 }
 
 macro_rules! println {
-    ($($text:tt)*) => { $crate::out::say(format_args!("{}\n", format_args!($($text)*)), false) };
+    ($($text:tt)*) => { $crate::out::write(format_args!("{}\n", format_args!($($text)*)), false) };
 }
 
 macro_rules! eprintln {
-    ($($text:tt)*) => { $crate::out::say(format_args!("{}\n", format_args!($($text)*)), true) };
+    ($($text:tt)*) => { $crate::out::write(format_args!("{}\n", format_args!($($text)*)), true) };
 }
 
 macro_rules! eprint {
-    ($($text:tt)*) => { $crate::out::say(format_args!($($text)*), true) };
+    ($($text:tt)*) => { $crate::out::write(format_args!($($text)*), true) };
 }

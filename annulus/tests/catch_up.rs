@@ -1,6 +1,6 @@
 //! A restarted node is neither ready nor healthy until it has caught up, unless it cannot reach a leader.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 
@@ -41,7 +41,7 @@ async fn readiness_status_and_can_stop_wait_for_a_restarted_node() {
         client.put(format!("{{one}}{n}"), vec![7; VALUE_BYTES]).deadline(READY).await.unwrap();
     }
     for node in [1, 2] {
-        wait_until("the log is cut", READY, || async {
+        wait_until("the log is purged", READY, || async {
             cluster.metric(node, "annulus_wal_bytes").await.unwrap() < 12 << 20
         })
         .await

@@ -1,12 +1,12 @@
-//! The first hour of a person who knows etcdctl and redis-cli: what is typed, in this order, and what is answered.
+//! A golden transcript of the commands that a user of etcdctl or redis-cli would try first.
 //!
-//! `first_hour/session.txt` holds both. Each block is a line for the shell behind `$`, and what a terminal shows
-//! then; an exit code other than 0 stands at the end. With `ANNULUS_GOLDEN=update` the answers are written anew,
-//! and the diff is reviewed: every line must lead on, by a result or by a sentence that names the next step.
+//! Each block in `first_hour/session.txt` has a shell command after `$`, its terminal output, and its exit code unless
+//! that is 0. `ANNULUS_GOLDEN=update` regenerates the output. When you review the diff, check that every command gives
+//! either a result or a message that names the next step.
 //!
 //! Values that vary by run are masked: addresses, long numbers, versions, and all numbers in tables.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{Read as _, Seek as _};
 use std::path::Path;
@@ -18,11 +18,10 @@ use annulus_harness::process::wait_until;
 
 const SESSION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/first_hour/session.txt");
 
-/// The fewest lines that the session may have.
-const LINES_LEAST: usize = 60;
+const MIN_COMMANDS: usize = 60;
 
-/// The standard output of a line is a file, which stands for the terminal; where the line itself makes a pipe,
-/// the program finds one. The time is for slow machines.
+/// A file stands in for the terminal, so this wrapper selects table output unless the command uses a pipe or `-o`. The
+/// long timeout is for slow machines.
 const SHELL: &str = r#"
 kvctl() {
     [ -p /dev/stdout ] || case " $* " in *" -o "*) ;; *) set -- -o table "$@" ;; esac
@@ -32,25 +31,25 @@ kvctl() {
 annulus() { "$ANNULUS" "$@"; }
 "#;
 
-/// A shell in a folder of its own, and the cluster that it finds.
+/// A shell in a temporary directory, and the cluster that it talks to.
 struct Terminal {
     cluster: Cluster,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Terminal {
-    /// The peer port of a node is the one behind its client port.
+    /// A node's peer port is its client port plus one.
     fn peer(&self, node: u16) -> String {
         let client: std::net::SocketAddr = self.cluster.endpoint(node).parse().unwrap();
         format!("{}:{}", client.ip(), client.port() + 1)
     }
 
-    /// The terminal after a line, with the exit code.
-    fn typed(&self, line: &str) -> String {
+    /// Runs a command line, and returns its output and any non-zero exit code.
+    fn run(&self, line: &str) -> String {
         let mut screen = tempfile::tempfile().unwrap();
         let status = Command::new("sh")
             .args(["-c", &format!("{SHELL}\n{line}")])
-            .current_dir(self.folder.path())
+            .current_dir(self.dir.path())
             .env("KVCTL", env!("CARGO_BIN_EXE_kvctl"))
             .env("ANNULUS", env!("CARGO_BIN_EXE_annulus"))
             .env("ANNULUS_ENDPOINTS", self.cluster.endpoints().join(","))
@@ -71,7 +70,7 @@ impl Terminal {
         shown
     }
 
-    /// A text without what differs from run to run.
+    /// Masks the values that vary by run.
     fn masked(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for node in self.cluster.nodes() {
@@ -83,7 +82,8 @@ impl Terminal {
     }
 }
 
-/// Of a table (it has cells two spaces apart) every number; else versions, revisions and long ones.
+/// Masks all numbers in a table row, whose cells are two spaces apart. In other lines, masks versions, revisions and
+/// long numbers.
 fn masked_line(line: &str) -> String {
     let is_table = line.trim().contains("  ");
     if is_table && line.starts_with("served by") {
@@ -110,7 +110,7 @@ fn masked_line(line: &str) -> String {
     words.join(" ")
 }
 
-/// With `N` for every number. A word of many hexadecimal digits is an id.
+/// Replaces each number with `N`, or a word of 32 hexadecimal digits with `ID`.
 fn without_digits(word: &str) -> String {
     if word.len() == 32 && word.chars().all(|c| c.is_ascii_hexdigit()) {
         return "ID".to_owned();
@@ -132,23 +132,23 @@ fn update(printed: &str) {
 }
 
 #[tokio::test]
-async fn every_line_of_the_first_hour_leads_on() {
+async fn transcript_matches_the_golden_file() {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    // Few groups: a quick start, and a person sees no difference.
+    // Fewer groups start faster and look the same to a user.
     let cluster = Cluster::start_in_lanes(program, 3, "first-hour", 1).await.unwrap();
-    let terminal = Terminal { cluster, folder: tempfile::tempdir().unwrap() };
-    wait_until("every replica is there", Duration::from_secs(60), || async {
-        terminal.typed("kvctl status").starts_with("All data are served, and every replica")
+    let terminal = Terminal { cluster, dir: tempfile::tempdir().unwrap() };
+    wait_until("all replicas are available", Duration::from_secs(60), || async {
+        terminal.run("kvctl status").starts_with("All data are served, and every replica")
     })
     .await
     .unwrap();
 
     let session = std::fs::read_to_string(SESSION).unwrap();
     let lines: Vec<&str> = session.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
-    assert!(lines.len() >= LINES_LEAST, "{} lines", lines.len());
+    assert!(lines.len() >= MIN_COMMANDS, "{} lines", lines.len());
     let blocks: Vec<String> = lines
         .iter()
-        .map(|line| format!("$ {line}\n{}", terminal.masked(&terminal.typed(line))))
+        .map(|line| format!("$ {line}\n{}", terminal.masked(&terminal.run(line))))
         .collect();
     let printed = blocks.join("\n");
     if std::env::var_os("ANNULUS_GOLDEN").is_some_and(|value| value == "update") {
@@ -157,13 +157,13 @@ async fn every_line_of_the_first_hour_leads_on() {
     }
     let expected: Vec<&str> = session.split("\n$ ").collect();
     for (expected, printed) in expected.iter().zip(printed.split("\n$ ")) {
-        assert_eq!(*expected, printed, "with ANNULUS_GOLDEN=update the file is written anew");
+        assert_eq!(*expected, printed, "set ANNULUS_GOLDEN=update to regenerate the file");
     }
 }
 
-/// As behind `| head`, when it has seen enough.
+/// This happens with `annulus … | head`.
 #[test]
-fn a_reader_that_has_gone_is_no_error() {
+fn closed_stdout_is_not_an_error() {
     for line in ["config docs", "version", "--help", "kvctl --help", "kvctl version"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -172,7 +172,7 @@ fn a_reader_that_has_gone_is_no_error() {
             .stdout(writer)
             .output()
             .unwrap();
-        let told = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!((ended.status.code(), &*told), (Some(0), ""), "{line}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!((ended.status.code(), &*stderr), (Some(0), ""), "{line}");
     }
 }

@@ -1,10 +1,10 @@
-//! A fresh cluster of five real processes: everything lies where the rules of placement say.
+//! Checks that a new cluster of five real processes follows the placement rules.
 //!
-//! The table is held against a placement that an independent implementation computed, the way from
-//! a key to its shard and around the ring against a second implementation, below: made from the
-//! rules, with nothing of the product in it. Last, the nodes' disks are asked.
+//! The routing table is compared with a placement from an independent implementation. Key routing and ring walks are
+//! compared with a reference implementation in this file, which shares no code with the product. Finally, the nodes'
+//! data directories are inspected.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -18,13 +18,13 @@ use annulus_types::{GroupRoute, token_of};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-const LONG: Duration = Duration::from_secs(30);
-/// How long the homes get to take the lead of their groups.
-const SETTLED: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the homes may take to become leaders of their groups.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const NODES: u16 = 5;
 const SHARDS: u32 = 128;
 const COPIES: usize = 128 * 3;
-/// What a token is shifted by to get one of 128 slices.
+/// Shifts a token to one of 128 slices.
 const SLICE_SHIFT: u32 = 25;
 const SEED: u64 = 0x0005_eed5;
 const MARKER: &str = "{marker}:1";
@@ -34,7 +34,7 @@ fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_annulus"))
 }
 
-/// Runs a command of the binary to its end.
+/// Runs the binary to completion.
 fn run(args: &[&str]) -> Output {
     Command::new(program()).args(args).output().unwrap()
 }
@@ -67,8 +67,7 @@ fn placement_of_five() -> Placement {
     placement
 }
 
-/// The home first. The order of the others says nothing: it depends on whether the node that gave
-/// the table is a member itself.
+/// Keeps the home first and sorts the rest. Their order depends on whether the node that served the table is a member.
 fn home_first(mut members: Vec<u32>) -> Vec<u32> {
     members[1..].sort_unstable();
     members
@@ -78,7 +77,7 @@ fn members_of(group: &GroupRoute) -> Vec<u32> {
     home_first(group.members.iter().map(|member| member.node.0).collect())
 }
 
-/// Everything that follows from a key in this cluster.
+/// Everything that is derived from a key in this cluster.
 #[derive(Debug, PartialEq, Eq)]
 struct Address {
     token: u32,
@@ -92,7 +91,7 @@ struct Address {
     walk_from_slice: Vec<u32>,
 }
 
-/// As the product finds it.
+/// Routes a key with the product's code.
 fn address_by_table(key: &str, table: &RoutingTable) -> Address {
     let token = token_of(key.as_bytes());
     let shard = table.shard_of(token).unwrap();
@@ -110,7 +109,7 @@ fn address_by_table(key: &str, table: &RoutingTable) -> Address {
     }
 }
 
-/// As the second implementation finds it; a new cluster's shards are numbered by their slices.
+/// Routes a key with the reference implementation. In a new cluster, shard ids equal slice numbers.
 fn address_by_rules(key: &str, placement: &Placement, points: &[(u32, u32)]) -> Address {
     let token = murmur3(hashed_part(key).as_bytes());
     let slice = token >> SLICE_SHIFT;
@@ -127,8 +126,8 @@ fn address_by_rules(key: &str, placement: &Placement, points: &[(u32, u32)]) -> 
     }
 }
 
-/// `MurmurHash3_x86_32`, seed 0. A rest of up to three bytes is mixed in as a word whose other
-/// bytes are zero, and without the rotation that follows a whole word.
+/// `MurmurHash3_x86_32` with seed 0. A tail of up to three bytes is zero-padded, and skips the rotation that follows a
+/// full word.
 fn murmur3(bytes: &[u8]) -> u32 {
     let mut hash = 0_u32;
     for chunk in bytes.chunks(4) {
@@ -146,7 +145,7 @@ fn murmur3(bytes: &[u8]) -> u32 {
     hash ^ (hash >> 16)
 }
 
-/// The hash tag, if the key has one that is not empty, else the key.
+/// The hash tag if the key has a non-empty one, otherwise the whole key.
 fn hashed_part(key: &str) -> &str {
     match key.split_once('{').and_then(|(_, rest)| rest.split_once('}')) {
         Some((tag, _)) if !tag.is_empty() => tag,
@@ -154,14 +153,14 @@ fn hashed_part(key: &str) -> &str {
     }
 }
 
-/// The virtual nodes of five nodes of the default weight: token and node.
+/// The virtual nodes of five nodes with the default weight, as (token, node).
 fn ring_points() -> Vec<(u32, u32)> {
     let of_node =
         |node: u32| (0..64).map(move |i| (murmur3(format!("server{node}-{i}").as_bytes()), node));
     (1..=u32::from(NODES)).flat_map(of_node).collect()
 }
 
-/// The nodes in the order in which somebody meets them who goes up from `token` and around.
+/// The nodes in ring order, starting at `token` and wrapping around.
 fn walk(points: &[(u32, u32)], token: u32) -> Vec<u32> {
     let mut met: Vec<u32> = Vec::new();
     loop {
@@ -172,8 +171,8 @@ fn walk(points: &[(u32, u32)], token: u32) -> Vec<u32> {
     }
 }
 
-/// Short and long ones, with letters of one to three bytes and with many braces. None begins with
-/// a dash: on a command line it would be an option.
+/// Keys of varying length, with characters of one to three bytes and many braces. None starts with a dash, which would
+/// be parsed as a flag.
 fn random_keys() -> Vec<String> {
     const LETTERS: [char; 16] =
         ['a', 'b', 'c', 'x', 'y', '0', '5', '9', ':', '/', '.', ' ', 'ä', '漢', '{', '}'];
@@ -185,7 +184,7 @@ fn random_keys() -> Vec<String> {
     (0..1_000).map(random_key).collect()
 }
 
-/// The nodes that lead a group and may answer for it.
+/// The nodes that hold a valid leader lease for `group`.
 fn leaders(status: &StatusReply, group: u64) -> Vec<u32> {
     let leads = status.nodes.iter().filter(|node| {
         node.replicas.iter().any(|replica| replica.group == group && replica.gate_open)
@@ -193,17 +192,17 @@ fn leaders(status: &StatusReply, group: u64) -> Vec<u32> {
     leads.filter_map(|node| Some(node.info.as_ref()?.id)).collect()
 }
 
-/// Whether every group is led by its home and every copy of every shard exists.
+/// Whether every group is led by its home and every shard has all its replicas.
 fn is_settled(status: &StatusReply) -> bool {
     let Some(table) = &status.table else { return false };
     let copies: usize = status.nodes.iter().map(|node| node.shards.len()).sum();
     copies == COPIES && table.groups.iter().all(|group| leaders(status, group.id) == [group.home])
 }
 
-/// Homes take the lead, and the load is even.
+/// Checks that the homes become leaders and the load is balanced.
 async fn check_load(client: &Client) {
     let settled = RefCell::new(None);
-    wait_until("every group is led by its home", SETTLED, || async {
+    wait_until("every group is led by its home", SETTLE_TIMEOUT, || async {
         match client.status(false).await {
             Ok(status) if is_settled(&status) => {
                 *settled.borrow_mut() = Some(status);
@@ -253,7 +252,7 @@ fn check_table(table: &RoutingTable, placement: &Placement) {
     assert_eq!(groups.collect::<Vec<_>>(), placement.groups);
 }
 
-/// What `kvctl` says of a key. Blocks the thread: nothing else runs here.
+/// Checks the output of `kvctl explain key`. Blocking is fine, because nothing else runs on this thread.
 fn check_explained(cluster: &Cluster, key: &str, table: &RoutingTable, expected: &Address) {
     let endpoints = cluster.endpoints().join(",");
     let to_node = ["kvctl", "--endpoints", &endpoints, "--timeout", "30s"];
@@ -277,10 +276,10 @@ fn check_explained(cluster: &Cluster, key: &str, table: &RoutingTable, expected:
     assert_eq!(home_first(replicas), expected.members, "replicas of {key:?}");
 }
 
-/// What the folder of a stopped node says of the marker; whether it was found.
+/// Looks for the marker key in a stopped node's data directory, and returns whether it is there.
 fn find_marker(cluster: &Cluster, node: u16, version: u64, expected: &Address) -> bool {
-    let folder = cluster.data_dir(node).display().to_string();
-    let output = run(&["debug", "find", MARKER, "--data-dir", &folder, "-o", "json"]);
+    let dir = cluster.data_dir(node).display().to_string();
+    let output = run(&["debug", "find", MARKER, "--data-dir", &dir, "-o", "json"]);
     let replicas: Vec<Value> = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("node {node}: {error}: {output:?}"));
     let Some(replica) = replicas.first() else {
@@ -302,7 +301,7 @@ fn find_marker(cluster: &Cluster, node: u16, version: u64, expected: &Address) -
 }
 
 #[tokio::test]
-async fn a_fresh_cluster_lies_as_the_rules_say() {
+async fn fresh_cluster_follows_the_placement_rules() {
     println!("seed {SEED:#x}");
     let mut cluster = Cluster::start(program(), NODES, "fresh").await.unwrap();
     let client = cluster.client().await.unwrap();
@@ -322,9 +321,9 @@ async fn a_fresh_cluster_lies_as_the_rules_say() {
         }
     }
 
-    let written = client.put(MARKER, VALUE).deadline(LONG).await.unwrap();
+    let written = client.put(MARKER, VALUE).deadline(TIMEOUT).await.unwrap();
     let expected = address_by_rules(MARKER, &placement, &points);
-    wait_until("every member has applied the marker", LONG, || async {
+    wait_until("every member has applied the marker", TIMEOUT, || async {
         for node in &expected.members {
             let read = client.get(MARKER).consistency(Consistency::Any).from_node(NodeId(*node));
             let found = read.await.ok().and_then(|found| found.value);
@@ -347,9 +346,9 @@ async fn a_fresh_cluster_lies_as_the_rules_say() {
     assert_eq!(holders.collect::<Vec<_>>(), members);
 }
 
-/// A script goes on right behind `annulus init`.
+/// Scripts run their next command immediately after `annulus init`.
 #[tokio::test]
-async fn commands_right_after_the_creation_are_answered() {
+async fn commands_succeed_right_after_init() {
     let layout = Layout { nodes: 3, ..Layout::default() };
     let mut cluster = Cluster::prepare(program(), "created", &layout).unwrap();
     for node in cluster.nodes() {
@@ -358,7 +357,7 @@ async fn commands_right_after_the_creation_are_answered() {
     let created = run(&["init", "--endpoints", &cluster.endpoints().join(",")]);
     assert!(created.status.success(), "{created:?}");
     for node in cluster.nodes() {
-        let told = run(&["kvctl", "--endpoints", &cluster.endpoint(node), "ring", "show"]);
-        assert!(told.status.success(), "{told:?}");
+        let reply = run(&["kvctl", "--endpoints", &cluster.endpoint(node), "ring", "show"]);
+        assert!(reply.status.success(), "{reply:?}");
     }
 }

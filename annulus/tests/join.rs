@@ -1,8 +1,7 @@
-//! A cluster of real processes changes its nodes: a fourth one comes and gets its share, a founder is
-//! drained, holds nothing in the end, and is removed for ever. Somebody writes all the while. And one
-//! whose folder was lost gets everything again under its old id.
+//! Membership changes on real processes. Under write load, a fourth node joins and gets its share, and an original node
+//! is drained and removed. A node that loses its data directory is repopulated under its old id.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -17,15 +16,15 @@ use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
 use tonic::transport::Channel;
 
-const LONG: Duration = Duration::from_secs(30);
-/// For a whole plan: a handful of reseats, each of which waits for a few heartbeats.
-const MOVES: Duration = Duration::from_secs(240);
-/// Between two writes.
-const PACE: Duration = Duration::from_millis(20);
-/// Groups per founder.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Long enough for a whole plan: a few replica replacements, each of which waits for a few heartbeats.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
+/// The interval between writes.
+const LOAD_INTERVAL: Duration = Duration::from_millis(20);
+/// Groups per original node.
 const LANES: u32 = 2;
 const GROUPS: u32 = 6;
-const SEATS: u32 = 18;
+const REPLICAS: u32 = 18;
 const DRAINED: u32 = 1;
 const WIPED: u32 = 3;
 const KEYS: u32 = 200;
@@ -44,10 +43,10 @@ fn change_of(node: u32, change: Change, dry_run: bool) -> v1::ChangeNodeRequest 
     v1::ChangeNodeRequest { header: None, change, dry_run }
 }
 
-/// Has the manager change a node, through a node that need not lead it; asks again while nobody leads.
+/// Sends a node change to the manager through any node, and retries while the manager has no leader.
 async fn change_node(cluster: &Cluster, through: u16, node: u32, change: Change) {
     let admin = admin(cluster, through).await;
-    wait_until("the manager takes the change", LONG, || {
+    wait_until("the manager accepts the change", TIMEOUT, || {
         let (mut admin, request) = (admin.clone(), change_of(node, change.clone(), false));
         async move { admin.change_node(request).await.is_ok() }
     })
@@ -61,16 +60,18 @@ async fn status(client: &Client) -> Option<(StatusReply, v1::OverviewReply)> {
     Some((status, overview))
 }
 
-/// Seats per node that is up, in groups other than the manager's, once nothing moves any more.
-fn seats_at_rest(overview: &v1::OverviewReply) -> Option<Vec<(u32, u32)>> {
+/// Data replicas per node that is up, or `None` while moves remain.
+fn settled_replica_counts(overview: &v1::OverviewReply) -> Option<Vec<(u32, u32)>> {
     let up = overview.nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     let seats = up.map(|node| (node.node, node.seats)).collect();
     overview.moves.is_empty().then_some(seats)
 }
 
-/// Whether nodes and groups are as the quotas want them: seats and homes differ by one at most.
+/// Whether the nodes' replica counts and home counts each differ by at most one.
 fn is_even(status: &StatusReply, overview: &v1::OverviewReply, nodes: &[u32]) -> bool {
-    let (Some(seats), Some(table)) = (seats_at_rest(overview), &status.table) else { return false };
+    let (Some(seats), Some(table)) = (settled_replica_counts(overview), &status.table) else {
+        return false;
+    };
     let seats: Vec<u32> = nodes
         .iter()
         .map(|id| seats.iter().find(|(node, _)| node == id).map_or(0, |(_, seats)| *seats))
@@ -85,14 +86,14 @@ fn is_even(status: &StatusReply, overview: &v1::OverviewReply, nodes: &[u32]) ->
     };
     let many = |count: usize| u32::try_from(count).unwrap();
     let homes: Vec<u32> = homes.into_iter().map(many).collect();
-    seats.iter().sum::<u32>() == SEATS
+    seats.iter().sum::<u32>() == REPLICAS
         && homes.iter().sum::<u32>() == GROUPS
         && is_level(seats.iter().min().copied(), seats.iter().max().copied())
         && is_level(homes.iter().min().copied(), homes.iter().max().copied())
 }
 
 async fn wait_even(client: &Client, nodes: &[u32]) {
-    wait_until("seats and homes are as the quotas want them", MOVES, || async {
+    wait_until("replicas and homes are balanced", MOVES_TIMEOUT, || async {
         match status(client).await {
             Some((status, overview)) => is_even(&status, &overview, nodes),
             None => false,
@@ -102,27 +103,26 @@ async fn wait_even(client: &Client, nodes: &[u32]) {
     .unwrap();
 }
 
-/// What a node says of itself.
 async fn own_status(cluster: &Cluster, node: u16) -> v1::NodeStatus {
     let request = v1::StatusRequest { header: None, local: true };
     let reply = admin(cluster, node).await.status(request).await.unwrap().into_inner();
     reply.nodes.into_iter().next().unwrap()
 }
 
-/// Writes one key after another until it is dropped, and none in vain; `acknowledged` says which.
+/// Writes keys until dropped, and records them in `acknowledged`. Panics if a write fails.
 async fn write(client: &Client, acknowledged: &RefCell<Vec<u32>>) {
-    let mut pace = tokio::time::interval(PACE);
+    let mut pace = tokio::time::interval(LOAD_INTERVAL);
     for n in 0.. {
         pace.tick().await;
-        client.put(format!("key-{n}"), format!("value-{n}")).deadline(LONG).await.unwrap();
+        client.put(format!("key-{n}"), format!("value-{n}")).deadline(TIMEOUT).await.unwrap();
         acknowledged.borrow_mut().push(n);
     }
 }
 
-/// The fourth node comes in by itself and gets its share.
+/// Adds a fourth node and waits until it has its share.
 async fn join(cluster: &mut Cluster, client: &Client) {
     assert_eq!(cluster.add_node().unwrap(), 4);
-    wait_until("the fourth node is up", LONG, || async {
+    wait_until("the fourth node is up", TIMEOUT, || async {
         let nodes = status(client).await.map(|(_, overview)| overview.nodes).unwrap_or_default();
         nodes.iter().any(|node| node.node == 4 && node.state() == v1::NodeState::Up)
     })
@@ -134,24 +134,28 @@ async fn join(cluster: &mut Cluster, client: &Client) {
     assert!(!held.shards.is_empty(), "{held:?}");
 }
 
-/// A founder is emptied, and then taken out for ever.
+/// Drains and removes an original node.
 async fn leave(cluster: &Cluster, client: &Client) {
     let drain = Change::Draining(true);
     let tried = change_of(DRAINED, drain.clone(), true);
-    let told = admin(cluster, 4).await.change_node(tried).await.unwrap().into_inner();
-    assert_eq!(told.decisions.len(), 1, "{told:?}");
-    let told = admin(cluster, 2).await.overview(v1::OverviewRequest::default()).await.unwrap();
-    let nodes = told.into_inner().nodes;
+    let reply = admin(cluster, 4).await.change_node(tried).await.unwrap().into_inner();
+    assert_eq!(reply.decisions.len(), 1, "{reply:?}");
+    let reply = admin(cluster, 2).await.overview(v1::OverviewRequest::default()).await.unwrap();
+    let nodes = reply.into_inner().nodes;
     assert!(!nodes.iter().any(|node| node.draining), "a dry run changes nothing");
 
     let remove = Change::Remove(v1::Plain {});
     let early = change_of(DRAINED, remove.clone(), false);
     let refused = admin(cluster, 2).await.change_node(early).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument, "it has seats: {refused}");
+    assert_eq!(
+        refused.code(),
+        tonic::Code::InvalidArgument,
+        "the node still has replicas: {refused}"
+    );
 
     change_node(cluster, 4, DRAINED, drain).await;
     wait_even(client, &[2, 3, 4]).await;
-    wait_until("the drained node holds nothing", MOVES, || async {
+    wait_until("the drained node holds nothing", MOVES_TIMEOUT, || async {
         let held = own_status(cluster, 1).await;
         held.replicas.is_empty() && held.shards.is_empty()
     })
@@ -160,13 +164,13 @@ async fn leave(cluster: &Cluster, client: &Client) {
 
     change_node(cluster, 3, DRAINED, remove).await;
     let env = Env::real().unwrap();
-    wait_until("the removed node stops", LONG, || async {
+    wait_until("the removed node stops", TIMEOUT, || async {
         annulus_peers::channel(&env, &cluster.endpoint(1)).await.is_err()
     })
     .await
     .unwrap();
     assert!(cluster.data_dir(1).join("dead").exists());
-    wait_until("nobody counts on the removed node", LONG, || async {
+    wait_until("the removed node is in no group or routing table", TIMEOUT, || async {
         let Some((status, overview)) = status(client).await else { return false };
         let removed = |node: &v1::NodeOverview| {
             node.node == DRAINED && node.state() == v1::NodeState::Removed
@@ -182,20 +186,20 @@ async fn leave(cluster: &Cluster, client: &Client) {
 }
 
 #[tokio::test]
-async fn a_node_joins_and_another_leaves_while_somebody_writes() {
+async fn node_joins_and_another_leaves_under_write_load() {
     let mut cluster = Cluster::start_in_lanes(program(), 3, "join", LANES).await.unwrap();
     let client = cluster.client().await.unwrap();
     let acknowledged = RefCell::new(Vec::new());
     tokio::select! {
-        () = write(&client, &acknowledged) => panic!("it writes for ever"),
+        () = write(&client, &acknowledged) => panic!("the load never finishes"),
         () = join(&mut cluster, &client) => {}
     }
     assert!(!acknowledged.borrow().is_empty());
-    // From here on the fourth node is asked, too.
+    // The new client also uses the fourth node.
     let client = cluster.client().await.unwrap();
     let later = RefCell::new(Vec::new());
     tokio::select! {
-        () = write(&client, &later) => panic!("it writes for ever"),
+        () = write(&client, &later) => panic!("the load never finishes"),
         () = leave(&cluster, &client) => {}
     }
     assert!(!later.borrow().is_empty());
@@ -205,14 +209,14 @@ async fn a_node_joins_and_another_leaves_while_somebody_writes() {
     acknowledged.sort_unstable();
     acknowledged.dedup();
     for n in acknowledged {
-        let found = client.get(format!("key-{n}")).deadline(LONG).await.unwrap();
+        let found = client.get(format!("key-{n}")).deadline(TIMEOUT).await.unwrap();
         assert_eq!(found.value.as_deref(), Some(format!("value-{n}").as_bytes()), "key-{n}");
     }
 }
 
-/// Waits until the manager thinks that of the node whose folder is lost.
+/// Waits until the manager reports `state` for the wiped node.
 async fn wait_state(client: &Client, state: v1::NodeState) {
-    wait_until("the manager knows how the node is", LONG, || async {
+    wait_until("the manager reports the node's state", TIMEOUT, || async {
         let nodes = status(client).await.map(|(_, overview)| overview.nodes).unwrap_or_default();
         nodes.iter().any(|node| node.node == WIPED && node.state() == state)
     })
@@ -220,7 +224,7 @@ async fn wait_state(client: &Client, state: v1::NodeState) {
     .unwrap();
 }
 
-/// The votes of the node whose folder is lost, as replicas; `None` while something moves.
+/// The ids of the wiped node's voting replicas, or `None` while moves remain.
 async fn votes(client: &Client) -> Option<Vec<u64>> {
     let (status, overview) = status(client).await?;
     let table = status.table.filter(|_| overview.moves.is_empty())?;
@@ -230,11 +234,11 @@ async fn votes(client: &Client) -> Option<Vec<u64>> {
 }
 
 #[tokio::test]
-async fn a_node_whose_folder_is_lost_gets_everything_again_under_its_id() {
+async fn wiped_node_is_repopulated_under_its_old_id() {
     let mut cluster = Cluster::start_in_lanes(program(), 3, "wiped", LANES).await.unwrap();
     let client = cluster.client().await.unwrap();
     for n in 0..KEYS {
-        client.put(format!("key-{n}"), format!("value-{n}")).deadline(LONG).await.unwrap();
+        client.put(format!("key-{n}"), format!("value-{n}")).deadline(TIMEOUT).await.unwrap();
     }
     let groups = usize::try_from(GROUPS).unwrap();
     let former = votes(&client).await.unwrap();
@@ -245,18 +249,18 @@ async fn a_node_whose_folder_is_lost_gets_everything_again_under_its_id() {
     Env::real().unwrap().disk.remove_dir_all(&cluster.data_dir(3)).unwrap();
     cluster.start_node(3).unwrap();
     wait_state(&client, v1::NodeState::Up).await;
-    wait_until("its seats have new replicas", MOVES, || async {
+    wait_until("the wiped node's replicas are replaced", MOVES_TIMEOUT, || async {
         let Some(votes) = votes(&client).await else { return false };
         votes.len() == groups && votes.iter().all(|replica| !former.contains(replica))
     })
     .await
     .unwrap();
 
-    // Without another founder every answer needs what the new folder holds.
+    // With another node down, every quorum includes the wiped node.
     cluster.kill(1).unwrap();
     let client = cluster.client().await.unwrap();
     for n in 0..KEYS {
-        let found = client.get(format!("key-{n}")).deadline(LONG).await.unwrap();
+        let found = client.get(format!("key-{n}")).deadline(TIMEOUT).await.unwrap();
         assert_eq!(found.value.as_deref(), Some(format!("value-{n}").as_bytes()), "key-{n}");
     }
 }

@@ -1,6 +1,6 @@
 //! Large replies stay within the node's memory and within the limits of stock gRPC clients.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 

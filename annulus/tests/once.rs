@@ -1,9 +1,10 @@
-//! An operation id names one mutation: its repetition has the first result, and another mutation under it
-//! is refused: at the leader that applied it, at the next one, after all processes were killed, and at a
-//! replica that came later and was sent the state. Real processes, raw calls: the client library never uses
-//! an id twice.
+//! An operation id identifies one mutation. A retry returns the first result, and a different mutation with the same id
+//! is rejected.
+//!
+//! This holds on the original leader, on its successor, after a full restart, and on a replica seeded from a snapshot.
+//! The tests use raw gRPC calls, because the client library never reuses an id.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,17 +19,17 @@ use annulus_runtime::Env;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, token_of};
 use tonic::transport::Channel;
 
-const LONG: Duration = Duration::from_secs(30);
-/// For a handful of moves.
-const MOVES: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Long enough for a few moves.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
 const KEY: &str = "{op}:counter";
-/// Of the same shard.
+/// A key in the same shard.
 const FILLER: &str = "{op}:filler";
-/// Writes of it, and the bytes of each: the log gets larger than the state, which a new replica is sent then.
+/// The count and size of filler writes. They make the log larger than the state, so that a new replica gets a snapshot.
 const FILLINGS: (usize, usize) = (200, 10_000);
-/// Leadership may go home at any moment: so often it is looked for.
-const HOPS_MOST: usize = 50;
-/// What the first mutation of the writer adds.
+/// Leadership may return to the home at any time, so the leader is looked up again up to this many times.
+const MAX_LEADER_LOOKUPS: usize = 50;
+/// The increment of the writer's first mutation.
 const DELTA: i64 = 5;
 
 fn program() -> &'static Path {
@@ -40,14 +41,14 @@ async fn kv(cluster: &Cluster, node: u16) -> KvClient<Channel> {
     KvClient::new(annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap())
 }
 
-/// The first mutation of a writer.
+/// Builds an increment with the writer's first operation id.
 fn incr(writer: u64, attempt: u32, delta: i64) -> v1::IncrRequest {
     let op = v1::OpId { writer, seq: 1, lowest_unacked: 0, attempt };
     let header = v1::RequestHeader { op: Some(op), table_version: 1, ..Default::default() };
     v1::IncrRequest { header: Some(header), key: KEY.into(), delta, min: None, max: None }
 }
 
-/// What an addition came to, without what differs between two answers: how, the sum, and the version.
+/// The parts of an increment's reply that a retry must reproduce: result, value and version.
 type Added = (v1::IncrResult, i64, u64);
 
 /// The leader of the key's group.
@@ -56,9 +57,9 @@ async fn leader(cluster: &Cluster) -> u16 {
     cluster.leader_of(&client, KEY).await.unwrap()
 }
 
-/// What the leader of the key's group answers, and which node that is.
+/// Sends `request` to the leader of the key's group. Returns that node and its reply.
 async fn at_leader(cluster: &Cluster, request: v1::IncrRequest) -> (u16, Result<Added, Error>) {
-    for _ in 0..HOPS_MOST {
+    for _ in 0..MAX_LEADER_LOOKUPS {
         let node = leader(cluster).await;
         match kv(cluster, node).await.incr(request.clone()).await {
             Ok(reply) => {
@@ -73,10 +74,10 @@ async fn at_leader(cluster: &Cluster, request: v1::IncrRequest) -> (u16, Result<
             }
         }
     }
-    panic!("nobody goes on leading the key's group");
+    panic!("the key's group has no stable leader");
 }
 
-/// The writer's first id names its first mutation, as ever. Returns the node that says so.
+/// Checks that the writer's first id still identifies its first mutation. Returns the node that replied.
 async fn assert_remembered(cluster: &Cluster, writer: u64, attempt: u32, first: Added) -> u16 {
     let (_, other) = at_leader(cluster, incr(writer, attempt, DELTA + 1)).await;
     let refused = other.unwrap_err();
@@ -93,35 +94,35 @@ async fn is_up(client: &Client, node: u16) -> bool {
     nodes.any(|known| known.state() == NodeState::Up)
 }
 
-/// Adds a fourth node and takes everything off the key's home, so that each group has a replica on the new
-/// node; then has that one lead the key's group. Returns the new node.
-async fn seat_a_new_leader(cluster: &mut Cluster) -> u16 {
+/// Adds a fourth node and drains the key's home, so that every group has a replica on the new node. Then makes the new
+/// node the leader of the key's group, and returns it.
+async fn lead_from_new_replica(cluster: &mut Cluster) -> u16 {
     let added = cluster.add_node().unwrap();
     let client = cluster.client().await.unwrap();
-    wait_until("the new node is up", LONG, || is_up(&client, added)).await.unwrap();
+    wait_until("the new node is up", TIMEOUT, || is_up(&client, added)).await.unwrap();
     let table = client.routes().await.unwrap();
     let group = table.shard_of(token_of(KEY.as_bytes())).unwrap().group;
     let home = table.group(group).unwrap().home.0;
 
     let change = NodeChange { node: home, change: Some(NodeChangeKind::Draining(true)) };
-    wait_until("the manager drains the home", LONG, || async {
+    wait_until("the manager drains the home", TIMEOUT, || async {
         client.admin().change_node(change.clone(), false).await.is_ok()
     })
     .await
     .unwrap();
-    wait_until("the home is empty and nothing moves", MOVES, || async {
+    wait_until("the home is empty and no moves remain", MOVES_TIMEOUT, || async {
         let Ok(overview) = client.admin().overview().await else { return false };
         let mut nodes = overview.nodes.iter();
         overview.moves.is_empty() && nodes.any(|known| known.node == home && known.seats == 0)
     })
     .await
     .unwrap();
-    wait_until("the new node leads the key's group", MOVES, || async {
+    wait_until("the new node leads the key's group", MOVES_TIMEOUT, || async {
         let found = client.get(KEY).await;
         if found.is_ok_and(|found| found.receipt.node.0 == u32::from(added)) {
             return true;
         }
-        // Refused while the leader is on its way; the next look tells.
+        // This is rejected while a transfer is in progress. The next poll checks the result.
         let _ = client.admin().move_leader(group.0, u32::from(added), false).await;
         false
     })
@@ -131,7 +132,7 @@ async fn seat_a_new_leader(cluster: &mut Cluster) -> u16 {
 }
 
 #[tokio::test]
-async fn another_mutation_under_a_used_id_is_refused_and_a_repetition_has_the_first_result() {
+async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
     let mut cluster = Cluster::start_in_lanes(program(), 3, "op-ids", 1).await.unwrap();
     let opening = v1::OpenWriterRequest { header: None, token: token_of(KEY.as_bytes()).0 };
     let mut opener = kv(&cluster, leader(&cluster).await).await;
@@ -142,12 +143,12 @@ async fn another_mutation_under_a_used_id_is_refused_and_a_repetition_has_the_fi
     assert_eq!((first.0, first.1), (v1::IncrResult::Done, DELTA));
     assert_remembered(&cluster, writer, 1, first).await;
 
-    // The group remembers it, not the node.
+    // The record is replicated, so it survives a leader change.
     cluster.kill(first_leader).unwrap();
     let next = assert_remembered(&cluster, writer, 3, first).await;
     assert_ne!(next, first_leader);
 
-    // What is remembered outlives every process.
+    // The record survives a full restart.
     cluster.start_node(first_leader).unwrap();
     cluster.wait_ready().await.unwrap();
     cluster.kill_all().unwrap();
@@ -157,14 +158,14 @@ async fn another_mutation_under_a_used_id_is_refused_and_a_repetition_has_the_fi
     cluster.wait_ready().await.unwrap();
     assert_remembered(&cluster, writer, 5, first).await;
 
-    // It is part of the state that a new replica is sent.
+    // The record is part of the snapshot that a new replica receives.
     let client = cluster.client().await.unwrap();
     for _ in 0..FILLINGS.0 {
-        client.put(FILLER, vec![b'x'; FILLINGS.1]).deadline(LONG).await.unwrap();
+        client.put(FILLER, vec![b'x'; FILLINGS.1]).deadline(TIMEOUT).await.unwrap();
     }
-    let seated = Box::pin(seat_a_new_leader(&mut cluster)).await;
-    assert_eq!(assert_remembered(&cluster, writer, 7, first).await, seated);
+    let new_leader = Box::pin(lead_from_new_replica(&mut cluster)).await;
+    assert_eq!(assert_remembered(&cluster, writer, 7, first).await, new_leader);
 
-    let found = client.get(KEY).deadline(LONG).await.unwrap();
+    let found = client.get(KEY).deadline(TIMEOUT).await.unwrap();
     assert_eq!(found.value.as_deref(), Some(b"5".as_slice()));
 }

@@ -1,6 +1,6 @@
-//! Many calls over one stream, as a client in any language would send them: raw messages to real processes.
+//! Tests the `Pipeline` stream on real processes with raw messages, as a client in any language would send them.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,21 +18,21 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
-const LONG: Duration = Duration::from_secs(30);
-/// All keys have this tag, so that one node leads them all.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// All keys share this hash tag, so they have the same leader.
 const TAG: &str = "{line}";
 
-/// Messages that may wait for the transport.
+/// The capacity of the outgoing message queue.
 const MESSAGES: usize = 32;
 
 /// Both ends of a stream to one node.
-struct Line {
+struct PipelineStream {
     calls: Option<mpsc::Sender<v1::PipelineRequest>>,
     replies: Streaming<v1::PipelineReply>,
     next_id: u64,
 }
 
-impl Line {
+impl PipelineStream {
     async fn to(cluster: &Cluster, node: u16) -> Self {
         let env = Env::real().unwrap();
         let channel = annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap();
@@ -54,15 +54,15 @@ impl Line {
         first
     }
 
-    /// The next so many answers, by their ids; how many messages said nothing.
+    /// Receives `count` answers. Returns them by id, along with the number of empty keep-alive messages.
     async fn answers(&mut self, count: usize) -> (BTreeMap<u64, Answer>, usize) {
         let (mut all, mut beats) = (BTreeMap::new(), 0);
         while all.len() < count {
-            let reply = tokio::time::timeout(LONG, self.replies.message()).await.unwrap();
-            let reply = reply.unwrap().expect("there are more");
+            let reply = tokio::time::timeout(TIMEOUT, self.replies.message()).await.unwrap();
+            let reply = reply.unwrap().expect("the stream is still open");
             beats += usize::from(reply.answers.is_empty());
             for v1::PipelineAnswer { id, answer } in reply.answers {
-                assert!(all.insert(id, answer.unwrap()).is_none(), "{id} was answered before");
+                assert!(all.insert(id, answer.unwrap()).is_none(), "call {id} was answered twice");
             }
         }
         assert_eq!(all.len(), count);
@@ -93,18 +93,18 @@ fn error(answer: &Answer) -> Error {
 
 async fn leader(cluster: &Cluster) -> u16 {
     let client = cluster.client().await.unwrap();
-    client.put(key("warm"), "1").deadline(LONG).await.unwrap();
+    client.put(key("warm"), "1").deadline(TIMEOUT).await.unwrap();
     cluster.leader_of(&client, &format!("{TAG}warm")).await.unwrap()
 }
 
 #[tokio::test]
-async fn calls_of_one_message_keep_their_order_and_are_answered_one_by_one() {
+async fn pipelined_calls_keep_their_order_and_fail_individually() {
     let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_annulus")), 3, "pipeline").await;
     let mut cluster = cluster.unwrap();
     let node = leader(&cluster).await;
-    let mut line = Line::to(&cluster, node).await;
+    let mut line = PipelineStream::to(&cluster, node).await;
 
-    // Sums tell the order; what is refused by its own fault leaves the others of other keys alone.
+    // The counter values reveal the order. An invalid call does not affect calls on other keys.
     let bad = Call::Put(v1::PutRequest { value: "no key".into(), ..Default::default() });
     line.send((1..=300).map(|_| append("n", 1)).chain([bad, Call::OpStatus(Default::default())]));
     let (answers, _) = line.answers(302).await;
@@ -115,7 +115,7 @@ async fn calls_of_one_message_keep_their_order_and_are_answered_one_by_one() {
     assert!(matches!(error(&answers[&300]).kind, ErrorKind::BadRequest { .. }));
     assert_eq!(error(&answers[&301]).may_have_applied, MayHaveApplied::No);
 
-    // Behind a refused change of a key nothing of its routing key is queued.
+    // After a rejected mutation, later calls with the same routing key are not queued.
     let large = vec![0; annulus_types::limits::VALUE_BYTES + 1];
     let first = line.send([put("order", "1"), put("order", large), put("order", "3"), get("n")]);
     let (answers, _) = line.answers(4).await;
@@ -129,22 +129,22 @@ async fn calls_of_one_message_keep_their_order_and_are_answered_one_by_one() {
     let Some(Answer::Found(found)) = answers.values().next() else { panic!("{answers:?}") };
     assert_eq!(found.value, "1");
 
-    // Who sends nothing more still gets what is due, and then the end.
+    // A client that closes its side still receives the pending answers before the stream ends.
     line.send((0..50).map(|n| put(&format!("last-{n}"), "x")));
     line.calls = None;
     line.answers(50).await;
     assert!(line.replies.message().await.unwrap().is_none());
 
     // An oversized message fails the stream, after earlier calls are answered.
-    let mut line = Line::to(&cluster, node).await;
+    let mut line = PipelineStream::to(&cluster, node).await;
     line.send([put("before", "1")]);
     line.send([put("huge", vec![0; annulus_types::limits::DECODE_BYTES])]);
     assert!(matches!(line.answers(1).await.0[&0], Answer::Written(_)));
     assert_eq!(line.replies.message().await.unwrap_err().code(), tonic::Code::OutOfRange);
 
-    // Without a majority nothing is decided: the node goes on saying that it is there, and takes no more than the
-    // limit. What is refused for that was not queued.
-    let mut line = Line::to(&cluster, node).await;
+    // Without a quorum nothing commits. The node keeps sending keep-alives, and rejects calls beyond the limit without
+    // queueing them.
+    let mut line = PipelineStream::to(&cluster, node).await;
     for other in cluster.nodes().filter(|other| *other != node) {
         cluster.pause(other).unwrap();
     }

@@ -1,6 +1,6 @@
-//! A single node on sled cuts its log, and loses nothing when sled comes back old, empty or corrupt.
+//! A single node on sled purges its log, and loses nothing if sled restarts with stale, empty or corrupt files.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ fn segments(dir: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn the_log_is_cut_and_a_lost_engine_is_rebuilt() {
+async fn log_is_purged_and_a_lost_engine_is_rebuilt() {
     let variables = [("SEGMENT_BYTES", 1), ("BUDGET", BUDGET)]
         .map(|(name, mib)| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB")))
         .to_vec();
@@ -43,7 +43,7 @@ async fn the_log_is_cut_and_a_lost_engine_is_rebuilt() {
             client.put(format!("key-{number}"), vec![number]).deadline(READY).await.unwrap();
             client.put("large", vec![number; 200_000]).deadline(READY).await.unwrap();
         }
-        wait_until("the log is cut", READY, || async { segments(&dir) <= 2 * BUDGET })
+        wait_until("the log is purged", READY, || async { segments(&dir) <= 2 * BUDGET })
             .await
             .unwrap();
         cluster.kill(1).unwrap();

@@ -1,7 +1,7 @@
-//! The cost of operations for the store: counters of its processes, read before and after the measured time.
+//! Measures what operations cost the store, from counters that are read before and after a run.
 //!
-//! They come from the HTTP port of each node (`/metrics`), or from the kernel for processes of this machine. A
-//! counter that one of the sources did not give is unknown: a sum over the others would be too small.
+//! The counters come from each node's `/metrics` endpoint, or from `/proc` for local processes. A counter that any
+//! source lacks is unknown, because a partial sum would be too small.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +13,15 @@ use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 
-/// A node answers in this time, or its counters are unknown.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// The longest page of metrics that is read.
-const PAGE_BYTES_MOST: usize = 8 << 20;
+/// The counters of a node that does not respond in time are unknown.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_PAGE_BYTES: usize = 8 << 20;
 
-/// Something that is counted.
+/// A kind of counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Count {
-    /// CPU time of the processes, microseconds.
+    /// CPU time of the processes, in microseconds.
     CpuUs,
     /// `fdatasync` calls of the log.
     Syncs,
@@ -36,13 +35,13 @@ pub enum Count {
     EngineRows,
     /// Messages between nodes.
     Frames,
-    /// Sum of the Raft terms: it grows with every election.
+    /// The sum of the Raft terms, which grows with every election.
     Terms,
-    /// Memory in use, bytes.
+    /// Resident memory in bytes.
     ResidentBytes,
 }
 
-/// How the nodes call what is counted.
+/// The metric names of the counters.
 const METRICS: [(&str, Count); 10] = [
     ("annulus_process_cpu_us_total", Count::CpuUs),
     ("annulus_process_resident_bytes", Count::ResidentBytes),
@@ -57,7 +56,7 @@ const METRICS: [(&str, Count); 10] = [
 ];
 
 impl Count {
-    /// Its name in tables.
+    /// The label in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -73,43 +72,43 @@ impl Count {
         }
     }
 
-    /// Whether it only grows, so that a difference is something that was spent.
+    /// Whether the difference between two readings is a cost that can be divided among operations.
     #[must_use]
-    pub fn is_spent(self) -> bool {
+    pub fn is_cost(self) -> bool {
         !matches!(self, Self::Terms | Self::ResidentBytes)
     }
 }
 
-/// Sums over all sources, of what all of them gave.
+/// The sum of each counter that all sources reported.
 pub type Reading = BTreeMap<Count, u64>;
 
-/// Where the counters of a store are.
+/// The sources of a store's counters.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
-    /// HTTP addresses of its nodes, `host:port`.
+    /// The HTTP addresses of the nodes, as `host:port`.
     pub pages: Vec<String>,
-    /// Its processes, when they run on this machine and have no page that tells their CPU time.
+    /// The pids of local processes that do not export their CPU time as a metric.
     pub processes: Vec<u32>,
 }
 
 impl Meter {
-    /// All counters now.
+    /// Reads all counters.
     pub async fn read(&self, env: &Env) -> Reading {
         let pages = self.pages.iter().map(|addr| async move {
-            let page = tokio::time::timeout(ANSWER_LIMIT, page(env, addr)).await;
+            let page = tokio::time::timeout(SCRAPE_TIMEOUT, page(env, addr)).await;
             page.ok().flatten().map(|page| counts_of(&page)).unwrap_or_default()
         });
-        let mut sum = in_all(futures_util::future::join_all(pages).await);
+        let mut sum = sum_common(futures_util::future::join_all(pages).await);
         let processes = self.processes.iter().map(|id| of_process(&id.to_string()));
-        for (count, value) in in_all(processes.map(Option::unwrap_or_default).collect()) {
+        for (count, value) in sum_common(processes.map(Option::unwrap_or_default).collect()) {
             sum.entry(count).or_insert(value);
         }
         sum
     }
 }
 
-/// Sums of the counters that every source has.
-fn in_all(sources: Vec<Reading>) -> Reading {
+/// Sums the counters that every source has.
+fn sum_common(sources: Vec<Reading>) -> Reading {
     let mut sources = sources.into_iter();
     let Some(mut sum) = sources.next() else { return Reading::new() };
     for source in sources {
@@ -121,7 +120,7 @@ fn in_all(sources: Vec<Reading>) -> Reading {
     sum
 }
 
-/// What was spent between two readings, of what both have.
+/// The increase of each counter that is in both readings.
 #[must_use]
 pub fn spent(before: &Reading, after: &Reading) -> Reading {
     let both = after.iter().filter_map(|(count, after)| {
@@ -130,31 +129,31 @@ pub fn spent(before: &Reading, after: &Reading) -> Reading {
     both.collect()
 }
 
-/// CPU time that this process has used so far, microseconds, where the kernel says so.
+/// The CPU time of this process in microseconds, if `/proc` is available.
 #[must_use]
 pub fn own_cpu_us() -> Option<u64> {
     of_process("self")?.get(&Count::CpuUs).copied()
 }
 
-/// The body of a node's `/metrics`.
+/// Fetches a node's `/metrics` page.
 async fn page(env: &Env, addr: &str) -> Option<String> {
     let stream = env.network.connect(addr).await.ok()?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.ok()?;
     let request = Request::get("/metrics").header("host", addr).body(Empty::<Bytes>::new()).ok()?;
-    let asked = async {
+    let response = async {
         let answer = sender.send_request(request).await.ok()?;
-        let body = Limited::new(answer.into_body(), PAGE_BYTES_MOST).collect().await.ok()?;
+        let body = Limited::new(answer.into_body(), MAX_PAGE_BYTES).collect().await.ok()?;
         String::from_utf8(body.to_bytes().to_vec()).ok()
     };
     tokio::select! {
-        body = asked => body,
-        // It carries the answer; alone it only ends when it breaks.
+        body = response => body,
+        // The connection must be polled to deliver the response. It finishes first only if it fails.
         _ = connection => None,
     }
 }
 
-/// The counters of a page in the text format of Prometheus, summed over their labels.
+/// Parses the Prometheus text format, and sums each counter over its labels.
 fn counts_of(page: &str) -> Reading {
     let mut counts = Reading::new();
     for line in page.lines().filter(|line| !line.starts_with('#')) {
@@ -168,18 +167,18 @@ fn counts_of(page: &str) -> Reading {
     counts
 }
 
-/// CPU time and memory of a process, by its number or `self`.
+/// Reads the CPU time and memory of a process. `id` is a pid or `self`.
 fn of_process(id: &str) -> Option<Reading> {
-    // Not a file but an answer of the kernel: nothing waits for a disk.
+    // Reading `/proc` does not block on a disk.
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     of_stat(&stat)
 }
 
 fn of_stat(stat: &str) -> Option<Reading> {
-    // The name may hold blanks; fields are counted after its closing parenthesis.
+    // The process name may contain spaces, so count fields from its closing parenthesis.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let number = |place: usize| fields.get(place)?.parse::<u64>().ok();
-    // Ticks of 10 ms and pages of 4 KiB, as on every usual Linux.
+    // Assumes the usual Linux values: 10 ms ticks and 4 KiB pages.
     let cpu_us = (number(11)? + number(12)?) * 10_000;
     Some(Reading::from([(Count::CpuUs, cpu_us), (Count::ResidentBytes, number(21)? * 4_096)]))
 }
@@ -189,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_summed_over_their_labels_and_strangers_left_out() {
+    fn metrics_are_summed_over_labels_and_unknown_ones_ignored() {
         let page = "# HELP annulus_group_term x\nannulus_group_term{group=\"1\"} 3\n\
                     annulus_group_term{group=\"2\"} 4\nannulus_group_terms 9\n\
                     annulus_wal_syncs_total 12\nannulus_wal_syncs_total_x 1\n";
@@ -198,17 +197,17 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_that_one_source_lacks_is_unknown() {
+    fn counter_missing_from_one_source_is_unknown() {
         let one = Reading::from([(Count::Syncs, 1), (Count::Terms, 5)]);
         let other = Reading::from([(Count::Syncs, 2)]);
         let both = Reading::from([(Count::Syncs, 3)]);
-        assert_eq!(in_all(vec![one.clone(), other]), both);
-        assert_eq!(in_all(vec![one.clone(), Reading::new()]), Reading::new());
+        assert_eq!(sum_common(vec![one.clone(), other]), both);
+        assert_eq!(sum_common(vec![one.clone(), Reading::new()]), Reading::new());
         assert_eq!(spent(&both, &one), Reading::from([(Count::Syncs, 0)]));
     }
 
     #[test]
-    fn the_kernel_tells_cpu_time_and_memory() {
+    fn proc_stat_yields_cpu_time_and_memory() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4 0 0 0 0 30 12 0 0 20 0 1 0 9 1000 25 1 2";
         let expected = Reading::from([(Count::CpuUs, 420_000), (Count::ResidentBytes, 102_400)]);
         assert_eq!(of_stat(stat), Some(expected));

@@ -1,8 +1,8 @@
-//! The loop that drives a store.
+//! The load loop.
 //!
-//! As many workers as operations may be in flight take one operation after the other when the pace
-//! says so. The measured time begins when the warm-up is over; what ends later than it does not count. A run ends
-//! early when it is interrupted, with everything that it has measured.
+//! Each of `in_flight` workers runs one operation at a time, whenever the pacer allows. Measurement starts after the
+//! warm-up, and operations that finish after the measured period do not count. An interrupted run returns what it has
+//! measured so far.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,94 +14,94 @@ use tokio::sync::mpsc;
 
 use crate::cost::{self, Meter, Reading};
 use crate::keys::Distribution;
-use crate::pace::Pace;
+use crate::pace::Pacer;
 use crate::record::{Ledger, Recorder};
 use crate::space::{Space, Violation};
 use crate::target::{Cluster, Failure, Target};
 use crate::workload::{Kind, Workload};
 
-/// Operations in flight at most: each is a task with a request in memory.
+/// The maximum number of operations in flight. Each needs a task and a request in memory.
 pub const IN_FLIGHT_MOST: usize = 65_536;
-/// Operations a second at most in an open loop: what a schedule in microseconds can still tell apart.
+/// The maximum open-loop rate per second, limited by the schedule's microsecond resolution.
 pub const RATE_MOST: f64 = 1_000_000.0;
-/// What is under way at the end has this time to end.
-const TAIL_LIMIT: Duration = Duration::from_secs(10);
+/// How long operations in flight may take to finish after the run.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How a store is driven.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The mix of operations.
     pub workload: Workload,
-    /// Which keys it chooses.
+    /// The distribution of keys.
     pub distribution: Distribution,
-    /// Operations in flight: always so many in a closed loop, at most so many in an open one.
+    /// Operations in flight: exact in a closed loop, and a maximum in an open loop.
     pub in_flight: usize,
-    /// Operations a second of an open loop; `None` for a closed one.
+    /// Operations per second for an open loop, or `None` for a closed loop.
     pub rate: Option<f64>,
-    /// Not measured.
+    /// The unmeasured period before the measurement.
     pub warm_up: Duration,
-    /// Measured.
+    /// The measured period.
     pub length: Duration,
-    /// Equal seeds choose equal keys.
+    /// The seed for choosing keys and operations.
     pub seed: u64,
 }
 
-/// One second of a run.
+/// Statistics for one second of a run.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Second {
-    /// Seconds since the measured time began.
+    /// Seconds since the measurement started.
     pub at: f64,
-    /// Operations that succeeded, per second.
+    /// Successful operations per second.
     pub throughput: f64,
-    /// Median latency, microseconds.
+    /// The median latency.
     pub p50_us: u64,
-    /// 99 % were faster, microseconds.
+    /// The 99th percentile latency.
     pub p99_us: u64,
-    /// Operations that failed.
+    /// Failed operations.
     pub failed: u64,
-    /// Reads whose answer cannot be right.
+    /// Reads that returned an incorrect result.
     pub violations: u64,
 }
 
-/// What a run has measured.
+/// The raw measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Operations.
+    /// Latencies, failures and violations.
     pub ledger: Ledger,
-    /// Second by second.
+    /// Per-second statistics.
     pub seconds: Vec<Second>,
-    /// How long it was measured.
+    /// The duration of the measurement.
     pub took: Duration,
-    /// Operations of an open loop that were due and could not be sent.
+    /// Open-loop operations that were due but not sent.
     pub unsent: u64,
-    /// Operations that had no answer when the run had ended for ten seconds.
+    /// Operations that still had no reply ten seconds after the run.
     pub unanswered: u64,
-    /// What the store spent.
+    /// The increase of the store's counters.
     pub spent: Reading,
     /// The store's counters at the end.
     pub after: Reading,
-    /// CPU time that this process spent, microseconds.
+    /// The CPU time that this process used.
     pub own_cpu_us: Option<u64>,
-    /// Whether it was ended early.
+    /// Whether the run was interrupted.
     pub was_interrupted: bool,
 }
 
-struct Driven<T> {
+struct Workers<T> {
     target: T,
     space: Arc<Space>,
     workload: Workload,
     distribution: Distribution,
     recorder: Recorder,
     clock: Clock,
-    pace: Arc<Pace>,
+    pace: Arc<Pacer>,
 }
 
-/// Drives `target` as planned. `interrupted` ends the run early when it resolves; `told` hears of each second as
-/// it ends, those of the warm-up too.
+/// Runs `plan` against `target`. The run stops early if `interrupted` resolves. `on_second` is called after each
+/// second, including during the warm-up.
 ///
 /// # Errors
-/// When the operating system gives no thread.
+/// Fails if the pacer thread cannot be spawned.
 pub async fn drive<T: Target>(
     env: &Env,
     target: T,
@@ -109,13 +109,13 @@ pub async fn drive<T: Target>(
     plan: &Plan,
     meter: &Meter,
     interrupted: impl Future<Output = ()>,
-    mut told: impl FnMut(&Second),
+    mut on_second: impl FnMut(&Second),
 ) -> std::io::Result<Outcome> {
-    // Whatever is under way ends with this function.
+    // Dropping `tasks` on return cancels the remaining operations.
     let tasks = Tasks::new();
     let clock = env.clock.clone();
-    let pace = Pace::begin(&clock, &tasks, plan.rate)?;
-    let driven = Arc::new(Driven {
+    let pace = Pacer::start(&clock, &tasks, plan.rate)?;
+    let driven = Arc::new(Workers {
         target,
         space: Arc::clone(space),
         workload: plan.workload,
@@ -130,7 +130,7 @@ pub async fn drive<T: Target>(
         let random = Random::seeded(plan.seed.wrapping_mul(IN_FLIGHT_MOST as u64) + number as u64);
         tasks.spawn("bench worker", OnEnd::Ignore, async move {
             driven.work(number, &random).await;
-            // In this order: whoever hears of the last end counts who is left.
+            // Drop `driven` first, because its reference count gives the number of unfinished workers.
             drop(driven);
             drop(ended);
         });
@@ -138,12 +138,13 @@ pub async fn drive<T: Target>(
     drop(ended);
 
     tokio::pin!(interrupted);
-    let mut watch = Watch { clock: &clock, driven: &driven, told: &mut told, seconds: Vec::new() };
+    let mut watch =
+        Sampler { clock: &clock, driven: &driven, on_second: &mut on_second, seconds: Vec::new() };
     let (_, stopped_early) = watch.over(plan.warm_up, interrupted.as_mut()).await;
     watch.seconds.clear();
     let before = meter.read(env).await;
     let own_before = cost::own_cpu_us();
-    // Reading the counters took a moment.
+    // Discard what was recorded while the counters were read.
     driven.recorder.take();
     let started_us = clock.monotonic_us();
     let (ledger, was_interrupted) = match stopped_early {
@@ -156,11 +157,11 @@ pub async fn drive<T: Target>(
     let seconds = watch.seconds;
 
     let unsent = pace.end();
-    let _ = tokio::time::timeout(TAIL_LIMIT, all_ended.recv()).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_ended.recv()).await;
     let unanswered = Arc::strong_count(&driven) as u64 - 1;
     let tail = driven.recorder.take();
     let mut ledger = ledger;
-    // Too late for a latency, not for the truth.
+    // Late operations do not count towards latency, but their violations do count.
     let Ledger { violations, examples, .. } = tail;
     ledger.add(&Ledger { violations, examples, ..Ledger::default() });
     let spent = cost::spent(&before, &after);
@@ -177,16 +178,16 @@ pub async fn drive<T: Target>(
     })
 }
 
-/// Takes what was recorded, second by second.
-struct Watch<'a, T, F> {
+/// Collects the recorded results once per second.
+struct Sampler<'a, T, F> {
     clock: &'a Clock,
-    driven: &'a Driven<T>,
-    told: &'a mut F,
+    driven: &'a Workers<T>,
+    on_second: &'a mut F,
     seconds: Vec<Second>,
 }
 
-impl<T: Target, F: FnMut(&Second)> Watch<'_, T, F> {
-    /// Watches for so long, or until `interrupted`. Returns the sum, and whether it ended early.
+impl<T: Target, F: FnMut(&Second)> Sampler<'_, T, F> {
+    /// Collects for `length` or until `interrupted` resolves. Returns the total, and whether it was interrupted.
     async fn over(
         &mut self,
         length: Duration,
@@ -220,7 +221,7 @@ impl<T: Target, F: FnMut(&Second)> Watch<'_, T, F> {
                 failed: part.failures(),
                 violations: part.violations,
             };
-            (self.told)(&second);
+            (self.on_second)(&second);
             self.seconds.push(second);
             sum.add(&part);
             if is_over {
@@ -230,7 +231,7 @@ impl<T: Target, F: FnMut(&Second)> Watch<'_, T, F> {
     }
 }
 
-impl<T: Target> Driven<T> {
+impl<T: Target> Workers<T> {
     async fn work(&self, worker: usize, random: &Random) {
         while let Some(began_us) = self.pace.next().await {
             let kind = self.workload.choose(random);
@@ -249,7 +250,7 @@ impl<T: Target> Driven<T> {
         }
     }
 
-    /// One operation, and what is wrong with the answer to its read.
+    /// Runs one operation. The inner error is a violation in its read, with the key's number.
     async fn operate(
         &self,
         kind: Kind,
@@ -273,7 +274,7 @@ impl<T: Target> Driven<T> {
     }
 }
 
-/// Reads a key and judges the answer.
+/// Reads a key and validates the result.
 async fn read<T: Target>(
     target: &T,
     space: &Space,
@@ -296,17 +297,15 @@ async fn write<T: Target>(target: &T, space: &Space, number: u64) -> Result<(), 
         }
         Err(failure) => {
             if failure.may_have_applied == annulus_client::MayHaveApplied::No {
-                space.refused(stamp);
+                space.rejected(stamp);
             }
             Err(failure)
         }
     }
 }
 
-/// Writes every key once, `in_flight` at a time. Dropping the future leaves what was written.
-///
-/// # Errors
-/// The first failure.
+/// Writes every key once, `in_flight` at a time, and stops at the first failure. Keys that were written remain if the
+/// future is dropped.
 pub async fn fill<T: Target>(target: &T, space: &Space, in_flight: usize) -> Result<(), Failure> {
     let mut writes = stream::iter(0..space.keys())
         .map(|number| write(target, space, number))
@@ -317,7 +316,7 @@ pub async fn fill<T: Target>(target: &T, space: &Space, in_flight: usize) -> Res
     Ok(())
 }
 
-/// Removes keys, `in_flight` at a time; returns how many could not be removed, and why the first could not.
+/// Deletes keys, `in_flight` at a time. Returns the number of failures and the first one.
 pub async fn remove(
     cluster: &Cluster,
     space: &Space,

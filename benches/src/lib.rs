@@ -1,23 +1,21 @@
-//! The load generator of Annulus: it drives a key-value store, measures it, and checks what it reads.
+//! The Annulus load generator. It drives a key-value store, measures it, and validates what it reads.
 //!
-//! A [`Target`] is anything with keys: a cluster of ours through one shared client, a peer, or a floor, that is
-//! the least that any store on this machine has to do. All are driven by the same loop ([`drive()`]), with the
-//! same keys and values ([`Space`]) and into the same histograms ([`record`]), so that their figures can stand
-//! side by side.
+//! A [`Target`] is an Annulus cluster behind one shared client, another store, or a baseline that does the minimum work
+//! of any store on this machine. All targets use the same loop ([`drive()`]), keys and values ([`Space`]) and
+//! histograms ([`record`]), so their results are comparable.
 //!
-//! # What a figure means
-//! - *Closed loop*: a number of operations is in flight, and each that ends makes room for the next. It shows
-//!   the highest throughput; its latencies leave out whoever would have come while the store was stuck.
-//! - *Open loop*: operations are due at a fixed rate, whatever becomes of those before. A latency counts from
-//!   the moment at which its operation was due, so a stall is seen by everybody who fell into it. Operations
-//!   that were due and could not be sent, because all that may be in flight was, are counted as unsent.
-//! - *Per operation* costs are those of the store's processes in the measured time, divided by the operations
-//!   that succeeded in it.
+//! # Measurements
+//! - A *closed loop* keeps a fixed number of operations in flight. It shows the peak throughput, but its latencies omit
+//!   the requests that would have arrived during a stall (coordinated omission).
+//! - An *open loop* schedules operations at a fixed rate. Latency counts from the scheduled time, so a stall affects
+//!   every operation that was due during it. Operations that the in-flight limit kept from being sent are counted as
+//!   unsent.
+//! - *Per-operation* costs are the costs of the store's processes during the measurement, divided by the number of
+//!   successful operations.
 //!
-//! # What is checked
-//! Every value says which key it belongs to and which write it comes from. A read is a violation when it
-//! returns the value of another key, an older version than one that was acknowledged before the read began, or
-//! a write that was refused with the promise that it was not applied.
+//! # Validation
+//! Every value identifies its key and the write that produced it. A read is a violation if it returns another key's
+//! value, a version older than one acknowledged before the read started, or a write that was rejected as not applied.
 
 #![deny(missing_docs)]
 

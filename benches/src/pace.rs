@@ -1,7 +1,7 @@
-//! When the next operation begins: as soon as there is room, or when it is due.
+//! Decides when the next operation starts: immediately in a closed loop, or on schedule in an open loop.
 //!
-//! In an open loop a thread releases operations by the clock, because timers of the async runtime are a
-//! millisecond coarse. It wakes at most every 100 µs, so a latency may include as much waiting.
+//! An open loop uses a dedicated thread, because the async runtime's timers have millisecond resolution. The thread
+//! sleeps for at least 100 µs at a time, which may add as much to a latency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,14 +10,12 @@ use std::time::Duration;
 use annulus_runtime::{Clock, OnEnd, Tasks};
 use tokio::sync::Semaphore;
 
-/// The pause between two looks at the clock.
-const LOOK_PAUSE: Duration = Duration::from_micros(100);
-/// The thread looks at least so often, so that it ends soon.
-const PAUSE_MOST: Duration = Duration::from_millis(100);
+const MIN_SLEEP: Duration = Duration::from_micros(100);
+/// Lets the thread notice the end of the run promptly.
+const MAX_SLEEP: Duration = Duration::from_millis(100);
 
-/// Says when operations begin.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     clock: Clock,
     is_over: AtomicBool,
     open: Option<Schedule>,
@@ -26,30 +24,28 @@ pub(crate) struct Pace {
 #[derive(Debug)]
 struct Schedule {
     start_us: u64,
-    /// Microseconds between two operations.
+    /// The interval between operations.
     step_us: f64,
     due: Semaphore,
     begun: AtomicU64,
 }
 
 impl Schedule {
-    /// When an operation is due, counted from 0.
+    /// When operation `number` is due. Numbers start at 0.
     fn due_us(&self, number: u64) -> u64 {
         self.start_us + (number as f64 * self.step_us) as u64
     }
 
-    /// How many are due by now.
+    /// The number of operations that are due by `now_us`.
     fn count(&self, now_us: u64) -> u64 {
         (now_us.saturating_sub(self.start_us) as f64 / self.step_us) as u64 + 1
     }
 }
 
-impl Pace {
-    /// A closed loop, or an open one with so many operations a second, beginning now.
-    ///
-    /// # Errors
-    /// When the operating system gives no thread.
-    pub(crate) fn begin(
+impl Pacer {
+    /// Starts an open loop at `rate` operations per second, or a closed loop if it is `None`. Fails if the thread
+    /// cannot be spawned.
+    pub(crate) fn start(
         clock: &Clock,
         tasks: &Tasks,
         rate: Option<f64>,
@@ -79,22 +75,22 @@ impl Pace {
                 released = due;
             }
             let wait = Duration::from_micros(schedule.due_us(released).saturating_sub(now_us));
-            std::thread::sleep(wait.clamp(LOOK_PAUSE, PAUSE_MOST));
+            std::thread::sleep(wait.clamp(MIN_SLEEP, MAX_SLEEP));
         }
     }
 
-    /// Waits for the next operation; returns the moment that its latency counts from, or `None` when the run
-    /// is over. Cancel-safe.
+    /// Waits for the next operation. Returns the time from which its latency counts, or `None` after the run has
+    /// stopped. Cancel-safe.
     pub(crate) async fn next(&self) -> Option<u64> {
         let Some(schedule) = &self.open else {
             return (!self.is_over.load(Ordering::Relaxed)).then(|| self.clock.monotonic_us());
         };
-        // Closed at the end.
+        // The semaphore is closed when the run stops.
         schedule.due.acquire().await.ok()?.forget();
         Some(schedule.due_us(schedule.begun.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Ends the run. Returns how many operations were due and had not begun.
+    /// Stops the run. Returns the number of operations that were due but had not started.
     pub(crate) fn end(&self) -> u64 {
         self.is_over.store(true, Ordering::Relaxed);
         let Some(schedule) = &self.open else { return 0 };
@@ -109,28 +105,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn latencies_of_an_open_loop_count_from_when_operations_are_due() {
+    async fn open_loop_latency_counts_from_the_scheduled_time() {
         let (clock, tasks) = (Clock::real(), Tasks::new());
-        let pace = Pace::begin(&clock, &tasks, Some(1_000.0)).unwrap();
+        let pace = Pacer::start(&clock, &tasks, Some(1_000.0)).unwrap();
         let mut due = Vec::new();
         for _ in 0..20 {
             due.push(pace.next().await.unwrap());
         }
         assert!(due.windows(2).all(|pair| pair[1] - pair[0] == 1_000), "{due:?}");
-        assert!(due[19] <= clock.monotonic_us(), "none begins early");
-        // Nobody takes operations for a while: they are late by as much, not postponed.
+        assert!(due[19] <= clock.monotonic_us(), "no operation starts early");
+        // During a stall, operations become overdue. The schedule does not shift.
         while clock.monotonic_us() < due[19] + 50_000 {
             tokio::task::yield_now().await;
         }
         assert_eq!(pace.next().await.unwrap(), due[19] + 1_000);
-        assert!(pace.end() >= 45, "those that were due are counted");
+        assert!(pace.end() >= 45, "overdue operations are counted");
         assert_eq!(pace.next().await, None);
     }
 
     #[tokio::test]
-    async fn a_closed_loop_begins_at_once_until_it_is_over() {
+    async fn closed_loop_never_waits() {
         let (clock, tasks) = (Clock::real(), Tasks::new());
-        let pace = Pace::begin(&clock, &tasks, None).unwrap();
+        let pace = Pacer::start(&clock, &tasks, None).unwrap();
         let before = clock.monotonic_us();
         let begun = pace.next().await.unwrap();
         assert!((before..=clock.monotonic_us()).contains(&begun));

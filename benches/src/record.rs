@@ -1,7 +1,7 @@
-//! The measurements of a run: latencies by kind of operation, failures by kind of failure, violations.
+//! Records the latencies, failures and violations of a run.
 //!
-//! Operations add to one of a few ledgers with a lock of their own; once a second all are taken and added up, so
-//! that the last second can be shown and a warm-up can be thrown away.
+//! Workers write to one of a few separately locked ledgers. These are drained and merged once per second, which allows
+//! live progress and discarding the warm-up.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +11,44 @@ use parking_lot::Mutex;
 use crate::target::Failure;
 use crate::workload::Kind;
 
-/// Longer latencies count as this one, microseconds.
-const LATENCY_US_MOST: u64 = 120_000_000;
-/// Three digits of a latency are kept.
-const DIGITS: u8 = 3;
-/// Ledgers: enough for the processors of a load generator.
+/// Longer latencies are clamped to this value.
+const MAX_LATENCY_US: u64 = 120_000_000;
+/// The precision of the histograms.
+const SIGNIFICANT_DIGITS: u8 = 3;
+/// Enough to avoid lock contention on a typical load generator.
 const LEDGERS: usize = 8;
-/// Failures and violations that are kept as text.
-const EXAMPLES_MOST: usize = 5;
+/// The limit on failures and violations that are kept as text.
+const MAX_EXAMPLES: usize = 5;
 
-/// An empty histogram of latencies in microseconds.
-///
-/// # Panics
-/// Never: the bounds are constants that it takes.
+/// Creates an empty histogram of latencies in microseconds.
 #[must_use]
 pub fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_US_MOST, DIGITS).expect("the bounds are in order")
+    Histogram::new_with_bounds(1, MAX_LATENCY_US, SIGNIFICANT_DIGITS)
+        .expect("the constant bounds are valid")
 }
 
-/// Counts of some stretch of time.
+/// The results of the operations in some period.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    /// Latencies of what succeeded, microseconds, by kind.
+    /// Latencies of successful operations in microseconds, by kind.
     pub latencies: BTreeMap<Kind, Histogram<u64>>,
-    /// What failed, by the name of the failure.
+    /// Failure counts by error kind.
     pub failed: BTreeMap<&'static str, u64>,
-    /// Failures after which something may have changed.
+    /// Failed operations that may have been applied.
     pub unknown: u64,
-    /// Reads whose answer cannot be right.
+    /// Reads that returned an incorrect result.
     pub violations: u64,
-    /// Some failures and violations in full.
+    /// The messages of a few failures and violations.
     pub examples: Vec<String>,
 }
 
 impl Ledger {
-    /// An operation succeeded.
+    /// Records a successful operation.
     pub fn done(&mut self, kind: Kind, took_us: u64) {
         self.latencies.entry(kind).or_insert_with(latencies).saturating_record(took_us.max(1));
     }
 
-    /// An operation failed.
+    /// Records a failed operation.
     pub fn failed(&mut self, failure: &Failure) {
         let count = self.failed.entry(failure.kind).or_default();
         *count += 1;
@@ -62,22 +60,22 @@ impl Ledger {
         }
     }
 
-    /// An answer cannot be right.
+    /// Records an incorrect read.
     pub fn violated(&mut self, what: &str) {
         self.violations += 1;
         self.example(what);
     }
 
     fn example(&mut self, text: &str) {
-        if self.examples.len() < EXAMPLES_MOST && !self.examples.iter().any(|known| known == text) {
+        if self.examples.len() < MAX_EXAMPLES && !self.examples.iter().any(|known| known == text) {
             self.examples.push(text.to_owned());
         }
     }
 
-    /// Adds what another one has.
+    /// Merges `other` into this ledger.
     pub fn add(&mut self, other: &Self) {
         for (kind, more) in &other.latencies {
-            // Both have the same bounds, so there is nothing that does not fit.
+            // This cannot fail, because both histograms have the same bounds.
             let _ = self.latencies.entry(*kind).or_insert_with(latencies).add(more);
         }
         for (kind, count) in &other.failed {
@@ -90,19 +88,19 @@ impl Ledger {
         }
     }
 
-    /// Operations that succeeded.
+    /// The number of successful operations.
     #[must_use]
     pub fn succeeded(&self) -> u64 {
         self.latencies.values().map(Histogram::len).sum()
     }
 
-    /// Operations that failed.
+    /// The number of failed operations.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
     }
 
-    /// Latencies of all kinds together.
+    /// The combined latencies of all kinds.
     #[must_use]
     pub fn all_latencies(&self) -> Histogram<u64> {
         let mut all = latencies();
@@ -113,7 +111,7 @@ impl Ledger {
     }
 }
 
-/// The ledgers that operations write to.
+/// The ledgers that workers write to.
 #[derive(Debug)]
 pub(crate) struct Recorder(Vec<Mutex<Ledger>>);
 
@@ -122,12 +120,11 @@ impl Recorder {
         Self((0..LEDGERS).map(|_| Mutex::default()).collect())
     }
 
-    /// The ledger for a worker.
     pub(crate) fn of(&self, worker: usize) -> &Mutex<Ledger> {
         &self.0[worker % LEDGERS]
     }
 
-    /// Everything since the last call.
+    /// Drains and merges all ledgers.
     pub(crate) fn take(&self) -> Ledger {
         let mut sum = Ledger::default();
         for ledger in &self.0 {
@@ -145,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_workers_record_adds_up_and_is_taken_once() {
+    fn take_merges_and_resets_the_ledgers() {
         let recorder = Recorder::new();
         for worker in 0..100 {
             let mut ledger = recorder.of(worker).lock();

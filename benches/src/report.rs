@@ -1,4 +1,4 @@
-//! The result of a run, as JSON and for people.
+//! The result of a run, as JSON and as text.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,22 +12,22 @@ use crate::keys::Distribution;
 use crate::plot::bars;
 use crate::workload::{Kind, Workload};
 
-/// Latencies, microseconds.
+/// A latency summary, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Latency {
-    /// Operations.
+    /// The number of operations.
     pub count: u64,
-    /// The average.
+    /// The mean.
     pub mean_us: f64,
-    /// Half were faster.
+    /// The median.
     pub p50_us: u64,
-    /// 90 % were faster.
+    /// The 90th percentile.
     pub p90_us: u64,
-    /// 99 % were faster.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// 99.9 % were faster.
+    /// The 99.9th percentile.
     pub p999_us: u64,
-    /// The slowest.
+    /// The maximum.
     pub max_us: u64,
 }
 
@@ -46,52 +46,52 @@ impl From<&Histogram<u64>> for Latency {
     }
 }
 
-/// What a run has shown.
+/// The summary of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// The mix of operations.
     pub workload: Workload,
-    /// How keys were chosen.
+    /// The distribution of keys.
     pub distribution: Distribution,
-    /// Operations in flight, at most.
+    /// The maximum number of operations in flight.
     pub in_flight: usize,
-    /// Operations a second that were offered; absent in a closed loop.
+    /// The offered operations per second. Absent for a closed loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
-    /// Measured time.
+    /// The duration of the measurement.
     pub seconds: f64,
-    /// Whether it was ended early.
+    /// Whether the run was interrupted.
     pub interrupted: bool,
-    /// Operations that succeeded, per second.
+    /// Successful operations per second.
     pub throughput: f64,
-    /// Latencies of all operations that succeeded.
+    /// The latencies of all successful operations.
     pub latency: Latency,
-    /// The same by kind.
+    /// The latencies by kind of operation.
     pub latency_by_kind: BTreeMap<Kind, Latency>,
-    /// Operations that failed, by the name of the failure.
+    /// Failure counts by error kind.
     pub failed: BTreeMap<&'static str, u64>,
-    /// Failed operations after which something may have changed.
+    /// Failed operations that may have been applied.
     pub unknown: u64,
-    /// Operations that were due and could not be sent in time.
+    /// Operations that were due but not sent.
     pub unsent: u64,
-    /// Operations without an answer.
+    /// Operations that got no reply.
     pub unanswered: u64,
-    /// Reads whose answer cannot be right.
+    /// Reads that returned an incorrect result.
     pub violations: u64,
-    /// Some failures and violations in full.
+    /// The messages of a few failures and violations.
     pub examples: Vec<String>,
-    /// What the store spent for each operation that succeeded; absent what it does not tell.
+    /// The store's costs per successful operation. Omits counters that the store does not report.
     pub per_operation: BTreeMap<Count, f64>,
-    /// CPU time of the load generator for each operation, microseconds.
+    /// The load generator's CPU time per operation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_cpu_us: Option<f64>,
-    /// Elections during the run, where the store tells.
+    /// Elections during the run, if the store reports them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub elections: Option<u64>,
-    /// Memory of the store's processes at the end, where they tell.
+    /// The memory of the store's processes at the end, if they report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resident_bytes: Option<u64>,
-    /// Second by second.
+    /// Per-second statistics.
     pub series: Vec<Second>,
 }
 
@@ -100,13 +100,13 @@ fn rounded(value: f64) -> f64 {
 }
 
 impl Report {
-    /// What a run that was planned like this has shown.
+    /// Summarises the outcome of `plan`.
     #[must_use]
     pub fn new(plan: &Plan, outcome: &Outcome) -> Self {
         let ledger = &outcome.ledger;
         let operations = ledger.succeeded();
         let each = |spent: u64| rounded(spent as f64 / operations.max(1) as f64);
-        let spent = outcome.spent.iter().filter(|(count, _)| count.is_spent() && operations > 0);
+        let spent = outcome.spent.iter().filter(|(count, _)| count.is_cost() && operations > 0);
         let took = outcome.took.as_secs_f64();
         Self {
             workload: plan.workload,
@@ -132,7 +132,7 @@ impl Report {
         }
     }
 
-    /// Throughput over time, `columns` characters wide at most; `None` when there is too little to see.
+    /// Plots throughput over time, at most `columns` characters wide. Returns `None` if there is too little data.
     #[must_use]
     pub fn plot(&self, columns: usize) -> Option<String> {
         let throughput: Vec<f64> = self.series.iter().map(|second| second.throughput).collect();
@@ -162,9 +162,9 @@ impl fmt::Display for Report {
         }
         writeln!(f)?;
         if self.per_operation.is_empty() {
-            writeln!(f, "costs per operation: not known, the nodes do not tell them")?;
+            writeln!(f, "costs per operation: unknown, the nodes do not report them")?;
         } else {
-            writeln!(f, "costs per operation, all nodes together")?;
+            writeln!(f, "costs per operation, summed over all nodes")?;
             for (count, each) in &self.per_operation {
                 writeln!(f, "  {:<24}{each:>10.2}", count.name())?;
             }
@@ -177,10 +177,13 @@ impl fmt::Display for Report {
         }
         for (count, what) in [
             (self.unknown, "of them may have been applied"),
-            (self.unsent, "operations were due and could not be sent: all in flight were waiting"),
-            (self.unanswered, "operations had no answer"),
+            (
+                self.unsent,
+                "operations were due but not sent, because the in-flight limit was reached",
+            ),
+            (self.unanswered, "operations got no reply"),
             (self.elections.unwrap_or(0), "elections"),
-            (self.violations, "reads returned what cannot be right"),
+            (self.violations, "reads returned incorrect results"),
         ] {
             if count > 0 {
                 writeln!(f, "{count} {what}")?;
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_per_second_and_per_operation() {
+    fn results_are_per_second_and_per_operation() {
         let report = report(10);
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!((report.throughput, report.latency.count), (100.0, 1_000));
@@ -246,11 +249,11 @@ mod tests {
         assert_eq!((&json["own_cpu_us"], &json["elections"]), (&9.0.into(), &0.into()));
         assert_eq!(json["latency_by_kind"]["update"]["count"], 500);
         assert!((4_995..=5_005).contains(&report.latency.p50_us), "{}", report.latency.p50_us);
-        assert!(json.get("rate").is_none(), "a closed loop offers no rate");
+        assert!(json.get("rate").is_none(), "a closed loop has no offered rate");
     }
 
     #[test]
-    fn people_read_latencies_costs_and_what_is_wrong() {
+    fn text_report_shows_latencies_costs_and_violations() {
         let text = report(10).to_string();
         for part in ["100 operations/s over 10.0 s", "update ", "all ", "CPU µs", "k1: older"] {
             assert!(text.contains(part), "{part}: {text}");
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plot_fits_into_its_columns() {
+    fn plot_fits_the_width() {
         for columns in [80, 40] {
             let plot = report(10).plot(columns).unwrap();
             assert!(plot.lines().all(|line| line.chars().count() <= columns), "{columns}\n{plot}");

@@ -1,8 +1,8 @@
-//! The keys and values of one run, and what is known about them.
+//! The keys and values of a run, and the state needed to validate reads.
 //!
-//! A value begins with the run, the number of its key and the number of its write, its *stamp*; the rest is
-//! random text that follows from the stamp. So a read can be judged by itself, and against what the book of the
-//! run says: the newest version that was acknowledged, and the writes that were refused.
+//! A value starts with the run id, the key's number and the write's sequence number (its *stamp*). The rest is random
+//! bytes that the stamp determines. A read can therefore be validated on its own, and against the latest acknowledged
+//! version and the set of rejected writes.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,63 +15,63 @@ use parking_lot::Mutex;
 
 use crate::target::Found;
 
-/// The bytes of a value before its random text.
+/// The minimum value size, which is the size of the header.
 pub const VALUE_BYTES_LEAST: usize = 20;
-/// The bytes of the largest value.
+/// The maximum value size.
 pub const VALUE_BYTES_MOST: usize = VALUE_BYTES;
 
-/// Places at which the random text of a value may begin.
-const TEXTS: usize = 4_096;
-/// Parts of the book with a lock of their own.
-const PARTS: u64 = 64;
+/// The number of distinct offsets into the random padding.
+const PADDING_OFFSETS: usize = 4_096;
+/// The number of separately locked partitions of the key states.
+const PARTITIONS: u64 = 64;
 
-/// What the book says of one key.
+/// The acknowledged state of one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Known {
-    /// The newest version that was acknowledged; 0: none.
+pub struct KeyState {
+    /// The latest acknowledged version, or 0 if there is none.
     version: u64,
-    /// The write that it comes from.
+    /// The stamp of the write that produced `version`.
     stamp: u64,
-    /// A write of it was sent.
+    /// Whether a write to the key was sent.
     is_touched: bool,
 }
 
-/// Why the answer to a read cannot be right.
+/// The reason why a read result is incorrect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// The key is absent, and a write of it was acknowledged before.
+    /// The key is missing although a write was acknowledged.
     Lost,
-    /// The value was not written by this run under this key, or is damaged.
+    /// The value is corrupt, or this run did not write it to this key.
     Foreign,
-    /// The value is older than one that was acknowledged before the read began.
+    /// The value is older than one that was acknowledged before the read started.
     Stale,
-    /// The version is the one that was acknowledged, the value is that of another write.
+    /// The version is the acknowledged one, but the value comes from another write.
     Mixed,
-    /// The value is that of a write that was refused as not applied.
-    Refused,
+    /// The value comes from a write that was rejected as not applied.
+    Rejected,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Lost => "absent, although a write was acknowledged before",
-            Self::Foreign => "not a value that was written under this key",
-            Self::Stale => "older than a version that was acknowledged before",
-            Self::Mixed => "the value of another write than its version",
-            Self::Refused => "the value of a write that was refused as not applied",
+            Self::Lost => "missing although a write was acknowledged",
+            Self::Foreign => "the value was never written to this key",
+            Self::Stale => "older than an acknowledged version",
+            Self::Mixed => "the value does not belong to the returned version",
+            Self::Rejected => "the value comes from a write that was rejected as not applied",
         })
     }
 }
 
-/// Keys that are added while others are read.
+/// Tracks keys that are inserted while others are read.
 #[derive(Debug, Default)]
 struct Inserts {
     next: u64,
-    /// Below `next`, and not there yet.
+    /// Inserts below `next` that are still in flight.
     pending: BTreeSet<u64>,
 }
 
-/// See the module.
+/// Generates the keys and values of a run, and validates reads against its writes.
 #[derive(Debug)]
 pub struct Space {
     prefix: String,
@@ -79,22 +79,22 @@ pub struct Space {
     text: Bytes,
     value_bytes: usize,
     stamps: AtomicU64,
-    book: Vec<Mutex<Vec<Known>>>,
+    states: Vec<Mutex<Vec<KeyState>>>,
     inserts: Mutex<Inserts>,
-    /// All keys below this number are there, apart from those whose insert failed.
+    /// All keys below this number exist, except those whose insert failed.
     keys: AtomicU64,
     /// One bit per stamp.
-    refused: Mutex<Vec<u64>>,
+    rejected: Mutex<Vec<u64>>,
 }
 
 impl Space {
-    /// `keys` keys, none of them written, named `<prefix><number>`. Values are at least
-    /// [`VALUE_BYTES_LEAST`] bytes long.
+    /// Creates a space of `keys` unwritten keys named `<prefix><number>`. Values are at least [`VALUE_BYTES_LEAST`]
+    /// bytes long.
     #[must_use]
     pub fn new(prefix: &str, keys: u64, value_bytes: usize, random: &Random) -> Self {
         let value_bytes = value_bytes.clamp(VALUE_BYTES_LEAST, VALUE_BYTES_MOST);
-        let mut text = BytesMut::with_capacity(TEXTS + value_bytes);
-        while text.len() < TEXTS + value_bytes {
+        let mut text = BytesMut::with_capacity(PADDING_OFFSETS + value_bytes);
+        while text.len() < PADDING_OFFSETS + value_bytes {
             text.put_u64(random.u64());
         }
         Self {
@@ -103,26 +103,26 @@ impl Space {
             text: text.freeze(),
             value_bytes,
             stamps: AtomicU64::new(1),
-            book: (0..PARTS).map(|_| Mutex::default()).collect(),
+            states: (0..PARTITIONS).map(|_| Mutex::default()).collect(),
             inserts: Mutex::new(Inserts { next: keys, pending: BTreeSet::new() }),
             keys: AtomicU64::new(keys),
-            refused: Mutex::default(),
+            rejected: Mutex::default(),
         }
     }
 
-    /// The name of a key.
+    /// The key with this number.
     #[must_use]
     pub fn key(&self, number: u64) -> Bytes {
         Bytes::from(format!("{}{number}", self.prefix))
     }
 
-    /// How many keys there are to choose from.
+    /// The number of keys to choose from.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 
-    /// The number of a key that is to be added; [`Space::inserted`] has to follow.
+    /// Allocates the number of a new key. The caller must call [`Space::inserted`] afterwards.
     pub(crate) fn insert(&self) -> u64 {
         let mut inserts = self.inserts.lock();
         let number = inserts.next;
@@ -131,7 +131,7 @@ impl Space {
         number
     }
 
-    /// The insert of this key has ended, one way or the other.
+    /// Records that an insert has finished, successfully or not.
     pub(crate) fn inserted(&self, number: u64) {
         let mut inserts = self.inserts.lock();
         inserts.pending.remove(&number);
@@ -139,25 +139,25 @@ impl Space {
         self.keys.store(keys, Ordering::Relaxed);
     }
 
-    fn look<T>(&self, number: u64, with: impl FnOnce(&mut Known) -> T) -> T {
-        let mut part = self.book[(number % PARTS) as usize].lock();
-        let place = (number / PARTS) as usize;
+    fn with_state<T>(&self, number: u64, with: impl FnOnce(&mut KeyState) -> T) -> T {
+        let mut part = self.states[(number % PARTITIONS) as usize].lock();
+        let place = (number / PARTITIONS) as usize;
         if part.len() <= place {
-            part.resize(place + 1, Known::default());
+            part.resize(place + 1, KeyState::default());
         }
         with(&mut part[place])
     }
 
-    /// What is known of a key. To be asked before a read is sent.
+    /// Returns the acknowledged state of a key. Call it before sending a read.
     #[must_use]
-    pub fn known(&self, number: u64) -> Known {
-        self.look(number, |known| *known)
+    pub fn known(&self, number: u64) -> KeyState {
+        self.with_state(number, |known| *known)
     }
 
-    /// The stamp and the value of a write that is about to be sent.
+    /// Returns the stamp and value for a new write.
     #[must_use]
     pub fn begin_write(&self, number: u64) -> (u64, Bytes) {
-        self.look(number, |known| known.is_touched = true);
+        self.with_state(number, |known| known.is_touched = true);
         let stamp = self.stamps.fetch_add(1, Ordering::Relaxed);
         let mut value = BytesMut::with_capacity(self.value_bytes);
         value.put_u32(self.run);
@@ -168,47 +168,44 @@ impl Space {
     }
 
     fn text_of(&self, stamp: u64) -> &[u8] {
-        let from = stamp as usize % TEXTS;
+        let from = stamp as usize % PADDING_OFFSETS;
         &self.text[from..from + self.value_bytes - VALUE_BYTES_LEAST]
     }
 
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub fn acknowledged(&self, number: u64, stamp: u64, version: Option<u64>) {
-        // Without versions nobody knows which of two writes is the newer one; that there is one is known.
+        // Without versions, writes cannot be ordered. Only record that the key exists.
         let version = version.unwrap_or(1);
-        self.look(number, |known| {
+        self.with_state(number, |known| {
             if version > known.version {
                 (known.version, known.stamp) = (version, stamp);
             }
         });
     }
 
-    /// A write was refused with the promise that it was not applied.
-    pub fn refused(&self, stamp: u64) {
-        let mut refused = self.refused.lock();
+    /// Records a write that was rejected as not applied.
+    pub fn rejected(&self, stamp: u64) {
+        let mut rejected = self.rejected.lock();
         let place = (stamp / 64) as usize;
-        if refused.len() <= place {
-            refused.resize(place + 1, 0);
+        if rejected.len() <= place {
+            rejected.resize(place + 1, 0);
         }
-        refused[place] |= 1 << (stamp % 64);
+        rejected[place] |= 1 << (stamp % 64);
     }
 
-    fn is_refused(&self, stamp: u64) -> bool {
-        let refused = self.refused.lock();
-        refused.get((stamp / 64) as usize).is_some_and(|bits| bits & (1 << (stamp % 64)) != 0)
+    fn is_rejected(&self, stamp: u64) -> bool {
+        let rejected = self.rejected.lock();
+        rejected.get((stamp / 64) as usize).is_some_and(|bits| bits & (1 << (stamp % 64)) != 0)
     }
 
-    /// Judges the answer to a read that was sent when `before` was known.
-    ///
-    /// # Errors
-    /// Why it cannot be right.
-    pub fn check(&self, number: u64, before: &Known, found: &Found) -> Result<(), Violation> {
+    /// Validates a read result. `before` is the key's state when the read was sent.
+    pub fn check(&self, number: u64, before: &KeyState, found: &Found) -> Result<(), Violation> {
         let Some(value) = &found.value else {
             return if before.version > 0 { Err(Violation::Lost) } else { Ok(()) };
         };
         let stamp = self.stamp_of(number, value).ok_or(Violation::Foreign)?;
-        if self.is_refused(stamp) {
-            return Err(Violation::Refused);
+        if self.is_rejected(stamp) {
+            return Err(Violation::Rejected);
         }
         match found.version {
             Some(version) if version < before.version => Err(Violation::Stale),
@@ -219,7 +216,7 @@ impl Space {
         }
     }
 
-    /// The write that a value of this key comes from; `None` when no write of this run made it.
+    /// The stamp of the write that produced `value`, or `None` if this run never wrote it to this key.
     fn stamp_of(&self, number: u64, value: &[u8]) -> Option<u64> {
         let (head, text) = value.split_at_checked(VALUE_BYTES_LEAST)?;
         let (run, head) = head.split_at(4);
@@ -232,14 +229,14 @@ impl Space {
         is_ours.then_some(stamp)
     }
 
-    /// The numbers of all keys of which a write was sent.
+    /// The numbers of all keys for which a write was sent.
     #[must_use]
     pub fn touched(&self) -> Vec<u64> {
         let mut touched = Vec::new();
-        for (part, known) in self.book.iter().enumerate() {
+        for (part, known) in self.states.iter().enumerate() {
             for (place, known) in known.lock().iter().enumerate() {
                 if known.is_touched {
-                    touched.push(place as u64 * PARTS + part as u64);
+                    touched.push(place as u64 * PARTITIONS + part as u64);
                 }
             }
         }
@@ -260,13 +257,17 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_right_and_everything_else_is_told_apart() {
+    fn check_accepts_valid_reads_and_classifies_violations() {
         let space = space();
         let (first, old) = space.begin_write(3);
         let (second, new) = space.begin_write(3);
         let before = space.known(3);
         assert_eq!((old.len(), before.version), (100, 0));
-        assert_eq!(space.check(3, &before, &Found::default()), Ok(()), "none is acknowledged");
+        assert_eq!(
+            space.check(3, &before, &Found::default()),
+            Ok(()),
+            "no write is acknowledged yet"
+        );
         space.acknowledged(3, second, Some(9));
         space.acknowledged(3, first, Some(8));
         let known = space.known(3);
@@ -282,24 +283,28 @@ mod tests {
             assert_eq!(space.check(3, &known, &answer), verdict, "{answer:?}");
         }
         assert_eq!(space.check(4, &space.known(4), &found(&new, 9)), Err(Violation::Foreign));
-        assert_eq!(space.check(3, &before, &found(&old, 8)), Ok(()), "the read began earlier");
+        assert_eq!(
+            space.check(3, &before, &found(&old, 8)),
+            Ok(()),
+            "the read started before the acknowledgement"
+        );
         let other = Space::new("run:", 10, 100, &Random::seeded(6));
         assert_eq!(other.check(3, &before, &found(&new, 9)), Err(Violation::Foreign));
         assert_eq!(space.touched(), [3]);
     }
 
     #[test]
-    fn a_refused_write_must_never_be_found() {
+    fn reading_a_rejected_write_is_a_violation() {
         let space = space();
         let (stamp, value) = space.begin_write(70);
         let before = space.known(70);
         assert_eq!(space.check(70, &before, &found(&value, 1)), Ok(()));
-        space.refused(stamp);
-        assert_eq!(space.check(70, &before, &found(&value, 1)), Err(Violation::Refused));
+        space.rejected(stamp);
+        assert_eq!(space.check(70, &before, &found(&value, 1)), Err(Violation::Rejected));
     }
 
     #[test]
-    fn a_store_without_versions_is_checked_for_values_only() {
+    fn store_without_versions_is_checked_by_value_only() {
         let space = space();
         let (stamp, value) = space.begin_write(1);
         space.acknowledged(1, stamp, None);
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_is_chosen_once_all_before_it_are_there() {
+    fn inserted_key_is_eligible_once_earlier_inserts_finish() {
         let space = space();
         let (first, second) = (space.insert(), space.insert());
         assert_eq!((first, second, space.keys()), (10, 11, 10));

@@ -1,40 +1,40 @@
-//! The interface to a store that is measured: keys and values.
+//! The interface to a store under test.
 
 use std::time::Duration;
 
 use annulus_client::{Client, Error, MayHaveApplied};
 use bytes::Bytes;
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
     /// The value; `None` when the key is absent.
     pub value: Option<Bytes>,
-    /// Grows with every write of the key; `None` when the store has no such number.
+    /// Increases with every write to the key. `None` if the store has no versions.
     pub version: Option<u64>,
 }
 
-/// Why an operation failed.
+/// A failed operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Failure {
-    /// Short, for counting.
+    /// A short name by which failures are counted.
     pub kind: &'static str,
-    /// Whether it may have changed something.
+    /// Whether the operation may have been applied.
     pub may_have_applied: MayHaveApplied,
-    /// In full.
+    /// The full error message.
     pub text: String,
 }
 
-/// A store that can be driven. Calls come from many tasks at once.
+/// A store under test. Many tasks call it concurrently.
 pub trait Target: Send + Sync + 'static {
-    /// Whether reads return what was written. A floor may answer with anything of the right size.
+    /// Whether reads return what was written. A baseline may return any value of the right size.
     const KEEPS_VALUES: bool = true;
 
-    /// Reads a key, the newest acknowledged value.
+    /// Reads the latest acknowledged value of a key.
     fn read(&self, key: Bytes) -> impl Future<Output = Result<Found, Failure>> + Send;
 
-    /// Writes a key; returns its version, if the store has such numbers.
+    /// Writes a key, and returns its version if the store has versions.
     fn write(
         &self,
         key: Bytes,
@@ -42,7 +42,7 @@ pub trait Target: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<u64>, Failure>> + Send;
 }
 
-/// A cluster of ours, through one client that all operations share.
+/// An Annulus cluster behind one shared client.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     /// The client.

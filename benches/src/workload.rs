@@ -1,4 +1,4 @@
-//! Workloads: the mixes of YCSB, and two pure ones.
+//! The YCSB workloads, and workloads with a single kind of operation.
 
 use annulus_runtime::Random;
 use serde::Serialize;
@@ -7,8 +7,8 @@ use crate::keys::Distribution;
 
 /// A mix of operations.
 ///
-/// E of YCSB needs ordered scans, which a store of hashed keys does not have. An update writes the whole value;
-/// YCSB's default updates one field of ten, which is a read and a write in a key-value store.
+/// YCSB E is missing because it needs ordered scans, which a hash-partitioned store does not have. An update writes the
+/// whole value. YCSB's default updates one field of ten, which would be a read and a write in a key-value store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Workload {
@@ -20,7 +20,7 @@ pub enum Workload {
     C,
     /// 95 % reads of the newest keys, 5 % inserts.
     D,
-    /// Half reads, half reads followed by an update of the same key.
+    /// Half reads, half read-modify-writes.
     F,
     /// Only updates.
     Put,
@@ -45,10 +45,10 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, in the order of their numbers.
+    /// All kinds, in declaration order.
     pub const ALL: [Self; 4] = [Self::Read, Self::Update, Self::Insert, Self::ReadModifyWrite];
 
-    /// Its name in tables.
+    /// The label in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Kind {
 }
 
 impl Workload {
-    /// The next operation.
+    /// Picks the kind of the next operation.
     #[must_use]
     pub fn choose(self, random: &Random) -> Kind {
         let (reads_percent, other) = match self {
@@ -76,7 +76,7 @@ impl Workload {
         if random.below(100) < reads_percent { Kind::Read } else { other }
     }
 
-    /// The keys that it is defined with.
+    /// The workload's default key distribution.
     #[must_use]
     pub fn distribution(self) -> Distribution {
         match self {
@@ -86,7 +86,7 @@ impl Workload {
         }
     }
 
-    /// Whether its keys have to exist before it begins.
+    /// Whether the keys must be preloaded.
     #[must_use]
     pub fn needs_keys(self) -> bool {
         !matches!(self, Self::Put | Self::Insert)
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mixes_are_those_of_ycsb() {
+    fn operation_mixes_match_ycsb() {
         let random = Random::seeded(3);
         for (workload, kind, percent) in [
             (Workload::A, Kind::Update, 50),

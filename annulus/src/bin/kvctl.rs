@@ -1,4 +1,4 @@
-//! `kvctl`: the command-line client. The same as `annulus kvctl`.
+//! `kvctl`, the command-line client. Equivalent to `annulus kvctl`.
 
 use std::process::ExitCode;
 

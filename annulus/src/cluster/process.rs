@@ -1,13 +1,11 @@
-//! Processes as the operating system sees them: starting a child, knowing it again, ending it; and
-//! being told to end.
+//! Starts, identifies and stops child processes, and handles this process's shutdown signals.
 //!
-//! A process is known by its id *and* its command line. Ids are used again, and a record of one may
-//! be older than a reboot; a signal to the id alone could hit a stranger. Between the look and the
-//! signal a process can still be replaced; that takes a whole turn of the id counter in a few
-//! microseconds.
+//! A process is identified by its pid *and* its command line. Pids are reused and a recorded pid may predate a reboot,
+//! so signalling by pid alone could hit an unrelated process. A race remains between the check and the signal, but only
+//! if the pid counter wraps around within microseconds.
 //!
-//! A process is *gone* when its files and ports are free again: a process that is being taken down
-//! has lost its command line, but its threads may still hold them.
+//! A process is *gone* once its files and ports are released. An exiting process has already lost its command line
+//! while its threads may still hold them.
 
 mod state;
 
@@ -24,34 +22,32 @@ use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use self::state::{ProcessState, inspect};
-use super::LOOK_EVERY;
+use super::POLL_INTERVAL;
 
-/// SIGKILL works at once, except on a process that waits for a disk.
-const KILL_LIMIT: Duration = Duration::from_secs(5);
-/// What of a log is shown, at most.
+/// SIGKILL takes effect at once, unless the process is blocked on a disk.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits on the log tail shown in errors.
 const TAIL_BYTES: u64 = 4096;
 const TAIL_LINES: usize = 8;
 
-/// A process by its id and its command line, without the name of the program.
+/// A pid and the command line that it must have, without the program name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its id.
     pub pid: u32,
-    /// Its arguments.
     pub args: Vec<String>,
 }
 
-/// How an attempt to end processes went.
+/// The result of stopping a set of processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ended {
-    /// So many had to be killed.
+pub struct StopOutcome {
+    /// Processes that needed SIGKILL.
     pub killed: usize,
-    /// So many are still there.
+    /// Processes that survived SIGKILL.
     pub left: usize,
 }
 
 impl Process {
-    /// Whether it runs: neither gone nor on its way.
+    /// Whether the process is running, rather than starting, exiting or gone.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.matches(&inspect(self.pid))
@@ -62,9 +58,8 @@ impl Process {
         matches!(state, ProcessState::Running(shown) if shown.iter().eq(args))
     }
 
-    /// Waits until a process that was just started shows its command line, a second at most. The
-    /// kernel lets the parent go on a moment earlier: who asked then would not know its own child,
-    /// and a signal would not be sent.
+    /// Waits up to a second for a new child to show its command line. The kernel resumes the parent slightly earlier,
+    /// and until then the child would not be recognised or signalled.
     fn wait_for_command_line(&self) {
         for _ in 0..1000 {
             if self.is_settled_by(&inspect(self.pid)) {
@@ -74,13 +69,12 @@ impl Process {
         }
     }
 
-    /// Whether it shows itself, or has ended. A child that was just started shows nothing, or still
-    /// its parent's command line.
+    /// Whether the child shows its own command line or has exited. A new child briefly shows none, or its parent's.
     fn is_settled_by(&self, state: &ProcessState) -> bool {
         self.matches(state) || *state == ProcessState::Exited
     }
 
-    /// Whether nothing of it holds a file or a port any more.
+    /// Whether the process has released its files and ports.
     fn is_gone(&self) -> bool {
         self.is_gone_by(&inspect(self.pid))
     }
@@ -94,18 +88,14 @@ impl Process {
         if let Some(pid) = pid
             && self.is_running()
         {
-            // It fails when the process ended in between, which is what was asked for, or when it
-            // belongs to another user; it then stays, and that is reported.
+            // This fails if the process has just exited, which is fine, or if it belongs to another user. The caller
+            // reports processes that survive.
             let _ = kill_process(pid, signal);
         }
     }
 }
 
-/// Starts `program` with `args`, in a process group of its own, with its messages appended to the
-/// file `log`.
-///
-/// # Errors
-/// When the log cannot be opened or the program cannot be run.
+/// Starts `program` in its own process group, and appends its stdout and stderr to `log`.
 pub fn start_child(
     disk: &dyn Disk,
     program: &Path,
@@ -113,7 +103,7 @@ pub fn start_child(
     args: Vec<String>,
     kill_on_drop: bool,
 ) -> anyhow::Result<(Child, Process)> {
-    // The file belongs to the child: it is handed over as it is, and read only by `log_tail`.
+    // The child needs a real file descriptor, so this bypasses `Disk`. Only `log_tail` reads the file.
     let file = OpenOptions::new().create(true).append(true).open(log);
     let file = file.with_context(|| format!("opening {}", log.display()))?;
     let messages = file.try_clone().with_context(|| format!("opening {}", log.display()))?;
@@ -128,35 +118,34 @@ pub fn start_child(
     let child = command.kill_on_drop(kill_on_drop).spawn();
     let child = child.with_context(|| format!("running {}", program.display()))?;
     let pid = child.id().with_context(|| {
-        format!("it ended at once; the end of its log:\n{}", log_tail(disk, log))
+        format!("the process exited immediately; last lines of its log:\n{}", log_tail(disk, log))
     })?;
     let process = Process { pid, args };
     process.wait_for_command_line();
     Ok((child, process))
 }
 
-/// Sends `first` to all, waits `limit` for their end, kills those that are left, and waits for them
-/// too.
-pub async fn end(processes: &[Process], first: Signal, limit: Duration) -> Ended {
+/// Sends `first` to all processes and waits up to `limit` for them to exit. Then kills the rest and waits again.
+pub async fn stop_processes(processes: &[Process], first: Signal, limit: Duration) -> StopOutcome {
     for process in processes {
         process.signal(first);
     }
     if gone_within(processes, limit).await {
-        return Ended::default();
+        return StopOutcome::default();
     }
-    let stubborn: Vec<&Process> = processes.iter().filter(|process| !process.is_gone()).collect();
-    for process in &stubborn {
+    let survivors: Vec<&Process> = processes.iter().filter(|process| !process.is_gone()).collect();
+    for process in &survivors {
         process.signal(Signal::KILL);
     }
-    gone_within(processes, KILL_LIMIT).await;
+    gone_within(processes, KILL_TIMEOUT).await;
     let left = processes.iter().filter(|process| !process.is_gone()).count();
-    Ended { killed: stubborn.len() - left.min(stubborn.len()), left }
+    StopOutcome { killed: survivors.len() - left.min(survivors.len()), left }
 }
 
 async fn gone_within(processes: &[Process], limit: Duration) -> bool {
     let gone = async {
         while !processes.iter().all(Process::is_gone) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(limit, gone).await.is_ok()
@@ -179,11 +168,11 @@ pub fn log_tail(disk: &dyn Disk, path: &Path) -> String {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
         }
-        Err(error) => format!("(no log to show: {error})"),
+        Err(error) => format!("(no log available: {error})"),
     }
 }
 
-/// SIGTERM and SIGINT (Ctrl-C), from the time that this is made.
+/// Receives SIGTERM and SIGINT (Ctrl-C).
 #[derive(Debug)]
 pub struct Signals {
     terminate: unix::Signal,
@@ -191,10 +180,7 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Begins to listen; from now on neither ends the process by itself.
-    ///
-    /// # Errors
-    /// As the operating system says.
+    /// Installs the handlers. From then on, neither signal terminates the process by itself.
     pub fn new() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
@@ -202,7 +188,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one and names it. Cancel-safe.
+    /// Waits for the next signal and returns its name. Cancel-safe.
     pub async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -225,24 +211,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_known_by_its_command_line_and_ends_when_told() {
+    async fn signal_is_sent_only_if_the_command_line_matches() {
         let dir = tempfile::tempdir().unwrap();
         let (mut child, process) = sleeper(dir.path());
         assert!(process.is_running() && !process.is_gone());
-        let stranger = Process { args: vec!["60".to_owned()], ..process.clone() };
-        assert!(!stranger.is_running() && stranger.is_gone());
-        let ended = end(std::slice::from_ref(&stranger), Signal::KILL, KILL_LIMIT).await;
-        assert_eq!(ended, Ended::default());
-        assert!(process.is_running(), "a signal for a stranger must not reach it");
+        let unrelated = Process { args: vec!["60".to_owned()], ..process.clone() };
+        assert!(!unrelated.is_running() && unrelated.is_gone());
+        let outcome =
+            stop_processes(std::slice::from_ref(&unrelated), Signal::KILL, KILL_TIMEOUT).await;
+        assert_eq!(outcome, StopOutcome::default());
+        assert!(
+            process.is_running(),
+            "a process with a different command line must not be signalled"
+        );
 
-        let ended = end(std::slice::from_ref(&process), Signal::TERM, KILL_LIMIT).await;
-        assert_eq!(ended, Ended::default());
+        let outcome =
+            stop_processes(std::slice::from_ref(&process), Signal::TERM, KILL_TIMEOUT).await;
+        assert_eq!(outcome, StopOutcome::default());
         assert!(process.is_gone());
         assert!(!child.wait().await.unwrap().success());
     }
 
     #[tokio::test]
-    async fn a_child_is_known_from_the_moment_that_it_was_started() {
+    async fn child_is_recognised_right_after_spawn() {
         let dir = tempfile::tempdir().unwrap();
         for turn in 0..300 {
             let (_child, process) = sleeper(dir.path());
@@ -251,16 +242,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_that_does_not_listen_is_killed() {
+    async fn process_that_ignores_the_signal_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let (_child, process) = sleeper(dir.path());
-        // Sent and never acted upon: `sleep` ignores nothing, but this signal does nothing to it.
-        let ended = end(std::slice::from_ref(&process), Signal::CONT, Duration::ZERO).await;
-        assert_eq!(ended, Ended { killed: 1, left: 0 });
+        // SIGCONT has no effect on a running `sleep`, like an ignored SIGTERM.
+        let outcome =
+            stop_processes(std::slice::from_ref(&process), Signal::CONT, Duration::ZERO).await;
+        assert_eq!(outcome, StopOutcome { killed: 1, left: 0 });
     }
 
     #[test]
-    fn a_starting_or_exiting_process_is_waited_for() {
+    fn starting_or_exiting_process_is_awaited() {
         let process = Process { pid: 7, args: vec!["600".to_owned(), String::new()] };
         let running = |arg: &str| ProcessState::Running(vec![arg.to_owned()]);
         for (state, is_settled, is_gone) in [
@@ -276,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_of_a_log_is_its_last_lines() {
+    fn log_tail_returns_the_last_lines() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         let path = dir.path().join("node.log");

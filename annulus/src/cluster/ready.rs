@@ -1,8 +1,7 @@
-//! When a cluster can be used: found out by asking it, without leaving anything in it.
+//! Waits until a cluster is usable, without writing to it.
 //!
-//! The sign is a linearizable read of a key in every shard. Such a read is granted by a leader that
-//! a majority has just confirmed (R1), and that is what a write waits for too. The keys read need
-//! not exist.
+//! The probe is a linearizable read of one key per shard. Like a write, such a read needs a leader that a majority has
+//! just confirmed (R1). The keys need not exist.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +10,17 @@ use annulus_client::{Client, Error, ErrorKind, RoutingTable};
 use annulus_runtime::Env;
 use futures_util::stream::{self, StreamExt as _};
 
-use super::LOOK_EVERY;
+use super::POLL_INTERVAL;
 
-/// Reads under way at once while every shard is asked.
-const PROBES: usize = 64;
+const MAX_CONCURRENT_PROBES: usize = 64;
 
-/// When it became ready, as readings of the monotonic clock, and how it looks.
+/// A ready cluster. Times are readings of the monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// The routing table.
     pub table: Arc<RoutingTable>,
-    /// From then on a first key could be written.
+    /// When the first shard became writable.
     pub first_us: u64,
-    /// From then on every key could be written.
+    /// When the last shard became writable.
     pub all_us: u64,
 }
 
@@ -31,13 +28,12 @@ fn not_ready(reason: String) -> Error {
     Error::refused(ErrorKind::NotReady { reason })
 }
 
-/// What is left of a time limit.
-struct Limit<'a> {
+struct Deadline<'a> {
     env: &'a Env,
     end_us: u64,
 }
 
-impl<'a> Limit<'a> {
+impl<'a> Deadline<'a> {
     fn new(env: &'a Env, limit: Duration) -> Self {
         let span_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         Self { env, end_us: env.clock.monotonic_us().saturating_add(span_us) }
@@ -48,13 +44,12 @@ impl<'a> Limit<'a> {
     }
 }
 
-/// A client of the cluster whose nodes listen at `endpoints`, all of them. Waits until its routing
-/// table names no other address: nodes that came back on other ports tell each other first.
+/// Connects to a cluster. `endpoints` must list all nodes.
 ///
-/// # Errors
-/// The last thing that was in the way when the limit was over.
+/// Waits until the routing table contains no other address, because nodes that restarted on new ports must first tell
+/// each other. Returns the last error if `limit` expires.
 pub async fn connect(env: &Env, endpoints: &[String], limit: Duration) -> Result<Client, Error> {
-    let limit = Limit::new(env, limit);
+    let limit = Deadline::new(env, limit);
     loop {
         let error = match try_to_connect(env, endpoints).await {
             Ok(client) => return Ok(client),
@@ -63,7 +58,7 @@ pub async fn connect(env: &Env, endpoints: &[String], limit: Duration) -> Result
         if limit.left().is_zero() {
             return Err(error);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -73,7 +68,7 @@ async fn try_to_connect(env: &Env, endpoints: &[String]) -> Result<Client, Error
     let table = client.routes().await?;
     if let Some(moved) = table.nodes.iter().find(|node| !endpoints.contains(&node.addr)) {
         let (id, addr) = (moved.id, &moved.addr);
-        return Err(not_ready(format!("node {id} is still looked for at {addr}")));
+        return Err(not_ready(format!("the routing table still lists node {id} at {addr}")));
     }
     if table.shards.is_empty() {
         return Err(not_ready("the routing table is empty".to_owned()));
@@ -81,23 +76,20 @@ async fn try_to_connect(env: &Env, endpoints: &[String]) -> Result<Client, Error
     Ok(client)
 }
 
-/// Waits until every shard can be written.
-///
-/// # Errors
-/// What the first shard that did not get ready within the limit said.
+/// Waits until every shard is writable. Returns the error of the first shard that is not ready within `limit`.
 pub async fn wait_ready(env: &Env, client: &Client, limit: Duration) -> Result<Ready, Error> {
-    let limit = Limit::new(env, limit);
+    let limit = Deadline::new(env, limit);
     let table = client.routes().await?;
     let keys = table.key_in_each_shard("probe");
     if keys.len() != table.shards.len() {
-        return Err(not_ready("no key was found for some shard".to_owned()));
+        return Err(not_ready("could not find a probe key for every shard".to_owned()));
     }
     let mut probes = stream::iter(keys)
         .map(|key| {
             let probe = client.get(key).deadline(limit.left());
             async move { probe.await }
         })
-        .buffer_unordered(PROBES);
+        .buffer_unordered(MAX_CONCURRENT_PROBES);
     let mut first_us = None;
     while let Some(answer) = probes.next().await {
         answer?;

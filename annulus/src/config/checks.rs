@@ -1,10 +1,8 @@
-//! The limits of single settings and of settings together.
+//! Validates individual settings and their combinations, and reports every violation.
 //!
-//! Does not look at the machine: whether an address or a folder can be used shows when it is used.
+//! It does not check whether addresses or directories are usable on this machine.
 //!
-//! Invariant: settings without problems satisfy the Raft host's own check of its times.
-//!
-//! On failure all limits that do not hold are told, each with the setting to change.
+//! Invariant: settings that pass also pass the Raft host's own timing validation.
 
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -15,33 +13,31 @@ use annulus_peers::{MACHINE_NEWEST, MACHINE_OLDEST};
 use super::units::{ByteSize, Duration, Weight};
 use super::{Config, Problem, Timing, Wal};
 
-/// Longest zone, bytes.
-const ZONE_BYTES_LIMIT: usize = 64;
-/// Longest host name that DNS knows, bytes.
-const HOST_BYTES_LIMIT: usize = 253;
-/// The whole range keeps virtual nodes per node between 1 and 6400.
+const MAX_ZONE_BYTES: usize = 64;
+/// The DNS limit.
+const MAX_HOST_BYTES: usize = 253;
+/// Keeps the number of virtual nodes per node between 1 and 6400.
 const WEIGHTS: RangeInclusive<Weight> = Weight(1)..=Weight(10_000);
-/// A lease beyond the longest deadline of a request would outlive whatever waits for it.
+/// A longer lease would outlast the maximum deadline of any request that waits for it.
 const TIMES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(60_000);
-/// More would outlive the deadlines of most requests, and show nothing that less does not.
+/// Longer delays would exceed most request deadlines without testing anything new.
 const SLOW_APPLIES_MS: RangeInclusive<u64> = 0..=10_000;
-/// What this program can apply.
+/// The state machine versions that this release can apply.
 const MACHINE_VERSIONS: RangeInclusive<u16> = MACHINE_OLDEST..=MACHINE_NEWEST;
-/// Below this range an entry of full size (W9) would always need a segment of its own; above it the
-/// log's usual budget would be less than four segments.
+/// Below this range, a maximum-size entry (W9) would always need its own segment. Above it, the default log budget
+/// would hold fewer than four segments.
 const SEGMENTS: RangeInclusive<ByteSize> = ByteSize(1 << 20)..=ByteSize(128 << 20);
 
-/// Rot that is looked for less than once a day may have reached another copy.
-const VERIFY_EVERY: RangeInclusive<Duration> =
+/// Corruption that goes undetected for more than a day may reach a second replica.
+const VERIFY_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(0)..=Duration::from_millis(24 * 60 * 60_000);
-/// With less the caches hold next to nothing, and large values do not fit into the queues.
+/// With less, the caches are almost useless and large values do not fit into the queues.
 const MEMORY: RangeInclusive<ByteSize> = ByteSize(64 << 20)..=ByteSize(1 << 40);
-/// With less, the pause after a piece of large values is so long that a receiver gives its sender up.
-const SNAPSHOT_RATE_LEAST: ByteSize = ByteSize(8 << 20);
-/// A smaller part of the log would be cut while it is still needed to catch up.
-const SEGMENTS_PER_BUDGET: u64 = 4;
+/// With less, the pause after a chunk of large values is so long that the receiver times out.
+const MIN_SNAPSHOT_RATE: ByteSize = ByteSize(8 << 20);
+/// With fewer, the log would be purged while followers still need it to catch up.
+const MIN_SEGMENTS_PER_BUDGET: u64 = 4;
 
-/// Everything that does not hold.
 pub(super) fn problems(config: &Config) -> Vec<Problem> {
     let mut checks = Checks(Vec::new());
     config.check_node(&mut checks);
@@ -51,11 +47,11 @@ pub(super) fn problems(config: &Config) -> Vec<Problem> {
     checks.0
 }
 
-/// Gathers what does not hold.
+/// Collects violations.
 struct Checks(Vec<Problem>);
 
 impl Checks {
-    fn that(&mut self, holds: bool, setting: &str, reason: impl FnOnce() -> String) {
+    fn require(&mut self, holds: bool, setting: &str, reason: impl FnOnce() -> String) {
         if !holds {
             self.0.push(Problem { setting: setting.to_owned(), reason: reason() });
         }
@@ -65,45 +61,45 @@ impl Checks {
     where
         T: PartialOrd + fmt::Display,
     {
-        self.that(limits.contains(&value), setting, || {
-            format!("{value} is not within {} and {}", limits.start(), limits.end())
+        self.require(limits.contains(&value), setting, || {
+            format!("must be between {} and {}, got {value}", limits.start(), limits.end())
         });
     }
 }
 
 impl Config {
     fn check_node(&self, checks: &mut Checks) {
-        let required = || format!("must be given, from 1 to {}", u32::MAX);
-        checks.that(self.node_id > 0, "node-id", required);
+        let required = || format!("is required, from 1 to {}", u32::MAX);
+        checks.require(self.node_id > 0, "node-id", required);
 
-        let folder = self.data_dir.as_os_str();
-        checks.that(!folder.is_empty(), "data-dir", || "must be given".to_owned());
-        checks.that(folder.to_str().is_some(), "data-dir", || {
+        let dir = self.data_dir.as_os_str();
+        checks.require(!dir.is_empty(), "data-dir", || "is required".to_owned());
+        checks.require(dir.to_str().is_some(), "data-dir", || {
             format!("{} is not UTF-8", self.data_dir.display())
         });
 
-        checks.that(!self.roles.is_empty(), "roles", || {
-            "at least one of storage and manager is needed".to_owned()
+        checks.require(!self.roles.is_empty(), "roles", || {
+            "must include at least one of storage and manager".to_owned()
         });
         for (at, role) in self.roles.iter().enumerate() {
             let again = self.roles.iter().take(at).any(|before| before == role);
-            checks.that(!again, "roles", || format!("{role:?} stands there twice").to_lowercase());
+            checks.require(!again, "roles", || format!("{role:?} is listed twice").to_lowercase());
         }
 
         let zone = &self.zone;
-        checks.that(zone.len() <= ZONE_BYTES_LIMIT, "zone", || {
-            format!("{} bytes are too many, at most {ZONE_BYTES_LIMIT} may be", zone.len())
+        checks.require(zone.len() <= MAX_ZONE_BYTES, "zone", || {
+            format!("must be at most {MAX_ZONE_BYTES} bytes, got {}", zone.len())
         });
         let plain = |c: char| c != ',' && !c.is_whitespace() && !c.is_control();
-        checks.that(zone.chars().all(plain), "zone", || {
-            format!("{zone:?} has a comma, white space or a control character")
+        checks.require(zone.chars().all(plain), "zone", || {
+            format!("must not contain commas, whitespace or control characters, got {zone:?}")
         });
         checks.within("weight", self.weight, &WEIGHTS);
         checks.within("memory", self.memory, &MEMORY);
-        checks.within("verify-every", self.verify_every, &VERIFY_EVERY);
+        checks.within("verify-every", self.verify_every, &VERIFY_INTERVALS);
         let rate = self.snapshot_rate;
-        checks.that(rate.0 == 0 || rate >= SNAPSHOT_RATE_LEAST, "snapshot-rate", || {
-            format!("{rate} is too slow: give at least {SNAPSHOT_RATE_LEAST}, or 0B for no limit")
+        checks.require(rate.0 == 0 || rate >= MIN_SNAPSHOT_RATE, "snapshot-rate", || {
+            format!("must be at least {MIN_SNAPSHOT_RATE}, or 0B for no limit, got {rate}")
         });
         checks.within("unsafe-slow-apply-ms", self.unsafe_slow_apply_ms, &SLOW_APPLIES_MS);
         checks.within("unsafe-machine-version", self.unsafe_machine_version, &MACHINE_VERSIONS);
@@ -117,49 +113,49 @@ impl Config {
         ];
         for (at, (name, address)) in addresses.into_iter().enumerate() {
             let local = address.ip().to_canonical().is_loopback();
-            checks.that(local || self.insecure, name, || {
+            checks.require(local || self.insecure, name, || {
                 format!(
-                    "{address} is not loopback and there is no encryption: that needs insecure = \
-                     true or --insecure"
+                    "{address} is not a loopback address and connections are not encrypted; to allow it, set insecure \
+                        = true or pass --insecure"
                 )
             });
             for (other, taken) in addresses.into_iter().take(at) {
-                checks.that(!clash(address, taken), name, || {
-                    format!("{address} is taken by {other} = {taken}")
+                checks.require(!conflicts(address, taken), name, || {
+                    format!("{address} conflicts with {other} = {taken}")
                 });
             }
         }
         for address in &self.join {
-            checks.that(is_host_port(address), "join", || no_host_port(address));
+            checks.require(is_host_port(address), "join", || host_port_error(address));
         }
-        let told = [("advertise", &self.advertise), ("peer-advertise", &self.peer_advertise)];
-        for (name, address) in told.into_iter().filter(|(_, address)| !address.is_empty()) {
-            checks.that(is_host_port(address), name, || no_host_port(address));
+        let advertised = [("advertise", &self.advertise), ("peer-advertise", &self.peer_advertise)];
+        for (name, address) in advertised.into_iter().filter(|(_, address)| !address.is_empty()) {
+            checks.require(is_host_port(address), name, || host_port_error(address));
             let everywhere: Result<SocketAddr, _> = address.parse();
             let is_one = !everywhere.is_ok_and(|address| address.ip().is_unspecified());
-            checks.that(is_one, name, || {
-                format!("{address} stands for all addresses, nobody can connect to it")
+            checks.require(is_one, name, || {
+                format!("{address} is a wildcard address; advertise one that others can connect to")
             });
         }
     }
 }
 
 impl Timing {
-    /// The inequalities that the Raft host insists on, and an upper end for all of them: the lease
-    /// bounds heartbeat and election timeout.
+    /// Checks the inequalities that the Raft host requires. The maximum lease also bounds the heartbeat and the
+    /// election timeout.
     fn check(&self, checks: &mut Checks) {
         let Self { heartbeat, election_min, lease, ping } = *self;
-        let least = *TIMES.start();
-        checks.that(heartbeat >= least, "timing.heartbeat", || {
-            format!("{heartbeat} is too short, at least {least} is needed")
+        let min = *TIMES.start();
+        checks.require(heartbeat >= min, "timing.heartbeat", || {
+            format!("must be at least {min}, got {heartbeat}")
         });
-        checks.that(
+        checks.require(
             heartbeat.get().saturating_mul(3) <= election_min.get(),
             "timing.election-min",
-            || format!("{election_min} is less than three times timing.heartbeat = {heartbeat}"),
+            || format!("must be at least three times timing.heartbeat = {heartbeat}, got {election_min}"),
         );
-        checks.that(election_min < lease, "timing.lease", || {
-            format!("{lease} is not above timing.election-min = {election_min}")
+        checks.require(election_min < lease, "timing.lease", || {
+            format!("must be greater than timing.election-min = {election_min}, got {lease}")
         });
         checks.within("timing.lease", lease, &TIMES);
         checks.within("timing.ping", ping, &TIMES);
@@ -170,37 +166,38 @@ impl Wal {
     fn check(&self, checks: &mut Checks) {
         let Self { segment_bytes, budget } = *self;
         checks.within("wal.segment-bytes", segment_bytes, &SEGMENTS);
-        let least = ByteSize(segment_bytes.0.saturating_mul(SEGMENTS_PER_BUDGET));
+        let min = ByteSize(segment_bytes.0.saturating_mul(MIN_SEGMENTS_PER_BUDGET));
         let is_size = SEGMENTS.contains(&segment_bytes);
-        checks.that(!is_size || budget >= least, "wal.budget", || {
-            format!("{budget} is less than {SEGMENTS_PER_BUDGET} times wal.segment-bytes = {segment_bytes}")
+        checks.require(!is_size || budget >= min, "wal.budget", || {
+            format!("must be at least {MIN_SEGMENTS_PER_BUDGET} times wal.segment-bytes = {segment_bytes}, \
+                 got {budget}")
         });
     }
 }
 
-/// Whether two listeners would be in each other's way. Port 0 asks for any free one.
-fn clash(one: SocketAddr, other: SocketAddr) -> bool {
+/// Whether two listen addresses conflict. Port 0 picks a free port, so it never does.
+fn conflicts(one: SocketAddr, other: SocketAddr) -> bool {
     let everywhere = one.ip().is_unspecified() || other.ip().is_unspecified();
     one.port() != 0 && one.port() == other.port() && (one.ip() == other.ip() || everywhere)
 }
 
 fn is_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    // A sign would be parsed too.
+    // `parse` alone would accept a leading `+`.
     let port_fits = port.bytes().all(|byte| byte.is_ascii_digit())
         && port.parse::<u16>().is_ok_and(|port| port > 0);
     let named = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let host_fits = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-        None => (1..=HOST_BYTES_LIMIT).contains(&host.len()) && host.bytes().all(named),
+        None => (1..=MAX_HOST_BYTES).contains(&host.len()) && host.bytes().all(named),
     };
     port_fits && host_fits
 }
 
-fn no_host_port(text: &str) -> String {
+fn host_port_error(text: &str) -> String {
     format!(
-        "{text:?} is not host:port, a name of at most {HOST_BYTES_LIMIT} letters, digits, dots, \
-         dashes and underscores or an IP address (IPv6 in brackets) with a port from 1 to {}",
+        "expected host:port, got {text:?}; the host is an IP address (IPv6 in brackets) or a name of at most \
+            {MAX_HOST_BYTES} letters, digits, dots, dashes and underscores, and the port is from 1 to {}",
         u16::MAX
     )
 }

@@ -1,43 +1,43 @@
-//! Where a node listens: an IP address or a name of this machine, with a port.
+//! Listen addresses.
 //!
-//! A name is resolved when the setting is read: containers get another address at every start, and their name stays.
+//! A host name is resolved when the setting is read. Containers keep their name but get a new IP address at every
+//! start.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 
-/// See the module.
+/// An IP address or a resolved host name of this machine, with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenAddr {
-    /// As it was given.
+    /// The original text.
     text: String,
     addr: SocketAddr,
 }
 
-/// Why a text is no place to listen.
+/// An invalid listen address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadListenAddr {
-    /// It has another form.
-    #[error("expected host:port, as in 127.0.0.1:7400, got {0:?}")]
-    Form(String),
-    /// Nobody knows the name.
-    #[error("{text:?} does not resolve: {why}; give an IP address or a name of this machine")]
-    Unknown {
-        /// As it was given.
+pub enum ListenAddrError {
+    /// The text is not `host:port`.
+    #[error("expected host:port, such as 127.0.0.1:7400, got {0:?}")]
+    Format(String),
+    /// The host name does not resolve.
+    #[error("{text:?} does not resolve: {why}; use an IP address or a host name of this machine")]
+    Unresolved {
         text: String,
-        /// The resolver's answer.
+        /// The resolver's error.
         why: String,
     },
 }
 
 impl ListenAddr {
-    /// The address that it stands for.
+    /// The resolved address.
     #[must_use]
     pub const fn get(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The name, if there is one that means this machine to others, too.
+    /// The original `host:port`, if the host is a name that resolves to a non-loopback address.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         let is_name = self.text.parse::<SocketAddr>().is_err();
@@ -52,22 +52,22 @@ impl From<SocketAddr> for ListenAddr {
 }
 
 impl FromStr for ListenAddr {
-    type Err = BadListenAddr;
+    type Err = ListenAddrError;
 
-    fn from_str(text: &str) -> Result<Self, BadListenAddr> {
+    fn from_str(text: &str) -> Result<Self, ListenAddrError> {
         if let Ok(addr) = text.parse::<SocketAddr>() {
             return Ok(addr.into());
         }
         let has_port = |(host, port): (&str, &str)| !host.is_empty() && port.parse::<u16>().is_ok();
         if !text.rsplit_once(':').is_some_and(has_port) {
-            return Err(BadListenAddr::Form(text.to_owned()));
+            return Err(ListenAddrError::Format(text.to_owned()));
         }
-        let unknown = |why: String| BadListenAddr::Unknown { text: text.to_owned(), why };
+        let unknown = |why: String| ListenAddrError::Unresolved { text: text.to_owned(), why };
         let found: Vec<SocketAddr> =
             text.to_socket_addrs().map_err(|error| unknown(error.to_string()))?.collect();
-        // Most peers and tools expect IPv4 where a name has both.
+        // Prefer IPv4, which most peers and tools expect.
         let addr = found.iter().find(|addr| addr.is_ipv4()).or(found.first());
-        let addr = *addr.ok_or_else(|| unknown("it has no address".to_owned()))?;
+        let addr = *addr.ok_or_else(|| unknown("no addresses found".to_owned()))?;
         Ok(Self { text: text.to_owned(), addr })
     }
 }
@@ -83,21 +83,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_of_this_machine_is_a_place_to_listen() {
+    fn host_name_is_resolved() {
         let named: ListenAddr = "localhost:7400".parse().unwrap();
         assert!(named.get().ip().is_loopback());
         assert_eq!((named.to_string().as_str(), named.get().port()), ("localhost:7400", 7400));
-        // Others have a localhost of their own.
+        // `localhost` means a different machine to every peer.
         assert_eq!(named.name(), None);
         let plain: ListenAddr = "[::1]:1".parse().unwrap();
         assert_eq!((plain.to_string().as_str(), plain.name()), ("[::1]:1", None));
     }
 
     #[test]
-    fn a_refusal_says_which_form_is_right() {
+    fn parse_error_shows_the_expected_format() {
         for bad in ["", "7400", ":7400", "localhost", "localhost:", "localhost:70000"] {
             let refused = bad.parse::<ListenAddr>().unwrap_err();
-            assert_eq!(refused, BadListenAddr::Form(bad.to_owned()));
+            assert_eq!(refused, ListenAddrError::Format(bad.to_owned()));
             assert!(refused.to_string().contains("127.0.0.1:7400"), "{refused}");
         }
     }

@@ -1,8 +1,6 @@
-//! The list of all settings, made from the declarations, and the reference for users made from it.
+//! The list of all settings, their environment variables, and the reference documentation.
 //!
-//! Owns how a setting is named in the environment. Does not know values other than defaults.
-//!
-//! Invariant: the list has every key of the serialised default, and no other.
+//! Invariant: the list contains exactly the keys of the serialised default configuration.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +10,9 @@ use super::{Config, Flags, Timing, Wal};
 
 /// A setting, or a table of settings.
 pub(super) struct Setting {
-    /// Its key in the file, below the keys of its tables.
+    /// The keys of the enclosing tables, followed by the setting's own key.
     pub(super) path: Vec<String>,
-    /// Its doc comment.
+    /// The doc comment.
     text: &'static str,
 }
 
@@ -24,17 +22,17 @@ impl Setting {
         Self { path, text: text.trim() }
     }
 
-    /// As the file spells it, `timing.lease`.
+    /// The name in the file, such as `timing.lease`.
     pub(super) fn name(&self) -> String {
         self.path.join(".")
     }
 
-    /// The environment variable for it.
+    /// The name of the environment variable.
     pub(super) fn variable(&self) -> String {
         format!("ANNULUS_{}", self.name().replace(['-', '.'], "_").to_uppercase())
     }
 
-    /// Its value in [`defaults`].
+    /// Looks the setting up in the result of [`defaults`].
     pub(super) fn default_in<'a>(&self, defaults: &'a Table) -> Option<&'a Value> {
         let (last, above) = self.path.split_last()?;
         let mut table = defaults;
@@ -45,7 +43,7 @@ impl Setting {
     }
 }
 
-/// All of them, a table before what is in it.
+/// Lists all settings. Each table comes before its contents.
 pub(super) fn settings() -> Vec<Setting> {
     let mut all = Vec::new();
     for &(field, text) in Config::FIELDS {
@@ -60,15 +58,14 @@ pub(super) fn settings() -> Vec<Setting> {
     all
 }
 
-/// The default of everything.
 pub(super) fn defaults() -> Table {
-    Table::try_from(Config::default()).expect("every setting has a TOML form")
+    Table::try_from(Config::default()).expect("every setting serialises to TOML")
 }
 
 /// See [`Config::docs`].
 pub(super) fn docs() -> String {
     let defaults = defaults();
-    // A default that is refused means that there is none.
+    // A setting whose default fails validation is required.
     let refused = Config::default().validate().err();
     let required: BTreeSet<String> = refused
         .into_iter()

@@ -1,9 +1,7 @@
-//! Where values come from: the file and the environment, one value at a time.
+//! Reads settings from the file and the environment.
 //!
-//! Owns reading the file and the form of variables. Does not decide which source wins, and knows no
-//! limits; flags never come here, they are typed by the command line.
-//!
-//! On failure of one value the others are still read: each is understood alone.
+//! Each value is parsed separately, so one invalid value does not hide others. The parent module handles flags,
+//! precedence and limits.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,33 +14,32 @@ use toml::{Table, Value};
 use super::settings::{defaults, settings};
 use super::{Config, Problem};
 
-/// Longest configuration file, bytes. Every setting written out takes less than 2 KiB.
-const FILE_BYTES_LIMIT: u64 = 1024 * 1024;
+/// A file with every setting takes less than 2 KiB.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// A value that a file or variable gives.
-pub(super) struct Given {
-    /// Its key in the file, below the keys of its tables.
+/// A value from the file or from a variable.
+pub(super) struct SourcedValue {
+    /// The keys of the enclosing tables, followed by the setting's own key.
     pub(super) path: Vec<String>,
-    /// As TOML would have it.
     pub(super) value: Value,
-    /// The file or variable.
+    /// The file's path or the variable's name.
     origin: String,
 }
 
-impl Given {
-    /// Whether name, type and form are right, apart from everything else that is given.
-    pub(super) fn understood(&self) -> Result<(), Problem> {
+impl SourcedValue {
+    /// Checks the name, type and format of this value in isolation.
+    pub(super) fn check(&self) -> Result<(), Problem> {
         let mut alone = Table::new();
         put(&mut alone, &self.path, self.value.clone());
         let read: Result<Config, toml::de::Error> = alone.try_into();
         read.map(drop).map_err(|error| Problem {
             setting: self.path.join("."),
-            reason: format!("{} gives {}: {}", self.origin, self.value, error.message()),
+            reason: format!("invalid value {} in {}: {}", self.value, self.origin, error.message()),
         })
     }
 }
 
-/// Sets the value below nested tables, which are made where they are missing.
+/// Inserts a value at `path`, and creates missing tables on the way.
 pub(super) fn put(table: &mut Table, path: &[String], value: Value) {
     let Some((key, rest)) = path.split_first() else { return };
     if rest.is_empty() {
@@ -58,35 +55,36 @@ pub(super) fn put(table: &mut Table, path: &[String], value: Value) {
     }
 }
 
-/// Every value of a table and of the tables in it. An empty table counts as a value, so that one
-/// that nobody knows is not overlooked.
-fn leaves(above: &[String], table: &Table, origin: &str, given: &mut Vec<Given>) {
+/// Collects the values of a table recursively. An empty table counts as a value, so that it is rejected if its name is
+/// unknown.
+fn leaves(above: &[String], table: &Table, origin: &str, given: &mut Vec<SourcedValue>) {
     for (key, value) in table {
         let mut path = above.to_vec();
         path.push(key.clone());
         match value {
             Value::Table(below) if !below.is_empty() => leaves(&path, below, origin, given),
-            value => given.push(Given { path, value: value.clone(), origin: origin.to_owned() }),
+            value => {
+                given.push(SourcedValue { path, value: value.clone(), origin: origin.to_owned() })
+            }
         }
     }
 }
 
-/// Everything that the file gives.
-pub(super) fn from_file(path: &Path) -> Result<Vec<Given>, Problem> {
+pub(super) fn from_file(path: &Path) -> Result<Vec<SourcedValue>, Problem> {
     let wrong = |reason: String| Problem { setting: path.display().to_string(), reason };
-    let bytes = read_file(&RealDisk, path, FILE_BYTES_LIMIT)
+    let bytes = read_file(&RealDisk, path, MAX_FILE_BYTES)
         .map_err(|error| wrong(format!("cannot be read: {error}")))?;
-    let text = text_of(&bytes).map_err(|error| wrong(format!("is no text: {error}")))?;
+    let text = text_of(&bytes).map_err(|error| wrong(format!("is not a text file: {error}")))?;
     let table: Result<Table, toml::de::Error> = text.parse();
-    let table =
-        table.map_err(|error| wrong(format!("is not TOML: {}", error.to_string().trim_end())))?;
+    let table = table
+        .map_err(|error| wrong(format!("is not valid TOML: {}", error.to_string().trim_end())))?;
     let mut given = Vec::new();
     leaves(&[], &table, &path.display().to_string(), &mut given);
     Ok(given)
 }
 
-/// Everything that variables give. Those that are no settings are passed over.
-pub(super) fn from_env(env: &BTreeMap<String, String>) -> Vec<Given> {
+/// Collects the settings in `env`, and ignores other variables.
+pub(super) fn from_env(env: &BTreeMap<String, String>) -> Vec<SourcedValue> {
     let defaults = defaults();
     let mut given = Vec::new();
     for setting in settings() {
@@ -95,17 +93,16 @@ pub(super) fn from_env(env: &BTreeMap<String, String>) -> Vec<Given> {
         else {
             continue;
         };
-        // A table has variables for its settings, none for itself.
+        // Only the settings inside a table have variables.
         if !default.is_table() {
             let value = value_of(text, default);
-            given.push(Given { path: setting.path, value, origin: variable });
+            given.push(SourcedValue { path: setting.path, value, origin: variable });
         }
     }
     given
 }
 
-/// The text of a variable as the kind of value that the default is. What does not fit stays text,
-/// and is refused as such.
+/// Converts a variable to the type of its default. Text that does not convert stays a string and is rejected later.
 fn value_of(text: &str, default: &Value) -> Value {
     let as_text = || Value::String(text.to_owned());
     match default {

@@ -1,4 +1,4 @@
-//! The configuration as its users meet it: files, variables, flags, and what they are told.
+//! Tests of the configuration file, variables, flags and error messages.
 
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::replace_file;
@@ -31,18 +31,18 @@ fn load(content: &str, env: &[(&str, &str)], line: &str) -> Result<Config, Confi
     Config::load(Some(&path), env, flags(line))
 }
 
-/// What is wrong with settings that are otherwise sound.
+/// Returns the problems in `content`, with the required settings supplied by flags.
 fn problems(content: &str) -> Vec<Problem> {
-    let sound = "--node-id 1 --data-dir data";
-    load(content, &[], sound).err().map(|errors| errors.problems).unwrap_or_default()
+    let required = "--node-id 1 --data-dir data";
+    load(content, &[], required).err().map(|errors| errors.problems).unwrap_or_default()
 }
 
 fn names(problems: &[Problem]) -> Vec<&str> {
     problems.iter().map(|problem| problem.setting.as_str()).collect()
 }
 
-/// Sound, and nothing in it is as by default.
-fn unusual() -> Config {
+/// A valid configuration in which every setting differs from its default.
+fn non_default() -> Config {
     let ms = Duration::from_millis;
     Config {
         node_id: 7,
@@ -74,7 +74,7 @@ fn unusual() -> Config {
     }
 }
 
-/// The serialised settings by their names, without the tables around them.
+/// The serialised settings, keyed by their dotted names.
 fn serialised(config: &Config) -> BTreeMap<String, Value> {
     let mut found = BTreeMap::new();
     for (name, value) in Table::try_from(config).unwrap() {
@@ -89,7 +89,7 @@ fn serialised(config: &Config) -> BTreeMap<String, Value> {
 }
 
 #[test]
-fn flags_win_over_variables_over_the_file_over_defaults() {
+fn precedence_is_flags_variables_file_defaults() {
     let content = "\
         zone = 'file'\n weight = 2\n engine = 'sled'\n join = ['f:1']\n\
         [timing]\n lease = '1s'\n ping = '200ms'\n";
@@ -111,7 +111,7 @@ fn flags_win_over_variables_over_the_file_over_defaults() {
 }
 
 #[test]
-fn the_file_may_be_named_in_three_ways() {
+fn file_path_comes_from_argument_flag_or_variable() {
     let (_a, argument) = file(b"zone = 'argument'");
     let (_b, flag) = file(b"zone = 'flag'");
     let (_c, variable) = file(b"zone = 'variable'");
@@ -129,8 +129,8 @@ fn the_file_may_be_named_in_three_ways() {
 }
 
 #[test]
-fn what_is_printed_loads_as_the_same() {
-    let config = unusual();
+fn printed_config_round_trips() {
+    let config = non_default();
     assert_eq!(config.validate(), Ok(()));
     assert_eq!(load(&config.print(), &[], ""), Ok(config));
 
@@ -142,8 +142,8 @@ fn what_is_printed_loads_as_the_same() {
 fn every_setting_has_a_variable() {
     let defaults = serialised(&Config::default());
     let mut env = Vec::new();
-    for (name, value) in serialised(&unusual()) {
-        assert_ne!(defaults.get(&name), Some(&value), "{name} is as by default");
+    for (name, value) in serialised(&non_default()) {
+        assert_ne!(defaults.get(&name), Some(&value), "{name} has its default value");
         let text = match &value {
             Value::String(text) => text.clone(),
             Value::Array(items) => {
@@ -154,11 +154,11 @@ fn every_setting_has_a_variable() {
         let variable = format!("ANNULUS_{}", name.replace(['.', '-'], "_").to_uppercase());
         env.push((variable, text));
     }
-    assert_eq!(Config::load(None, env.into_iter(), Flags::default()), Ok(unusual()));
+    assert_eq!(Config::load(None, env.into_iter(), Flags::default()), Ok(non_default()));
 }
 
 #[test]
-fn variables_of_others_are_passed_over() {
+fn unknown_variables_are_ignored() {
     let env = [
         ("ANNULUS_ENDPOINTS", "127.0.0.1:7400"),
         ("ANNULUS_PORT_7400_TCP", "tcp://10.0.0.1:7400"),
@@ -171,7 +171,7 @@ fn variables_of_others_are_passed_over() {
 }
 
 #[test]
-fn a_list_in_a_variable_may_be_empty() {
+fn list_variable_may_be_empty() {
     let env = [("ANNULUS_JOIN", ""), ("ANNULUS_ROLES", "manager")];
     let config = load("join = ['a:1']", &env, "--node-id 1 --data-dir data").unwrap();
     assert_eq!((config.join.len(), config.roles.as_slice()), (0, &[Role::Manager][..]));
@@ -180,7 +180,7 @@ fn a_list_in_a_variable_may_be_empty() {
 }
 
 #[test]
-fn unknown_settings_are_refused() {
+fn unknown_settings_are_rejected() {
     for (content, name) in [
         ("node_id = 1", "node_id"),
         ("[timing]\nlaese = '1s'", "timing.laese"),
@@ -196,7 +196,7 @@ fn unknown_settings_are_refused() {
 }
 
 #[test]
-fn all_problems_are_told_at_once() {
+fn all_problems_are_reported_at_once() {
     let content = "\
         nodeid = 1\n listen = 'here'\n zone = 'a b'\n weight = 1.234\n roles = ['king']\n\
         peer-listen = '10.0.0.1:7401'\n join = ['nowhere']\n\
@@ -222,8 +222,10 @@ fn all_problems_are_told_at_once() {
     assert_eq!(found, BTreeSet::from(expected));
     assert_eq!(errors.problems.len(), expected.len(), "{errors}");
     assert_eq!(errors.to_string().lines().count(), expected.len(), "{errors}");
-    for told in ["ANNULUS_INSECURE gives \"maybe\"", "100ms for milliseconds", "as in 16MiB"] {
-        assert!(errors.to_string().contains(told), "{told}: {errors}");
+    for expected_text in
+        ["invalid value \"maybe\" in ANNULUS_INSECURE", "100ms for milliseconds", "as in 16MiB"]
+    {
+        assert!(errors.to_string().contains(expected_text), "{expected_text}: {errors}");
     }
 }
 
@@ -242,34 +244,38 @@ fn each_limit_names_its_setting() {
         ("join = ['a:7401', 'b:0']".to_owned(), "join", "from 1 to 65535"),
         ("join = 'a:7401'".to_owned(), "join", "sequence"),
         ("advertise = 'a'".to_owned(), "advertise", "from 1 to 65535"),
-        ("advertise = '0.0.0.0:7400'".to_owned(), "advertise", "all addresses"),
-        ("peer-advertise = '[::]:7401'".to_owned(), "peer-advertise", "all addresses"),
+        ("advertise = '0.0.0.0:7400'".to_owned(), "advertise", "wildcard address"),
+        ("peer-advertise = '[::]:7401'".to_owned(), "peer-advertise", "wildcard address"),
         ("peer-advertise = 'a:0'".to_owned(), "peer-advertise", "from 1 to 65535"),
         ("roles = []".to_owned(), "roles", "at least one"),
-        ("roles = ['storage', 'storage']".to_owned(), "roles", "storage stands there twice"),
+        ("roles = ['storage', 'storage']".to_owned(), "roles", "storage is listed twice"),
         ("roles = ['voter']".to_owned(), "roles", "`manager`"),
         (format!("zone = '{long}'"), "zone", "at most 64"),
         ("zone = 'a,b'".to_owned(), "zone", "comma"),
-        ("weight = 0".to_owned(), "weight", "within 0.01 and 100.0"),
-        ("weight = 100.01".to_owned(), "weight", "within 0.01 and 100.0"),
-        ("weight = -1".to_owned(), "weight", "two digits"),
-        ("weight = nan".to_owned(), "weight", "two digits"),
-        ("weight = 1e300".to_owned(), "weight", "two digits"),
+        ("weight = 0".to_owned(), "weight", "between 0.01 and 100.0"),
+        ("weight = 100.01".to_owned(), "weight", "between 0.01 and 100.0"),
+        ("weight = -1".to_owned(), "weight", "two decimal places"),
+        ("weight = nan".to_owned(), "weight", "two decimal places"),
+        ("weight = 1e300".to_owned(), "weight", "two decimal places"),
         ("weight = true".to_owned(), "weight", "boolean"),
         ("engine = 'rocksdb'".to_owned(), "engine", "fjall, sled and memory"),
         ("log-format = 'xml'".to_owned(), "log-format", "`json`"),
-        ("unsafe-slow-apply-ms = 10001".to_owned(), "unsafe-slow-apply-ms", "within 0 and 10000"),
+        ("unsafe-slow-apply-ms = 10001".to_owned(), "unsafe-slow-apply-ms", "between 0 and 10000"),
         ("timing = 3".to_owned(), "timing", "struct Timing"),
         ("timing.heartbeat = '0ms'".to_owned(), "timing.heartbeat", "at least 1ms"),
         ("timing.heartbeat = '134ms'".to_owned(), "timing.election-min", "three times"),
         ("timing.lease = '400ms'".to_owned(), "timing.lease", "timing.election-min = 400ms"),
-        ("timing.lease = '60001ms'".to_owned(), "timing.lease", "within 1ms and 1m"),
-        ("timing.ping = '0s'".to_owned(), "timing.ping", "within 1ms and 1m"),
+        ("timing.lease = '60001ms'".to_owned(), "timing.lease", "between 1ms and 1m"),
+        ("timing.ping = '0s'".to_owned(), "timing.ping", "between 1ms and 1m"),
         ("wal.segment-bytes = '1023KiB'".to_owned(), "wal.segment-bytes", "1MiB and 128MiB"),
         ("wal.segment-bytes = '1GiB'".to_owned(), "wal.segment-bytes", "1MiB and 128MiB"),
-        ("wal.budget = '63MiB'".to_owned(), "wal.budget", "63MiB is less than 4 times"),
+        (
+            "wal.budget = '63MiB'".to_owned(),
+            "wal.budget",
+            "at least 4 times wal.segment-bytes = 16MiB, got 63MiB",
+        ),
     ] {
-        // A flag would hide the file's own.
+        // The flag would override the value in the file.
         let line =
             if name == "node-id" { "--data-dir data" } else { "--node-id 1 --data-dir data" };
         let errors = load(&content, &[], line).unwrap_err();
@@ -279,7 +285,7 @@ fn each_limit_names_its_setting() {
 }
 
 #[test]
-fn what_lies_at_a_limit_is_allowed() {
+fn boundary_values_are_accepted() {
     for content in [
         "listen = '[::1]:7400'\n peer-listen = '127.9.9.9:7400'",
         "listen = '[::ffff:127.0.0.1]:7400'",
@@ -306,7 +312,7 @@ fn what_lies_at_a_limit_is_allowed() {
 }
 
 #[test]
-fn peer_addresses_are_looked_at_closely() {
+fn malformed_join_addresses_are_rejected() {
     for bad in ["", ":", "a", "a:", ":1", "a:+1", "a:65536", "a b:1", "::1:1", "[::1]", "[a]:1"] {
         let found = problems(&format!("join = ['{bad}']"));
         assert_eq!(names(&found), ["join"], "{bad}");
@@ -317,24 +323,24 @@ fn peer_addresses_are_looked_at_closely() {
 }
 
 #[test]
-fn a_default_configuration_lacks_only_what_nobody_can_guess() {
+fn only_node_id_and_data_dir_are_required() {
     let errors = Config::default().validate().unwrap_err();
     assert_eq!(names(&errors.problems), ["node-id", "data-dir"]);
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn unreadable_file_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let (_a, no_toml) = file(b"zone = \n");
     let (_b, no_text) = file(b"zone = '\xff'\n");
     let (_c, too_long) = file("\n".repeat((1 << 20) + 1).as_bytes());
     for (path, reason) in [
         (dir.path().join("missing.toml"), "cannot be read"),
-        (no_toml, "is not TOML"),
+        (no_toml, "is not valid TOML"),
         (no_text, "is not UTF-8; save the file as UTF-8"),
         (too_long, "limit 1048576"),
     ] {
-        // Nothing is said about the node's id, which may well be in the file.
+        // The missing node id is not reported, because the file may contain it.
         let env = [("ANNULUS_WEIGHT".to_owned(), "heavy".to_owned())];
         let errors = Config::load(Some(&path), env.into_iter(), Flags::default()).unwrap_err();
         assert_eq!(names(&errors.problems), [path.to_str().unwrap(), "weight"]);
@@ -343,7 +349,7 @@ fn a_file_that_cannot_be_read_is_named() {
 }
 
 #[test]
-fn a_file_is_understood_as_windows_saves_it() {
+fn file_may_have_bom_crlf_and_utf16() {
     let text = "\u{feff}node-id = 7\r\nzone = \"höhe\"\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [text.as_bytes(), &wide] {
@@ -355,17 +361,17 @@ fn a_file_is_understood_as_windows_saves_it() {
 }
 
 #[test]
-fn a_folder_without_a_name_in_utf8_is_refused_but_printed() {
+fn non_utf8_data_dir_is_rejected_but_printable() {
     use std::os::unix::ffi::OsStringExt as _;
     let data_dir = PathBuf::from(std::ffi::OsString::from_vec(b"d\xffr".to_vec()));
-    let config = Config { data_dir, ..unusual() };
+    let config = Config { data_dir, ..non_default() };
     let errors = config.validate().unwrap_err();
     assert_eq!(names(&errors.problems), ["data-dir"]);
     assert!(config.print().contains("d\u{fffd}r"));
 }
 
 #[test]
-fn times_are_judged_as_the_host_judges_them() {
+fn timing_validation_matches_the_raft_host() {
     let ms = Duration::from_millis;
     let some = [0, 1, 2, 3, 4, 100, 133, 134, 299, 300, 400, 600, 60_000];
     let (mut good, mut bad) = (0, 0);
@@ -374,7 +380,7 @@ fn times_are_judged_as_the_host_judges_them() {
             for lease in some.map(ms) {
                 for ping in [0, 1, 100].map(ms) {
                     let timing = Timing { heartbeat, election_min, lease, ping };
-                    let config = Config { timing, ..unusual() };
+                    let config = Config { timing, ..non_default() };
                     let here = config.validate().is_ok();
                     assert_eq!(here, config.timing().validate().is_ok(), "{:?}", config.timing);
                     if here { good += 1 } else { bad += 1 }
@@ -386,7 +392,7 @@ fn times_are_judged_as_the_host_judges_them() {
 }
 
 #[test]
-fn defaults_are_those_of_the_parts() {
+fn defaults_match_those_of_the_components() {
     let node = Config::default().node_options();
     assert_eq!(
         (node.timing, node.engine),
@@ -427,7 +433,7 @@ fn every_flag_is_applied() {
         data_dir: PathBuf::from("d"),
         timing: Timing::default(),
         wal: Wal::default(),
-        ..unusual()
+        ..non_default()
     };
     assert_eq!(config, expected);
     let both = flags("--roles storage,manager").roles;
@@ -435,7 +441,7 @@ fn every_flag_is_applied() {
 }
 
 #[test]
-fn flags_are_typed() {
+fn flags_reject_malformed_values() {
     for bad in ["--node-id x", "--listen 7400", "--weight 1.234", "--engine rocks", "--roles king"]
     {
         let line = std::iter::once("annulus").chain(bad.split_whitespace());
@@ -444,7 +450,7 @@ fn flags_are_typed() {
 }
 
 #[test]
-fn the_docs_cover_every_setting() {
+fn docs_cover_every_setting() {
     let docs = Config::docs();
     let mut lines = docs.lines();
     assert_eq!(lines.next(), Some("| setting | default | flag | variable | meaning |"));
@@ -453,7 +459,7 @@ fn the_docs_cover_every_setting() {
     for line in lines {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, name, default, flag, variable, meaning, _] = cells[..] else {
-            panic!("not five cells: {line}")
+            panic!("expected five cells: {line}")
         };
         assert!(meaning.len() > 10 && meaning.ends_with('.'), "{line}");
         assert!(!meaning.contains("  "), "{line}");
@@ -463,13 +469,13 @@ fn the_docs_cover_every_setting() {
             continue;
         }
         assert!(!default.is_empty() && variable.starts_with("`ANNULUS_"), "{line}");
-        assert!(documented.insert(name.to_owned()), "twice: {line}");
+        assert!(documented.insert(name.to_owned()), "duplicate row: {line}");
     }
     let all: BTreeSet<String> = serialised(&Config::default()).into_keys().collect();
     assert_eq!(documented, all);
 
     for row in [
-        "| `node-id` | required | `--node-id` | `ANNULUS_NODE_ID` | Number of this node",
+        "| `node-id` | required | `--node-id` | `ANNULUS_NODE_ID` | Id of this node",
         "| `listen` | `\"127.0.0.1:7400\"` | `--listen` | `ANNULUS_LISTEN` | ",
         "| `roles` | `[\"storage\", \"manager\"]` | `--roles` | `ANNULUS_ROLES` | ",
         "| `weight` | `1.0` | `--weight` | `ANNULUS_WEIGHT` | ",
@@ -497,7 +503,7 @@ fn weights_are_exact_decimals() {
     for bad in ["", ".", "1.", ".5", "1.005", "1.000", "-1", "+1", "1,5", "1e2", "42949673"] {
         assert!(bad.parse::<Weight>().is_err(), "{bad}");
     }
-    // Through the binary fraction that TOML makes of a decimal.
+    // Every weight survives the round trip through a TOML float.
     for hundredths in 1..=10_000 {
         let value = Value::try_from(Weight(hundredths)).unwrap();
         let table: Table = format!("weight = {value}").parse().unwrap();

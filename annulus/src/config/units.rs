@@ -1,11 +1,9 @@
-//! Values with units: their form in files, variables, flags and messages.
+//! Parses and formats values with units.
 //!
-//! Durations and sizes come from [`annulus_kvctl::units`]. Limits belong to the settings.
+//! Durations and sizes come from [`annulus_kvctl::units`]. Parsing never rounds or assumes a unit, and its errors name
+//! the expected format ([`FormatError`]).
 //!
-//! Invariant: what is displayed is parsed back as the same value.
-//!
-//! On failure a text is refused with the form that was expected ([`BadText`]); nothing is rounded
-//! and no unit is assumed.
+//! Invariant: a displayed value parses back to the same value.
 
 use std::fmt;
 use std::path::Path;
@@ -14,10 +12,10 @@ use std::str::FromStr;
 pub use annulus_kvctl::units::{ByteSize, Duration};
 use serde::{Deserialize, Serialize};
 
-/// A text is not a value of its type.
+/// A value in the wrong format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {expected}, got {text:?}")]
-pub struct BadText {
+pub struct FormatError {
     expected: &'static str,
     text: String,
 }
@@ -33,11 +31,11 @@ impl Weight {
 }
 
 impl FromStr for Weight {
-    type Err = BadText;
+    type Err = FormatError;
 
-    fn from_str(text: &str) -> Result<Self, BadText> {
-        let expected = "a decimal with at most two digits after the point, as in 1.5";
-        let bad = || BadText { expected, text: text.to_owned() };
+    fn from_str(text: &str) -> Result<Self, FormatError> {
+        let expected = "a number with at most two decimal places, such as 1.5";
+        let bad = || FormatError { expected, text: text.to_owned() };
         let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
         let digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
         if !digits(whole) || !digits(part) || part.len() > 2 {
@@ -52,7 +50,7 @@ impl FromStr for Weight {
 
 impl fmt::Display for Weight {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Debug of a float has a digit after the point also when it is zero, as TOML wants it.
+        // `Debug` prints `1.0` rather than `1`, as a TOML float requires.
         write!(f, "{:?}", self.decimal())
     }
 }
@@ -69,8 +67,7 @@ impl<'de> Deserialize<'de> for Weight {
     }
 }
 
-/// A path for reading: what is not UTF-8 in it is replaced, so that it always has a form. Nothing
-/// that was checked has such a path.
+/// Serialises a path and replaces invalid UTF-8, so that it cannot fail. Validation rejects such paths.
 pub(crate) fn lossy_path<S: serde::Serializer>(
     path: &Path,
     serializer: S,
@@ -78,10 +75,10 @@ pub(crate) fn lossy_path<S: serde::Serializer>(
     serializer.collect_str(&path.display())
 }
 
-/// Values that a file holds as text, by the form that they are parsed from and displayed in.
+/// Serde adapter for values that are stored as strings, through `FromStr` and `Display`.
 ///
-/// Numbers are taken by their digits: `weight = 2` means something, and `lease = 600` is told which
-/// form is expected.
+/// Numbers are converted to strings first. `weight = 2` is therefore accepted, and `lease = 600` gets an error that
+/// names the expected format.
 pub(crate) mod text {
     use std::fmt;
     use std::marker::PhantomData;
@@ -100,7 +97,7 @@ pub(crate) mod text {
         type Value = T;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a text")
+            f.write_str("a string")
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<T, E> {

@@ -1,7 +1,7 @@
-//! Which files the tour takes: real ones of this machine, in path order, up to a limit.
+//! Selects the local files that the demo imports, in path order and up to a limit.
 //!
-//! Reads folders and files, follows no links, changes nothing. Files left out are counted and
-//! reported: a tour that quietly takes less than it seems to would prove less than it claims.
+//! Symbolic links are not followed, and nothing is modified. Skipped files are counted and reported, so that the demo
+//! does not overstate what it tested.
 
 use std::path::{Path, PathBuf};
 
@@ -11,71 +11,65 @@ use annulus_types::limits::{KEY_BYTES, VALUE_BYTES};
 use bytes::Bytes;
 
 use super::text::grouped;
-use crate::cluster::Usage;
+use crate::cluster::UsageError;
 
-/// Files taken at most.
-pub(super) const FILES: usize = 5_000;
-/// Bytes taken at most.
-pub(super) const BYTES: u64 = 64 * 1024 * 1024;
-/// Files looked at, to count what is left out.
-const LOOKED_AT: u64 = 200_000;
+pub(super) const MAX_FILES: usize = 5_000;
+pub(super) const MAX_BYTES: u64 = 64 * 1024 * 1024;
+/// The limit on files visited to count the skipped ones.
+const MAX_VISITED: u64 = 200_000;
 
-/// A file that becomes a key.
+/// A file that is stored as a key and value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Taken {
-    /// Its path below the folder.
+pub(super) struct SourceFile {
+    /// The path relative to the source directory.
     pub(super) key: String,
-    /// Its content.
     pub(super) data: Bytes,
 }
 
-/// What was left out, and why.
+/// Skipped files, by reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LeftOut {
-    /// Larger than a value may be.
+pub(super) struct Skipped {
+    /// Larger than the maximum value size.
     pub(super) too_large: u64,
-    /// Beyond the limits of the tour.
+    /// Over the demo's file or byte limit.
     pub(super) beyond: u64,
-    /// Not readable, or with a name that makes no key.
+    /// Unreadable, or the path is not a valid key.
     pub(super) unreadable: u64,
-    /// There is more that was not even looked at.
+    /// Whether the scan stopped early, so that the counts are lower bounds.
     pub(super) more: bool,
 }
 
-/// What the tour works with.
+/// The files to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Picked {
-    /// Where they come from.
+pub(super) struct Selection {
     pub(super) root: PathBuf,
     /// In path order.
-    pub(super) files: Vec<Taken>,
-    /// Of all of them.
+    pub(super) files: Vec<SourceFile>,
+    /// The total size of `files`.
     pub(super) bytes: u64,
-    /// The rest.
-    pub(super) left_out: LeftOut,
+    pub(super) skipped: Skipped,
 }
 
-impl LeftOut {
-    /// One line; empty when nothing was left out.
+impl Skipped {
+    /// A one-line summary, which is empty if nothing was skipped.
     pub(super) fn line(&self) -> String {
         let mut parts = Vec::new();
         if self.beyond > 0 {
             let more = if self.more { " or more" } else { "" };
-            parts.push(format!("{}{more} beyond the limits of the tour", grouped(self.beyond)));
+            parts.push(format!("{}{more} over the demo's limits", grouped(self.beyond)));
         }
         if self.too_large > 0 {
             parts.push(format!("{} larger than 1 MiB", grouped(self.too_large)));
         }
         if self.unreadable > 0 {
-            parts.push(format!("{} that cannot be read or named", grouped(self.unreadable)));
+            parts.push(format!("{} unreadable or with an unusable name", grouped(self.unreadable)));
         }
-        if parts.is_empty() { String::new() } else { format!("left out: {}", parts.join(", ")) }
+        if parts.is_empty() { String::new() } else { format!("skipped: {}", parts.join(", ")) }
     }
 }
 
-/// Picks files from `from`; without it, from the crate sources that cargo unpacked, else from the
-/// current folder.
-pub(super) fn pick(disk: &dyn Disk, from: Option<PathBuf>) -> anyhow::Result<Picked> {
+/// Selects files from `from`. The default is Cargo's registry sources, or else the current directory.
+pub(super) fn pick(disk: &dyn Disk, from: Option<PathBuf>) -> anyhow::Result<Selection> {
     let candidates = match from {
         Some(dir) => vec![dir],
         None => crate_sources().into_iter().chain([PathBuf::from(".")]).collect(),
@@ -89,8 +83,11 @@ pub(super) fn pick(disk: &dyn Disk, from: Option<PathBuf>) -> anyhow::Result<Pic
         }
     }
     let places: Vec<String> = candidates.iter().map(|dir| dir.display().to_string()).collect();
-    Err(Usage(format!("no file to import in {}; choose a folder with --from", places.join(" or ")))
-        .into())
+    Err(UsageError(format!(
+        "no files to import in {}; choose a directory with --from",
+        places.join(" or ")
+    ))
+    .into())
 }
 
 fn crate_sources() -> Option<PathBuf> {
@@ -100,71 +97,75 @@ fn crate_sources() -> Option<PathBuf> {
     Some(cargo.join("registry").join("src"))
 }
 
-/// A name in a folder: what is still to be looked at.
+/// A directory entry that has not been visited yet.
 struct Entry {
     path: PathBuf,
-    is_folder: bool,
+    is_dir: bool,
 }
 
-fn pick_from(disk: &dyn Disk, root: &Path) -> Picked {
-    let mut picked =
-        Picked { root: root.to_owned(), files: Vec::new(), bytes: 0, left_out: LeftOut::default() };
-    let mut looked_at = 0;
+fn pick_from(disk: &dyn Disk, root: &Path) -> Selection {
+    let mut picked = Selection {
+        root: root.to_owned(),
+        files: Vec::new(),
+        bytes: 0,
+        skipped: Skipped::default(),
+    };
+    let mut visited = 0;
     let mut is_full = false;
-    let mut waiting = vec![Entry { path: root.to_owned(), is_folder: true }];
+    let mut waiting = vec![Entry { path: root.to_owned(), is_dir: true }];
     while let Some(entry) = waiting.pop() {
-        if entry.is_folder {
+        if entry.is_dir {
             match entries(&entry.path) {
                 Ok(entries) => waiting.extend(entries.into_iter().rev()),
-                Err(_) => picked.left_out.unreadable += 1,
+                Err(_) => picked.skipped.unreadable += 1,
             }
             continue;
         }
-        looked_at += 1;
-        if looked_at > LOOKED_AT {
-            picked.left_out.more = true;
+        visited += 1;
+        if visited > MAX_VISITED {
+            picked.skipped.more = true;
             break;
         }
-        is_full = is_full || picked.files.len() >= FILES;
+        is_full = is_full || picked.files.len() >= MAX_FILES;
         if is_full {
-            picked.left_out.beyond += 1;
+            picked.skipped.beyond += 1;
             continue;
         }
         let Some(key) = key_of(root, &entry.path) else {
-            picked.left_out.unreadable += 1;
+            picked.skipped.unreadable += 1;
             continue;
         };
         let Ok(about) = std::fs::symlink_metadata(&entry.path) else {
-            picked.left_out.unreadable += 1;
+            picked.skipped.unreadable += 1;
             continue;
         };
         if about.len() > VALUE_BYTES as u64 {
-            picked.left_out.too_large += 1;
-        } else if picked.bytes + about.len() > BYTES {
+            picked.skipped.too_large += 1;
+        } else if picked.bytes + about.len() > MAX_BYTES {
             is_full = true;
-            picked.left_out.beyond += 1;
+            picked.skipped.beyond += 1;
         } else {
             match read_file(disk, &entry.path, VALUE_BYTES as u64) {
                 Ok(data) => {
                     picked.bytes += data.len() as u64;
-                    picked.files.push(Taken { key, data: data.into() });
+                    picked.files.push(SourceFile { key, data: data.into() });
                 }
-                Err(_) => picked.left_out.unreadable += 1,
+                Err(_) => picked.skipped.unreadable += 1,
             }
         }
     }
     picked
 }
 
-/// The files and folders in `dir`, by name.
+/// The files and directories in `dir`, sorted by name.
 fn entries(dir: &Path) -> std::io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
-    // Not through the seam: these are a person's files, with links and odd names among them.
+    // Bypass `Disk`: user directories may contain links and unusual names.
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let kind = entry.file_type()?;
         if kind.is_dir() || kind.is_file() {
-            entries.push(Entry { path: entry.path(), is_folder: kind.is_dir() });
+            entries.push(Entry { path: entry.path(), is_dir: kind.is_dir() });
         }
     }
     entries.sort_by(|a, b| a.path.cmp(&b.path));
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_taken_in_path_order_and_the_rest_is_counted() {
+    fn files_are_selected_in_path_order_and_skips_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         for (name, len) in [("b/2", 20), ("b/1", 0), ("a", 1), ("c", VALUE_BYTES + 1)] {
@@ -202,27 +203,27 @@ mod tests {
         let keys: Vec<&str> = picked.files.iter().map(|file| file.key.as_str()).collect();
         assert_eq!(keys, ["a", "b/1", "b/2"]);
         assert_eq!(picked.bytes, 21);
-        assert_eq!(picked.left_out, LeftOut { too_large: 1, ..LeftOut::default() });
-        assert_eq!(picked.left_out.line(), "left out: 1 larger than 1 MiB");
+        assert_eq!(picked.skipped, Skipped { too_large: 1, ..Skipped::default() });
+        assert_eq!(picked.skipped.line(), "skipped: 1 larger than 1 MiB");
     }
 
     #[test]
-    fn the_tour_has_a_limit() {
+    fn selection_stops_at_the_byte_limit() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         for n in 0..66 {
             write(&env, &dir.path().join(format!("{n:02}")), VALUE_BYTES);
         }
         let picked = pick(env.disk.as_ref(), Some(dir.path().to_owned())).unwrap();
-        assert_eq!((picked.files.len(), picked.bytes), (64, BYTES));
-        assert_eq!(picked.left_out, LeftOut { beyond: 2, ..LeftOut::default() });
+        assert_eq!((picked.files.len(), picked.bytes), (64, MAX_BYTES));
+        assert_eq!(picked.skipped, Skipped { beyond: 2, ..Skipped::default() });
     }
 
     #[test]
-    fn a_folder_without_files_is_refused() {
+    fn empty_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         let error = pick(env.disk.as_ref(), Some(dir.path().to_owned())).unwrap_err();
-        assert!(error.is::<Usage>(), "{error:#}");
+        assert!(error.is::<UsageError>(), "{error:#}");
     }
 }

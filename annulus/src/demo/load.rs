@@ -1,10 +1,8 @@
-//! A light load that goes on while something else happens to the cluster: one writer for each group, which
-//! counts under a key of its own and reads every value back, linearizable, before it writes the next.
+//! A light background load that shows what clients notice while the cluster changes.
 //!
-//! It is no benchmark: each writer pauses between two rounds. It is there to show what clients notice.
-//!
-//! Failure: every call that fails, and every read of another value than the acknowledged one, is a problem.
-//! After a write that failed nothing is expected of the key until the next one is acknowledged.
+//! One writer per group counts up under its own key, reads each value back linearizably, and pauses between rounds.
+//! Every failed call is a problem, and so is a read that does not return the acknowledged value. After a failed write,
+//! the key is not checked until the next write is acknowledged.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,41 +13,44 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use super::files::Taken;
+use super::files::SourceFile;
 
-/// Between two rounds of a writer.
-const PACE: Duration = Duration::from_millis(100);
+/// The pause between a writer's rounds.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the load has come to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
-    /// Writes, failed ones too.
+    /// Includes failed writes.
     pub(super) writes: u64,
-    /// Reads, failed ones too.
+    /// Includes failed reads.
     pub(super) reads: u64,
-    /// The longest write, microseconds: nothing could be written to its key for so long.
+    /// The slowest write. Its key was unwritable for this long.
     pub(super) write_us_max: u64,
-    /// The longest read, microseconds.
     pub(super) read_us_max: u64,
-    /// What failed.
     pub(super) problems: Vec<String>,
-    /// What the keys must hold from now on.
-    pub(super) left: Vec<Taken>,
+    /// The final value of each key.
+    pub(super) left: Vec<SourceFile>,
 }
 
-/// Writes to `keys` until `is_over`, then lets calls that are under way end.
-pub(super) async fn bear(
+/// Writes to `keys` until `is_over` is set, then waits for the calls in flight.
+pub(super) async fn run_load(
     env: &Env,
     client: &Client,
     keys: &[String],
     is_over: &AtomicBool,
 ) -> Load {
     let load = Mutex::new(Load::default());
-    join_all(keys.iter().map(|key| tend(env, client, key, &load, is_over))).await;
+    join_all(keys.iter().map(|key| run_writer(env, client, key, &load, is_over))).await;
     load.into_inner()
 }
 
-async fn tend(env: &Env, client: &Client, key: &str, load: &Mutex<Load>, is_over: &AtomicBool) {
+async fn run_writer(
+    env: &Env,
+    client: &Client,
+    key: &str,
+    load: &Mutex<Load>,
+    is_over: &AtomicBool,
+) {
     let clock = &env.clock;
     let mut count: u64 = 0;
     let mut kept: Option<Bytes> = None;
@@ -77,13 +78,15 @@ async fn tend(env: &Env, client: &Client, key: &str, load: &Mutex<Load>, is_over
             load.read_us_max = load.read_us_max.max(took_us);
             match got {
                 Ok(found) if found.value.as_ref() == Some(expected) => {}
-                Ok(_) => load.problems.push(format!("{key} was set to {count} and is not {count}")),
+                Ok(_) => load
+                    .problems
+                    .push(format!("{key} was set to {count}, but a read returned something else")),
                 Err(error) => load.problems.push(format!("{key} could not be read: {error}")),
             }
         }
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
     if let Some(data) = kept {
-        load.lock().left.push(Taken { key: key.to_owned(), data });
+        load.lock().left.push(SourceFile { key: key.to_owned(), data });
     }
 }

@@ -1,18 +1,18 @@
-//! `annulus demo`: a guided tour on real data, without questions, in at most two minutes.
+//! `annulus demo`: a non-interactive, self-checking tour that takes at most two minutes.
 //!
-//! It starts a cluster of real processes, imports files of this machine (`files`, `copy`), reads
-//! them back in every mode (`reading`), adds a node while a light load goes on (`moves`, `load`), kills a
-//! leader under load (`failover`), brings it back, has all replicas compared (`agree`), and says at each
-//! station what was promised and whether it held (`tour`, `report`, `text`).
+//! It starts a local cluster, imports local files (`files`, `copy`) and reads them back in every mode (`reading`). It
+//! then adds a node under light load (`moves`, `load`), kills and restarts a leader (`failover`), and compares all
+//! replicas (`verify`). Each step prints the guarantee that it checked and the result (`tour`, `report`, `text`).
 //!
-//! Invariants: the exit code is 0 only if the tour reached its end and every check held; a check that is left
-//! out, because the moves after the join were cut, is not counted and is said; the children are stopped
-//! whatever happens; the folder is removed only when nothing failed and `--keep` was not given.
+//! Invariants:
+//! - The exit code is 0 only if the tour finished and every check passed. If rebalancing is cut short, its check is
+//!   reported as skipped and is not counted.
+//! - The child processes are always stopped.
+//! - After a failure, or with `--keep`, the directory with data and logs is kept and its path is printed.
 //!
-//! Failure: exit code 1 and the path of the folder, with data and logs; 2 for a command line that
-//! cannot be. A tour that was ended by a signal exits with 1 and leaves nothing behind.
+//! A failure exits with 1, and a usage error with 2. A tour that is stopped by a signal exits with 1, and removes its
+//! directory unless `--keep` is given.
 
-mod agree;
 mod copy;
 mod failover;
 mod files;
@@ -22,6 +22,7 @@ mod reading;
 mod report;
 mod text;
 mod tour;
+mod verify;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,69 +34,69 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use tempfile::TempDir;
 
-use self::files::Picked;
+use self::files::Selection;
 use self::report::Report;
 use self::tour::Tour;
-use crate::cluster::{Layout, LocalCluster, Signals, Usage};
+use crate::cluster::{Layout, LocalCluster, Signals, UsageError};
 
 const NODES: u32 = 3;
 /// Nodes that join later.
 const JOINING: u32 = 1;
-/// Two minutes, less what stopping may take.
-const LIMIT: Duration = Duration::from_secs(108);
-/// Seeds that are drawn stay short enough to be typed.
-const SEEDS: u64 = 1_000_000;
+/// Two minutes, minus the time that shutdown may take.
+const TOUR_TIMEOUT: Duration = Duration::from_secs(108);
+/// Keeps random seeds short enough to type.
+const SEED_RANGE: u64 = 1_000_000;
 
 const EXAMPLES: &str = "\
 Examples:
   annulus demo
   annulus demo --from ~/photos --keep
 
-Takes 5,000 files or 64 MiB at most, of files up to 1 MiB. Exit code 0 only if every check held.";
+Imports up to 5,000 files or 64 MiB, skipping files over 1 MiB. Exits with 0 only if all checks pass.";
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
-    /// The folder to import [default: the crate sources that cargo unpacked, else this folder]
+    /// Directory to import [default: Cargo's registry sources, or else the current directory]
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Decides which shard loses its leader [default: drawn, and printed]
+    /// Seed that selects the shard whose leader is killed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Keeps the folder with data and logs
+    /// Keep the temporary directory with data and logs
     #[arg(long)]
     keep: bool,
 }
 
 /// Runs the tour and returns the exit code.
 pub async fn run(args: DemoArgs) -> u8 {
-    match Box::pin(guide(args)).await {
+    match Box::pin(run_demo(args)).await {
         Ok(true) => 0,
         Ok(false) => 1,
         Err(error) => {
             eprintln!("annulus demo: {error:#}");
-            if error.is::<Usage>() { 2 } else { 1 }
+            if error.is::<UsageError>() { 2 } else { 1 }
         }
     }
 }
 
-/// Whether all went well.
-async fn guide(args: DemoArgs) -> anyhow::Result<bool> {
+/// Returns whether the tour finished and all checks passed.
+async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     let mut signals = Signals::new()?;
     let env = Env::real()?;
     let began_us = env.clock.monotonic_us();
     let DemoArgs { from, seed, keep } = args;
-    let seed = seed.unwrap_or_else(|| env.random.below(SEEDS));
+    let seed = seed.unwrap_or_else(|| env.random.below(SEED_RANGE));
     let disk = Arc::clone(&env.disk);
     let picking = tokio::task::spawn_blocking(move || files::pick(disk.as_ref(), from));
-    let picked = picking.await.context("picking files")??;
-    let folder = tempfile::Builder::new().prefix("annulus-demo-").tempdir()?;
+    let picked = picking.await.context("selecting files")??;
+    let dir = tempfile::Builder::new().prefix("annulus-demo-").tempdir()?;
     let mut layout = Layout {
-        program: std::env::current_exe().context("finding this program")?,
-        dir: folder.path().to_owned(),
+        program: std::env::current_exe().context("locating the current executable")?,
+        dir: dir.path().to_owned(),
         port_base: 1,
-        // Ports for all that there will be.
+        // Also find ports for the nodes that join later.
         nodes: NODES + JOINING,
         engine: EngineKind::Fjall,
         zones: Vec::new(),
@@ -103,74 +104,71 @@ async fn guide(args: DemoArgs) -> anyhow::Result<bool> {
     layout.choose_ports(&env).await?;
     layout.check()?;
     layout.nodes = NODES;
-    println!("A tour of Annulus (seed {seed}), in {}", folder.path().display());
+    println!("Annulus demo (seed {seed}), running in {}", dir.path().display());
 
     let mut cluster = LocalCluster::new(&env, layout);
     let mut report = Report::default();
     let outcome =
-        Box::pin(walk(&env, &mut cluster, &picked, seed, &mut report, &mut signals)).await;
-    let ended = cluster.stop_all().await;
-    if ended.killed > 0 || ended.left > 0 {
-        let slow = ended.killed + ended.left;
-        report.check("every node stops when it is told to", &[format!("{slow} did not in time")]);
+        Box::pin(run_tour(&env, &mut cluster, &picked, seed, &mut report, &mut signals)).await;
+    let stopped = cluster.stop_all().await;
+    if stopped.killed > 0 || stopped.left > 0 {
+        let slow = stopped.killed + stopped.left;
+        report.check("every node shuts down on SIGTERM", &[format!("{slow} did not exit in time")]);
     }
     let took_us = env.clock.monotonic_us().saturating_sub(began_us);
-    report.sum_up("took", text::seconds(took_us));
+    report.add_summary("took", text::seconds(took_us));
     report.print_summary();
-    let is_good = match outcome {
-        End::Whole => report.is_good(),
-        End::Failed(error) => {
-            println!("\nThe tour ended early: {error:#}");
+    let is_success = match outcome {
+        TourEnd::Completed => report.is_success(),
+        TourEnd::Failed(error) => {
+            println!("\nThe demo failed: {error:#}");
             false
         }
-        End::Told(name) => {
-            println!("\nThe tour was ended by {name}.");
-            // Nobody asked for the data of half a tour.
-            leave(folder, keep)?;
+        TourEnd::Interrupted(name) => {
+            println!("\nThe demo was stopped by {name}.");
+            // The data of an interrupted tour is of no interest.
+            clean_up(dir, keep)?;
             return Ok(false);
         }
     };
-    leave(folder, keep || !is_good)?;
-    Ok(is_good)
+    clean_up(dir, keep || !is_success)?;
+    Ok(is_success)
 }
 
-/// How the tour came to its end.
-enum End {
-    /// At its last station.
-    Whole,
-    /// Before it.
+enum TourEnd {
+    Completed,
     Failed(anyhow::Error),
-    /// By this signal.
-    Told(&'static str),
+    /// Holds the name of the signal.
+    Interrupted(&'static str),
 }
 
-/// The tour, within its limit, until a signal comes.
-async fn walk(
+/// Runs the tour until it finishes, times out or receives a signal.
+async fn run_tour(
     env: &Env,
     cluster: &mut LocalCluster,
-    picked: &Picked,
+    picked: &Selection,
     seed: u64,
     report: &mut Report,
     signals: &mut Signals,
-) -> End {
-    let limit_us = u64::try_from(LIMIT.as_micros()).unwrap_or(u64::MAX);
+) -> TourEnd {
+    let limit_us = u64::try_from(TOUR_TIMEOUT.as_micros()).unwrap_or(u64::MAX);
     let end_us = env.clock.monotonic_us().saturating_add(limit_us);
     let mut tour = Tour { env, cluster, picked, seed, end_us, report };
     tokio::select! {
-        outcome = tokio::time::timeout(LIMIT, Box::pin(tour.run())) => match outcome {
-            Ok(Ok(())) => End::Whole,
-            Ok(Err(error)) => End::Failed(error),
-            Err(_) => End::Failed(anyhow!("it took longer than {} s", LIMIT.as_secs())),
+        outcome = tokio::time::timeout(TOUR_TIMEOUT, Box::pin(tour.run())) => match outcome {
+            Ok(Ok(())) => TourEnd::Completed,
+            Ok(Err(error)) => TourEnd::Failed(error),
+            Err(_) => TourEnd::Failed(anyhow!("timed out after {} s", TOUR_TIMEOUT.as_secs())),
         },
-        name = signals.next() => End::Told(name),
+        name = signals.next() => TourEnd::Interrupted(name),
     }
 }
 
-/// Removes the folder, or says where it is.
-fn leave(folder: TempDir, keep: bool) -> anyhow::Result<()> {
+/// Removes the directory, or keeps it and prints its path.
+fn clean_up(dir: TempDir, keep: bool) -> anyhow::Result<()> {
     if keep {
-        println!("Data and logs are kept in {}", folder.keep().display());
+        println!("Data and logs are kept in {}", dir.keep().display());
         return Ok(());
     }
-    folder.close().context("removing the temporary folder")
+    dir.close().context("removing the temporary directory")
 }

@@ -1,107 +1,112 @@
-//! The stations at which files are read back: in every mode after the import, the newest state and one
-//! node's copies after the join and after the restart.
+//! The steps that read the files back and compare them byte for byte.
 //!
-//! Every answer is compared byte for byte. A mode's promise decides which answers are wrong: an old one is
-//! wrong everywhere but in `any`, where it is counted, reported and read again.
+//! After the import, the files are read in every mode. After the join and the restart, they are read linearizably and
+//! from one node's replicas. A stale result is an error in every mode except `any`, where it is counted, reported and
+//! retried.
 
 use std::time::Duration;
 
 use annulus_client::{NodeId, RoutingTable};
 use annulus_types::{MemberRole, token_of};
 
-use super::copy::{How, ReadBack, read_back};
-use super::files::Taken;
+use super::copy::{ReadBack, ReadMode, read_back};
+use super::files::SourceFile;
 use super::text::{counted, grouped, millis, per_second, seconds};
-use super::tour::{Scene, Tour};
+use super::tour::{Tour, TourState};
 
-/// The age that bounded reads ask for.
+/// The staleness bound that bounded reads request.
 const BOUND: Duration = Duration::from_millis(500);
 
 impl Tour<'_> {
-    pub(super) async fn read_in_every_mode(&mut self, scene: &mut Scene) {
-        self.report.step("3. The same files come out, in every mode");
-        let (client, files) = (&scene.client, &scene.files);
+    pub(super) async fn read_in_every_mode(&mut self, state: &mut TourState) {
+        self.report.step("3. Read the files back in every consistency mode");
+        let (client, files) = (&state.client, &state.files);
         if let Some(file) = files.first() {
             self.report
                 .command(&format!("get '{}' --consistency bounded:500ms --receipt", file.key));
         }
-        let newest = read_back(self.env, client, files, How::Linearizable).await;
-        self.say(How::Linearizable, &newest);
-        let promise = "linearizable: every file is equal byte for byte";
-        self.report.check(promise, &newest.problems);
+        let newest = read_back(self.env, client, files, ReadMode::Linearizable).await;
+        self.print_result(ReadMode::Linearizable, &newest);
+        let guarantee = "linearizable: every file matches byte for byte";
+        self.report.check(guarantee, &newest.problems);
         let mut took = vec![format!("linearizable in {}", seconds(newest.us))];
 
-        let how = How::Session(&scene.session);
+        let how = ReadMode::Session(&state.session);
         let session = read_back(self.env, client, files, how).await;
-        self.say(how, &session);
-        let promise = "session: whichever replica answers, the session sees what it has written";
-        self.report.check(promise, &session.problems);
+        self.print_result(how, &session);
+        let guarantee = "session: the session sees its own writes on every replica that serves it";
+        self.report.check(guarantee, &session.problems);
         took.push(format!("session {}", seconds(session.us)));
 
-        self.let_age(scene.imported_us).await;
-        let how = How::Bounded(BOUND);
+        self.wait_past_bound(state.imported_us).await;
+        let how = ReadMode::Bounded(BOUND);
         let bounded = read_back(self.env, client, files, how).await;
-        self.say(how, &bounded);
+        self.print_result(how, &bounded);
         if let Some(age_us) = bounded.age_us_max {
-            self.report.note(&format!("no answer admits an age above {}", millis(age_us)));
+            self.report.note(&format!("highest reported staleness bound: {}", millis(age_us)));
         }
-        let promise = "bounded: nothing is missing that was acknowledged longer ago than the bound";
-        self.report.check(promise, &bounded.problems);
+        let guarantee = "bounded: every write older than the bound is visible";
+        self.report.check(guarantee, &bounded.problems);
         took.push(format!("bounded {}", seconds(bounded.us)));
 
-        let any = read_back(self.env, client, files, How::Any).await;
-        self.say(How::Any, &any);
-        let promise = "any: every file is equal byte for byte, from whichever replica";
-        self.report.check(promise, &any.problems);
+        let any = read_back(self.env, client, files, ReadMode::Any).await;
+        self.print_result(ReadMode::Any, &any);
+        let guarantee = "any: every file matches byte for byte, whichever replica serves it";
+        self.report.check(guarantee, &any.problems);
         took.push(format!("any {}", seconds(any.us)));
 
         for id in self.cluster.layout().ids() {
-            let own = read_back(self.env, client, files, How::AnyFrom(NodeId(id))).await;
-            let promise = format!("any, from node {id} alone: every file is equal byte for byte");
-            self.report.check(&promise, &own.problems);
+            let own = read_back(self.env, client, files, ReadMode::AnyFrom(NodeId(id))).await;
+            let guarantee = format!("any, from node {id} only: every file matches byte for byte");
+            self.report.check(&guarantee, &own.problems);
         }
-        self.report.sum_up("read back", took.join(", "));
-        scene.reading_us = newest.us.max(any.us);
+        self.report.add_summary("read back", took.join(", "));
+        state.reading_us = newest.us.max(any.us);
     }
 
-    /// Waits until everything that was imported is older than the bound.
-    async fn let_age(&self, imported_us: u64) {
+    /// Waits until all imported files are older than the staleness bound.
+    async fn wait_past_bound(&self, imported_us: u64) {
         let passed_us = self.env.clock.monotonic_us().saturating_sub(imported_us);
         tokio::time::sleep(BOUND.saturating_sub(Duration::from_micros(passed_us))).await;
     }
 
-    pub(super) async fn read_after_the_join(&mut self, scene: &Scene) -> anyhow::Result<()> {
-        self.report.step("5. The same files again, and the new node's copies");
+    pub(super) async fn read_after_the_join(&mut self, state: &TourState) -> anyhow::Result<()> {
+        self.report.step("5. Read the files again, including the new node's replicas");
         let newest = NodeId(self.cluster.layout().nodes);
-        self.read_newest_and_from(scene, newest).await?;
+        self.read_newest_and_from(state, newest).await?;
         Ok(())
     }
 
-    /// Reads everything linearizable, and what a node holds from that node. Whether all was equal.
+    /// Reads all files linearizably, then reads the files that `node` hosts from that node. Returns whether all
+    /// matched.
     pub(super) async fn read_newest_and_from(
         &mut self,
-        scene: &Scene,
+        state: &TourState,
         node: NodeId,
     ) -> anyhow::Result<bool> {
-        let (client, files) = (&scene.client, &scene.files);
-        let newest = read_back(self.env, client, files, How::Linearizable).await;
-        self.say(How::Linearizable, &newest);
-        self.report.check("every file is still equal byte for byte", &newest.problems);
+        let (client, files) = (&state.client, &state.files);
+        let newest = read_back(self.env, client, files, ReadMode::Linearizable).await;
+        self.print_result(ReadMode::Linearizable, &newest);
+        self.report.check("every file still matches byte for byte", &newest.problems);
         let table = client.routes().await?;
         let own_files = held_by(&table, node, files);
-        let own = read_back(self.env, client, &own_files, How::AnyFrom(node)).await;
-        self.say(How::AnyFrom(node), &own);
-        let promise = format!("what node {node} holds is equal byte for byte, read from it alone");
-        self.report.check(&promise, &own.problems);
+        let own = read_back(self.env, client, &own_files, ReadMode::AnyFrom(node)).await;
+        self.print_result(ReadMode::AnyFrom(node), &own);
+        let guarantee =
+            format!("the files on node {node} match byte for byte when read from that node only");
+        self.report.check(&guarantee, &own.problems);
         Ok(newest.problems.is_empty() && own.problems.is_empty())
     }
 
-    fn say(&self, how: How<'_>, back: &ReadBack) {
+    fn print_result(&self, how: ReadMode<'_>, back: &ReadBack) {
         let speed = grouped(per_second(back.equal, back.us));
         let late = match back.late {
             0 => String::new(),
             late => {
-                format!("; {} equal only after a while, as `any` may be", counted(late, "file"))
+                format!(
+                    "; {} matched only after a retry, which `any` allows",
+                    counted(late, "file")
+                )
             }
         };
         let equal = counted(back.equal, "file");
@@ -109,7 +114,7 @@ impl Tour<'_> {
             back.by_node.iter().map(|(node, reads)| format!("{node}: {}", grouped(*reads)));
         let shares: Vec<String> = shares.collect();
         self.report.note(&format!(
-            "{}: {equal} equal, {} ({speed} gets/s){late}; by node {}",
+            "{}: {equal} matched in {} ({speed} gets/s){late}; reads by node {}",
             how.mode(),
             seconds(back.us),
             shares.join(", ")
@@ -117,9 +122,9 @@ impl Tour<'_> {
     }
 }
 
-/// The files of groups in which a node votes.
-fn held_by(table: &RoutingTable, node: NodeId, files: &[Taken]) -> Vec<Taken> {
-    let votes = |file: &&Taken| {
+/// The files in groups of which `node` is a voter.
+fn held_by(table: &RoutingTable, node: NodeId, files: &[SourceFile]) -> Vec<SourceFile> {
+    let votes = |file: &&SourceFile| {
         let shard = table.shard_of(token_of(file.key.as_bytes()));
         let group = shard.and_then(|shard| table.group(shard.group));
         let mut members = group.into_iter().flat_map(|group| &group.members);
@@ -136,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_holds_the_files_of_the_groups_in_which_it_votes() {
+    fn node_holds_the_files_of_groups_where_it_is_a_voter() {
         let member = |node, role| MemberRoute { node: NodeId(node), replica: ReplicaId(1), role };
         let group = |id: u64, members| GroupRoute {
             id: GroupId(id),
@@ -161,11 +166,11 @@ mod tests {
             groups: vec![group(0, learns), group(1, votes)],
             ..RoutingTable::default()
         };
-        let files: Vec<Taken> = (0..64)
-            .map(|n| Taken { key: format!("file-{n}"), data: Bytes::from(n.to_string()) })
+        let files: Vec<SourceFile> = (0..64)
+            .map(|n| SourceFile { key: format!("file-{n}"), data: Bytes::from(n.to_string()) })
             .collect();
         assert_eq!(held_by(&table, NodeId(1), &files), files);
-        let second: Vec<Taken> = files
+        let second: Vec<SourceFile> = files
             .iter()
             .filter(|file| token_of(file.key.as_bytes()).slice(2) == 1)
             .cloned()

@@ -1,12 +1,10 @@
-//! The tour's findings, told while it goes on and once more at its end.
+//! Prints the demo's progress, check results and final summary.
 //!
-//! Every figure is read from a clock or counted. A check that failed is never taken back, and one
-//! that was never made is not counted as passed.
+//! All numbers are measured. A failed check stays failed, and a skipped check does not count as passed.
 
 use super::text::{counted, grouped};
 
-/// Problems shown of a check that failed.
-const SHOWN: usize = 5;
+const MAX_PROBLEMS_SHOWN: usize = 5;
 
 /// Collects checks and the lines of the summary.
 #[derive(Debug, Default)]
@@ -17,58 +15,57 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// A new part of the tour begins.
+    /// Prints the heading of a step.
     pub(super) fn step(&self, title: &str) {
         println!("\n{title}");
     }
 
-    /// What a person would type to see the same.
+    /// Prints a `kvctl` command that shows the same thing.
     pub(super) fn command(&self, line: &str) {
         println!("  $ annulus kvctl {line}");
     }
 
-    /// Something worth knowing, which may go wrong without being a failure.
+    /// Prints information that does not affect the result.
     pub(super) fn note(&self, text: &str) {
         println!("  {text}");
     }
 
-    /// A promise of the product was put to the test. It held when nothing was found.
-    pub(super) fn check(&mut self, promise: &str, found: &[String]) {
+    /// Records a check of a guarantee. It passes if `found` lists no problems.
+    pub(super) fn check(&mut self, guarantee: &str, found: &[String]) {
         if found.is_empty() {
             self.passed += 1;
-            println!("  ok      {promise}");
+            println!("  ok      {guarantee}");
             return;
         }
         self.failed += 1;
-        println!("  FAILED  {promise}");
-        for problem in found.iter().take(SHOWN) {
+        println!("  FAILED  {guarantee}");
+        for problem in found.iter().take(MAX_PROBLEMS_SHOWN) {
             println!("          {problem}");
         }
-        if found.len() > SHOWN {
-            println!("          and {} more", grouped((found.len() - SHOWN) as u64));
+        if found.len() > MAX_PROBLEMS_SHOWN {
+            println!("          and {} more", grouped((found.len() - MAX_PROBLEMS_SHOWN) as u64));
         }
     }
 
-    /// A line of the summary.
-    pub(super) fn sum_up(&mut self, what: &'static str, text: String) {
+    /// Adds a line to the summary.
+    pub(super) fn add_summary(&mut self, what: &'static str, text: String) {
         self.summary.push((what, text));
     }
 
-    /// Whether checks were made and all of them held.
-    pub(super) fn is_good(&self) -> bool {
+    /// Whether at least one check ran and none failed.
+    pub(super) fn is_success(&self) -> bool {
         self.failed == 0 && self.passed > 0
     }
 
-    /// The whole tour in a few lines.
     pub(super) fn print_summary(&self) {
-        println!("\nIn short");
+        println!("\nSummary");
         for (what, text) in &self.summary {
             println!("  {what:<10} {text}");
         }
         let held = counted(self.passed, "check");
         let verdict = match self.failed {
-            0 => format!("{held} held, none failed"),
-            failed => format!("{held} held, {} FAILED", grouped(failed)),
+            0 => format!("{held} passed, none failed"),
+            failed => format!("{held} passed, {} FAILED", grouped(failed)),
         };
         println!("  {:<10} {verdict}", "checks");
     }
@@ -79,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_checks_that_were_made_and_held_are_good() {
+    fn success_needs_a_passed_check_and_no_failures() {
         let mut report = Report::default();
-        assert!(!report.is_good());
-        report.check("a promise", &[]);
-        assert!(report.is_good());
+        assert!(!report.is_success());
+        report.check("a guarantee", &[]);
+        assert!(report.is_success());
         report.check("another", &["a key is lost".to_owned()]);
         report.check("a third", &[]);
-        assert!(!report.is_good());
+        assert!(!report.is_success());
     }
 }

@@ -1,4 +1,4 @@
-//! Figures as a person reads them, and the one line that shows progress.
+//! Number formatting and the progress line.
 
 use annulus_kvctl::output::progress_line;
 use indicatif::{HumanCount, ProgressBar};
@@ -14,18 +14,17 @@ pub(super) fn counted(number: u64, noun: &str) -> String {
     format!("{} {noun}{plural}", grouped(number))
 }
 
-/// Microseconds as seconds with one digit.
+/// Formats microseconds as seconds with one decimal place.
 pub(super) fn seconds(us: u64) -> String {
     let tenths = us.saturating_add(50_000) / 100_000;
     format!("{}.{} s", grouped(tenths / 10), tenths % 10)
 }
 
-/// Microseconds as whole milliseconds.
+/// Formats microseconds as whole milliseconds.
 pub(super) fn millis(us: u64) -> String {
     format!("{} ms", grouped(us.saturating_add(500) / 1000))
 }
 
-/// So many per second.
 pub(super) fn per_second(count: u64, us: u64) -> u64 {
     count.saturating_mul(1_000_000) / us.max(1)
 }
@@ -42,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_readable() {
+    fn numbers_are_rounded_and_grouped() {
         assert_eq!(counted(1, "file") + ", " + &counted(2000, "file"), "1 file, 2,000 files");
         assert_eq!([49_999, 1_949_999, 61_000_000].map(seconds), ["0.0 s", "1.9 s", "61.0 s"]);
         assert_eq!(millis(812_499), "812 ms");

@@ -1,11 +1,9 @@
-//! The stations of the tour, in order, with what is said at each. Those that read the files back are in
-//! `reading`.
+//! The steps of the tour and their narration. The steps that read files back are in `reading`.
 //!
-//! A check that fails is noted and the tour goes on, as far as that makes sense: what comes later
-//! may tell why.
+//! After a failed check the tour continues where possible, because later steps may reveal the cause.
 //!
-//! Two stations take as long as the machine needs, the import and the join. Both have a limit, that of the
-//! join lower where reading was slow, so that the whole stays within its two minutes; what was cut is said.
+//! The import and the join depend on the speed of the machine. Both have a time limit, so that the tour stays within
+//! two minutes. The join's limit shrinks if reads were slow. Anything that is cut short is reported.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,72 +13,69 @@ use annulus_kvctl::units::human_bytes;
 use annulus_runtime::{Env, Random};
 use anyhow::Context as _;
 
-use super::agree::compare_all;
 use super::copy::import;
-use super::failover::{Outcome, Target, bring_back, lose_leader, target};
-use super::files::{Picked, Taken};
-use super::load::{Load, bear};
+use super::failover::{Outcome, Target, kill_leader, restart_node, target};
+use super::files::{Selection, SourceFile};
+use super::load::{Load, run_load};
 use super::moves::{Join, Joined, before_and_after, shares};
 use super::report::Report;
 use super::text::{counted, grouped, millis, per_second, seconds};
+use super::verify::compare_all;
 use crate::cluster::{LocalCluster, Port, connect, wait_ready};
-use crate::init::{self, PATIENCE, Settings};
+use crate::init::{self, STARTUP_TIMEOUT, Settings};
 
-/// What an import may take of the two minutes.
-const IMPORT_LIMIT: Duration = Duration::from_secs(25);
-/// The same of the moves that follow a join.
-const JOIN_LIMIT: Duration = Duration::from_secs(60);
-/// A join is followed for at least this long.
-const JOIN_LEAST: Duration = Duration::from_secs(10);
-/// What the stations after the join need, without reading files.
-const REST: Duration = Duration::from_secs(25);
-/// Times that all files are read after the join, with one to spare.
+const MAX_IMPORT_TIME: Duration = Duration::from_secs(25);
+/// Bounds on the time for rebalancing after the join.
+const MAX_JOIN_TIME: Duration = Duration::from_secs(60);
+const MIN_JOIN_TIME: Duration = Duration::from_secs(10);
+/// Time reserved for the steps after the join, excluding file reads.
+const RESERVED_TIME: Duration = Duration::from_secs(25);
+/// How often all files are read after the join, plus one pass as a margin.
 const PASSES_LEFT: u64 = 5;
 
-/// What every station needs.
+/// The context of all steps.
 pub(super) struct Tour<'a> {
     pub(super) env: &'a Env,
     pub(super) cluster: &'a mut LocalCluster,
-    pub(super) picked: &'a Picked,
+    pub(super) picked: &'a Selection,
     pub(super) seed: u64,
-    /// When all must be over, by the monotonic clock.
+    /// The deadline of the tour on the monotonic clock.
     pub(super) end_us: u64,
     pub(super) report: &'a mut Report,
 }
 
-/// What the tour has in its hands once the cluster runs.
-pub(super) struct Scene {
+/// The state that the steps share once the cluster is running.
+pub(super) struct TourState {
     pub(super) client: Client,
-    /// It has written everything that was imported.
+    /// The session that wrote the imported files.
     pub(super) session: Session,
-    /// What the cluster must hold.
-    pub(super) files: Vec<Taken>,
-    /// When the import ended, by the monotonic clock.
+    /// The expected contents of the cluster.
+    pub(super) files: Vec<SourceFile>,
+    /// When the import finished, on the monotonic clock.
     pub(super) imported_us: u64,
-    /// How long it took to read all of it, microseconds.
+    /// The time to read all files once.
     pub(super) reading_us: u64,
 }
 
 impl Tour<'_> {
-    /// From the first process to the last comparison.
     pub(super) async fn run(&mut self) -> anyhow::Result<()> {
-        let mut scene = Box::pin(self.start()).await?;
-        Box::pin(self.import(&mut scene)).await;
-        let count = scene.files.len() as u64;
+        let mut state = Box::pin(self.start()).await?;
+        Box::pin(self.import(&mut state)).await;
+        let count = state.files.len() as u64;
         let place = Random::seeded(self.seed).below(count);
-        let chosen = usize::try_from(place).ok().and_then(|place| scene.files.get(place));
+        let chosen = usize::try_from(place).ok().and_then(|place| state.files.get(place));
         let chosen = chosen.context("nothing was imported")?.key.clone();
-        Box::pin(self.read_in_every_mode(&mut scene)).await;
-        Box::pin(self.join(&mut scene)).await?;
-        Box::pin(self.read_after_the_join(&scene)).await?;
-        let target = Box::pin(self.lose_leader(&scene, &chosen)).await?;
-        Box::pin(self.bring_back(&scene, &target, &chosen)).await?;
-        Box::pin(self.agree(&scene)).await
+        Box::pin(self.read_in_every_mode(&mut state)).await;
+        Box::pin(self.join(&mut state)).await?;
+        Box::pin(self.read_after_the_join(&state)).await?;
+        let target = Box::pin(self.kill_leader(&state, &chosen)).await?;
+        Box::pin(self.restart_node(&state, &target, &chosen)).await?;
+        Box::pin(self.verify(&state)).await
     }
 
-    async fn start(&mut self) -> anyhow::Result<Scene> {
+    async fn start(&mut self) -> anyhow::Result<TourState> {
         let layout = self.cluster.layout().clone();
-        self.report.step(&format!("1. {} nodes, one process each", layout.nodes));
+        self.report.step(&format!("1. Start {} nodes, one process each", layout.nodes));
         let began_us = self.env.clock.monotonic_us();
         for id in layout.ids() {
             self.cluster.spawn(id)?;
@@ -90,15 +85,16 @@ impl Tour<'_> {
         let env = self.env;
         let endpoints = layout.endpoints();
         let becoming = async {
-            let created = init::create(env, &founder, settings, PATIENCE).await;
-            let created = created.context("creating the cluster")?;
-            let client = connect(env, &endpoints, PATIENCE).await.context("connecting")?;
-            let ready = wait_ready(env, &client, PATIENCE).await.context("waiting for leaders")?;
+            let created = init::create(env, &founder, settings, STARTUP_TIMEOUT).await;
+            let created = created.context("bootstrapping the cluster")?;
+            let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("connecting")?;
+            let ready =
+                wait_ready(env, &client, STARTUP_TIMEOUT).await.context("waiting for leaders")?;
             anyhow::Ok((created, client, ready))
         };
         let (created, client, ready) = tokio::select! {
             became = Box::pin(becoming) => became?,
-            failure = self.cluster.first_end() => return Err(failure),
+            failure = self.cluster.first_exit() => return Err(failure),
         };
         let (shards, groups) = (ready.table.shards.len(), ready.table.groups.len());
         let first_us = ready.first_us.saturating_sub(began_us);
@@ -106,43 +102,43 @@ impl Tour<'_> {
         self.report
             .note(&format!("cluster {}: {shards} shards in {groups} groups", created.cluster));
         self.report.note(&format!(
-            "a first write was possible after {}, one in every shard after {}",
+            "the first shard was writable after {}, all shards after {}",
             seconds(first_us),
             seconds(all_us)
         ));
-        self.report.note("what begins with $ can be typed in another terminal meanwhile, after");
+        self.report.note("you can run the commands marked with $ in another terminal, after:");
         self.report.note(&format!("export ANNULUS_ENDPOINTS={}", endpoints.join(",")));
         self.report.command("status");
-        self.report.sum_up(
+        self.report.add_summary(
             "started",
-            format!("{} nodes, ready from nothing in {}", layout.nodes, seconds(all_us)),
+            format!("{} nodes, bootstrapped and ready in {}", layout.nodes, seconds(all_us)),
         );
         let session = client.session();
-        Ok(Scene { client, session, files: Vec::new(), imported_us: 0, reading_us: 0 })
+        Ok(TourState { client, session, files: Vec::new(), imported_us: 0, reading_us: 0 })
     }
 
-    async fn import(&mut self, scene: &mut Scene) {
-        let Picked { root, files, bytes, left_out } = self.picked;
-        self.report.step(&format!("2. Real files go in, from {}", root.display()));
+    async fn import(&mut self, state: &mut TourState) {
+        let Selection { root, files, bytes, skipped } = self.picked;
+        self.report.step(&format!("2. Import files from {}", root.display()));
         let total = files.len() as u64;
         self.report.note(&format!("{}, {}", counted(total, "file"), human_bytes(*bytes)));
-        let rest = left_out.line();
+        let rest = skipped.line();
         if !rest.is_empty() {
             self.report.note(&rest);
         }
         self.report.command("put KEY - < FILE");
-        let done = import(self.env, &scene.session, files, IMPORT_LIMIT).await;
+        let done = import(self.env, &state.session, files, MAX_IMPORT_TIME).await;
         let count = done.files as u64;
         if count < total {
             self.report.note(&format!(
-                "this machine took the {} for the first {}; {} more are left out",
+                "stopped after {} and {} to stay within the time limit; skipped {} more",
                 seconds(done.us),
                 counted(count, "file"),
                 grouped(total - count)
             ));
         }
-        if done.repeated > 0 {
-            self.report.note(&format!("{} had to be repeated", counted(done.repeated, "put")));
+        if done.retries > 0 {
+            self.report.note(&format!("{} had to be retried", counted(done.retries, "put")));
         }
         let speed = format!(
             "{} in {} ({} puts/s, {}/s)",
@@ -153,23 +149,24 @@ impl Tour<'_> {
         );
         self.report.note(&format!("{}, {speed}", counted(count, "file")));
         self.report.check("every put was acknowledged by a majority of replicas", &done.problems);
-        self.report.sum_up("imported", format!("{}, {speed}", counted(count, "file")));
-        scene.files = files.iter().take(done.files).cloned().collect();
-        scene.imported_us = self.env.clock.monotonic_us();
+        self.report.add_summary("imported", format!("{}, {speed}", counted(count, "file")));
+        state.files = files.iter().take(done.files).cloned().collect();
+        state.imported_us = self.env.clock.monotonic_us();
     }
 
-    /// What the moves may take of what is left.
-    fn join_limit(&self, scene: &Scene) -> Duration {
+    /// How much of the remaining time rebalancing may use.
+    fn join_limit(&self, state: &TourState) -> Duration {
         let left_us = self.end_us.saturating_sub(self.env.clock.monotonic_us());
-        let reading = Duration::from_micros(scene.reading_us.saturating_mul(PASSES_LEFT));
-        let spare = Duration::from_micros(left_us).saturating_sub(REST.saturating_add(reading));
-        spare.clamp(JOIN_LEAST, JOIN_LIMIT)
+        let reading = Duration::from_micros(state.reading_us.saturating_mul(PASSES_LEFT));
+        let spare =
+            Duration::from_micros(left_us).saturating_sub(RESERVED_TIME.saturating_add(reading));
+        spare.clamp(MIN_JOIN_TIME, MAX_JOIN_TIME)
     }
 
-    async fn join(&mut self, scene: &mut Scene) -> anyhow::Result<()> {
-        self.report.step("4. A node joins while clients write and read");
-        let limit = self.join_limit(scene);
-        let (env, client) = (self.env, &scene.client);
+    async fn join(&mut self, state: &mut TourState) -> anyhow::Result<()> {
+        self.report.step("4. Add a node while clients write and read");
+        let limit = self.join_limit(state);
+        let (env, client) = (self.env, &state.client);
         let report: &Report = self.report;
         let cluster: &mut LocalCluster = self.cluster;
         let before = client.routes().await?;
@@ -179,157 +176,160 @@ impl Tour<'_> {
         let keys: Vec<String> = keys.collect();
         let nodes = cluster.layout().nodes + 1;
         let watch = Join { env, client, report, nodes, limit };
-        let former = watch.listed().await.context("asking for moves")?;
+        let former = watch.listed().await.context("listing moves")?;
         let id = cluster.grow()?;
-        report.note(&format!("node {id} starts; one writer for each group goes on all the while"));
+        report.note(&format!("starting node {id}, with one writer per group running throughout"));
         report.command("moves --all");
         report.command(&format!("explain node {id}"));
         let is_over = AtomicBool::new(false);
         let following = async {
             let followed = tokio::select! {
                 followed = Box::pin(watch.follow(&former)) => followed,
-                failure = cluster.first_end() => Err(failure),
+                failure = cluster.first_exit() => Err(failure),
             };
-            // Also when it failed: the load waits for it.
+            // Stop the load even if the join failed.
             is_over.store(true, Ordering::Relaxed);
             followed
         };
-        let (load, followed) = tokio::join!(bear(env, client, &keys, &is_over), following);
+        let (load, followed) = tokio::join!(run_load(env, client, &keys, &is_over), following);
         let joined = followed?;
         let after = client.routes().await?;
         for line in before_and_after(&shares(&before), &shares(&after)) {
             report.note(&line);
         }
-        scene.files.extend(load.left.iter().cloned());
-        self.judge_join(id, &joined, &load);
+        state.files.extend(load.left.iter().cloned());
+        self.report_join(id, &joined, &load);
         Ok(())
     }
 
-    fn judge_join(&mut self, id: u32, joined: &Joined, load: &Load) {
-        let Joined { up_us, moving_us, moves, ended, undone, bytes, is_cut } = joined;
+    fn report_join(&mut self, id: u32, joined: &Joined, load: &Load) {
+        let Joined { up_us, moving_us, moves, finished, rolled_back, bytes, timed_out } = joined;
         let cost = format!(
             "{} of {}, {} copied, in {}",
-            grouped(*ended),
+            grouped(*finished),
             counted(*moves, "move"),
             human_bytes(*bytes),
             seconds(*moving_us)
         );
         self.report.note(&format!("node {id} was up after {}; {cost}", seconds(*up_us)));
-        if *undone > 0 {
-            let undone = counted(*undone, "move");
-            self.report.note(&format!("{undone} undone, and planned again"));
+        if *rolled_back > 0 {
+            let rolled_back = counted(*rolled_back, "move");
+            self.report.note(&format!("{rolled_back} rolled back and planned again"));
         }
-        let promise = format!("node {id} gets its share of seats and groups");
-        if *is_cut && *ended > 0 {
-            // Slow is no broken promise, and no kept one either: the check is not made.
+        let guarantee = format!("node {id} gets its share of replicas and home groups");
+        if *timed_out && *finished > 0 {
+            // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
             self.report.note(&format!(
-                "CUT: the time allows no more; the other {} wait, as if somebody had typed",
-                counted(moves.saturating_sub(*ended), "move")
+                "CUT SHORT: out of time with {} left; balance check skipped, and rebalancing paused as with:",
+                counted(moves.saturating_sub(*finished), "move")
             ));
             self.report.command("rebalance pause --yes");
         } else {
-            let none = format!("no move ended within {}", seconds(*moving_us));
-            let found = if *is_cut { vec![none] } else { Vec::new() };
-            self.report.check(&promise, &found);
+            let none = format!("no move finished within {}", seconds(*moving_us));
+            let found = if *timed_out { vec![none] } else { Vec::new() };
+            self.report.check(&guarantee, &found);
         }
         let Load { writes, reads, write_us_max, read_us_max, problems, .. } = load;
         let meanwhile = format!("{} and {}", counted(*writes, "write"), counted(*reads, "read"));
         let longest = format!(
-            "longest pause of a write {}, of a read {}",
+            "slowest write {}, slowest read {}",
             millis(*write_us_max),
             millis(*read_us_max)
         );
-        self.report.note(&format!("meanwhile {meanwhile}; {longest}"));
-        let promise = "no write and no read failed, and every read saw the write before it";
-        self.report.check(promise, problems);
-        let cut = if *is_cut { "; CUT there" } else { "" };
-        self.report.sum_up("joined", format!("node {id}: {cost}{cut}"));
+        self.report.note(&format!("during the join: {meanwhile}; {longest}"));
+        let guarantee = "no write or read failed, and every read saw the preceding write";
+        self.report.check(guarantee, problems);
+        let suffix = if *timed_out { "; CUT SHORT" } else { "" };
+        self.report.add_summary("joined", format!("node {id}: {cost}{suffix}"));
         let failed = match problems.len() as u64 {
             0 => "none failed".to_owned(),
             failed => format!("{} FAILED", grouped(failed)),
         };
-        self.report.sum_up("meanwhile", format!("{meanwhile}, {failed}; {longest}"));
+        self.report.add_summary("load", format!("{meanwhile}, {failed}; {longest}"));
     }
 
-    /// Returns what was hit.
-    async fn lose_leader(&mut self, scene: &Scene, chosen: &str) -> anyhow::Result<Target> {
-        let client = &scene.client;
+    /// Returns the group whose leader was killed.
+    async fn kill_leader(&mut self, state: &TourState, chosen: &str) -> anyhow::Result<Target> {
+        let client = &state.client;
         let table = client.routes().await?;
         let target = target(client, &table, chosen).await?;
         let Target { shard, group, leader, term } = &target;
-        self.report.step("6. A leader is lost while it is written to");
-        self.report.note(&format!("{chosen} lives in shard {shard} of group {group}"));
+        self.report.step("6. Kill a leader under write load");
+        self.report.note(&format!("{chosen} is in shard {shard} of group {group}"));
         self.report.command(&format!("explain group {group}"));
-        self.report.note(&format!("node {leader} leads that group in term {term}: kill -9"));
-        let lost = lose_leader(self.env, client, self.cluster, &table, &target).await?;
-        let Outcome { acknowledged, acknowledged_after, unknown, unknown_applied, refused, .. } =
-            &lost;
+        self.report.note(&format!(
+            "node {leader} leads that group in term {term}; killing it with SIGKILL"
+        ));
+        let lost = kill_leader(self.env, client, self.cluster, &table, &target).await?;
+        let Outcome {
+            acknowledged, acknowledged_after, unknown, unknown_applied, rejected, ..
+        } = &lost;
         let pause = match (lost.pause_us, lost.leader) {
             (Some(pause_us), Some((node, term))) => {
                 let pause = format!("no write was acknowledged for {}", millis(pause_us));
-                self.report.note(&format!("{pause}; then node {node} led, in term {term}"));
-                self.report.check("writes go on without the lost node", &[]);
+                self.report
+                    .note(&format!("{pause}; node {node} took over as leader in term {term}"));
+                self.report.check("writes resume without the killed node", &[]);
                 millis(pause_us)
             }
             _ => {
                 let problem = "no write was acknowledged after the kill".to_owned();
-                self.report.check("writes go on without the lost node", &[problem]);
+                self.report.check("writes resume without the killed node", &[problem]);
                 "no recovery".to_owned()
             }
         };
         let counts = format!(
-            "{} acknowledged ({} of them after the kill), {} of unknown outcome ({} turned out \
-             applied), {} refused",
+            "{} acknowledged ({} after the kill), {} with unknown outcome ({} of them applied), {} rejected",
             grouped(*acknowledged),
             grouped(*acknowledged_after),
             grouped(*unknown),
             grouped(*unknown_applied),
-            grouped(*refused)
+            grouped(*rejected)
         );
-        self.report.note(&format!("counters put meanwhile: {counts}"));
-        let promise = "every acknowledged counter is there, and no refused one";
-        self.report.check(promise, &lost.problems);
-        self.report.sum_up("lost", format!("the leader, node {leader}; writes paused {pause}"));
-        self.report.sum_up("counters", counts);
+        self.report.note(&format!("counters written during the failover: {counts}"));
+        let guarantee = "every acknowledged counter is present, and every rejected one is absent";
+        self.report.check(guarantee, &lost.problems);
+        self.report.add_summary("killed", format!("leader on node {leader}; write pause: {pause}"));
+        self.report.add_summary("counters", counts);
         Ok(target)
     }
 
-    async fn bring_back(
+    async fn restart_node(
         &mut self,
-        scene: &Scene,
+        state: &TourState,
         target: &Target,
         chosen: &str,
     ) -> anyhow::Result<()> {
         let node: NodeId = target.leader;
-        self.report.step("7. The node comes back, and nothing is missing");
-        let client = &scene.client;
-        let back_us = bring_back(self.env, client, self.cluster, node, chosen).await?;
-        self.report.note(&format!("node {node} answered again after {}", seconds(back_us)));
-        let is_whole = self.read_newest_and_from(scene, node).await?;
-        if is_whole {
-            let back = format!("node {node} after {}, with every file", seconds(back_us));
-            self.report.sum_up("came back", back);
+        self.report.step("7. Restart the node and check that nothing is missing");
+        let client = &state.client;
+        let back_us = restart_node(self.env, client, self.cluster, node, chosen).await?;
+        self.report.note(&format!("node {node} served reads again after {}", seconds(back_us)));
+        let all_match = self.read_newest_and_from(state, node).await?;
+        if all_match {
+            let back = format!("node {node} in {}, with all its files", seconds(back_us));
+            self.report.add_summary("restarted", back);
         }
         Ok(())
     }
 
-    async fn agree(&mut self, scene: &Scene) -> anyhow::Result<()> {
-        self.report.step("8. The replicas agree");
+    async fn verify(&mut self, state: &TourState) -> anyhow::Result<()> {
+        self.report.step("8. Verify that all replicas are identical");
         self.report
-            .note("every replica digests what its engine gives back, at one entry of its group");
+            .note("the replicas of each group compute a digest of their stored data at the same log entry");
         self.report.command("verify --timeout 1m");
-        let table = scene.client.routes().await?;
-        let agreed = compare_all(self.env, &scene.client, &table).await;
+        let table = state.client.routes().await?;
+        let compared = compare_all(self.env, &state.client, &table).await;
         let counts = format!(
-            "{} in {} hold what their leaders hold, {}",
-            counted(agreed.equal, "replica"),
-            counted(agreed.groups, "group"),
-            seconds(agreed.us)
+            "{} in {} match their leaders, checked in {}",
+            counted(compared.equal, "replica"),
+            counted(compared.groups, "group"),
+            seconds(compared.us)
         );
         self.report.note(&counts);
-        let promise = "in every group, the manager's too, all replicas hold the same";
-        self.report.check(promise, &agreed.problems);
-        self.report.sum_up("agreed", counts);
+        let guarantee = "all replicas are identical in every group, including the manager group";
+        self.report.check(guarantee, &compared.problems);
+        self.report.add_summary("verified", counts);
         Ok(())
     }
 }

@@ -1,14 +1,12 @@
-//! `add-node`, `stop-node` and `start-node`: acting on a dev cluster from a second terminal.
+//! `add-node`, `stop-node` and `start-node`, which control a dev cluster from a second terminal.
 //!
-//! All work on processes directly. `stop-node` signals the process on record and waits until it is
-//! gone; `annulus dev` notices and notes it. `start-node` starts the recorded command line again and
-//! notes the new process, which then belongs to `annulus dev` like the others: it reports its end
-//! and stops it at the end of all. `add-node` does the same with a node that is new, and waits until the
-//! cluster has let it in.
+//! They act on processes directly. `stop-node` signals the recorded process and waits until it is gone. `start-node`
+//! runs the recorded command line again and records the new pid. `add-node` does the same for a new node, and waits
+//! until the cluster has admitted it. The supervising `annulus dev` process reports when any recorded node exits, and
+//! stops them all at shutdown.
 //!
-//! `stop-node` and `start-node` are idempotent: a node that is as wanted already is left alone. A node
-//! that was added and did not come in within the limit stays on record and goes on trying; it can be
-//! stopped and started like any other.
+//! `stop-node` and `start-node` are idempotent. An added node that is not admitted in time stays recorded and keeps
+//! trying. It can be stopped and started like any other.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,59 +18,59 @@ use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 use tokio::process::Child;
 
-use super::state::{Home, NodeRecord, State};
-use crate::cluster::{Layout, Port, STOP_LIMIT, end, log_tail, start_child};
-use crate::init::PATIENCE;
+use super::state::{DevDir, NodeRecord, State};
+use crate::cluster::{Layout, Port, STOP_TIMEOUT, log_tail, start_child, stop_processes};
+use crate::init::STARTUP_TIMEOUT;
 
-/// What a node may need until it answers: it reads its log first.
-const START_LIMIT: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long a node may take to respond. It must read its log first.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-fn open(dir: &Path) -> anyhow::Result<(Env, Home)> {
+fn open(dir: &Path) -> anyhow::Result<(Env, DevDir)> {
     let env = Env::real()?;
-    let home = Home::new(&env, dir)?;
-    Ok((env, home))
+    let dev_dir = DevDir::new(&env, dir)?;
+    Ok((env, dev_dir))
 }
 
-fn state_of(home: &Home) -> anyhow::Result<State> {
-    let state = home.load()?;
-    state.with_context(|| format!("{} holds no dev cluster", home.dir().display()))
+fn state_of(dev_dir: &DevDir) -> anyhow::Result<State> {
+    let state = dev_dir.load()?;
+    state.with_context(|| format!("{} does not contain a dev cluster", dev_dir.dir().display()))
 }
 
-/// The state of a cluster that does not need every node any more.
-async fn started(home: &Home) -> anyhow::Result<State> {
-    let state = state_of(home)?;
-    if !state.starting || home.claim()?.is_some() {
+/// Waits until the cluster has finished starting, which needs every node, and returns its state.
+async fn started(dev_dir: &DevDir) -> anyhow::Result<State> {
+    let state = state_of(dev_dir)?;
+    if !state.starting || dev_dir.claim()?.is_some() {
         return Ok(state);
     }
-    eprintln!("the cluster is being started, and needs every node for that; waiting");
+    eprintln!("waiting for the cluster to finish starting, which needs every node");
     let waiting = async {
         loop {
-            let state = state_of(home)?;
-            if !state.starting || home.claim()?.is_some() {
+            let state = state_of(dev_dir)?;
+            if !state.starting || dev_dir.claim()?.is_some() {
                 return Ok(state);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let waited = tokio::time::timeout(PATIENCE, waiting).await;
-    waited.unwrap_or_else(|_| bail!("the cluster is still being started; try again later"))
+    let waited = tokio::time::timeout(STARTUP_TIMEOUT, waiting).await;
+    waited.unwrap_or_else(|_| bail!("the cluster is still starting; try again later"))
 }
 
 pub(super) async fn stop_node(dir: &Path, id: u32, kill: bool) -> anyhow::Result<()> {
-    let (_, home) = open(dir)?;
-    state_of(&home)?.node(id)?;
-    let state = started(&home).await?;
+    let (_, dev_dir) = open(dir)?;
+    state_of(&dev_dir)?.node(id)?;
+    let state = started(&dev_dir).await?;
     let Some(process) = state.node(id)?.running() else {
-        eprintln!("node {id} does not run");
+        eprintln!("node {id} is not running");
         return Ok(());
     };
     let first = if kill { Signal::KILL } else { Signal::TERM };
-    let ended = end(std::slice::from_ref(&process), first, STOP_LIMIT).await;
-    if ended.left > 0 {
-        bail!("node {id} (process {}) could not be ended", process.pid);
+    let stopped = stop_processes(std::slice::from_ref(&process), first, STOP_TIMEOUT).await;
+    if stopped.left > 0 {
+        bail!("failed to stop node {id} (process {})", process.pid);
     }
-    let how = match (kill, ended.killed) {
+    let how = match (kill, stopped.killed) {
         (true, _) => "was killed",
         (false, 0) => "has stopped",
         (false, _) => "did not stop in time and was killed",
@@ -81,33 +79,33 @@ pub(super) async fn stop_node(dir: &Path, id: u32, kill: bool) -> anyhow::Result
     Ok(())
 }
 
-/// Refuses where no `annulus dev` looks after the cluster: nobody would stop what is started.
-fn check_looked_after(home: &Home, state: &State) -> anyhow::Result<()> {
-    // While the one that looks after the cluster holds the folder, nobody else can claim it.
-    if state.pid.is_none() || home.claim()?.is_some() {
-        let dir = home.dir().display();
-        bail!("no dev cluster runs in {dir}; `annulus dev --dir {dir}` starts it");
+/// Fails if no `annulus dev` process supervises the cluster, because nothing would stop a new node.
+fn ensure_supervised(dev_dir: &DevDir, state: &State) -> anyhow::Result<()> {
+    // The lock can be acquired only if no supervisor holds it.
+    if state.pid.is_none() || dev_dir.claim()?.is_some() {
+        let dir = dev_dir.dir().display();
+        bail!("no dev cluster is running in {dir}; start it with `annulus dev --dir {dir}`");
     }
     Ok(())
 }
 
 pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
-    let (env, home) = open(dir)?;
-    state_of(&home)?.node(id)?;
-    let control = home.exclusive().await?;
-    // Read again: now nobody else changes it.
-    let mut state = state_of(&home)?;
+    let (env, dev_dir) = open(dir)?;
+    state_of(&dev_dir)?.node(id)?;
+    let control = dev_dir.exclusive().await?;
+    // Reload the state under the lock.
+    let mut state = state_of(&dev_dir)?;
     if let Some(process) = state.node(id)?.running() {
-        eprintln!("node {id} runs already (process {})", process.pid);
+        eprintln!("node {id} is already running (process {})", process.pid);
         return Ok(());
     }
-    check_looked_after(&home, &state)?;
-    let layout = state.layout(home.dir())?;
+    ensure_supervised(&dev_dir, &state)?;
+    let layout = state.layout(dev_dir.dir())?;
     let log = layout.log(id);
     let args = state.node(id)?.args.clone();
     let disk = env.disk.as_ref();
-    // Somebody may have removed it, to see the node come back.
-    disk.create_dir_all(&layout.folder(id)).context("making the node's folder")?;
+    // The user may have deleted the directory to watch the node recover.
+    disk.create_dir_all(&layout.data_dir(id)).context("creating the data directory")?;
     let started = start_child(disk, &layout.program, &log, args, false);
     let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
     state.set_pid(id, Some(process.pid));
@@ -115,39 +113,39 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     drop(control);
 
     let addr = layout.addr(id, Port::Client).to_string();
-    let answers = Client::builder().endpoints([&*addr]).deadline(START_LIMIT).env(env.clone());
+    let answers = Client::builder().endpoints([&*addr]).deadline(START_TIMEOUT).env(env.clone());
     let failure = tokio::select! {
         connected = answers.connect() => match connected {
             Ok(_) => {
-                println!("node {id} runs (process {}), client address {addr}", process.pid);
+                println!("node {id} is running (process {}), client address {addr}", process.pid);
                 return Ok(());
             }
-            Err(error) => anyhow!("node {id} does not answer at {addr}: {error}"),
+            Err(error) => anyhow!("node {id} does not respond at {addr}: {error}"),
         },
-        failure = end_of(id, &mut child) => failure,
+        failure = wait_for_exit(id, &mut child) => failure,
     };
-    Err(anyhow!("{failure}; the end of {}:\n{}", log.display(), log_tail(disk, &log)))
+    Err(anyhow!("{failure}; last lines of {}:\n{}", log.display(), log_tail(disk, &log)))
 }
 
 pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
-    let (env, home) = open(dir)?;
-    state_of(&home)?;
-    let control = home.exclusive().await?;
-    // Read again: now nobody else changes it.
-    let mut state = state_of(&home)?;
-    check_looked_after(&home, &state)?;
+    let (env, dev_dir) = open(dir)?;
+    state_of(&dev_dir)?;
+    let control = dev_dir.exclusive().await?;
+    // Reload the state under the lock.
+    let mut state = state_of(&dev_dir)?;
+    ensure_supervised(&dev_dir, &state)?;
     let id = state.next_id();
-    let before = state.layout(home.dir())?;
+    let before = state.layout(dev_dir.dir())?;
     let layout = Layout { nodes: id, ..before.clone() };
     layout.check()?;
     for port in Port::ALL {
         let addr = layout.addr(id, port);
-        // The listener goes with the statement: the child takes the port over.
+        // Drop the listener at once, so that the child can bind the port.
         let free = env.network.listen(addr).await.map(drop);
         free.with_context(|| format!("port {} of node {id} is not free", addr.port()))?;
     }
     let disk = env.disk.as_ref();
-    disk.create_dir_all(&layout.folder(id)).context("making the node's folder")?;
+    disk.create_dir_all(&layout.data_dir(id)).context("creating the data directory")?;
     let (log, args) = (layout.log(id), layout.args(id));
     let started = start_child(disk, &layout.program, &log, args.clone(), false);
     let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
@@ -156,48 +154,48 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
     drop(control);
 
     let addr = layout.addr(id, Port::Client).to_string();
-    let coming = tokio::time::timeout(START_LIMIT, until_up(&env, &before, id));
+    let coming = tokio::time::timeout(START_TIMEOUT, until_up(&env, &before, id));
     let failure = tokio::select! {
         came = coming => match came {
             Ok(()) => {
                 println!("node {id} is up (process {}), client address {addr}", process.pid);
                 return Ok(());
             }
-            Err(_) => anyhow!("node {id} is not up after {} s", START_LIMIT.as_secs()),
+            Err(_) => anyhow!("node {id} is not up after {} s", START_TIMEOUT.as_secs()),
         },
-        failure = end_of(id, &mut child) => failure,
+        failure = wait_for_exit(id, &mut child) => failure,
     };
-    Err(anyhow!("{failure}; the end of {}:\n{}", log.display(), log_tail(disk, &log)))
+    Err(anyhow!("{failure}; last lines of {}:\n{}", log.display(), log_tail(disk, &log)))
 }
 
-/// Waits until a child ends, and says so. Cancel-safe.
-async fn end_of(id: u32, child: &mut Child) -> anyhow::Error {
+/// Waits until the child exits, and returns that as an error. Cancel-safe.
+async fn wait_for_exit(id: u32, child: &mut Child) -> anyhow::Error {
     loop {
         match child.try_wait() {
-            Ok(Some(status)) => return anyhow!("node {id} ended ({status})"),
-            Ok(None) => tokio::time::sleep(LOOK_EVERY).await,
-            Err(error) => return anyhow!("node {id} cannot be watched: {error}"),
+            Ok(Some(status)) => return anyhow!("node {id} exited ({status})"),
+            Ok(None) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(error) => return anyhow!("cannot check the process of node {id}: {error}"),
         }
     }
 }
 
-/// Waits until the cluster says that a node is up. Cancel-safe.
+/// Waits until the manager reports the node as up. Cancel-safe.
 async fn until_up(env: &Env, layout: &Layout, id: u32) {
     loop {
         let builder = Client::builder().endpoints(layout.endpoints()).env(env.clone());
-        if let Ok(client) = builder.deadline(START_LIMIT).connect().await
+        if let Ok(client) = builder.deadline(START_TIMEOUT).connect().await
             && let Ok(status) = client.status(false).await
             && is_up(&status, id)
         {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 fn is_up(status: &StatusReply, id: u32) -> bool {
-    let thought = status.overview.iter().flat_map(|overview| &overview.nodes);
-    let mut nodes = thought.filter(|node| node.node == id && !node.draining);
+    let nodes_reported = status.overview.iter().flat_map(|overview| &overview.nodes);
+    let mut nodes = nodes_reported.filter(|node| node.node == id && !node.draining);
     nodes.any(|node| node.state() == v1::NodeState::Up)
 }
 
@@ -206,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_up_when_the_manager_says_so() {
+    fn node_is_up_when_the_manager_reports_it() {
         let node = |node: u32, state: v1::NodeState| v1::NodeOverview {
             node,
             state: state.into(),
@@ -217,7 +215,7 @@ mod tests {
         let status = StatusReply { overview, ..StatusReply::default() };
         assert!(is_up(&status, 1));
         assert!(!is_up(&status, 2), "down");
-        assert!(!is_up(&status, 3), "not known yet");
-        assert!(!is_up(&StatusReply::default(), 1), "nobody knows");
+        assert!(!is_up(&status, 3), "unknown node");
+        assert!(!is_up(&StatusReply::default(), 1), "no overview");
     }
 }

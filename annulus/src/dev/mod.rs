@@ -1,13 +1,12 @@
-//! `annulus dev`: a local cluster of real processes, for trying things out.
+//! `annulus dev`: a local multi-process cluster for development.
 //!
-//! `annulus dev` itself is `up`: it starts the nodes, tells what to try next, reports nodes that
-//! end, and stops all when it is told to. `add-node`, `stop-node` and `start-node` (`control`) act on
-//! that cluster from a second terminal; what the two processes must know of each other is in one file
-//! (`state`).
+//! Plain `annulus dev` is the supervisor (`up`). It starts the nodes, prints commands to try, reports nodes that exit,
+//! and stops them all on a signal. `add-node`, `stop-node` and `start-node` (`control`) act on that cluster from a
+//! second terminal. The processes share their state through one file (`state`).
 //!
-//! None of this serves requests, so disks are waited for where the question comes up.
+//! This code serves no requests, so it does blocking disk I/O on runtime threads.
 //!
-//! Failure: exit code 2 for a command line that cannot be, 3 when the cluster cannot run.
+//! Exit codes: 2 for a usage error, 3 if the cluster cannot run.
 
 mod control;
 mod state;
@@ -18,7 +17,7 @@ use std::path::PathBuf;
 use annulus_engine::EngineKind;
 use clap::{Args, Subcommand};
 
-use crate::cluster::{Usage, exit_code};
+use crate::cluster::{UsageError, exit_code};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,63 +27,62 @@ Examples:
   annulus dev start-node 2 --dir /tmp/five
   annulus dev add-node --dir /tmp/five
 
-Node K listens on port base + 10 (K - 1) for clients, one more for other nodes, two more for HTTP.
-The same folder again continues that cluster, also from another port base.";
+Node K serves clients on port base + 10 * (K - 1), peers on the next port, and HTTP on the one after.
+Reusing a directory resumes its cluster, even with a different --port-base.";
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DevArgs {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Where the data are kept [default: a temporary folder, removed at exit]
-    #[arg(long, global = true, value_name = "D")]
+    /// Directory for the cluster's data [default: a temporary directory, removed on exit]
+    #[arg(long, global = true, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]
-    wish: Wish,
+    options: ClusterOptions,
 }
 
-// What is asked of a new cluster, or of one that goes on. Absent: as before, else the default. No
-// documentation of the struct here either.
+// Options for a new or resumed cluster. This is not a doc comment, for the same reason as above.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
-struct Wish {
-    /// How many nodes [default: 3, or as many as the folder holds]
+struct ClusterOptions {
+    /// Number of nodes [default: 3, or as in the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     nodes: Option<u32>,
-    /// The client port of node 1 [default: 7400]
+    /// Client port of node 1 [default: 7400]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port_base: Option<u16>,
-    /// Shards of a new cluster: a power of two from 1 to 1024 [default: 128]
+    /// Number of shards in a new cluster, a power of two from 1 to 1024 [default: 128]
     #[arg(long, value_name = "N")]
     shards: Option<u32>,
-    /// Groups per node of a new cluster, 1 to 64 [default: 4]
+    /// Raft groups per node in a new cluster, 1 to 64 [default: 4]
     #[arg(long, value_name = "N")]
     lanes: Option<u32>,
-    /// Storage engine: fjall, sled or memory [default: fjall, or what the folder holds]
-    #[arg(long, value_name = "E")]
+    /// Storage engine: fjall, sled or memory [default: fjall, or as in the existing cluster]
+    #[arg(long, value_name = "ENGINE")]
     engine: Option<EngineKind>,
-    /// Zones, given to the nodes in turn [default: none, or those of the folder]
-    #[arg(long, value_name = "Z,…", value_delimiter = ',')]
+    /// Zones, assigned to the nodes round-robin [default: none, or as in the existing cluster]
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     zones: Option<Vec<String>>,
 }
 
-#[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
+#[expect(clippy::enum_variant_names, reason = "the variants name the subcommands")]
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Adds a node to a running dev cluster and waits until it is up; data come to it by and by
+    /// Add a node to a running dev cluster and wait until it is up; data moves to it in the background
     AddNode,
-    /// Stops a node of a running dev cluster and waits until it is gone
+    /// Stop a node of a running dev cluster and wait until it has exited
     StopNode {
-        /// The node
+        /// Id of the node
         #[arg(value_name = "ID")]
         id: u32,
-        /// Without warning, as a crash would (SIGKILL)
+        /// Use SIGKILL to simulate a crash
         #[arg(long)]
         kill: bool,
     },
-    /// Starts a node of a running dev cluster again
+    /// Restart a stopped node of a running dev cluster
     StartNode {
-        /// The node
+        /// Id of the node
         #[arg(value_name = "ID")]
         id: u32,
     },
@@ -102,14 +100,14 @@ pub async fn run(args: DevArgs) -> u8 {
 }
 
 async fn dispatch(args: DevArgs) -> anyhow::Result<()> {
-    let DevArgs { action, dir, wish } = args;
-    let Some(action) = action else { return Box::pin(up::run(dir, wish)).await };
-    if wish != Wish::default() {
-        let why = "nothing but --dir can be said about a cluster that runs already";
-        return Err(Usage(why.to_owned()).into());
+    let DevArgs { action, dir, options } = args;
+    let Some(action) = action else { return Box::pin(up::run(dir, options)).await };
+    if options != ClusterOptions::default() {
+        let why = "add-node, stop-node and start-node accept no cluster options other than --dir";
+        return Err(UsageError(why.to_owned()).into());
     }
     let Some(dir) = dir else {
-        return Err(Usage("--dir says which cluster is meant".to_owned()).into());
+        return Err(UsageError("--dir is required to select the cluster".to_owned()).into());
     };
     match action {
         Action::AddNode => Box::pin(control::add_node(&dir)).await,
@@ -135,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_may_be_named_before_and_after_the_command() {
+    fn dir_flag_works_before_and_after_the_subcommand() {
         for line in ["dev stop-node 2 --dir d --kill", "dev --dir d stop-node --kill 2"] {
             let args = parse(line).unwrap();
             assert_eq!(args.dir, Some(PathBuf::from("d")), "{line}");
@@ -144,23 +142,23 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_is_described_by_options() {
+    fn cluster_options_are_parsed() {
         let args = parse("dev --nodes 5 --port-base 9000 --engine sled --zones a,b").unwrap();
         assert!(args.action.is_none());
-        let wish = Wish {
+        let options = ClusterOptions {
             nodes: Some(5),
             port_base: Some(9000),
             engine: Some(EngineKind::Sled),
             zones: Some(vec!["a".to_owned(), "b".to_owned()]),
-            ..Wish::default()
+            ..ClusterOptions::default()
         };
-        assert_eq!(args.wish, wish);
+        assert_eq!(args.options, options);
         assert!(parse("dev --nodes 0").is_err());
         assert!(parse("dev start-node").is_err());
     }
 
     #[tokio::test]
-    async fn what_makes_no_sense_is_refused_before_anything_is_done() {
+    async fn invalid_flag_combinations_are_usage_errors() {
         for line in ["dev --nodes 5 stop-node 2 --dir d", "dev stop-node 2", "dev add-node"] {
             assert_eq!(run(parse(line).unwrap()).await, 2, "{line}");
         }

@@ -1,12 +1,11 @@
-//! `annulus dev`: starts the nodes, creates the cluster or goes on with it, and looks after the
-//! children until it is told to stop.
+//! The supervisor behind `annulus dev`. It starts the nodes, bootstraps or resumes the cluster, and watches the nodes
+//! until it receives a signal.
 //!
-//! It compares its view of the running nodes with dev.json and the operating system five times a
-//! second: so it reports a node that died, one that `stop-node` ended and those that `start-node` and
-//! `add-node` started all in one way, and it stops what runs then, whoever started it.
+//! It polls dev.json and the operating system five times a second. It therefore handles crashed, stopped, restarted and
+//! added nodes in the same way, and stops them all at shutdown, whichever command started them.
 //!
-//! A node that ends stays down. Restarting it here would hide what a person wants to see. One that was
-//! removed from its cluster is not started again when the folder goes on.
+//! A node that exits stays down, because a restart would hide what the user wants to see. A node that was removed from
+//! the cluster is not started when the cluster resumes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,19 +16,19 @@ use annulus_runtime::Env;
 use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 
-use super::Wish;
-use super::state::{Home, State};
+use super::ClusterOptions;
+use super::state::{DevDir, State};
 use crate::cluster::{
-    Layout, LocalCluster, Port, Process, Ready, STOP_LIMIT, Signals, Usage, connect, end,
-    wait_ready,
+    Layout, LocalCluster, Port, Process, Ready, STOP_TIMEOUT, Signals, UsageError, connect,
+    stop_processes, wait_ready,
 };
-use crate::init::{self, Created, PATIENCE, Settings};
+use crate::init::{self, Created, STARTUP_TIMEOUT, Settings};
 
 const NODES: u32 = 3;
 const PORT_BASE: u16 = 7400;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn run(dir: Option<PathBuf>, wish: Wish) -> anyhow::Result<()> {
+pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow::Result<()> {
     let mut signals = Signals::new()?;
     let env = Env::real()?;
     let (chosen, temporary) = match dir {
@@ -39,61 +38,66 @@ pub(super) async fn run(dir: Option<PathBuf>, wish: Wish) -> anyhow::Result<()> 
             (temporary.path().to_owned(), Some(temporary))
         }
     };
-    let home = Home::new(&env, &chosen)?;
-    home.make()?;
-    let place = home.dir().display().to_string();
-    let Some(claim) = home.claim()? else {
-        bail!("a dev cluster runs in {place} already; stop it, or choose another --dir");
+    let dev_dir = DevDir::new(&env, &chosen)?;
+    dev_dir.create()?;
+    let place = dev_dir.dir().display().to_string();
+    let Some(claim) = dev_dir.claim()? else {
+        bail!("a dev cluster is already running in {place}; stop it, or choose another --dir");
     };
-    let former = home.load()?;
+    let former = dev_dir.load()?;
     if let Some((id, process)) = former.as_ref().and_then(|state| state.running().pop()) {
         bail!(
-            "node {id} of an earlier run still runs (process {}); stop it with \
-             `annulus dev stop-node {id} --dir {place}`",
+            "node {id} from an earlier run is still running (process {}); stop it with `annulus dev stop-node {id} \
+                --dir {place}`",
             process.pid
         );
     }
-    let layout = settle(&wish, former.as_ref(), home.dir())?;
+    let layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
     layout
         .check_ports(env.network.as_ref())
         .await
-        .context("choose other ports with --port-base, or stop what uses them")?;
+        .context("choose other ports with --port-base, or stop the process that uses them")?;
     let mut dev = Dev {
         cluster: LocalCluster::new(&env, layout),
         env,
-        home,
+        dev_dir,
         seen: BTreeMap::new(),
         is_unwritable: false,
     };
-    let outcome = Box::pin(dev.serve(&wish, temporary.is_some(), &mut signals)).await;
+    let outcome = Box::pin(dev.serve(&options, temporary.is_some(), &mut signals)).await;
     let stopped = Box::pin(dev.stop()).await;
     drop(claim);
     if let Some(temporary) = temporary {
         let removed = temporary.close();
-        removed.context("removing the temporary folder")?;
+        removed.context("removing the temporary directory")?;
     }
     outcome.and(stopped)
 }
 
-/// What is wished for, else what the folder holds, else the default.
-fn settle(wish: &Wish, former: Option<&State>, dir: &Path) -> anyhow::Result<Layout> {
+/// Builds the layout from the flags, then the existing cluster, then the defaults. The port base is not inherited.
+fn resolve_layout(
+    options: &ClusterOptions,
+    former: Option<&State>,
+    dir: &Path,
+) -> anyhow::Result<Layout> {
     let former = former.map(|state| state.layout(dir)).transpose()?;
-    let nodes = match (wish.nodes, former.as_ref().map(|former| former.nodes)) {
-        (Some(wished), Some(held)) if wished != held => {
-            let why = format!("{} holds a cluster of {held} nodes, not {wished}", dir.display());
-            return Err(Usage(why).into());
+    let nodes = match (options.nodes, former.as_ref().map(|former| former.nodes)) {
+        (Some(requested), Some(held)) if requested != held => {
+            let why =
+                format!("{} contains a cluster of {held} nodes, not {requested}", dir.display());
+            return Err(UsageError(why).into());
         }
-        (wished, held) => wished.or(held).unwrap_or(NODES),
+        (requested, held) => requested.or(held).unwrap_or(NODES),
     };
     let held_engine = former.as_ref().map(|former| former.engine);
     let held_zones = former.map(|former| former.zones);
     let layout = Layout {
-        program: std::env::current_exe().context("finding this program")?,
+        program: std::env::current_exe().context("locating the current executable")?,
         dir: dir.to_owned(),
-        port_base: wish.port_base.unwrap_or(PORT_BASE),
+        port_base: options.port_base.unwrap_or(PORT_BASE),
         nodes,
-        engine: wish.engine.or(held_engine).unwrap_or_default(),
-        zones: wish.zones.clone().or(held_zones).unwrap_or_default(),
+        engine: options.engine.or(held_engine).unwrap_or_default(),
+        zones: options.zones.clone().or(held_zones).unwrap_or_default(),
     };
     layout.check()?;
     Ok(layout)
@@ -101,27 +105,27 @@ fn settle(wish: &Wish, former: Option<&State>, dir: &Path) -> anyhow::Result<Lay
 
 struct Dev {
     env: Env,
-    home: Home,
+    dev_dir: DevDir,
     cluster: LocalCluster,
-    /// The process of each node when it was last looked at; `None` while it is down.
+    /// Each node's pid at the last poll, or `None` if the node was down.
     seen: BTreeMap<u32, Option<u32>>,
-    /// The last change of dev.json failed, and that was said.
+    /// Whether the last update of dev.json failed and the failure was reported.
     is_unwritable: bool,
 }
 
-/// A cluster that can be used.
+/// A cluster that is ready for use.
 struct Started {
     created: Created,
     ready: Ready,
-    /// Nodes that answered.
+    /// The number of nodes that responded.
     answering: usize,
 }
 
 impl Dev {
-    /// Runs until a signal comes. Leaves stopping to [`Dev::stop`].
+    /// Runs until a signal arrives. The caller must then call [`Dev::stop`].
     async fn serve(
         &mut self,
-        wish: &Wish,
+        options: &ClusterOptions,
         is_temporary: bool,
         signals: &mut Signals,
     ) -> anyhow::Result<()> {
@@ -130,16 +134,16 @@ impl Dev {
         eprintln!("starting {} nodes in {}", layout.nodes, layout.dir.display());
         self.spawn_all().await?;
         let started = tokio::select! {
-            started = Box::pin(become_ready(&self.env, &layout, wish)) => started?,
-            failure = self.cluster.first_end() => return Err(failure),
+            started = Box::pin(become_ready(&self.env, &layout, options)) => started?,
+            failure = self.cluster.first_exit() => return Err(failure),
             name = signals.next() => {
                 eprintln!("{name}: stopping");
                 return Ok(());
             }
         };
-        tell(&layout, &started, wish, began_us, is_temporary);
-        self.note(|state| state.starting = false).await;
-        let mut ticker = tokio::time::interval(LOOK_EVERY);
+        print_instructions(&layout, &started, options, began_us, is_temporary);
+        self.update_state(|state| state.starting = false).await;
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -149,31 +153,33 @@ impl Dev {
                 }
                 _ = ticker.tick() => {}
             }
-            // Not in the select: a change of dev.json is not to be dropped half-way.
-            self.look().await?;
+            // Outside the `select!`, so that an update of dev.json is not cancelled halfway.
+            self.poll().await?;
         }
     }
 
-    /// Changes dev.json. Where that fails the nodes go on: their disk may be full, and it is theirs, too.
-    async fn note(&mut self, change: impl FnOnce(&mut State)) {
-        match self.home.update(change).await {
+    /// Updates dev.json. A failure is only reported: the nodes share this disk and should keep running if it is full.
+    async fn update_state(&mut self, change: impl FnOnce(&mut State)) {
+        match self.dev_dir.update(change).await {
             Ok(_) => self.is_unwritable = false,
             Err(error) if !self.is_unwritable => {
-                eprintln!("what runs cannot be written down: {error:#}");
+                eprintln!("failed to update dev.json: {error:#}");
                 self.is_unwritable = true;
             }
             Err(_) => {}
         }
     }
 
-    /// Starts every node, and writes down who they are: also when one does not start.
+    /// Starts all nodes and records their pids, even if one fails to start.
     async fn spawn_all(&mut self) -> anyhow::Result<()> {
-        let control = self.home.exclusive().await?;
+        let control = self.dev_dir.exclusive().await?;
         let mut state = State::new(self.cluster.layout());
         let mut outcome = Ok(());
         for id in self.cluster.layout().ids() {
             if self.cluster.layout().is_dead(self.env.disk.as_ref(), id) {
-                eprintln!("node {id} stays down: its data folder is refused for good");
+                eprintln!(
+                    "not starting node {id}: the cluster has permanently rejected its data directory"
+                );
                 self.seen.insert(id, None);
                 continue;
             }
@@ -192,20 +198,20 @@ impl Dev {
         outcome
     }
 
-    /// Reports what has changed since the last look, and notes who is gone.
-    async fn look(&mut self) -> anyhow::Result<()> {
-        let Some(state) = self.home.load()? else {
-            bail!("dev.json has vanished from {}", self.home.dir().display());
+    /// Reports changes since the last poll, and clears the pids of exited nodes.
+    async fn poll(&mut self) -> anyhow::Result<()> {
+        let Some(state) = self.dev_dir.load()? else {
+            bail!("dev.json is missing from {}", self.dev_dir.dir().display());
         };
-        // First who runs, then who ended: so the end of a process that does not run is known.
+        // Reap after checking what is running, so that the exit status of a stopped child is available.
         let now: Vec<(u32, Option<u32>)> = state
             .nodes
             .iter()
             .map(|node| (node.id, node.running().map(|process| process.pid)))
             .collect();
         let ended: BTreeMap<u32, ExitStatus> =
-            self.cluster.ended().into_iter().map(|(id, _, status)| (id, status)).collect();
-        let dir = self.home.dir().display().to_string();
+            self.cluster.exited().into_iter().map(|(id, _, status)| (id, status)).collect();
+        let dir = self.dev_dir.dir().display().to_string();
         for (id, pid) in &now {
             let before = self.seen.insert(*id, *pid);
             if before == Some(*pid) {
@@ -215,12 +221,11 @@ impl Dev {
                 (Some(pid), _) if before.is_none() => {
                     eprintln!("node {id} was added (process {pid})");
                 }
-                (Some(pid), _) => eprintln!("node {id} runs again (process {pid})"),
+                (Some(pid), _) => eprintln!("node {id} is running again (process {pid})"),
                 (None, status) => {
                     let how = status.map(|status| format!(" ({status})")).unwrap_or_default();
                     eprintln!(
-                        "node {id} has ended{how}; it stays down until \
-                         `annulus dev start-node {id} --dir {dir}`"
+                        "node {id} exited{how}; restart it with `annulus dev start-node {id} --dir {dir}`"
                     );
                 }
             }
@@ -236,25 +241,25 @@ impl Dev {
         }
         let forget = |state: &mut State| {
             for (id, pid) in &gone {
-                // It may have been started again since.
+                // The node may have been restarted in the meantime.
                 if state.nodes.iter().any(|node| node.id == *id && node.pid == Some(*pid)) {
                     state.set_pid(*id, None);
                 }
             }
         };
-        self.note(forget).await;
+        self.update_state(forget).await;
         Ok(())
     }
 
-    /// Stops every node that runs, whoever started it.
+    /// Stops all running nodes, including those that other commands started.
     async fn stop(&mut self) -> anyhow::Result<()> {
-        // From here on `start-node` refuses; what it started before is on record.
-        let retired = self.home.update(|state| state.pid = None).await;
+        // From here on `start-node` fails. Nodes that it started earlier are in dev.json.
+        let retired = self.dev_dir.update(|state| state.pid = None).await;
         let mut ended = self.cluster.stop_all().await;
         if let Ok(Some(state)) = &retired {
             let others: Vec<Process> =
                 state.running().into_iter().map(|(_, process)| process).collect();
-            let more = end(&others, Signal::TERM, STOP_LIMIT).await;
+            let more = stop_processes(&others, Signal::TERM, STOP_TIMEOUT).await;
             ended.killed += more.killed;
             ended.left += more.left;
         }
@@ -263,38 +268,48 @@ impl Dev {
             eprintln!("{} nodes did not stop in time and were killed", ended.killed);
         }
         if ended.left > 0 {
-            return Err(anyhow!("{} nodes could not be ended", ended.left));
+            return Err(anyhow!("failed to stop {} nodes", ended.left));
         }
         retired?;
-        self.home.update(forget).await?;
+        self.dev_dir.update(forget).await?;
         eprintln!("all nodes have stopped");
         Ok(())
     }
 }
 
-async fn become_ready(env: &Env, layout: &Layout, wish: &Wish) -> anyhow::Result<Started> {
-    // The first one creates a new cluster; of one that goes on any may tell.
+async fn become_ready(
+    env: &Env,
+    layout: &Layout,
+    options: &ClusterOptions,
+) -> anyhow::Result<Started> {
+    // The first endpoint bootstraps a new cluster. Any endpoint can report an existing one.
     let endpoints = layout.endpoints();
     let settings = Settings {
-        shards: wish.shards.unwrap_or(128),
-        lanes: wish.lanes.unwrap_or(4),
+        shards: options.shards.unwrap_or(128),
+        lanes: options.lanes.unwrap_or(4),
         replication: 3,
     };
-    let created = init::create(env, &endpoints, settings, PATIENCE).await;
-    let created = created.context("creating the cluster")?;
-    let client = connect(env, &endpoints, PATIENCE).await.context("connecting")?;
-    let ready = wait_ready(env, &client, PATIENCE).await.context("waiting for leaders")?;
-    let status = client.status(false).await.context("asking for the state of the cluster")?;
+    let created = init::create(env, &endpoints, settings, STARTUP_TIMEOUT).await;
+    let created = created.context("bootstrapping the cluster")?;
+    let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("connecting")?;
+    let ready = wait_ready(env, &client, STARTUP_TIMEOUT).await.context("waiting for leaders")?;
+    let status = client.status(false).await.context("fetching the cluster status")?;
     Ok(Started { created, ready, answering: status.nodes.len() })
 }
 
-/// What a person needs next.
-fn tell(layout: &Layout, started: &Started, wish: &Wish, began_us: u64, is_temporary: bool) {
+/// Prints the cluster's addresses and some commands to try.
+fn print_instructions(
+    layout: &Layout,
+    started: &Started,
+    options: &ClusterOptions,
+    began_us: u64,
+    is_temporary: bool,
+) {
     let Started { created, ready, answering } = started;
-    let what = if created.now { "new cluster" } else { "cluster goes on:" };
+    let what = if created.now { "new cluster" } else { "resumed cluster" };
     let (shards, groups) = (ready.table.shards.len(), ready.table.groups.len());
     println!("{what} {}, {shards} shards in {groups} groups", created.cluster);
-    println!("{answering} of {} nodes answer", layout.nodes);
+    println!("{answering} of {} nodes are responding", layout.nodes);
     for id in layout.ids() {
         println!(
             "  node {id}  client {}  peer {}  http {}  log {}",
@@ -307,40 +322,44 @@ fn tell(layout: &Layout, started: &Started, wish: &Wish, began_us: u64, is_tempo
     let first = ready.first_us.saturating_sub(began_us);
     let all = ready.all_us.saturating_sub(began_us);
     println!(
-        "first write possible after {}, in every shard after {}",
+        "the first shard was writable after {}, all shards after {}",
         seconds(first),
         seconds(all)
     );
-    let fixed_now = wish.shards.is_some() || wish.lanes.is_some();
+    let fixed_now = options.shards.is_some() || options.lanes.is_some();
     if fixed_now && !created.now {
-        eprintln!("--shards and --lanes changed nothing: they are fixed when a cluster is created");
+        eprintln!("--shards and --lanes were ignored: they are fixed when a cluster is created");
     }
-    let program = shell_word(&layout.program);
+    let program = shell_quote(&layout.program);
     let endpoints = layout.endpoints().join(",");
-    let dir = shell_word(&layout.dir);
-    println!("\nTry, in another terminal:");
+    let dir = shell_quote(&layout.dir);
+    println!("\nTry this in another terminal:");
     println!("  export ANNULUS_ENDPOINTS={endpoints}");
     for command in ["put hello world", "get hello --receipt", "explain key hello", "status"] {
         println!("  {program} kvctl {command}");
     }
-    println!("or in one line:");
+    println!("or without the variable:");
     println!("  {program} kvctl --endpoints {endpoints} put hello world");
     if layout.nodes > 1 {
-        println!("Lose a node, and get it back:");
+        println!("Kill a node and restart it:");
         println!("  {program} dev stop-node 2 --dir {dir} --kill");
         println!("  {program} dev start-node 2 --dir {dir}");
     }
-    let end = if is_temporary { "stops the cluster and removes its folder" } else { "stops it" };
-    println!("\nCtrl-C {end}.");
+    let action = if is_temporary {
+        "stops the cluster and removes its directory"
+    } else {
+        "stops the cluster"
+    };
+    println!("\nCtrl-C {action}.");
 }
 
-/// Microseconds as seconds with two digits.
+/// Formats microseconds as seconds with two decimal places.
 fn seconds(us: u64) -> String {
     format!("{}.{:02} s", us / 1_000_000, us % 1_000_000 / 10_000)
 }
 
-/// A path as a word of a shell's command line.
-fn shell_word(path: &Path) -> String {
+/// Quotes a path for the shell, if necessary.
+fn shell_quote(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
@@ -356,32 +375,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_goes_on_as_it_was_but_its_ports_may_move() {
+    fn resumed_cluster_keeps_its_layout_except_for_ports() {
         let dir = Path::new("/d");
-        let wish = Wish {
+        let options = ClusterOptions {
             nodes: Some(5),
             engine: Some(EngineKind::Sled),
             zones: Some(vec!["a".to_owned()]),
-            ..Wish::default()
+            ..ClusterOptions::default()
         };
-        let first = settle(&wish, None, dir).unwrap();
+        let first = resolve_layout(&options, None, dir).unwrap();
         assert_eq!((first.nodes, first.port_base, first.engine), (5, 7400, EngineKind::Sled));
         let state = State::new(&first);
-        assert_eq!(settle(&Wish::default(), Some(&state), dir).unwrap(), first);
-        let moved = Wish { port_base: Some(9000), ..Wish::default() };
-        let again = settle(&moved, Some(&state), dir).unwrap();
+        assert_eq!(resolve_layout(&ClusterOptions::default(), Some(&state), dir).unwrap(), first);
+        let moved = ClusterOptions { port_base: Some(9000), ..ClusterOptions::default() };
+        let again = resolve_layout(&moved, Some(&state), dir).unwrap();
         assert_eq!(again, Layout { port_base: 9000, ..first });
-        let fewer = Wish { nodes: Some(3), ..Wish::default() };
-        let refused = settle(&fewer, Some(&state), dir).unwrap_err();
-        assert!(refused.is::<Usage>() && refused.to_string().contains("5 nodes"), "{refused}");
-        let usual = settle(&Wish::default(), None, dir).unwrap();
-        assert_eq!((usual.nodes, usual.engine), (3, EngineKind::Fjall));
+        let fewer = ClusterOptions { nodes: Some(3), ..ClusterOptions::default() };
+        let refused = resolve_layout(&fewer, Some(&state), dir).unwrap_err();
+        assert!(refused.is::<UsageError>() && refused.to_string().contains("5 nodes"), "{refused}");
+        let default_layout = resolve_layout(&ClusterOptions::default(), None, dir).unwrap();
+        assert_eq!((default_layout.nodes, default_layout.engine), (3, EngineKind::Fjall));
     }
 
     #[test]
-    fn commands_can_be_pasted() {
-        assert_eq!(shell_word(Path::new("/opt/annulus-0.1/annulus")), "/opt/annulus-0.1/annulus");
-        assert_eq!(shell_word(Path::new("/a b/it's")), r"'/a b/it'\''s'");
+    fn paths_are_quoted_for_the_shell() {
+        assert_eq!(shell_quote(Path::new("/opt/annulus-0.1/annulus")), "/opt/annulus-0.1/annulus");
+        assert_eq!(shell_quote(Path::new("/a b/it's")), r"'/a b/it'\''s'");
         assert_eq!(seconds(1_234_567), "1.23 s");
     }
 }

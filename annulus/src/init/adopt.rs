@@ -1,14 +1,16 @@
-//! `annulus init --adopt`: a new manager, in a new era, for nodes that exist.
+//! `annulus init --adopt`: creates a new manager, in a new era, for existing nodes.
 //!
-//! The first endpoint does it (the node's module `adoption` says how); here a person is shown what it would
-//! do, asked, and told what was done. It is asked in two calls, a dry run and the change itself: in between
-//! nodes may come and go, so what is printed at the end is what counts.
+//! The first endpoint coordinates the adoption (see the node's `adoption` module). This module shows a dry run, asks
+//! for confirmation, runs the adoption and prints the result. Nodes may come and go between the two calls, so only the
+//! final output is authoritative.
 //!
-//! Invariants: nothing is changed without `--yes` or a person who said yes at a terminal; nothing without
-//! `--force` while a manager works. Data are never touched, whatever comes of it.
+//! Invariants:
+//! - Nothing changes without `--yes` or a confirmation at the terminal.
+//! - A working manager is replaced only with `--force`.
+//! - User data is never touched.
 //!
-//! Failure: the exit code says whether a new era may have begun: 3 no, 4 perhaps. Either way the remedy is to
-//! run the command again. It begins another era, and the one before it is over.
+//! Exit code 3 means that no new era has started, and 4 that one may have. In both cases, run the command again. It
+//! starts another era, which supersedes the previous one.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
@@ -24,41 +26,40 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use clap::Args;
 
-/// Until the first endpoint is connected.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// Nodes that are not there are waited for: 2 s each time that somebody names new ones.
-const ASK_LIMIT: Duration = Duration::from_secs(15);
-/// The most that a node waits for.
-const ADOPT_LIMIT: Duration = Duration::from_secs(60);
-const NO: u8 = 1;
-const USAGE: u8 = 2;
-const UNAVAILABLE: u8 = 3;
-const PERHAPS: u8 = 4;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The coordinator waits 2 s for unreachable nodes each time it learns of new ones.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest deadline that a node accepts.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_DECLINED: u8 = 1;
+const EXIT_USAGE: u8 = 2;
+const EXIT_UNAVAILABLE: u8 = 3;
+const EXIT_UNKNOWN: u8 = 4;
 
-// No documentation of the struct itself: clap would print it as the help of the command around it.
+// No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Clone, Debug, Default, Args)]
 pub struct AdoptArgs {
-    /// Makes a new manager for the nodes of a cluster whose manager has lost its state or its majority. Data
-    /// stay where they are and are served all the while
+    /// Create a new manager for a cluster whose manager has lost its state or its majority. Data stays in place and
+    /// remains available
     #[arg(long, conflicts_with_all = ["shards", "lanes"])]
     pub adopt: bool,
-    /// With --adopt: what `kvctl manager export` wrote, or a node's manager-era-N.bak; brings back settings
-    /// and history. Where the nodes know otherwise they are right
+    /// With --adopt: restore settings and history from a `kvctl manager export` file or a node's manager-era-N.bak.
+    /// Where it conflicts with the nodes, the nodes take precedence
     #[arg(long, value_name = "FILE", requires = "adopt")]
     pub from: Option<PathBuf>,
-    /// With --adopt: also in place of a manager that works, and without a majority of the nodes
+    /// With --adopt: proceed even if a manager is working or a majority of the nodes is unreachable
     #[arg(long, requires = "adopt")]
     pub force: bool,
-    /// With --adopt: only tells what would be adopted
+    /// With --adopt: only show what would be adopted
     #[arg(long, requires = "adopt")]
     pub dry_run: bool,
-    /// With --adopt: does not ask
+    /// With --adopt: do not ask for confirmation
     #[arg(long, requires = "adopt")]
     pub yes: bool,
 }
 
-/// Makes the new manager, and returns the exit code. What was adopted goes to standard output. `replication`:
-/// of each group, where it shall not be as the export or the groups have it.
+/// Creates the new manager, prints the result to standard output and returns the exit code. `replication` overrides the
+/// replication factor from the export or the groups.
 pub async fn run(
     env: &Env,
     endpoints: &[String],
@@ -82,7 +83,7 @@ async fn adopt(
     replication: Option<u32>,
 ) -> Result<u8, Error> {
     let Some(first) = endpoints.first() else {
-        return Err(Error::bad_request("endpoints", "at least one is needed"));
+        return Err(Error::bad_request("endpoints", "at least one is required"));
     };
     let from = match &args.from {
         Some(path) => read_export(env, path)?,
@@ -95,20 +96,20 @@ async fn adopt(
         force: args.force,
         replication,
     };
-    let planned = ask(env, first, request.clone(), ASK_LIMIT).await?;
-    let told = in_words(&planned, "would be adopted");
+    let planned = send(env, first, request.clone(), REQUEST_TIMEOUT).await?;
+    let text = describe(&planned, "would be adopted");
     if args.dry_run {
-        print!("{told}");
+        print!("{text}");
         return Ok(0);
     }
-    eprint!("{told}");
+    eprint!("{text}");
     if !args.yes && !is_confirmed(planned.era).await? {
         eprintln!("nothing was changed");
-        return Ok(NO);
+        return Ok(EXIT_DECLINED);
     }
     let request = v1::AdoptNodesRequest { dry_run: false, ..request };
-    let adopted = ask(env, first, request, ADOPT_LIMIT).await?;
-    print!("{}", in_words(&adopted, "adopted"));
+    let adopted = send(env, first, request, ADOPT_TIMEOUT).await?;
+    print!("{}", describe(&adopted, "adopted"));
     Ok(0)
 }
 
@@ -122,15 +123,15 @@ fn read_export(env: &Env, path: &Path) -> Result<Vec<u8>, Error> {
     Ok(bytes)
 }
 
-async fn ask(
+async fn send(
     env: &Env,
     endpoint: &str,
     message: v1::AdoptNodesRequest,
     limit: Duration,
 ) -> Result<v1::AdoptNodesReply, Error> {
     let connecting = annulus_peers::channel(env, endpoint);
-    let Ok(Ok(channel)) = tokio::time::timeout(CONNECT_LIMIT, connecting).await else {
-        let reason = format!("no node answers at {endpoint}");
+    let Ok(Ok(channel)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
+        let reason = format!("no node responds at {endpoint}");
         return Err(Error::not_ready(reason));
     };
     let mut client = AdminClient::new(channel)
@@ -141,7 +142,7 @@ async fn ask(
     request.set_timeout(limit);
     match client.adopt_nodes(request).await {
         Ok(reply) => Ok(reply.into_inner()),
-        // A question changes nothing, however it ends.
+        // A dry run changes nothing, however it fails.
         Err(status) if is_dry => {
             Err(Error { may_have_applied: MayHaveApplied::No, ..error_of(&status) })
         }
@@ -149,17 +150,14 @@ async fn ask(
     }
 }
 
-/// Asks the person at the terminal.
+/// Asks for confirmation at the terminal.
 async fn is_confirmed(era: u64) -> Result<bool, Error> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
-        let message = "a new manager needs --yes where there is no terminal to ask at; --dry-run only \
-                       tells what would be adopted";
+        let message = "--adopt requires --yes when there is no terminal; use --dry-run to see what would be adopted";
         return Err(Error::bad_request("yes", message));
     }
-    eprint!(
-        "begin era {era}? Whatever an earlier manager still says is refused from then on [y/N] "
-    );
-    // Whoever does not see the question does not say yes.
+    eprint!("start era {era}? Commands from earlier managers will be rejected from then on [y/N] ");
+    // If the prompt cannot be shown, the user will not confirm it.
     let _ = std::io::stderr().flush();
     let read = tokio::task::spawn_blocking(|| {
         let mut line = String::new();
@@ -173,14 +171,14 @@ async fn is_confirmed(era: u64) -> Result<bool, Error> {
     Ok(word.eq_ignore_ascii_case("y") || word.eq_ignore_ascii_case("yes"))
 }
 
-/// The exit code, and what to say of what may have happened.
+/// Returns the exit code and a description of the outcome.
 fn verdict(error: &Error) -> (u8, &'static str) {
     if error.may_have_applied != MayHaveApplied::No {
-        return (PERHAPS, "a new era may have begun; run the command again");
+        return (EXIT_UNKNOWN, "a new era may have started; run the command again");
     }
     let code = match error.kind {
-        ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => USAGE,
-        _ => UNAVAILABLE,
+        ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => EXIT_USAGE,
+        _ => EXIT_UNAVAILABLE,
     };
     (code, "nothing was changed")
 }
@@ -189,34 +187,36 @@ fn list<T: ToString>(items: &[T]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn in_words(reply: &v1::AdoptNodesReply, done: &str) -> String {
+fn describe(reply: &v1::AdoptNodesReply, done: &str) -> String {
     let mut out = String::new();
-    // Writing to a string does not fail.
-    let mut say = |line: std::fmt::Arguments<'_>| {
+    // Writing to a string cannot fail.
+    let mut push_line = |line: std::fmt::Arguments<'_>| {
         let _ = writeln!(out, "{line}");
     };
     let cluster = cluster_of(&reply.cluster_id).map_or_else(|_| String::new(), |id| id.to_string());
-    say(format_args!("cluster {cluster}: era {} -> {}", reply.era_before, reply.era));
+    push_line(format_args!("cluster {cluster}: era {} -> {}", reply.era_before, reply.era));
     let (nodes, groups, shards) = (reply.nodes.len(), reply.groups, reply.shards);
-    say(format_args!("{done}: {nodes} nodes, {groups} groups, {shards} shards"));
-    say(format_args!("replication: {}", reply.replication));
-    say(format_args!("nodes: {}", list(&reply.nodes)));
+    push_line(format_args!("{done}: {nodes} nodes, {groups} groups, {shards} shards"));
+    push_line(format_args!("replication: {}", reply.replication));
+    push_line(format_args!("nodes: {}", list(&reply.nodes)));
     if !reply.silent.is_empty() {
-        say(format_args!("nodes that do not answer, and may come back: {}", list(&reply.silent)));
+        push_line(format_args!("unreachable nodes, which may rejoin: {}", list(&reply.silent)));
     }
     for endpoint in &reply.unknown {
-        say(format_args!("no node of the cluster at {endpoint}"));
+        push_line(format_args!("no node of this cluster at {endpoint}"));
     }
     let members: Vec<u32> = reply.manager.iter().map(|member| member.node).collect();
-    say(format_args!("the manager's group: nodes {}", list(&members)));
+    push_line(format_args!("manager group: nodes {}", list(&members)));
     for v1::StrayReplica { group, replica, node } in &reply.strays {
-        say(format_args!("kept without a seat: replica {replica} of group {group} on node {node}"));
+        push_line(format_args!(
+            "orphan replica kept: replica {replica} of group {group} on node {node}"
+        ));
     }
     for taken in &reply.taken {
-        say(format_args!("from the export: {taken}"));
+        push_line(format_args!("from the export: {taken}"));
     }
     for overruled in &reply.overruled {
-        say(format_args!("the nodes are right: {overruled}"));
+        push_line(format_args!("overridden by the nodes: {overruled}"));
     }
     out
 }
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_adopted_is_said_line_by_line() {
+    fn adoption_result_is_printed_line_by_line() {
         let reply = v1::AdoptNodesReply {
             cluster_id: vec![0; 16].into(),
             era_before: 1,
@@ -237,36 +237,36 @@ mod tests {
             shards: 128,
             strays: vec![v1::StrayReplica { group: 7, replica: 70, node: 3 }],
             manager: vec![v1::MemberRoute { node: 1, replica: 5, learner: false }],
-            taken: vec!["12 decisions on record".to_owned()],
-            overruled: vec!["group 9: no node knows it".to_owned()],
+            taken: vec!["12 recorded decisions".to_owned()],
+            overruled: vec!["group 9: unknown to all nodes".to_owned()],
             replication: 3,
             ..Default::default()
         };
-        let told = in_words(&reply, "adopted");
+        let text = describe(&reply, "adopted");
         for line in [
             ": era 1 -> 2\n",
             "adopted: 2 nodes, 12 groups, 128 shards\n",
             "replication: 3\n",
-            "nodes that do not answer, and may come back: 2\n",
-            "the manager's group: nodes 1\n",
-            "kept without a seat: replica 70 of group 7 on node 3\n",
-            "from the export: 12 decisions on record\n",
-            "the nodes are right: group 9: no node knows it\n",
+            "unreachable nodes, which may rejoin: 2\n",
+            "manager group: nodes 1\n",
+            "orphan replica kept: replica 70 of group 7 on node 3\n",
+            "from the export: 12 recorded decisions\n",
+            "overridden by the nodes: group 9: unknown to all nodes\n",
         ] {
-            assert!(told.contains(line), "{line:?} in {told}");
+            assert!(text.contains(line), "{line:?} in {text}");
         }
     }
 
     #[test]
-    fn exit_codes_promise_nothing_that_is_not_known() {
+    fn exit_code_reflects_an_unknown_outcome() {
         let not_yet = ErrorKind::NotReady { reason: String::new() };
-        assert_eq!(verdict(&Error::refused(not_yet.clone())).0, UNAVAILABLE);
-        assert_eq!(verdict(&Error::unknown(not_yet)).0, PERHAPS);
-        assert_eq!(verdict(&Error::bad_request("force", "a manager works")).0, USAGE);
+        assert_eq!(verdict(&Error::refused(not_yet.clone())).0, EXIT_UNAVAILABLE);
+        assert_eq!(verdict(&Error::unknown(not_yet)).0, EXIT_UNKNOWN);
+        assert_eq!(verdict(&Error::bad_request("force", "a manager is working")).0, EXIT_USAGE);
     }
 
     #[tokio::test]
-    async fn a_file_that_is_no_export_is_refused_before_anybody_is_asked() {
+    async fn missing_export_is_rejected_before_contacting_a_node() {
         let env = Env::real().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let args = AdoptArgs {
@@ -276,6 +276,6 @@ mod tests {
             ..AdoptArgs::default()
         };
         let code = run(&env, &["127.0.0.1:1".to_owned()], &args, None).await;
-        assert_eq!(code, USAGE);
+        assert_eq!(code, EXIT_USAGE);
     }
 }

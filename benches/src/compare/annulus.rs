@@ -1,4 +1,4 @@
-//! Three nodes of ours: through one shared client, and by single gRPC calls, direct and passed on.
+//! Measures a three-node Annulus cluster through one shared client, and with direct and forwarded unary gRPC calls.
 
 use std::path::Path;
 
@@ -24,12 +24,12 @@ pub async fn run(round: &mut Round<'_>, program: &Path) -> Result<()> {
     let unary: Unary<true> = Unary::open(&routes).await?;
     round.measure(Subject::AnnulusUnary, Workload::Put, &unary, &space, &meter).await?;
     round.measure(Subject::AnnulusUnary, Workload::Get, &unary, &space, &meter).await?;
-    let astray = unary.astray();
-    round.measure(Subject::AnnulusForwarded, Workload::Put, &astray, &space, &meter).await?;
-    round.measure(Subject::AnnulusForwarded, Workload::Get, &astray, &space, &meter).await
+    let forwarded = unary.forwarded();
+    round.measure(Subject::AnnulusForwarded, Workload::Put, &forwarded, &space, &meter).await?;
+    round.measure(Subject::AnnulusForwarded, Workload::Get, &forwarded, &space, &meter).await
 }
 
-/// The counters of the nodes.
+/// A meter that scrapes the nodes' metrics.
 pub fn meter(nodes: &Nodes) -> Meter {
     Meter { pages: nodes.nodes().map(|node| nodes.http(node)).collect(), processes: Vec::new() }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_benches::drive::IN_FLIGHT_MOST;
 use clap::{Args, Parser, Subcommand, value_parser};
 
-/// Annulus beside floors and other stores, on this machine
+/// Benchmark Annulus against baselines and other stores on this machine
 #[derive(Debug, Parser)]
 #[command(name = "annulus-bench", disable_help_subcommand = true)]
 pub struct Cli {
@@ -17,42 +17,42 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Action {
-    /// Measures Annulus, etcd, Redis and the floors in turns; prints medians and ratios
+    /// Measure Annulus, etcd, Redis and the baselines in turn, and print medians and ratios
     Compare(Compare),
-    /// Offers three nodes five times what they can take; fails when a bound does not hold
+    /// Offer three nodes five times their peak load, and fail if a bound is violated
     Overload(Overload),
-    /// The server of the floors `echo` and `stream`, in a process of its own
+    /// Run the server for the `echo` and `stream` baselines
     #[command(hide = true)]
     Echo { addr: SocketAddr },
 }
 
 #[derive(Debug, Args)]
 pub struct Compare {
-    /// The release build of `annulus`
+    /// Path to a release build of `annulus`
     #[arg(long, value_name = "PATH")]
     pub program: PathBuf,
-    /// Rounds of all systems; the table shows medians over them
+    /// Number of rounds; the table shows the median across rounds
     #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
     pub rounds: u32,
-    /// Measured seconds of each figure in each round
+    /// Duration of each measurement, in seconds
     #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Operations in flight
+    /// Numbers of concurrent operations to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64,256,1000", value_parser = in_flight)]
     pub in_flight: Vec<usize>,
-    /// Writes every round to this file, as JSON
+    /// Write the results of all rounds to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// The program `etcd` [default: the one on PATH]
+    /// Path to `etcd` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
     pub etcd: PathBuf,
-    /// The program `redis-server` [default: the one on PATH]
+    /// Path to `redis-server` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "redis-server", hide_default_value = true)]
     pub redis: PathBuf,
 }
 
 impl Compare {
-    /// How long each figure is measured.
+    /// The duration of each measurement.
     pub fn length(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
@@ -60,16 +60,15 @@ impl Compare {
 
 #[derive(Debug, Args)]
 pub struct Overload {
-    /// The release build of `annulus`
+    /// Path to a release build of `annulus`
     #[arg(long, value_name = "PATH")]
     pub program: PathBuf,
-    /// Seconds of the overload
+    /// Duration of the overload, in seconds
     #[arg(long, value_name = "S", default_value = "60", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
 }
 
 fn in_flight(text: &str) -> Result<usize, String> {
     let number = text.parse::<usize>().ok().filter(|number| (1..=IN_FLIGHT_MOST).contains(number));
-    number
-        .ok_or_else(|| format!("whole numbers from 1 to {IN_FLIGHT_MOST} are needed, with commas"))
+    number.ok_or_else(|| format!("expected comma-separated integers from 1 to {IN_FLIGHT_MOST}"))
 }

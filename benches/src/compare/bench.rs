@@ -1,5 +1,5 @@
-//! The rounds: every system in turn, one up at a time, so that all meet the same good and bad minutes of the
-//! machine.
+//! Runs the comparison in rounds. Each round measures every system, one at a time, so that noise on the machine affects
+//! all of them alike.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,40 +15,39 @@ use crate::args::Compare;
 use crate::host::{Host, version_of};
 use crate::{annulus, etcd, floors, redis, table};
 
-/// Keys of each system.
 const KEYS: u64 = 10_000;
 pub const VALUE_BYTES: usize = 100;
-/// Connections of every program that shares them among its operations: one for each node.
+/// Connections for clients that multiplex operations: one per node.
 pub const CONNECTIONS: usize = 3;
-/// Keys are written before so many at a time.
+/// Concurrent writes while the keys are preloaded.
 const FILL_IN_FLIGHT: usize = 256;
-/// The keys were written just before, so little is left to warm up.
+/// Short, because preloading has already warmed the system up.
 const WARM_UP: Duration = Duration::from_millis(200);
 
 /// A row of the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subject {
-    /// Through one client of ours.
+    /// One shared Annulus client.
     Annulus,
-    /// One gRPC call for each operation, straight to the leader.
+    /// One gRPC call per operation, sent to the leader.
     AnnulusUnary,
-    /// One gRPC call for each operation, to a node that has to pass it on.
+    /// One gRPC call per operation, sent to a node that must forward it.
     AnnulusForwarded,
     Etcd,
-    /// A connection for each operation in flight.
+    /// One connection per operation in flight.
     Redis,
-    /// As many connections as the others use, with many operations under way on each.
+    /// As many connections as the other systems, each with many operations in flight.
     RedisPipelined,
-    /// Floor: an empty gRPC call.
+    /// Baseline: an empty gRPC call.
     Echo,
-    /// Floor: an empty message over a gRPC stream.
+    /// Baseline: an empty message over a gRPC stream.
     Stream,
-    /// Floor: an append to a log that is synced.
+    /// Baseline: a synced append to a log.
     Sync,
 }
 
-/// One figure of one round.
+/// One measurement in one round.
 #[derive(Debug, Serialize)]
 pub struct Sample {
     pub round: u32,
@@ -59,17 +58,16 @@ pub struct Sample {
 
 /// The results of a whole run.
 #[derive(Debug, Serialize)]
-pub struct Findings {
+pub struct Results {
     pub host: Host,
     /// Other stores with their versions.
     pub peers: Vec<String>,
-    /// Stores that are not on this machine, and how to get them.
+    /// Stores that are not installed, with installation hints.
     pub missing: Vec<String>,
     pub value_bytes: usize,
     pub samples: Vec<Sample>,
 }
 
-/// The present round.
 pub struct Round<'a> {
     pub env: Env,
     pub args: &'a Compare,
@@ -78,17 +76,17 @@ pub struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Keys and values for a system that was just started.
+    /// Creates a key space for a newly started system.
     pub fn space(&self) -> Arc<Space> {
         Arc::new(Space::new("bench:", KEYS, VALUE_BYTES, &self.env.random))
     }
 
     /// Writes all keys, so that reads find them.
     pub async fn fill<T: Target>(&self, target: &T, space: &Space) -> Result<()> {
-        fill(target, space, FILL_IN_FLIGHT).await.context("writing the keys before the measurement")
+        fill(target, space, FILL_IN_FLIGHT).await.context("preloading the keys")
     }
 
-    /// Measures one mix of operations at each number in flight.
+    /// Measures one workload at each concurrency level.
     pub async fn measure<T: Target + Clone>(
         &mut self,
         subject: Subject,
@@ -107,7 +105,7 @@ impl Round<'_> {
                 length: self.args.length(),
                 seed: u64::from(self.number),
             };
-            // An interrupted run is dropped as a whole.
+            // An interrupt cancels the whole comparison instead.
             let never = std::future::pending();
             let driven = drive(&self.env, target.clone(), space, &plan, meter, never, |_| {});
             let report = Report::new(&plan, &Box::pin(driven).await?);
@@ -125,15 +123,13 @@ impl Round<'_> {
     }
 }
 
-/// Measures all that there is, prints the table and writes the file.
+/// Measures all available systems, prints the table and writes the JSON file.
 ///
-/// # Errors
-/// When a system does not start, or ends, or returns what cannot be right; what was measured before is printed
-/// all the same.
+/// Fails if a system does not start, exits or returns a wrong result. Earlier measurements are still printed.
 pub async fn compare(args: &Compare) -> Result<()> {
     let program = args.program.canonicalize();
-    let program = program.with_context(|| format!("there is no {}", args.program.display()))?;
-    let mut findings = Findings {
+    let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
+    let mut results = Results {
         host: Host::read(),
         peers: Vec::new(),
         missing: Vec::new(),
@@ -141,53 +137,55 @@ pub async fn compare(args: &Compare) -> Result<()> {
         samples: Vec::new(),
     };
     for (name, path, remedy) in
-        [("etcd", &args.etcd, etcd::REMEDY), ("Redis", &args.redis, redis::REMEDY)]
+        [("etcd", &args.etcd, etcd::INSTALL_HINT), ("Redis", &args.redis, redis::INSTALL_HINT)]
     {
         match version_of(path).await {
-            Some(version) => findings.peers.push(format!("{name} {version}")),
-            None => findings.missing.push(format!("{name}: not found; {remedy}")),
+            Some(version) => results.peers.push(format!("{name} {version}")),
+            None => results.missing.push(format!("{name}: not found; {remedy}")),
         }
     }
-    for line in &findings.missing {
+    for line in &results.missing {
         eprintln!("{line}");
     }
     let outcome = tokio::select! {
-        outcome = Box::pin(rounds(args, &program, &mut findings)) => outcome,
-        name = interrupted() => Err(anyhow::anyhow!("{name}: this is what was measured before")),
+        outcome = Box::pin(rounds(args, &program, &mut results)) => outcome,
+        name = interrupted() => Err(anyhow::anyhow!("{name}: the results are incomplete")),
     };
-    if !findings.samples.is_empty() {
-        println!("{}", table::show(&findings));
+    if !results.samples.is_empty() {
+        println!("{}", table::show(&results));
         if let Some(path) = &args.json {
-            write_json(path, &findings)?;
+            write_json(path, &results)?;
         }
     }
-    let wrong = findings.samples.iter().filter(|sample| sample.report.violations > 0).count();
+    let wrong = results.samples.iter().filter(|sample| sample.report.violations > 0).count();
     outcome?;
-    ensure!(wrong == 0, "{wrong} measurements read what cannot be right, see above");
+    ensure!(wrong == 0, "{wrong} measurements had incorrect reads, see above");
     Ok(())
 }
 
-/// A set of servers that is started and ended as a whole.
+/// A set of servers that are started and stopped together.
 #[derive(Clone, Copy)]
 enum System {
-    Floors,
+    Baselines,
     Annulus,
     Etcd,
     Redis,
 }
 
-async fn rounds(args: &Compare, program: &Path, findings: &mut Findings) -> Result<()> {
+async fn rounds(args: &Compare, program: &Path, results: &mut Results) -> Result<()> {
     let env = Env::real()?;
-    let has = |name: &str| findings.peers.iter().any(|peer| peer.starts_with(name));
-    let mut systems = vec![System::Floors, System::Annulus];
+    let has = |name: &str| results.peers.iter().any(|peer| peer.starts_with(name));
+    let mut systems = vec![System::Baselines, System::Annulus];
     systems.extend(has("etcd").then_some(System::Etcd));
     systems.extend(has("Redis").then_some(System::Redis));
     for number in 1..=args.rounds {
         let env = env.clone();
-        let mut round = Round { env, args, number, samples: &mut findings.samples };
+        let mut round = Round { env, args, number, samples: &mut results.samples };
         for system in &systems {
             match system {
-                System::Floors => Box::pin(floors::run(&mut round)).await.context("the floors")?,
+                System::Baselines => {
+                    Box::pin(floors::run(&mut round)).await.context("baselines")?
+                }
                 System::Annulus => {
                     Box::pin(annulus::run(&mut round, program)).await.context("Annulus")?;
                 }
@@ -195,13 +193,13 @@ async fn rounds(args: &Compare, program: &Path, findings: &mut Findings) -> Resu
                 System::Redis => Box::pin(redis::run(&mut round)).await.context("Redis")?,
             }
         }
-        // Nobody always follows the same one, whose writes may still be on their way to the disk.
+        // Vary the order, because the previous system's writes may still be flushing to disk.
         systems.rotate_left(1);
     }
     Ok(())
 }
 
-/// Resolves when this program shall end, with the name of the signal.
+/// Waits for a termination signal, and returns a description of it.
 pub async fn interrupted() -> &'static str {
     let (Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)) = (
         signal(SignalKind::interrupt()),
@@ -213,12 +211,12 @@ pub async fn interrupted() -> &'static str {
     tokio::select! {
         _ = interrupt.recv() => "interrupted",
         _ = terminate.recv() => "terminated",
-        _ = hangup.recv() => "the terminal is gone",
+        _ = hangup.recv() => "terminal closed",
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a file for people, not of the product")]
-fn write_json(path: &Path, findings: &Findings) -> Result<()> {
-    let text = serde_json::to_vec_pretty(findings)?;
+#[expect(clippy::disallowed_methods, reason = "benchmark output, not product data")]
+fn write_json(path: &Path, results: &Results) -> Result<()> {
+    let text = serde_json::to_vec_pretty(results)?;
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }

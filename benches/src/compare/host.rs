@@ -1,4 +1,4 @@
-//! The machine: what it is, and whether it can carry a measurement.
+//! Describes the machine and checks that it is suitable for benchmarks.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::process::Command;
 
-/// What `statfs` calls a file system in memory.
+/// The `statfs` magic number of tmpfs.
 const TMPFS: u64 = 0x0102_1994;
-/// Time for a started server to answer.
-pub const START_LIMIT: Duration = Duration::from_secs(30);
-/// A connection for each operation in flight needs as many open files.
+/// How long a server may take to start responding.
+pub const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Enough for one connection per operation in flight.
 const FILES_NEEDED: u64 = 16_384;
 
-/// The machine of the figures.
+/// The machine that the results were measured on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Host {
     pub processor: String,
@@ -51,38 +51,38 @@ fn field(text: &str, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
 }
 
-/// An amount of memory, as the kernel writes it.
+/// Parses a `name: N kB` line from `/proc`.
 pub fn kib(text: &str, name: &str) -> Option<u64> {
     field(text, name)?.strip_suffix(" kB")?.parse().ok()
 }
 
-/// Allows enough open files, to children too, and sees to it that data lies on a disk.
+/// Checks that the temporary directory is on a disk, and raises the open file limit for this process and its children.
 pub fn prepare() -> Result<()> {
     ensure!(
         cfg!(target_os = "linux"),
         "these benchmarks read /proc and need Linux; use `kvctl bench` instead"
     );
-    let folder = std::env::temp_dir();
-    let system = rustix::fs::statfs(&folder)
-        .with_context(|| format!("looking at the temporary folder {}", folder.display()))?;
+    let dir = std::env::temp_dir();
+    let system = rustix::fs::statfs(&dir)
+        .with_context(|| format!("inspecting the temporary directory {}", dir.display()))?;
     ensure!(
         system.f_type as u64 != TMPFS,
-        "{} lies in memory, where a sync costs nothing: set TMPDIR to a folder on a disk",
-        folder.display()
+        "{} is on tmpfs, where fsync is free; set TMPDIR to a directory on a disk",
+        dir.display()
     );
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current.is_some_and(|current| current < FILES_NEEDED) {
         let wanted = maximum.map_or(FILES_NEEDED, |most| most.min(FILES_NEEDED));
         let limit = Rlimit { current: Some(wanted), maximum };
-        setrlimit(Resource::Nofile, limit).context("raising the limit of open files")?;
+        setrlimit(Resource::Nofile, limit).context("raising the open file limit")?;
     }
     Ok(())
 }
 
-/// The first number with dots that a program prints about its version; `None` when it cannot be started.
+/// The first dotted number in the output of `program --version`, or `None` if the program cannot be run.
 pub async fn version_of(program: &Path) -> Option<String> {
-    let told = Command::new(program).arg("--version").kill_on_drop(true).output().await.ok()?;
-    Some(version_in(&String::from_utf8_lossy(&told.stdout)).unwrap_or_default())
+    let output = Command::new(program).arg("--version").kill_on_drop(true).output().await.ok()?;
+    Some(version_in(&String::from_utf8_lossy(&output.stdout)).unwrap_or_default())
 }
 
 fn version_in(text: &str) -> Option<String> {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_tells_processor_and_memory() {
+    fn proc_fields_are_parsed() {
         let text =
             "processor\t: 0\nmodel name\t: A: fast\nmodel name\t: B\nMemTotal:       2048 kB\n";
         assert_eq!(field(text, "model name").as_deref(), Some("A: fast"));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_found_in_what_programs_print() {
+    fn version_is_extracted_from_program_output() {
         for (text, version) in [
             ("etcd Version: 3.5.1\nGit SHA: e8732fb5f\nGo Version: go1.16.3\n", Some("3.5.1")),
             ("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.2.1 bits=64", Some("7.0.15")),

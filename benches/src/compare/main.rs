@@ -1,8 +1,7 @@
-//! The program behind `cargo xtask bench`: it starts Annulus, other stores and floors on this machine, one at a
-//! time, and drives all of them with the load generator of this package.
+//! The program behind `cargo xtask bench`. It starts Annulus, other stores and baselines on this machine, one at a
+//! time, and drives each with this package's load generator.
 //!
-//! Everything that is started is a child with a guard: it ends, and its folder goes, when the run ends, fails or
-//! is interrupted.
+//! Guards stop every child process and remove its directory when the run finishes, fails or is interrupted.
 
 mod annulus;
 mod args;

@@ -1,9 +1,9 @@
-//! Far more writes than three nodes can take: the nodes have one core, the load generator another one.
+//! Offers three nodes far more writes than they can handle. The nodes share one core, and the load generator has
+//! another.
 //!
-//! First the best rate is looked for in a closed loop, then a multiple of it is offered in an open one, with one
-//! attempt for each write. Our client library would not do that: it lets calls wait before a node is full, and
-//! tries again when one is refused. Every write has a key of its own, so that afterwards each key says whether its
-//! write was applied.
+//! A closed loop first finds the peak rate. An open loop then offers a multiple of it, with one attempt per write. The
+//! client library is not used, because it applies backpressure and retries rejected writes. Every write has its own
+//! key, so reading the keys back shows which writes were applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,32 +31,29 @@ use crate::routes::Routes;
 use crate::streams::Streams;
 use crate::{annulus, runtime};
 
-/// What is offered, in terms of the best rate.
-const TIMES: f64 = 5.0;
-/// Numbers in flight among which the best rate is looked for, and how long each is tried.
-const BEST_AT: [usize; 3] = [1_024, 4_096, 16_384];
-const BEST_LENGTH: Duration = Duration::from_secs(5);
+/// The offered rate as a multiple of the peak rate.
+const OVERLOAD_FACTOR: f64 = 5.0;
+/// The concurrency levels that are tried to find the peak rate.
+const PEAK_CONCURRENCY: [usize; 3] = [1_024, 4_096, 16_384];
+const PEAK_DURATION: Duration = Duration::from_secs(5);
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Operations of a message at most: as our client library.
-const TOGETHER: usize = 512;
-/// Characters of a line.
+/// The same limit as in the client library.
+const MAX_CALLS_PER_MESSAGE: usize = 512;
+/// The width of the plot.
 const COLUMNS: usize = 80;
-/// Questions under way when the keys are read back.
-const READS_AT_ONCE: usize = 4;
+const READ_CONCURRENCY: usize = 4;
 
-const GOODPUT_PERCENT_LEAST: f64 = 90.0;
-/// Of each node.
-const MEMORY_MIB_MOST: u64 = 256;
-/// What has to arrive at least, in terms of the best rate.
-const SENT_LEAST: f64 = 4.0;
+const MIN_GOODPUT_PERCENT: f64 = 90.0;
+/// Per node, above idle.
+const MAX_MEMORY_GROWTH_MIB: u64 = 256;
+/// The minimum rate that must reach the nodes, as a multiple of the peak rate.
+const MIN_SENT_FACTOR: f64 = 4.0;
 
-/// Runs the whole question. Not async: what is started inherits the core of the thread that starts it.
-///
-/// # Errors
-/// When it cannot be put, or a bound does not hold.
+/// Runs the benchmark, and fails if a bound is violated. It is not async, because children inherit the CPU affinity of
+/// the thread that starts them.
 pub fn run(args: &Overload) -> Result<()> {
     let program = args.program.canonicalize();
-    let program = program.with_context(|| format!("there is no {}", args.program.display()))?;
+    let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
     let (of_nodes, own) = two_cores()?;
     println!("{}; nodes on core {of_nodes}, load on core {own}", Host::read());
     #[cfg(target_os = "linux")]
@@ -86,7 +83,7 @@ fn two_cores() -> Result<(usize, usize)> {
 
 #[cfg(target_os = "linux")]
 fn two_cores() -> Result<(usize, usize)> {
-    let allowed = sched_getaffinity(None).context("asking for the cores of this process")?;
+    let allowed = sched_getaffinity(None).context("reading the CPU affinity of this process")?;
     let mut cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
     cores
         .next()
@@ -94,22 +91,22 @@ fn two_cores() -> Result<(usize, usize)> {
         .context("two cores are needed: one for the nodes, one for the load")
 }
 
-/// Binds this thread, and what it starts from now on, to a core.
+/// Pins this thread to a core, along with the threads and processes that it starts later.
 #[cfg(target_os = "linux")]
 fn pin(core: usize) -> Result<()> {
     let mut cores = CpuSet::new();
     cores.set(core);
-    sched_setaffinity(None, &cores).with_context(|| format!("binding a thread to core {core}"))
+    sched_setaffinity(None, &cores).with_context(|| format!("pinning a thread to core {core}"))
 }
 
-/// Counts refusals that do not say that nothing was applied.
+/// Counts `Overloaded` errors that do not guarantee that the write was not applied.
 #[derive(Clone)]
-struct Witness {
+struct CheckedTarget {
     streams: Streams<true>,
-    unsure: Arc<AtomicU64>,
+    ambiguous: Arc<AtomicU64>,
 }
 
-impl Target for Witness {
+impl Target for CheckedTarget {
     async fn read(&self, key: Bytes) -> Result<Found, Failure> {
         self.streams.read(key).await
     }
@@ -118,7 +115,7 @@ impl Target for Witness {
         let written = self.streams.write(key, value).await;
         written.inspect_err(|failure| {
             if failure.kind == "Overloaded" && failure.may_have_applied != MayHaveApplied::No {
-                self.unsure.fetch_add(1, Ordering::Relaxed);
+                self.ambiguous.fetch_add(1, Ordering::Relaxed);
             }
         })
     }
@@ -126,7 +123,7 @@ impl Target for Witness {
 
 struct Bench {
     env: Env,
-    target: Witness,
+    target: CheckedTarget,
     meter: Meter,
 }
 
@@ -147,7 +144,7 @@ impl Bench {
             length,
             seed: 1,
         };
-        // An interrupted run is dropped as a whole.
+        // An interrupt cancels the whole benchmark instead.
         let never = std::future::pending();
         let target = self.target.clone();
         let driven = drive(&self.env, target, space, &plan, &self.meter, never, |_| {});
@@ -163,42 +160,44 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
     let env = Env::real()?;
     let client = nodes.client().await?;
     let routes = Routes::to_leaders(nodes, &client).await?;
-    let streams = Streams::open(&env.tasks, &routes, TOGETHER).await?;
-    let target = Witness { streams, unsure: Arc::default() };
+    let streams = Streams::open(&env.tasks, &routes, MAX_CALLS_PER_MESSAGE).await?;
+    let target = CheckedTarget { streams, ambiguous: Arc::default() };
     let bench = Bench { env, target, meter: annulus::meter(nodes) };
     let idle = memory(nodes, "VmRSS")?;
 
-    let mut best: f64 = 0.0;
+    let mut peak: f64 = 0.0;
     let space = bench.space("best:");
-    for in_flight in BEST_AT {
-        let report = Box::pin(bench.drive(&space, in_flight, None, BEST_LENGTH)).await?;
+    for in_flight in PEAK_CONCURRENCY {
+        let report = Box::pin(bench.drive(&space, in_flight, None, PEAK_DURATION)).await?;
         println!("{in_flight} in flight: {:.0} puts/s", report.throughput);
-        best = best.max(report.throughput);
+        peak = peak.max(report.throughput);
     }
-    ensure!(best > 0.0, "no write succeeded in a closed loop");
+    ensure!(peak > 0.0, "no write succeeded in a closed loop");
 
     let before = bench.meter.read(&bench.env).await;
     let space = bench.space("overload:");
-    let report = Box::pin(bench.drive(&space, IN_FLIGHT_MOST, Some(best * TIMES), length)).await?;
+    let report =
+        Box::pin(bench.drive(&space, IN_FLIGHT_MOST, Some(peak * OVERLOAD_FACTOR), length)).await?;
     let after = bench.meter.read(&bench.env).await;
-    println!("\noffered {:.0} puts/s for {} s:\n{report}", best * TIMES, length.as_secs());
+    println!(
+        "\noffered {:.0} puts/s for {} s:\n{report}",
+        peak * OVERLOAD_FACTOR,
+        length.as_secs()
+    );
     if let Some(plot) = report.plot(COLUMNS) {
         println!("{plot}");
     }
     let (checked, wrong) = read_back(&client, &space).await?;
     let verdicts = [
-        sent(best, &report),
-        goodput(best, &report),
+        sent(peak, &report),
+        goodput(peak, &report),
         growth(&idle, &memory(nodes, "VmHWM")?),
         elections(&before, &after)?,
         none(
-            bench.target.unsure.load(Ordering::Relaxed),
-            "refusals as Overloaded without \"not applied\"",
+            bench.target.ambiguous.load(Ordering::Relaxed),
+            "Overloaded errors without \"not applied\"",
         ),
-        none(
-            wrong.len() as u64,
-            &format!("of {checked} keys that are not as their writes were answered"),
-        ),
+        none(wrong.len() as u64, &format!("of {checked} keys contradict the reply to their write")),
     ];
     for example in wrong.iter().take(5) {
         println!("{example}");
@@ -207,7 +206,7 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
         println!("{}: {}", if verdict.holds { "ok" } else { "NOT MET" }, verdict.text);
     }
     let failed = verdicts.iter().filter(|verdict| !verdict.holds).count();
-    ensure!(failed == 0, "{failed} of {} bounds do not hold, see above", verdicts.len());
+    ensure!(failed == 0, "{failed} of {} bounds were violated, see above", verdicts.len());
     Ok(())
 }
 
@@ -218,59 +217,59 @@ struct Verdict {
     text: String,
 }
 
-fn goodput(best: f64, report: &Report) -> Verdict {
-    let percent = report.throughput / best * 100.0;
+fn goodput(peak: f64, report: &Report) -> Verdict {
+    let percent = report.throughput / peak * 100.0;
     let text = format!(
-        "goodput {:.0} puts/s, {percent:.0} % of the best rate ({best:.0}/s); wanted: {GOODPUT_PERCENT_LEAST} % at least",
+        "goodput {:.0} puts/s, {percent:.0} % of the peak rate ({peak:.0}/s); required: at least \
+            {MIN_GOODPUT_PERCENT} %",
         report.throughput
     );
-    Verdict { holds: percent >= GOODPUT_PERCENT_LEAST, text }
+    Verdict { holds: percent >= MIN_GOODPUT_PERCENT, text }
 }
 
-/// What the kernel says of the memory of each node, KiB.
+/// Reads a memory field of each node from `/proc`, in KiB.
 fn memory(nodes: &Nodes, name: &str) -> Result<Vec<u64>> {
     let of = |node| {
-        let id = nodes.process_id(node).with_context(|| format!("node {node} does not run"))?;
+        let id = nodes.process_id(node).with_context(|| format!("node {node} is not running"))?;
         let status = std::fs::read_to_string(format!("/proc/{id}/status"))
-            .with_context(|| format!("asking for the memory of node {node}"))?;
-        kib(&status, name).with_context(|| format!("the kernel does not tell {name}"))
+            .with_context(|| format!("reading the memory usage of node {node}"))?;
+        kib(&status, name).with_context(|| format!("the process status has no {name} field"))
     };
     nodes.nodes().map(of).collect()
 }
 
-/// The peaks of the nodes against what they had before any load, KiB.
+/// Compares each node's peak memory with its idle memory. Both are in KiB.
 fn growth(idle: &[u64], peaks: &[u64]) -> Verdict {
     let grown = idle.iter().zip(peaks).map(|(idle, peak)| peak.saturating_sub(*idle) / 1_024);
     let (most, sum) = (grown.clone().max().unwrap_or(0), grown.sum::<u64>());
     let text = format!(
-        "memory of a node at most {most} MiB above idle (all nodes: {sum} MiB); \
-         wanted: {MEMORY_MIB_MOST} MiB at most"
+        "node memory up to {most} MiB above idle (all nodes: {sum} MiB); required: at most {MAX_MEMORY_GROWTH_MIB} MiB"
     );
-    Verdict { holds: most <= MEMORY_MIB_MOST, text }
+    Verdict { holds: most <= MAX_MEMORY_GROWTH_MIB, text }
 }
 
-/// Whether the nodes were really offered too much: a write that waits in the load generator is none.
-fn sent(best: f64, report: &Report) -> Verdict {
+/// Checks that the nodes were really overloaded. Writes that waited in the load generator do not count.
+fn sent(peak: f64, report: &Report) -> Verdict {
     let answered = report.latency.count + report.failed.values().sum::<u64>();
-    let times = answered as f64 / report.seconds / best;
+    let times = answered as f64 / report.seconds / peak;
     let text = format!(
-        "{times:.1} times the best rate answered or refused; wanted: {SENT_LEAST} at least"
+        "{times:.1} times the peak rate acknowledged or rejected; required: at least {MIN_SENT_FACTOR}"
     );
-    Verdict { holds: times >= SENT_LEAST, text }
+    Verdict { holds: times >= MIN_SENT_FACTOR, text }
 }
 
 fn elections(before: &Reading, after: &Reading) -> Result<Verdict> {
     let terms =
-        *spent(before, after).get(&Count::Terms).context("the nodes do not tell their terms")?;
+        *spent(before, after).get(&Count::Terms).context("the nodes do not report their terms")?;
     Ok(none(terms, "elections"))
 }
 
 fn none(count: u64, what: &str) -> Verdict {
-    Verdict { holds: count == 0, text: format!("{count} {what}; wanted: none") }
+    Verdict { holds: count == 0, text: format!("{count} {what}; required: none") }
 }
 
-/// Reads every key that a write was sent for. Returns how many, and what is wrong with some: a write that was
-/// refused as not applied is there, or an acknowledged one is not.
+/// Reads back every key for which a write was sent. Returns the number of keys and the violations, such as a rejected
+/// write that is present or an acknowledged write that is missing.
 async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)> {
     let touched = space.touched();
     let questions = touched.chunks(MULTI_GET_KEYS).map(|numbers| async move {
@@ -283,7 +282,7 @@ async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)>
         });
         anyhow::Ok(wrong.collect::<Vec<String>>())
     });
-    let answers = stream::iter(questions).buffer_unordered(READS_AT_ONCE);
+    let answers = stream::iter(questions).buffer_unordered(READ_CONCURRENCY);
     let wrong: Vec<Vec<String>> = answers.try_collect().await.context("reading the keys back")?;
     Ok((touched.len() as u64, wrong.concat()))
 }
@@ -293,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_node_that_grows_most_decides() {
+    fn memory_bound_applies_to_the_largest_growth() {
         let mib = 1_024;
         let idle = [40 * mib, 50 * mib];
         for (peaks, holds) in [([296 * mib, 60 * mib], true), ([50 * mib, 307 * mib], false)] {
@@ -306,9 +305,9 @@ mod tests {
     }
 
     #[test]
-    fn one_of_what_must_not_happen_is_too_many() {
+    fn zero_bound_fails_on_any_occurrence() {
         assert!(none(0, "elections").holds);
-        assert_eq!(none(2, "elections").text, "2 elections; wanted: none");
+        assert_eq!(none(2, "elections").text, "2 elections; required: none");
         assert!(!none(2, "elections").holds);
     }
 }

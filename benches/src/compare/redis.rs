@@ -1,9 +1,8 @@
-//! A Redis cluster of three masters, which sync every write, with a replica each.
+//! Measures a Redis cluster of three masters, each with one replica. The masters sync every write.
 //!
-//! A put is `SET` followed by `WAIT 1 0` on the same connection: the master has it on disk, the replica perhaps
-//! only in memory. There are two ways to use it. With *a connection for each operation in flight* everything
-//! travels alone. *Pipelined*, a connection to each master takes along all that waits; one `WAIT` then holds for
-//! all writes before it.
+//! A put is `SET` followed by `WAIT 1 0` on the same connection. The master then has it on disk, and the replica
+//! possibly only in memory. There are two client modes. *Pooled* uses one connection per operation in flight.
+//! *Pipelined* uses one connection per master and sends all queued operations together, with one `WAIT` for the batch.
 
 use std::sync::Arc;
 
@@ -17,25 +16,24 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::bench::{Round, Subject};
-use crate::host::START_LIMIT;
+use crate::host::START_TIMEOUT;
 use crate::resp::{Connection, Reply};
 
-pub const REMEDY: &str =
-    "`apt-get install redis-server` brings it; or name the program with --redis";
+pub const INSTALL_HINT: &str = "install it with `apt-get install redis-server`, or pass --redis";
 
 const MASTERS: u16 = 3;
 const SLOTS: u16 = 16_384;
-/// Operations that travel together at most.
-const GROUP_MOST: usize = 1_024;
+/// The maximum number of operations in one pipelined batch.
+const MAX_BATCH: usize = 1_024;
 
-/// CRC-16 (XMODEM), by which Redis spreads keys.
+/// The hash slot of a key: CRC-16 (XMODEM) modulo the number of slots.
 fn slot_of(key: &[u8]) -> u16 {
     let step = |crc: u16, _| if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
     let crc = key.iter().fold(0, |crc, byte| (0..8).fold(crc ^ (u16::from(*byte) << 8), step));
     crc % SLOTS
 }
 
-/// First and last slot of a master, which count from 0.
+/// The first and last slot of a master. Masters are numbered from 0.
 fn slots_of(master: u16) -> (u16, u16) {
     let first = |master| (u32::from(SLOTS) * u32::from(master)).div_ceil(u32::from(MASTERS)) as u16;
     (first(master), first(master + 1) - 1)
@@ -56,40 +54,40 @@ fn found(reply: Reply) -> Result<Found, Failure> {
     match reply {
         Reply::Value(value) => Ok(Found { value, version: None }),
         Reply::Text(_) | Reply::Number(_) => Ok(Found::default()),
-        Reply::Refused(text) => {
+        Reply::Error(text) => {
             Err(Failure { kind: "Refused", may_have_applied: MayHaveApplied::No, text })
         }
     }
 }
 
-/// Whether a replica has the writes before a `WAIT`, by its answer.
+/// Checks that the reply to `WAIT` confirms at least one replica.
 fn copied(reply: Option<Reply>) -> Result<(), Failure> {
     if matches!(reply, Some(Reply::Number(1..))) {
         return Ok(());
     }
-    let text = format!("no replica has the write: WAIT answers {reply:?}");
+    let text = format!("no replica has the write: WAIT returned {reply:?}");
     Err(Failure { kind: "NotCopied", may_have_applied: MayHaveApplied::Yes, text })
 }
 
 fn broken(error: &dyn std::fmt::Display) -> Failure {
-    let text = format!("a connection to Redis broke: {error}");
+    let text = format!("connection to Redis failed: {error}");
     Failure { kind: "Broken", may_have_applied: MayHaveApplied::Unknown, text }
 }
 
-/// A connection for each operation in flight.
+/// One connection per operation in flight.
 #[derive(Clone)]
-struct Alone {
+struct Pooled {
     network: Arc<dyn Network>,
     masters: Arc<Vec<(String, Mutex<Vec<Connection>>)>>,
 }
 
-impl Alone {
+impl Pooled {
     fn new(env: &Env, addrs: &[String]) -> Self {
         let masters = addrs.iter().map(|addr| (addr.clone(), Mutex::default())).collect();
         Self { network: Arc::clone(&env.network), masters: Arc::new(masters) }
     }
 
-    async fn pass(&self, key: Bytes, value: Option<Bytes>) -> Result<Found, Failure> {
+    async fn execute(&self, key: Bytes, value: Option<Bytes>) -> Result<Found, Failure> {
         let (addr, idle) = &self.masters[master_of(&key)];
         let free = idle.lock().pop();
         let mut connection = match free {
@@ -116,7 +114,7 @@ struct Operation {
     done: oneshot::Sender<Result<Found, Failure>>,
 }
 
-/// One connection to each master.
+/// One connection per master.
 #[derive(Clone)]
 struct Pipelined(Arc<Vec<mpsc::Sender<Operation>>>);
 
@@ -125,14 +123,14 @@ impl Pipelined {
         let mut queues = Vec::new();
         for addr in addrs {
             let connection = Connection::new(env.network.connect(addr).await?);
-            let (queue, operations) = mpsc::channel(GROUP_MOST);
-            env.tasks.spawn("bench redis", OnEnd::Ignore, carry(connection, operations));
+            let (queue, operations) = mpsc::channel(MAX_BATCH);
+            env.tasks.spawn("bench redis", OnEnd::Ignore, run_connection(connection, operations));
             queues.push(queue);
         }
         Ok(Self(Arc::new(queues)))
     }
 
-    async fn pass(&self, key: Bytes, value: Option<Bytes>) -> Result<Found, Failure> {
+    async fn execute(&self, key: Bytes, value: Option<Bytes>) -> Result<Found, Failure> {
         let queue = &self.0[master_of(&key)];
         let (done, answer) = oneshot::channel();
         queue.send(Operation { key, value, done }).await.map_err(|error| broken(&error))?;
@@ -140,17 +138,17 @@ impl Pipelined {
     }
 }
 
-/// Takes all that waits, sends it, and hands out the answers, until the queue or the connection ends.
-async fn carry(mut connection: Connection, mut operations: mpsc::Receiver<Operation>) {
+/// Sends queued operations in batches and delivers the replies, until the queue or the connection closes.
+async fn run_connection(mut connection: Connection, mut operations: mpsc::Receiver<Operation>) {
     let (mut group, mut replies) = (Vec::new(), Vec::new());
-    while operations.recv_many(&mut group, GROUP_MOST).await > 0 {
+    while operations.recv_many(&mut group, MAX_BATCH).await > 0 {
         for Operation { key, value, .. } in &group {
             add(&mut connection, key, value.as_ref());
         }
         if group.iter().any(|operation| operation.value.is_some()) {
             connection.add(&[b"WAIT", b"1", b"0"]);
         }
-        // Those who wait learn of an error by the end of their channel.
+        // Waiters see the error when their channel closes.
         if connection.exchange(&mut replies).await.is_err() {
             return;
         }
@@ -160,7 +158,7 @@ async fn carry(mut connection: Connection, mut operations: mpsc::Receiver<Operat
                 Some(_) => wait.clone().and_then(|()| found(reply)),
                 None => found(reply),
             };
-            // Its worker may have been stopped.
+            // The worker may have been stopped.
             let _ = operation.done.send(outcome);
         }
     }
@@ -170,44 +168,44 @@ macro_rules! target {
     ($($way:ident),*) => {$(
         impl Target for $way {
             async fn read(&self, key: Bytes) -> Result<Found, Failure> {
-                self.pass(key, None).await
+                self.execute(key, None).await
             }
 
             async fn write(&self, key: Bytes, value: Bytes) -> Result<Option<u64>, Failure> {
-                self.pass(key, Some(value)).await.map(|found| found.version)
+                self.execute(key, Some(value)).await.map(|found| found.version)
             }
         }
     )*};
 }
 
-target!(Alone, Pipelined);
+target!(Pooled, Pipelined);
 
 pub async fn run(round: &mut Round<'_>) -> Result<()> {
-    let mut folder = WorkDir::new("redis")?;
-    let measured = Box::pin(run_in(round, &folder)).await;
+    let mut dir = WorkDir::new("redis")?;
+    let measured = Box::pin(run_in(round, &dir)).await;
     if measured.is_err() {
-        // Its logs say why.
-        folder.keep();
+        // Keep the logs for diagnosis.
+        dir.keep();
     }
     measured
 }
 
-async fn run_in(round: &mut Round<'_>, folder: &WorkDir) -> Result<()> {
+async fn run_in(round: &mut Round<'_>, dir: &WorkDir) -> Result<()> {
     let ports = PortBlock::reserve(2 * MASTERS)?;
     let mut servers = Vec::new();
     for id in 1..=ports.nodes() {
         let name = format!("redis-{id}");
         let (port, bus) = (ports.client(id).to_string(), ports.peer(id).to_string());
-        // Named files in one folder: the log of each stands beside them.
+        // All servers share one directory, so their files need distinct names.
         let (nodes, log) = (format!("{name}.conf"), format!("{name}-aof"));
-        let dir = folder.path().display().to_string();
-        // `WAIT` promises a copy in memory, so replicas are not asked for more.
+        let dir_arg = dir.path().display().to_string();
+        // `WAIT` only guarantees a copy in memory, so replicas need not sync every write.
         let sync = if id <= MASTERS { "always" } else { "everysec" };
         let args = [
             ["--port", &port],
             ["--cluster-port", &bus],
             ["--bind", "127.0.0.1"],
-            ["--dir", &dir],
+            ["--dir", &dir_arg],
             ["--cluster-enabled", "yes"],
             ["--cluster-config-file", &nodes],
             ["--appenddirname", &log],
@@ -215,10 +213,10 @@ async fn run_in(round: &mut Round<'_>, folder: &WorkDir) -> Result<()> {
             ["--appendonly", "yes"],
             ["--appendfsync", sync],
             ["--save", ""],
-            // By default replicas wait for others for 5 s before they get their first copy.
+            // By default, a master waits 5 s for more replicas before the initial sync.
             ["--repl-diskless-sync-delay", "0"],
         ];
-        servers.push(Process::spawn(&name, &round.args.redis, args.as_flattened(), folder.path())?);
+        servers.push(Process::spawn(&name, &round.args.redis, args.as_flattened(), dir.path())?);
     }
     let addrs: Vec<String> =
         (1..=ports.nodes()).map(|id| format!("127.0.0.1:{}", ports.client(id))).collect();
@@ -228,20 +226,20 @@ async fn run_in(round: &mut Round<'_>, folder: &WorkDir) -> Result<()> {
     let space = round.space();
     let pipelined = Pipelined::open(&round.env, masters).await?;
     round.fill(&pipelined, &space).await?;
-    let alone = Alone::new(&round.env, masters);
-    round.measure(Subject::Redis, Workload::Put, &alone, &space, &meter).await?;
-    round.measure(Subject::Redis, Workload::Get, &alone, &space, &meter).await?;
-    drop(alone);
+    let pooled = Pooled::new(&round.env, masters);
+    round.measure(Subject::Redis, Workload::Put, &pooled, &space, &meter).await?;
+    round.measure(Subject::Redis, Workload::Get, &pooled, &space, &meter).await?;
+    drop(pooled);
     round.measure(Subject::RedisPipelined, Workload::Put, &pipelined, &space, &meter).await?;
     round.measure(Subject::RedisPipelined, Workload::Get, &pipelined, &space, &meter).await
 }
 
-/// Makes a cluster of servers that know nothing of each other: the first three get the slots, the others become
-/// their replicas. Returns when every write can be copied.
+/// Forms a cluster from fresh servers. The first three get the slots, and the rest become their replicas. Returns once
+/// replication is up.
 async fn join(env: &Env, ports: &PortBlock, addrs: &[String]) -> Result<()> {
     let mut servers = Vec::new();
     for addr in addrs {
-        wait_until("a Redis server answers", START_LIMIT, || async {
+        wait_until("the Redis server accepts connections", START_TIMEOUT, || async {
             env.network.connect(addr).await.is_ok()
         })
         .await?;
@@ -268,23 +266,23 @@ async fn join(env: &Env, ports: &PortBlock, addrs: &[String]) -> Result<()> {
     await_line(env, &addrs[masters.len()..], "INFO replication", "master_link_status:up").await
 }
 
-/// Waits until every server says this line.
+/// Waits until every server's reply to `question` contains `line`.
 async fn await_line(env: &Env, addrs: &[String], question: &str, line: &str) -> Result<()> {
     for addr in addrs {
-        wait_until(&format!("Redis at {addr} says {line}"), START_LIMIT, || async {
+        wait_until(&format!("Redis at {addr} reports {line}"), START_TIMEOUT, || async {
             let Ok(stream) = env.network.connect(addr).await else { return false };
-            let said = text(&mut Connection::new(stream), question).await;
-            said.is_ok_and(|said| said.lines().any(|said| said == line))
+            let reply = text(&mut Connection::new(stream), question).await;
+            reply.is_ok_and(|reply| reply.lines().any(|found| found == line))
         })
         .await?;
     }
     Ok(())
 }
 
-/// The answer to a command of an operator.
+/// Runs an administrative command and returns its reply as text.
 async fn text(server: &mut Connection, command: &str) -> Result<String> {
-    let reply = server.ask(command).await?;
-    ensure!(!matches!(reply, Reply::Refused(_)), "Redis refuses {command}: {reply:?}");
+    let reply = server.command(command).await?;
+    ensure!(!matches!(reply, Reply::Error(_)), "Redis rejected {command}: {reply:?}");
     Ok(match reply {
         Reply::Value(Some(value)) => String::from_utf8_lossy(&value).into_owned(),
         Reply::Text(text) => text,
@@ -297,8 +295,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_to_the_master_that_has_their_slot() {
-        // From the specification of Redis clusters.
+    fn keys_route_to_the_master_that_owns_their_slot() {
+        // The test vector from the Redis Cluster specification.
         assert_eq!(slot_of(b"123456789"), 0x31c3 % SLOTS);
         assert_eq!((slots_of(0).0, slots_of(MASTERS - 1).1), (0, SLOTS - 1));
         for number in 0..1_000 {

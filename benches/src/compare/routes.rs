@@ -1,5 +1,4 @@
-//! Connections straight to the nodes, and which of them a key belongs to: for programs that use the generated
-//! gRPC stubs without our client library.
+//! Direct connections and key routing, for benchmarks that use the generated gRPC stubs without the client library.
 
 use annulus_client::{Client, RoutingTable};
 use annulus_harness::cluster::{Cluster as Nodes, READY};
@@ -9,10 +8,10 @@ use annulus_types::{ShardRoute, token_of};
 use anyhow::{Context as _, Result};
 use tonic::transport::{Channel, Endpoint};
 
-/// Equal parts of the tokens, where keys may go anywhere.
+/// The number of token slices when keys may go to any connection.
 const SLICES: usize = 128;
 
-/// Connects as our client library does.
+/// Connects with the same window sizes as the client library.
 pub async fn connect(addr: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
         .initial_stream_window_size(CLIENT_WINDOW_BYTES)
@@ -20,7 +19,7 @@ pub async fn connect(addr: &str) -> Result<Channel> {
     endpoint.connect().await.with_context(|| format!("connecting to {addr}"))
 }
 
-/// Addresses, and the one that each slice of the tokens belongs to.
+/// Maps each token slice to an address.
 #[derive(Clone, Debug)]
 pub struct Routes {
     pub addrs: Vec<String>,
@@ -28,21 +27,21 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Keys are spread over so many connections to one server.
+    /// Spreads keys over several connections to one server.
     pub fn spread(addr: &str, connections: usize) -> Self {
         let places = (0..SLICES).map(|slice| slice % connections).collect();
         Self { addrs: vec![addr.to_owned(); connections], places }
     }
 
-    /// Keys go to the nodes that lead them once every group is led by its home. A later change of leader is not
+    /// Waits until every group is led by its home, and routes keys to those leaders. Later leader changes are not
     /// followed.
     pub async fn to_leaders(nodes: &Nodes, client: &Client) -> Result<Self> {
         nodes.wait_homes(client).await?;
-        let is_told = |table: &RoutingTable| {
+        let homes_lead = |table: &RoutingTable| {
             table.groups.iter().all(|group| group.leader == Some(group.home))
         };
         wait_until("the routing table names every home as leader", READY, || async {
-            client.routes().await.is_ok_and(|table| is_told(&table))
+            client.routes().await.is_ok_and(|table| homes_lead(&table))
         })
         .await?;
         Self::of(&*client.routes().await?)
@@ -58,8 +57,8 @@ impl Routes {
         Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), places })
     }
 
-    /// Which of the addresses a key belongs to.
-    pub fn place_of(&self, key: &[u8]) -> usize {
+    /// The index in `addrs` for `key`.
+    pub fn index_of(&self, key: &[u8]) -> usize {
         self.places[token_of(key).slice(self.places.len() as u32) as usize]
     }
 }

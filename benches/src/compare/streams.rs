@@ -1,6 +1,7 @@
-//! Operations over one `Pipeline` stream to each node, straight to the leaders, one attempt each. With one
-//! operation in a message it drives the floor `stream`; with many it puts more on a cluster than our client
-//! library would, which waits where this one goes on.
+//! Sends operations directly to the leaders over one `Pipeline` stream per node, without retries.
+//!
+//! With one operation per message, it drives the `stream` baseline. With many, it can overload a cluster, because it
+//! lacks the client library's backpressure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,13 +22,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::routes::{Routes, connect};
 
-/// Operations that may wait for the transport.
-const QUEUED_MOST: usize = 1_024;
+/// The capacity of each stream's outgoing queue.
+const MAX_QUEUED: usize = 1_024;
 
-/// Those who wait for an answer, by the id of their call; `None` once the stream has ended.
+/// Pending calls by id, or `None` once the stream has closed.
 type Waiting = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Answer>>>>>;
 
-struct Line {
+struct NodeStream {
     queue: mpsc::Sender<PipelineCall>,
     waiting: Waiting,
 }
@@ -35,19 +36,19 @@ struct Line {
 #[derive(Clone)]
 pub struct Streams<const KEEPS_VALUES: bool> {
     routes: Arc<Routes>,
-    lines: Arc<Vec<Line>>,
+    lines: Arc<Vec<NodeStream>>,
     calls: Arc<AtomicU64>,
 }
 
 impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
-    /// Opens the streams; a message takes along what waits, `together` operations at most.
-    pub async fn open(tasks: &Tasks, routes: &Routes, together: usize) -> Result<Self> {
+    /// Opens the streams. Each message carries up to `max_batch` queued operations.
+    pub async fn open(tasks: &Tasks, routes: &Routes, max_batch: usize) -> Result<Self> {
         let mut lines = Vec::new();
         for addr in &routes.addrs {
-            let (queue, calls) = mpsc::channel(QUEUED_MOST);
+            let (queue, calls) = mpsc::channel(MAX_QUEUED);
             let messages = stream::unfold(calls, move |mut waiting| async move {
                 let mut calls = Vec::new();
-                let count = waiting.recv_many(&mut calls, together).await;
+                let count = waiting.recv_many(&mut calls, max_batch).await;
                 let message =
                     PipelineRequest { sections: vec![PipelineSection { header: None, calls }] };
                 (count > 0).then_some((message, waiting))
@@ -55,27 +56,27 @@ impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
             let mut kv = KvClient::new(connect(addr).await?);
             let mut replies = kv.pipeline(messages).await?.into_inner();
             let waiting: Waiting = Arc::new(Mutex::new(Some(HashMap::new())));
-            lines.push(Line { queue, waiting: Arc::clone(&waiting) });
+            lines.push(NodeStream { queue, waiting: Arc::clone(&waiting) });
             tasks.spawn("bench stream", OnEnd::Ignore, async move {
                 while let Ok(Some(reply)) = replies.message().await {
                     let mut waiting = waiting.lock();
                     for answer in reply.answers {
                         let waiter = waiting.as_mut().and_then(|all| all.remove(&answer.id));
                         if let (Some(waiter), Some(answer)) = (waiter, answer.answer) {
-                            // Its worker may have been stopped.
+                            // The worker may have been stopped.
                             let _ = waiter.send(answer);
                         }
                     }
                 }
-                // Those who still wait learn that nothing comes.
+                // Fail all pending calls.
                 *waiting.lock() = None;
             });
         }
         Ok(Self { routes: Arc::new(routes.clone()), lines: Arc::new(lines), calls: Arc::default() })
     }
 
-    async fn pass(&self, key: &[u8], call: Call) -> Result<Answer, Failure> {
-        let Line { queue, waiting } = &self.lines[self.routes.place_of(key)];
+    async fn execute(&self, key: &[u8], call: Call) -> Result<Answer, Failure> {
+        let NodeStream { queue, waiting } = &self.lines[self.routes.index_of(key)];
         let id = self.calls.fetch_add(1, Ordering::Relaxed);
         let call = PipelineCall { id, call: Some(call), ..PipelineCall::default() };
         let broken = || Failure::from(Error::unknown(ErrorKind::OutcomeUnknown));
@@ -95,7 +96,7 @@ impl<const VALUES: bool> Target for Streams<VALUES> {
 
     async fn read(&self, key: Bytes) -> Result<Found, Failure> {
         let call = Call::Get(GetRequest { header: None, key: key.clone() });
-        Ok(match self.pass(&key, call).await? {
+        Ok(match self.execute(&key, call).await? {
             Answer::Found(reply) => {
                 Found { value: reply.found.then_some(reply.value), version: Some(reply.version) }
             }
@@ -105,7 +106,7 @@ impl<const VALUES: bool> Target for Streams<VALUES> {
 
     async fn write(&self, key: Bytes, value: Bytes) -> Result<Option<u64>, Failure> {
         let request = PutRequest { key: key.clone(), value, ..PutRequest::default() };
-        Ok(match self.pass(&key, Call::Put(request)).await? {
+        Ok(match self.execute(&key, Call::Put(request)).await? {
             Answer::Written(reply) => Some(reply.version),
             _ => None,
         })

@@ -1,5 +1,5 @@
-//! The result for people: a table for puts and one for gets, in Markdown, with medians over the rounds and what
-//! they are in relation to others of the same run.
+//! Renders the results as Markdown tables for puts and gets, with medians across rounds and ratios to the other systems
+//! in the same run.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -11,24 +11,24 @@ use tabled::builder::Builder;
 use tabled::settings::object::Columns;
 use tabled::settings::{Alignment, Style};
 
-use crate::bench::{Findings, Sample, Subject};
+use crate::bench::{Results, Sample, Subject};
 
 impl Subject {
     pub fn name(self) -> &'static str {
         match self {
             Self::Annulus => "Annulus, one client",
             Self::AnnulusUnary => "Annulus, unary calls",
-            Self::AnnulusForwarded => "Annulus, passed on",
+            Self::AnnulusForwarded => "Annulus, forwarded",
             Self::Etcd => "etcd",
             Self::Redis => "Redis",
             Self::RedisPipelined => "Redis, pipelined",
-            Self::Echo => "floor: echo",
-            Self::Stream => "floor: stream",
-            Self::Sync => "floor: sync",
+            Self::Echo => "baseline: echo",
+            Self::Stream => "baseline: stream",
+            Self::Sync => "baseline: sync",
         }
     }
 
-    /// The same at the head of a column of ratios.
+    /// The heading of a ratio column.
     fn short(self) -> &'static str {
         match self {
             Self::RedisPipelined => "pipelined",
@@ -44,47 +44,46 @@ impl Subject {
     }
 }
 
-/// What a workload is called.
 pub fn verb(workload: Workload) -> &'static str {
     if workload == Workload::Put { "put" } else { "get" }
 }
 
 const NOTES: &str = "\
 put: durable on a majority; Redis: on the master's disk, the second copy perhaps only in memory.
-get: linearizable; Redis: what its master has.
-unary calls: the generated gRPC stubs without our client library, as in echo; passed on: at a node that does not lead.
-Redis: one connection for each operation in flight; pipelined: three, as all others.
-echo: an empty gRPC call; stream: an empty message over a gRPC stream; sync: one log that is appended and synced.
+get: linearizable; Redis: read from the master.
+unary calls: the generated gRPC stubs without the client library, as in echo; forwarded: sent to a non-leader.
+Redis: one connection per operation in flight; pipelined: three connections, like all other systems.
+echo: an empty gRPC call; stream: an empty message over a gRPC stream; sync: a synced append to one log file.
 ";
 
-/// The whole account.
-pub fn show(findings: &Findings) -> String {
-    let rounds = findings.samples.iter().map(|sample| sample.round).max().unwrap_or(0);
-    let mut text = format!("\n{}\n", findings.host);
-    for peer in &findings.peers {
+/// Renders the whole report.
+pub fn show(results: &Results) -> String {
+    let rounds = results.samples.iter().map(|sample| sample.round).max().unwrap_or(0);
+    let mut text = format!("\n{}\n", results.host);
+    for peer in &results.peers {
         let _ = write!(text, "{peer}, ");
     }
     let _ = writeln!(
         text,
-        "values of {} bytes, everything on one machine, medians over rounds: {rounds}",
-        findings.value_bytes
+        "{}-byte values, everything on one machine, medians across rounds: {rounds}",
+        results.value_bytes
     );
     for workload in [Workload::Put, Workload::Get] {
         text.push('\n');
-        text.push_str(&table(&findings.samples, workload));
+        text.push_str(&table(&results.samples, workload));
     }
     text.push('\n');
     text.push_str(NOTES);
-    for line in &findings.missing {
+    for line in &results.missing {
         let _ = writeln!(text, "{line}");
     }
-    for Sample { round, subject, report } in &findings.samples {
+    for Sample { round, subject, report } in &results.samples {
         text.push_str(&problems(*round, *subject, report));
     }
     text
 }
 
-/// What a reader of the figures has to know about one of them.
+/// Describes the failures in one measurement. Empty if there were none.
 fn problems(round: u32, subject: Subject, report: &Report) -> String {
     let failed: u64 = report.failed.values().sum();
     let counts =
@@ -103,7 +102,6 @@ fn problems(round: u32, subject: Subject, report: &Report) -> String {
     format!("round {round}, {name}, {verb}, {in_flight} in flight: {counts}{example}\n")
 }
 
-/// One table.
 fn table(samples: &[Sample], workload: Workload) -> String {
     let samples: Vec<&Sample> = samples.iter().filter(|s| s.report.workload == workload).collect();
     let subjects: BTreeSet<Subject> = samples.iter().map(|sample| sample.subject).collect();
@@ -145,14 +143,13 @@ fn table(samples: &[Sample], workload: Workload) -> String {
     markdown(&rows)
 }
 
-/// The middle one, or the mean of the two in the middle.
 fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let (low, high) = (values.len().checked_sub(1)? / 2, values.len() / 2);
     Some(f64::midpoint(values[low], values[high]))
 }
 
-/// A whole number, with a comma before every three digits.
+/// Rounds to an integer with thousands separators.
 fn thousands(value: f64) -> String {
     HumanCount(value.round_ties_even() as u64).to_string()
 }
@@ -176,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// A second with so many operations.
+    /// A one-second sample with `operations` successful operations.
     fn sample(round: u32, subject: Subject, operations: u64, failed: u64) -> Sample {
         let plan = Plan {
             workload: Workload::Put,
@@ -209,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_medians_and_the_ratios_of_ours_to_all_others() {
+    fn table_has_medians_and_ratios_to_other_systems() {
         let samples = [
             sample(1, Subject::Annulus, 3_000, 0),
             sample(1, Subject::Etcd, 500, 0),
@@ -227,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_told_with_the_figure_that_they_belong_to() {
+    fn failures_are_listed_with_their_measurement() {
         let of = |failed| {
             let Sample { round, subject, report } = sample(2, Subject::Etcd, 1, failed);
             problems(round, subject, &report)

@@ -1,5 +1,5 @@
-//! One gRPC call for each operation, one attempt: straight to the node that leads, or to another one, which passes it
-//! on. The floor `echo` is driven by the same program.
+//! Sends one gRPC call per operation, without retries, either to the leader or to a node that forwards it. It also
+//! drives the `echo` baseline.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::routes::{Routes, connect};
 pub struct Unary<const KEEPS_VALUES: bool> {
     routes: Arc<Routes>,
     connections: Arc<Vec<KvClient<Channel>>>,
-    /// How far from the leader, in places of the list, the node is that is asked.
-    astray: usize,
+    /// The offset from the leader's index to the node that is called.
+    leader_offset: usize,
 }
 
 impl<const KEEPS_VALUES: bool> Unary<KEEPS_VALUES> {
@@ -29,16 +29,20 @@ impl<const KEEPS_VALUES: bool> Unary<KEEPS_VALUES> {
         for addr in &routes.addrs {
             connections.push(KvClient::new(connect(addr).await?));
         }
-        Ok(Self { routes: Arc::new(routes.clone()), connections: Arc::new(connections), astray: 0 })
+        Ok(Self {
+            routes: Arc::new(routes.clone()),
+            connections: Arc::new(connections),
+            leader_offset: 0,
+        })
     }
 
-    /// The same, but always at a node that does not lead.
-    pub fn astray(&self) -> Self {
-        Self { astray: 1, ..self.clone() }
+    /// Returns a copy that always calls a non-leader.
+    pub fn forwarded(&self) -> Self {
+        Self { leader_offset: 1, ..self.clone() }
     }
 
     fn connection(&self, key: &[u8]) -> KvClient<Channel> {
-        let place = (self.routes.place_of(key) + self.astray) % self.connections.len();
+        let place = (self.routes.index_of(key) + self.leader_offset) % self.connections.len();
         self.connections[place].clone()
     }
 }

@@ -1,4 +1,4 @@
-//! The loop against stores in memory: right ones, forgetful ones, stuck ones.
+//! Tests of the load loop against correct, lossy and slow in-memory stores.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -11,25 +11,25 @@ use parking_lot::Mutex;
 use super::*;
 use crate::target::Found;
 
-/// A map, and what is wrong with it.
+/// An in-memory store with injectable faults.
 #[derive(Clone, Debug, Default)]
-struct Shelf(Arc<Inner>);
+struct MockStore(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     rows: Mutex<BTreeMap<Bytes, (u64, Bytes)>>,
     calls: AtomicU64,
-    /// Every so many writes are acknowledged and forgotten.
-    forgets_every: u64,
-    /// Every so many writes are refused.
-    refuses_every: u64,
-    /// What is refused is applied all the same.
-    lies: bool,
-    /// Answers so much later.
+    /// Every nth write is acknowledged but lost.
+    loses_every: u64,
+    /// Every nth write is rejected.
+    rejects_every: u64,
+    /// Rejected writes are applied anyway.
+    applies_rejected: bool,
+    /// The latency of each call.
     delay: Duration,
 }
 
-impl Target for Shelf {
+impl Target for MockStore {
     async fn read(&self, key: Bytes) -> Result<Found, Failure> {
         tokio::time::sleep(self.0.delay).await;
         let row = self.0.rows.lock().get(&key).cloned();
@@ -45,12 +45,12 @@ impl Target for Shelf {
         let mut rows = self.0.rows.lock();
         let version = rows.get(&key).map_or(1, |(version, _)| version + 1);
         let is_turn = |every: u64| every > 0 && call.is_multiple_of(every);
-        let refused = is_turn(self.0.refuses_every);
-        if !is_turn(self.0.forgets_every) && (!refused || self.0.lies) {
+        let rejected = is_turn(self.0.rejects_every);
+        if !is_turn(self.0.loses_every) && (!rejected || self.0.applies_rejected) {
             rows.insert(key, (version, value));
         }
-        if refused {
-            let text = "too much at once".to_owned();
+        if rejected {
+            let text = "overloaded".to_owned();
             return Err(Failure { kind: "Overloaded", may_have_applied: MayHaveApplied::No, text });
         }
         Ok(Some(version))
@@ -69,78 +69,84 @@ fn plan(workload: Workload) -> Plan {
     }
 }
 
-async fn run(shelf: &Shelf, plan: &Plan) -> Outcome {
+async fn run(store: &MockStore, plan: &Plan) -> Outcome {
     let env = Env::real().unwrap();
     let space = Arc::new(Space::new("k", 100, 64, &Random::seeded(2)));
-    if shelf.0.forgets_every + shelf.0.refuses_every == 0 {
-        fill(shelf, &space, 4).await.unwrap();
-        assert_eq!((shelf.0.rows.lock().len(), space.touched().len()), (100, 100));
+    if store.0.loses_every + store.0.rejects_every == 0 {
+        fill(store, &space, 4).await.unwrap();
+        assert_eq!((store.0.rows.lock().len(), space.touched().len()), (100, 100));
     }
     let meter = Meter::default();
-    drive(&env, shelf.clone(), &space, plan, &meter, pending(), |_| {}).await.unwrap()
+    drive(&env, store.clone(), &space, plan, &meter, pending(), |_| {}).await.unwrap()
 }
 
 #[tokio::test]
-async fn every_workload_finds_nothing_wrong_with_a_right_store() {
+async fn correct_store_passes_every_workload() {
     for workload in [Workload::A, Workload::B, Workload::C, Workload::D, Workload::F, Workload::Put]
     {
-        let shelf = Shelf::default();
-        let outcome = run(&shelf, &plan(workload)).await;
+        let store = MockStore::default();
+        let outcome = run(&store, &plan(workload)).await;
         let ledger = &outcome.ledger;
         assert_eq!((ledger.violations, ledger.failures()), (0, 0), "{workload:?} {ledger:?}");
         assert!(ledger.succeeded() > 100, "{workload:?}: {}", ledger.succeeded());
         assert_eq!((outcome.unsent, outcome.unanswered), (0, 0), "{workload:?}");
-        let has_grown = shelf.0.rows.lock().len() > 100;
+        let has_grown = store.0.rows.lock().len() > 100;
         assert_eq!(has_grown, workload == Workload::D, "only inserts add keys");
     }
 }
 
 #[tokio::test]
-async fn a_store_that_forgets_writes_is_found_out() {
-    let shelf = Shelf(Arc::new(Inner { forgets_every: 10, ..Inner::default() }));
-    let ledger = run(&shelf, &plan(Workload::A)).await.ledger;
+async fn lost_writes_are_detected() {
+    let store = MockStore(Arc::new(Inner { loses_every: 10, ..Inner::default() }));
+    let ledger = run(&store, &plan(Workload::A)).await.ledger;
     assert!(ledger.violations > 0 && !ledger.examples.is_empty(), "{ledger:?}");
 }
 
 #[tokio::test]
-async fn refusals_are_counted_and_those_that_lie_are_violations() {
-    for lies in [false, true] {
-        let shelf = Shelf(Arc::new(Inner { refuses_every: 7, lies, ..Inner::default() }));
-        let ledger = run(&shelf, &plan(Workload::A)).await.ledger;
+async fn rejections_are_counted_and_applied_ones_are_violations() {
+    for applies_rejected in [false, true] {
+        let store =
+            MockStore(Arc::new(Inner { rejects_every: 7, applies_rejected, ..Inner::default() }));
+        let ledger = run(&store, &plan(Workload::A)).await.ledger;
         assert!(ledger.failed["Overloaded"] > 0);
-        assert_eq!((ledger.violations > 0, ledger.unknown), (lies, 0), "{:?}", ledger.examples);
+        assert_eq!(
+            (ledger.violations > 0, ledger.unknown),
+            (applies_rejected, 0),
+            "{:?}",
+            ledger.examples
+        );
     }
 }
 
 #[tokio::test]
-async fn an_open_loop_sees_what_a_slow_store_does_to_those_who_wait() {
+async fn open_loop_latency_includes_queueing() {
     let delay = Duration::from_millis(20);
-    let shelf = Shelf(Arc::new(Inner { delay, ..Inner::default() }));
+    let store = MockStore(Arc::new(Inner { delay, ..Inner::default() }));
     let length = Duration::from_millis(400);
-    // 8 in flight for 20 ms are 400 a second at most.
-    let closed = run(&shelf, &Plan { length, ..plan(Workload::C) }).await;
-    let open = run(&shelf, &Plan { length, rate: Some(2_000.0), ..plan(Workload::C) }).await;
+    // With 8 in flight and 20 ms each, the store handles at most 400 per second.
+    let closed = run(&store, &Plan { length, ..plan(Workload::C) }).await;
+    let open = run(&store, &Plan { length, rate: Some(2_000.0), ..plan(Workload::C) }).await;
     let median = |outcome: &Outcome| outcome.ledger.all_latencies().value_at_quantile(0.5);
     assert!(median(&closed) < 60_000, "{}", median(&closed));
-    assert!(median(&open) > 100_000, "the queue in front of the store counts: {}", median(&open));
+    assert!(median(&open) > 100_000, "queueing time must count: {}", median(&open));
     assert!(open.unsent > 300, "{}", open.unsent);
 }
 
 #[tokio::test]
-async fn an_interrupted_run_ends_with_what_it_has() {
+async fn interrupted_run_returns_partial_results() {
     let env = Env::real().unwrap();
     let space = Arc::new(Space::new("k", 10, 64, &Random::seeded(2)));
     let long = Plan { length: Duration::from_secs(3_600), ..plan(Workload::Put) };
     let soon = tokio::time::sleep(Duration::from_millis(100));
     let meter = Meter::default();
-    let mut told = 0;
-    let shelf = Shelf::default();
-    let outcome = drive(&env, shelf.clone(), &space, &long, &meter, soon, |_| told += 1).await;
+    let mut calls = 0;
+    let store = MockStore::default();
+    let outcome = drive(&env, store.clone(), &space, &long, &meter, soon, |_| calls += 1).await;
     let outcome = outcome.unwrap();
     assert!(outcome.was_interrupted && outcome.ledger.succeeded() > 0);
-    assert_eq!((outcome.seconds.len(), told), (1, 1));
+    assert_eq!((outcome.seconds.len(), calls), (1, 1));
 
     let warming = Plan { warm_up: Duration::from_secs(3_600), ..long };
-    let outcome = drive(&env, shelf, &space, &warming, &meter, ready(()), |_| {}).await.unwrap();
+    let outcome = drive(&env, store, &space, &warming, &meter, ready(()), |_| {}).await.unwrap();
     assert!(outcome.was_interrupted && outcome.ledger.succeeded() == 0);
 }

@@ -12,7 +12,7 @@ pub(super) use procfs::inspect;
 pub(super) enum ProcessState {
     /// Running with these arguments, without the program name. Empty arguments are left out, as sysinfo does.
     Running(Vec<String>),
-    /// It shows no command line, but may hold files and ports.
+    /// The process shows no command line, but may hold files and ports.
     StartingOrExiting,
     /// There is no such process, or only a zombie.
     Exited,
@@ -74,7 +74,7 @@ mod procfs {
     }
 
     #[test]
-    fn a_process_without_a_command_line_has_exited_only_with_its_threads() {
+    fn process_has_exited_only_once_all_its_threads_have() {
         let stat = |state: &str, threads: u32| {
             Some(format!("7 (a) (b) {state} 1 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 9"))
         };

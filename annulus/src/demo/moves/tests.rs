@@ -1,10 +1,10 @@
-//! How the tour reads moves and tables.
+//! Tests of how the demo interprets moves and routing tables.
 
 use annulus_types::{GroupId, GroupRoute, MemberRoute, NodeInfo, ReplicaId};
 
 use super::*;
 
-/// Groups of three members each, the first of which is the home; four nodes.
+/// A table with four nodes. Each group has three members, and the first is its home.
 fn table(groups: &[[u32; 3]]) -> RoutingTable {
     let member = |node: &u32| MemberRoute {
         node: NodeId(*node),
@@ -28,33 +28,33 @@ fn table(groups: &[[u32; 3]]) -> RoutingTable {
 }
 
 #[test]
-fn a_node_without_its_share_is_seen() {
+fn imbalance_is_detected() {
     let level = table(&[[1, 2, 3], [2, 3, 4], [3, 4, 1], [4, 1, 2]]);
-    assert!(is_even(&shares(&level), 4));
-    assert!(!is_even(&shares(&level), 5), "one has not come yet");
+    assert!(is_balanced(&shares(&level), 4));
+    assert!(!is_balanced(&shares(&level), 5), "a node has not joined yet");
     let empty = table(&[[1, 2, 3], [2, 3, 1], [3, 1, 2], [1, 2, 3]]);
-    assert!(!is_even(&shares(&empty), 4), "node 4 has nothing");
+    assert!(!is_balanced(&shares(&empty), 4), "node 4 has no replicas");
     let homeless = table(&[[1, 2, 3], [2, 3, 4], [3, 4, 1], [2, 4, 1], [1, 2, 4], [3, 4, 2]]);
     let share = shares(&homeless)[&NodeId(4)];
-    assert_eq!(share, Share { seats: 5, homes: 0 });
-    assert!(!is_even(&shares(&homeless), 4), "node 4 leads nothing");
+    assert_eq!(share, Share { replicas: 5, homes: 0 });
+    assert!(!is_balanced(&shares(&homeless), 4), "node 4 is not the home of any group");
 }
 
 #[test]
-fn a_learner_has_no_seat_yet() {
+fn learner_does_not_count_towards_a_share() {
     let mut table = table(&[[1, 2, 3]]);
     table.groups[0].members[2].role = MemberRole::Learner;
-    assert_eq!(shares(&table)[&NodeId(3)].seats, 0);
+    assert_eq!(shares(&table)[&NodeId(3)].replicas, 0);
 }
 
 fn step(id: u64, state: v1::MoveState, bytes_done: u64) -> v1::Move {
-    let seat = |node| Some(v1::MemberRoute { node, replica: 7, learner: false });
+    let member = |node| Some(v1::MemberRoute { node, replica: 7, learner: false });
     v1::Move {
         id,
         kind: v1::MoveKind::Reseat.into(),
         group: 10,
-        from: seat(2),
-        to: seat(4),
+        from: member(2),
+        to: member(4),
         state: state.into(),
         bytes_done,
         ..Default::default()
@@ -62,37 +62,43 @@ fn step(id: u64, state: v1::MoveState, bytes_done: u64) -> v1::Move {
 }
 
 #[test]
-fn each_move_is_told_once_when_it_has_ended() {
+fn each_finished_move_is_reported_once() {
     const MIB: u64 = 1024 * 1024;
     let former = [step(1, v1::MoveState::Done, 9 * MIB)];
     let mut joined = Joined::default();
-    let mut followed = Followed::new(&former);
+    let mut followed = MoveTracker::new(&former);
     let begun = [
         former[0].clone(),
         step(2, v1::MoveState::Done, 2 * MIB),
         step(3, v1::MoveState::Seed, MIB),
     ];
-    let told: Vec<String> = followed.take_in(&begun, &mut joined).into_iter().map(line).collect();
-    assert_eq!(told, ["group 10: seat from node 2 to node 4, 2.0 MiB copied"]);
-    assert_eq!((joined.moves, joined.ended, joined.bytes), (2, 1, 3 * MIB));
-    assert!(has_begun(&begun[2]) && !has_begun(&begun[1]));
+    let lines: Vec<String> = followed.update(&begun, &mut joined).into_iter().map(line).collect();
+    assert_eq!(lines, ["group 10: replica moved from node 2 to node 4, 2.0 MiB copied"]);
+    assert_eq!((joined.moves, joined.finished, joined.bytes), (2, 1, 3 * MIB));
+    assert!(is_running(&begun[2]) && !is_running(&begun[1]));
 
     let over = [begun[1].clone(), step(3, v1::MoveState::Cancelled, MIB)];
-    let told: Vec<String> = followed.take_in(&over, &mut joined).into_iter().map(line).collect();
-    assert_eq!(told, ["group 10: seat from node 2 to node 4, 1.0 MiB copied; undone"]);
-    assert_eq!((joined.moves, joined.ended, joined.undone), (2, 2, 1));
-    assert!(followed.take_in(&over, &mut joined).is_empty());
+    let lines: Vec<String> = followed.update(&over, &mut joined).into_iter().map(line).collect();
+    assert_eq!(
+        lines,
+        ["group 10: replica moved from node 2 to node 4, 1.0 MiB copied; rolled back"]
+    );
+    assert_eq!((joined.moves, joined.finished, joined.rolled_back), (2, 2, 1));
+    assert!(followed.update(&over, &mut joined).is_empty());
 }
 
 #[test]
-fn a_table_of_shares_has_every_node() {
-    let before = BTreeMap::from([(NodeId(1), Share { seats: 12, homes: 4 })]);
+fn share_table_lists_every_node() {
+    let before = BTreeMap::from([(NodeId(1), Share { replicas: 12, homes: 4 })]);
     let after = BTreeMap::from([
-        (NodeId(1), Share { seats: 9, homes: 3 }),
-        (NodeId(4), Share { seats: 9, homes: 3 }),
+        (NodeId(1), Share { replicas: 9, homes: 3 }),
+        (NodeId(4), Share { replicas: 9, homes: 3 }),
     ]);
     assert_eq!(
         before_and_after(&before, &after),
-        ["node 1: 12 ->  9 seats, at home 4 -> 3", "node 4:  0 ->  9 seats, at home 0 -> 3"]
+        [
+            "node 1: replicas 12 ->  9, home groups 4 -> 3",
+            "node 4: replicas  0 ->  9, home groups 0 -> 3"
+        ]
     );
 }

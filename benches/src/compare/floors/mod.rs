@@ -1,5 +1,5 @@
-//! Floors: the least that any store has to do here. A figure that is close to its floor has nothing left to win
-//! in the store, only in the machine or the transport.
+//! Baselines: the minimum work that any store must do on this machine. A result close to its baseline is limited by the
+//! machine or the transport, not by the store.
 
 pub mod echo;
 mod sync;
@@ -9,21 +9,21 @@ use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
 use anyhow::{Context as _, Result};
 
 use crate::bench::{CONNECTIONS, Round, Subject};
-use crate::host::START_LIMIT;
+use crate::host::START_TIMEOUT;
 use crate::routes::{Routes, connect};
 use crate::streams::Streams;
 use crate::unary::Unary;
 
 pub async fn run(round: &mut Round<'_>) -> Result<()> {
-    let folder = WorkDir::new("floors")?;
+    let dir = WorkDir::new("baselines")?;
     let space = round.space();
     {
         let ports = PortBlock::reserve(1)?;
         let addr = format!("127.0.0.1:{}", ports.client(1));
-        let program = std::env::current_exe().context("finding this program")?;
-        let server = Process::spawn("echo", &program, ["echo", &addr], folder.path())?;
+        let program = std::env::current_exe().context("locating the current executable")?;
+        let server = Process::spawn("echo", &program, ["echo", &addr], dir.path())?;
         let meter = Meter { pages: Vec::new(), processes: vec![server.id()] };
-        wait_until("the echo server answers", START_LIMIT, || async {
+        wait_until("the echo server accepts connections", START_TIMEOUT, || async {
             connect(&addr).await.is_ok()
         })
         .await?;
@@ -33,6 +33,6 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
         let stream: Streams<false> = Streams::open(&round.env.tasks, &routes, 1).await?;
         round.measure(Subject::Stream, Workload::Get, &stream, &space, &meter).await?;
     }
-    let log = sync::Log::begin(&round.env, folder.path())?;
+    let log = sync::Log::start(&round.env, dir.path())?;
     round.measure(Subject::Sync, Workload::Put, &log, &space, &Meter::default()).await
 }

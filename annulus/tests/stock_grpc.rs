@@ -1,6 +1,7 @@
-//! Clients made of stock stubs: one node, no routing table, errors as gRPC libraries of all languages read them.
+//! Plain generated gRPC stubs work against a single node without a routing table, and errors use the standard gRPC
+//! status details.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +23,7 @@ fn request<T>(message: T) -> Request<T> {
     request
 }
 
-/// Writes and reads keys of many groups, whichever of their leaders this node is.
+/// Writes and reads keys in many groups, whether or not this node leads them.
 async fn use_all_groups(kv: &mut KvClient<Channel>, round: u32) {
     for n in 0..KEYS {
         let (key, value) = (format!("key-{n}"), format!("{round}-{n}"));
@@ -44,18 +45,18 @@ async fn use_all_groups(kv: &mut KvClient<Channel>, round: u32) {
     assert!((0_u32..KEYS).zip(&all.values).all(|(n, value)| *value == format!("{round}-{n}")));
 }
 
-/// What the details hold, which must agree with code and message.
+/// Decodes the status details, and checks that they match the code and message.
 fn detail(status: &Status) -> v1::ErrorDetail {
-    let told = tonic_types::Status::decode(status.details()).unwrap();
-    assert_eq!((told.code, told.message.as_str()), (status.code().into(), status.message()));
-    assert_eq!(told.details[0].type_url, "type.googleapis.com/annulus.v1.ErrorDetail");
-    v1::ErrorDetail::decode(&*told.details[0].value).unwrap()
+    let reply = tonic_types::Status::decode(status.details()).unwrap();
+    assert_eq!((reply.code, reply.message.as_str()), (status.code().into(), status.message()));
+    assert_eq!(reply.details[0].type_url, "type.googleapis.com/annulus.v1.ErrorDetail");
+    v1::ErrorDetail::decode(&*reply.details[0].value).unwrap()
 }
 
 #[tokio::test]
-async fn any_node_answers_any_call_also_when_another_one_dies() {
+async fn any_node_serves_any_call_even_after_another_crashes() {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::start(program, 3, "foreign").await.unwrap();
+    let mut cluster = Cluster::start(program, 3, "stock-grpc").await.unwrap();
     let env = Env::real().unwrap();
     let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
     let mut kv = KvClient::new(channel);
@@ -66,9 +67,9 @@ async fn any_node_answers_any_call_also_when_another_one_dies() {
     let cas = v1::CasRequest { key: "key-7".into(), value: "x".into(), ..Default::default() };
     let refused = kv.cas(request(cas)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    let told = detail(&refused);
-    assert!(matches!(told.kind, Some(Kind::PreconditionFailed(_))), "{told:?}");
-    assert_eq!(told.may_have_applied(), v1::MayHaveApplied::No);
+    let reply = detail(&refused);
+    assert!(matches!(reply.kind, Some(Kind::PreconditionFailed(_))), "{reply:?}");
+    assert_eq!(reply.may_have_applied(), v1::MayHaveApplied::No);
     let refused = kv.put(request(v1::PutRequest::default())).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(matches!(detail(&refused).kind, Some(Kind::BadRequest(_))));

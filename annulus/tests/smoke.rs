@@ -1,6 +1,6 @@
-//! Three real processes of the real binary: they store, replicate, answer, and survive kills.
+//! Smoke tests on real processes: writes, reads, replication and crashes.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,33 +12,33 @@ use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
 use annulus_runtime::Env;
 
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_annulus"))
 }
 
 async fn put(client: &Client, key: &str, value: &str) {
-    client.put(key.to_owned(), value.to_owned()).deadline(LONG).await.unwrap();
+    client.put(key.to_owned(), value.to_owned()).deadline(TIMEOUT).await.unwrap();
 }
 
 async fn get(client: &Client, key: &str) -> Option<String> {
-    let found = client.get(key.to_owned()).deadline(LONG).await.unwrap();
+    let found = client.get(key.to_owned()).deadline(TIMEOUT).await.unwrap();
     found.value.map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
 #[tokio::test]
-async fn a_write_survives_the_death_of_its_leader_and_of_everybody() {
-    let mut cluster = Cluster::start(program(), 3, "first-light").await.unwrap();
+async fn writes_survive_a_leader_crash_and_a_full_restart() {
+    let mut cluster = Cluster::start(program(), 3, "smoke").await.unwrap();
     let client = cluster.client().await.unwrap();
     for n in 0..50 {
         put(&client, &format!("key-{n}"), &format!("value-{n}")).await;
     }
     let leader = cluster.leader_of(&client, "key-0").await.unwrap();
     cluster.kill(leader).unwrap();
-    // The first attempt may reach the dead leader's connection: its outcome is then unknown, and
-    // only whoever knows that a repetition does no harm may repeat it.
-    wait_until("a write is acknowledged after the kill", LONG, || async {
+    // The first attempt may use the connection to the dead leader and have an unknown outcome. Retrying is safe here,
+    // because the put is idempotent.
+    wait_until("a write is acknowledged after the kill", TIMEOUT, || async {
         client.put("key-0", "written after the kill").await.is_ok()
     })
     .await
@@ -60,7 +60,7 @@ async fn a_write_survives_the_death_of_its_leader_and_of_everybody() {
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_under_a_kill_is_there_and_nothing_else() {
+async fn acknowledged_writes_survive_a_kill_and_rejected_writes_are_absent() {
     let mut cluster = Cluster::start(program(), 3, "kill").await.unwrap();
     let client = cluster.client().await.unwrap();
     let leader = cluster.leader_of(&client, "k0").await.unwrap();
@@ -94,11 +94,11 @@ async fn what_is_acknowledged_under_a_kill_is_there_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn without_a_majority_writes_say_no_and_any_reads_go_on() {
+async fn without_quorum_writes_are_rejected_and_any_reads_succeed() {
     let mut cluster = Cluster::start(program(), 3, "minority").await.unwrap();
     let client = cluster.client().await.unwrap();
     put(&client, "k", "v").await;
-    let everywhere = wait_until("every node serves the value", LONG, || async {
+    let everywhere = wait_until("every node serves the value", TIMEOUT, || async {
         for node in 1..=3 {
             let read = client.get("k").consistency(Consistency::Any).from_node(NodeId(node));
             match read.await {
@@ -112,10 +112,9 @@ async fn without_a_majority_writes_say_no_and_any_reads_go_on() {
     cluster.kill(1).unwrap();
     cluster.kill(2).unwrap();
 
-    // A write of the first moment may have been proposed; what is sent after a failure was said
-    // must be refused for good.
+    // The first writes may still be proposed. Once one has been rejected, later writes must be rejected as not applied.
     let limit = Duration::from_secs(2);
-    wait_until("the survivor knows that it is alone", LONG, || async {
+    wait_until("the surviving node detects the loss of quorum", TIMEOUT, || async {
         let refused = client.put("k", "lost").deadline(limit).await;
         refused.is_err_and(|error| error.may_have_applied == MayHaveApplied::No)
     })
@@ -136,12 +135,12 @@ async fn without_a_majority_writes_say_no_and_any_reads_go_on() {
 }
 
 #[tokio::test]
-async fn a_stopped_node_hands_over_and_bad_input_is_told_apart() {
+async fn bad_input_is_rejected_and_a_stopped_leader_is_replaced() {
     let mut cluster = Cluster::start(program(), 3, "stop").await.unwrap();
     let client = cluster.client().await.unwrap();
     let again = client.init(0, 0, 0).await.unwrap();
     assert!(!again.1, "a second init creates nothing");
-    let written = client.put("k", "v").deadline(LONG).await.unwrap();
+    let written = client.put("k", "v").deadline(TIMEOUT).await.unwrap();
     let stale = client.cas("k", None, "other").await.unwrap_err();
     assert_eq!(stale.kind, ErrorKind::PreconditionFailed { current: Some(written.version) });
     let swapped = client.cas("k", Some(written.version), "w").await.unwrap();
@@ -154,13 +153,13 @@ async fn a_stopped_node_hands_over_and_bad_input_is_told_apart() {
     let leader = cluster.leader_of(&client, "k").await.unwrap();
     cluster.stop(leader).await.unwrap();
     assert_eq!(get(&client, "k").await.as_deref(), Some("w"));
-    let deleted = client.delete("k").deadline(LONG).await.unwrap();
+    let deleted = client.delete("k").deadline(TIMEOUT).await.unwrap();
     assert_eq!(deleted.version.0, 0);
     assert_eq!(get(&client, "k").await, None);
 }
 
 #[tokio::test]
-async fn strict_reads_at_every_replica_see_what_was_acknowledged() {
+async fn strict_reads_on_every_replica_see_acknowledged_writes() {
     let cluster = Cluster::start(program(), 3, "strict").await.unwrap();
     let client = cluster.client().await.unwrap();
     for turn in 0..20 {
@@ -168,7 +167,7 @@ async fn strict_reads_at_every_replica_see_what_was_acknowledged() {
         put(&client, "k", &value).await;
         let mut roles = BTreeMap::new();
         for node in 1..=3 {
-            let read = client.get("k").strict(true).from_node(NodeId(node)).deadline(LONG);
+            let read = client.get("k").strict(true).from_node(NodeId(node)).deadline(TIMEOUT);
             let found = read.await.unwrap();
             assert_eq!(found.value.as_deref(), Some(value.as_bytes()), "node {node}");
             let receipt = found.receipt;
@@ -184,19 +183,19 @@ async fn strict_reads_at_every_replica_see_what_was_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_key_with_a_time_to_live_ends_without_traffic_and_not_before() {
+async fn key_expires_without_traffic_and_not_early() {
     let cluster = Cluster::start(program(), 3, "ttl").await.unwrap();
     let client = cluster.client().await.unwrap();
     let clock = Env::real().unwrap().clock;
     let (begun_us, ttl) = (clock.monotonic_us(), Duration::from_secs(2));
-    client.put("k", "v").ttl(ttl).deadline(LONG).await.unwrap();
+    client.put("k", "v").ttl(ttl).deadline(TIMEOUT).await.unwrap();
     put(&client, "stays", "v").await;
-    wait_until("it has ended", LONG, || async {
+    wait_until("the key has expired", TIMEOUT, || async {
         let found = client.get("k").await;
         if let Ok(found) = &found
             && let Some(left) = found.expires_in
         {
-            // Of the last millisecond nobody knows how much was over when it was asked for.
+            // Time has millisecond resolution, so allow one extra millisecond.
             let most = ttl + Duration::from_millis(1);
             assert!(found.value.is_some() && left <= most, "{found:?}");
         }
@@ -206,7 +205,7 @@ async fn a_key_with_a_time_to_live_ends_without_traffic_and_not_before() {
     .unwrap();
     let lived = Duration::from_micros(clock.monotonic_us() - begun_us);
     assert!(lived >= ttl, "{lived:?}");
-    wait_until("it has ended at every node", LONG, || async {
+    wait_until("the key has expired on every node", TIMEOUT, || async {
         for node in 1..=3 {
             let read = client.get("k").consistency(Consistency::Any).from_node(NodeId(node));
             if !read.await.is_ok_and(|found| found.value.is_none()) {
@@ -223,7 +222,7 @@ async fn a_key_with_a_time_to_live_ends_without_traffic_and_not_before() {
 }
 
 #[tokio::test]
-async fn a_generic_tool_finds_the_services_of_a_node() {
+async fn grpc_reflection_lists_the_services() {
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
@@ -248,7 +247,7 @@ async fn a_generic_tool_finds_the_services_of_a_node() {
     {
         assert!(names.iter().any(|listed| listed == name), "{name} is not among {names:?}");
     }
-    // Older tools know only the version before.
+    // Older tools support only v1alpha.
     use tonic_reflection::pb::v1alpha::server_reflection_client::ServerReflectionClient as Older;
     let asked = tonic_reflection::pb::v1alpha::ServerReflectionRequest::default();
     let answered = Older::new(channel).server_reflection_info(tokio_stream::once(asked)).await;
