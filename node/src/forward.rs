@@ -1,7 +1,7 @@
-//! Takes calls that this node cannot answer to the nodes that can, as a client of the cluster.
+//! Forwards calls that this node cannot serve, by acting as a client of the cluster.
 //!
-//! The client is made for the first such call: most nodes never need one. It reaches nodes as `relay` describes, and
-//! tells them the version of its routing table, so that none of them passes the call on again.
+//! The client is created on first use, because most nodes never need it. It reaches other nodes as described in
+//! `relay`. It sends its routing table version, so the receiving node does not forward the call again.
 
 use std::fmt;
 use std::io;
@@ -23,12 +23,12 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::relay;
 
-/// The client's name for a node. Advertised client addresses would not do: they need not even be distinct.
+/// The pseudo address of a node. Advertised client addresses are unsuitable because they may not be unique.
 fn name_of(node: NodeId) -> String {
     format!("node-{}:0", node.0)
 }
 
-/// Resolves these names at every connect, because a node may come back with another address or release.
+/// Resolves pseudo addresses on every connect, because a node may restart with another address or release.
 struct ByNodeId {
     env: Env,
     host: Weak<Host>,
@@ -63,37 +63,32 @@ pub(crate) struct Forwarder {
     host: Weak<Host>,
     tables: Arc<Tables>,
     client: OnceCell<Client>,
-    /// For calls that wait, KiB.
-    room: Semaphore,
+    /// Limits the size of the calls in flight. One permit is 1 KiB.
+    permits: Semaphore,
 }
 
 impl Forwarder {
-    pub(crate) fn new(
-        env: &Env,
-        host: &Arc<Host>,
-        tables: &Arc<Tables>,
-        room_bytes: usize,
-    ) -> Self {
+    pub(crate) fn new(env: &Env, host: &Arc<Host>, tables: &Arc<Tables>, max_bytes: usize) -> Self {
         let network = Arc::new(ByNodeId { env: env.clone(), host: Arc::downgrade(host) });
-        // Its connections need no time to end when the node stops.
+        // Shutdown does not need to wait for the client's connection tasks.
         let env = Env { tasks: Tasks::new(), network, ..env.clone() };
-        let room = Semaphore::new(room_bytes / 1_024);
+        let permits = Semaphore::new(max_bytes / 1_024);
         Self {
             env,
             host: Arc::downgrade(host),
             tables: Arc::clone(tables),
             client: OnceCell::new(),
-            room,
+            permits,
         }
     }
 
     async fn client(&self, limit: Duration) -> Result<&Client, annulus_client::Error> {
         let connect = || async {
             let (Some(table), Some(host)) = (self.tables.current(), self.host.upgrade()) else {
-                let reason = "the routing table is on its way to this node".to_owned();
+                let reason = "this node has not received the routing table yet".to_owned();
                 return Err(Error::not_ready(reason).into());
             };
-            // The first reply decides the client's cluster, so only verified peer addresses are asked.
+            // The first reply determines the client's cluster id, so use only verified peer addresses.
             let own = host.options().own.info.id;
             let is_verified = |id: &NodeId| {
                 host.abilities(*id).is_some_and(|it| it.features & PEER_FORWARDING != 0)
@@ -117,12 +112,12 @@ impl Forward for Forwarder {
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(async move {
             let kib = u32::try_from(call.encoded_len() / 1_024 + 1).unwrap_or(u32::MAX);
-            let Ok(_room) = self.room.try_acquire_many(kib) else {
+            let Ok(_permit) = self.permits.try_acquire_many(kib) else {
                 let full = Error::refused(ErrorKind::Overloaded);
                 return Err(Error { retry_after_ms: 20, ..full });
             };
-            let answered = async { self.client(limit).await?.forward(call, limit).await };
-            answered.await.map_err(|error| Error {
+            let forwarded = async { self.client(limit).await?.forward(call, limit).await };
+            forwarded.await.map_err(|error| Error {
                 kind: error.kind,
                 may_have_applied: error.may_have_applied,
                 retry_after_ms: error.retry_after_ms,

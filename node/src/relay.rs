@@ -1,7 +1,7 @@
-//! Requests that one node passes on to another, which answers them itself or not at all.
+//! Forwarding of requests between nodes. A forwarded request is never forwarded again.
 //!
-//! They go to the peer address of a node that announces [`PEER_FORWARDING`]: its client address may be meant for
-//! another network. Nodes of older releases serve them only at their client address.
+//! Requests go to the peer address if the target announces [`PEER_FORWARDING`], because its client address may belong
+//! to another network. Nodes of older releases serve them only at their client address.
 
 use std::time::Duration;
 
@@ -20,19 +20,19 @@ use tonic::{Request, Status};
 
 use crate::Node;
 
-/// In the metadata of a request that another node has passed on.
-const PASSED_ON: &str = "annulus-passed-on";
+/// The metadata key that marks a forwarded request.
+const FORWARDED_HEADER: &str = "annulus-passed-on";
 
-/// A request as another node gets it, to be answered within `limit`.
+/// Builds a forwarded request with the timeout `limit`.
 pub(crate) fn passed_on<Q>(message: Q, limit: Duration) -> Request<Q> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
+    request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
     request.set_timeout(limit);
     request
 }
 
 pub(crate) fn is_passed_on<Q>(request: &Request<Q>) -> bool {
-    request.metadata().contains_key(PASSED_ON)
+    request.metadata().contains_key(FORWARDED_HEADER)
 }
 
 /// Keeps clients off the peer port. This catches a mistyped port; it is not authentication.
@@ -43,33 +43,35 @@ pub(crate) fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// Where a node with these features serves `Kv`, `Routes` and `Admin` to other nodes.
+/// The address at which a node with these features serves `Kv`, `Routes` and `Admin` to other nodes.
 pub(crate) fn address(info: &NodeInfo, features: u64) -> &str {
     if features & PEER_FORWARDING == 0 { &info.addr } else { &info.peer_addr }
 }
 
-/// The [`address`] of `node`; `None` if it cannot be reached. Dropping the future gives up.
+/// Returns the [`address`] of `node`, or `None` if the node is unreachable. The caller must apply a timeout.
 pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<String> {
     let info = host.book().find(node)?;
     if let Some(abilities) = host.abilities(node) {
         return Some(address(&info, abilities.features).to_owned());
     }
-    // Nodes that share no group have no link.
+    // Nodes that share no group have no link, so ask the node for its features.
     let channel = annulus_peers::channel(env, &info.peer_addr).await.ok()?;
-    let told = PeerClient::new(channel).describe(v1::DescribeRequest {}).await.ok()?.into_inner();
-    let is_it = told.info?.id == node.0 && told.cluster_id.as_ref() == host.options().own.cluster.0;
-    is_it.then(|| address(&info, told.features).to_owned())
+    let reply = PeerClient::new(channel).describe(v1::DescribeRequest {}).await.ok()?.into_inner();
+    let is_expected_node =
+        reply.info?.id == node.0 && reply.cluster_id.as_ref() == host.options().own.cluster.0;
+    is_expected_node.then(|| address(&info, reply.features).to_owned())
 }
 
 impl Node {
-    /// Connects to the `Admin` service of another node. Dropping the future gives up.
+    /// Connects to the `Admin` service of another node. The caller must apply a timeout.
     pub(crate) async fn admin_at(&self, node: NodeId) -> Option<AdminClient<Channel>> {
         let addr = Box::pin(resolve(&self.env, &*self.opening_host()?, node)).await?;
         let channel = annulus_peers::channel(&self.env, &addr).await.ok()?;
         Some(AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES))
     }
 
-    /// `limit` plus four round trips: enough to resolve, connect and ask another node, or to transfer leadership.
+    /// Adds four round trips to `limit`: enough to resolve, connect to and query another node, or to transfer
+    /// leadership.
     pub(crate) fn with_latency(&self, limit: Duration) -> Duration {
         limit + self.opening_host().map(|host| host.round_trip()).unwrap_or_default() * 4
     }
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peer_address_is_used_only_with_the_feature() {
+    fn peer_address_is_used_only_with_the_forwarding_feature() {
         let info = NodeInfo { addr: "a:1".into(), peer_addr: "a:2".into(), ..NodeInfo::default() };
         assert_eq!(address(&info, !PEER_FORWARDING), "a:1");
         assert_eq!(address(&info, annulus_peers::Abilities::OWN.features), "a:2");

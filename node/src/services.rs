@@ -1,4 +1,4 @@
-//! The ports of this node: for clients and operators, for other nodes, and for health and metrics over HTTP.
+//! The node's three servers: gRPC for clients and operators, gRPC for peers, and HTTP for health and metrics.
 
 pub(crate) mod admin;
 mod date;
@@ -27,19 +27,19 @@ use self::incoming::{client_room, incoming};
 use crate::Node;
 use crate::relay::only_nodes;
 
-/// What a client's stream takes before anybody has read it: the largest message.
+/// The HTTP/2 receive window of a client stream. It fits the largest message.
 const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
-/// Calls that a client may cancel before the node has accepted them. More end its connection, to stop a flood;
-/// a client whose callers give up all at once is none.
-const CANCELLED_CALLS_MOST: usize = 1_024;
+/// A connection is closed as a flood if its client cancels more than this many calls before the node has accepted them.
+/// The limit is high enough for a client whose callers all time out at once.
+const MAX_PENDING_RESETS: usize = 1_024;
 
-/// A connection that carries nothing is asked for a sign of life so often, and ends if there is none in time.
-const CLIENT_ASKED_EVERY: Duration = Duration::from_secs(20);
-/// On a thin link the ping waits behind a reply, so both times add up to the longest deadline.
-const CLIENT_ANSWERS_WITHIN: Duration = Duration::from_secs(40);
+/// An idle connection is pinged at this interval, and closed if the ping times out.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+/// On a slow link the ping queues behind a reply, so interval and timeout add up to the maximum deadline.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Node {
-    /// Serves clients, other nodes and HTTP, each on a port of its own.
+    /// Starts the client, peer and HTTP servers.
     pub(crate) fn serve(
         self: &Arc<Self>,
         client: Arc<dyn Listener>,
@@ -75,30 +75,30 @@ impl Node {
         let dates = Dates::new(self.env.clock.clone());
         let dated = dates.clone();
         let clients = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |answer| dated.put(charge_frames(answer))))
+            .layer(MapResponseLayer::new(move |response| dated.put(charge_frames(response))))
             .initial_stream_window_size(CLIENT_STREAM_BYTES)
             .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-            .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MOST))
-            .http2_keepalive_interval(Some(CLIENT_ASKED_EVERY))
-            .http2_keepalive_timeout(Some(CLIENT_ANSWERS_WITHIN))
+            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_service(kv.clone())
             .add_service(routes.clone())
             .add_service(admin.clone())
             .add_service(health.accept_compressed(Gzip))
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
-            // Many tools ask for no other one.
+            // Many tools support only this version of reflection.
             .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
         let clients_in = incoming(client, Some(client_room()), ReplyBudget::new(reply_bytes));
         let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
         self.run_server("client server", served);
         let peers = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |answer| dates.put(charge_frames(answer))))
+            .layer(MapResponseLayer::new(move |response| dates.put(charge_frames(response))))
             .initial_stream_window_size(4 * 1024 * 1024)
-            // Forwarded calls need the same allowances as those of clients.
+            // Forwarded calls need the same limits as client calls.
             .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-            .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MOST))
-            .http2_keepalive_interval(Some(CLIENT_ASKED_EVERY))
-            .http2_keepalive_timeout(Some(CLIENT_ANSWERS_WITHIN))
+            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .add_service(InterceptedService::new(kv, only_nodes))
             .add_service(InterceptedService::new(routes, only_nodes))
             .add_service(InterceptedService::new(admin, only_nodes))
@@ -124,7 +124,7 @@ impl Node {
     ) {
         self.env.tasks.spawn(name, OnEnd::StopNode, async move {
             if let Err(error) = served.await {
-                tracing::error!(name, %error, "a server ended");
+                tracing::error!(name, %error, "server failed");
             }
         });
     }

@@ -1,28 +1,28 @@
-//! The wire contract of Annulus: generated messages and services, and the only conversions between
-//! them and the domain types of `annulus-types`.
+//! The Annulus wire protocol: generated messages and services, and their conversions to and from the domain types of
+//! `annulus-types`.
 //!
-//! Payloads are decoded to [`bytes::Bytes`] without a copy: a stored `Bytes` would pin its whole
-//! decode buffer, so whoever keeps one copies it first.
+//! Payloads are decoded to [`bytes::Bytes`] without copying. Copy a payload before keeping it, or it pins the whole
+//! decode buffer.
 
+mod admin_request;
 pub mod calls;
 pub mod convert;
-mod headed;
 pub mod metadata;
 
-pub use headed::Headed;
+pub use admin_request::Headed;
 
 /// Messages and services of protocol version 1.
 #[expect(
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
     clippy::large_enum_variant,
-    reason = "generated code brings its own attributes and sizes"
+    reason = "generated code"
 )]
 pub mod v1 {
     tonic::include_proto!("annulus.v1");
 }
 
-/// All files of the contract as an encoded `FileDescriptorSet`, for gRPC reflection.
+/// All `.proto` files as an encoded `FileDescriptorSet`, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// The protocol version spoken on peer links.

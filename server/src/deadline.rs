@@ -1,22 +1,22 @@
-//! How long a caller waits, by gRPC's own header, and what of it may be spent here. Pure.
+//! Parses the timeout of a request and derives the node's time limit from it. Pure.
 //!
-//! A header that does not read is no deadline, as gRPC servers have it; callers of this have their own default.
+//! Like other gRPC servers, the node ignores a malformed timeout. Callers of this module then apply their own default.
 
 use std::time::Duration;
 
 use annulus_proto::metadata::WORK_TIMEOUT;
 use tonic::metadata::MetadataMap;
 
-/// Most that is kept back for the answer's way.
-const MARGIN_MOST: Duration = Duration::from_millis(200);
+/// The maximum time that is reserved for the reply to reach the caller.
+const MAX_REPLY_MARGIN: Duration = Duration::from_millis(200);
 
-/// The caller's deadline, or its work timeout if that is shorter. `None` when it set none that reads.
+/// The shorter of the gRPC timeout and the work timeout, or `None` if the request has no valid timeout.
 #[must_use]
 pub fn deadline_of(metadata: &MetadataMap) -> Option<Duration> {
     ["grpc-timeout", WORK_TIMEOUT].into_iter().filter_map(|key| timeout_of(metadata, key)).min()
 }
 
-/// Parses at most eight digits and a unit.
+/// Parses a number and a unit, in the format of `grpc-timeout`.
 fn timeout_of(metadata: &MetadataMap, key: &str) -> Option<Duration> {
     let text = metadata.get(key)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -32,10 +32,10 @@ fn timeout_of(metadata: &MetadataMap, key: &str) -> Option<Duration> {
     })
 }
 
-/// What of it may be spent here, so that the answer arrives in time.
+/// The part of a timeout that the node may use, so that the reply still arrives in time.
 #[must_use]
-pub fn working_limit(whole: Duration) -> Duration {
-    whole.saturating_sub((whole / 10).min(MARGIN_MOST))
+pub fn working_limit(timeout: Duration) -> Duration {
+    timeout.saturating_sub((timeout / 10).min(MAX_REPLY_MARGIN))
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_told_apart_and_nonsense_is_no_deadline() {
+    fn timeout_units_are_parsed_and_malformed_values_ignored() {
         let read = |text: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", text.parse().unwrap());
@@ -52,8 +52,8 @@ mod tests {
         assert_eq!(read("2M"), Some(Duration::from_secs(120)));
         assert_eq!(read("250m"), Some(Duration::from_millis(250)));
         assert_eq!(read("7n"), Some(Duration::from_nanos(7)));
-        for nonsense in ["", "S", "5", "-1S", "5s"] {
-            assert_eq!(read(nonsense), None, "{nonsense:?}");
+        for malformed in ["", "S", "5", "-1S", "5s"] {
+            assert_eq!(read(malformed), None, "{malformed:?}");
         }
         assert_eq!(deadline_of(&MetadataMap::new()), None);
         assert_eq!(working_limit(Duration::from_secs(1)), Duration::from_millis(900));

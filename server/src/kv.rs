@@ -14,9 +14,9 @@
 
 mod admit;
 mod budget;
-mod decide;
+mod fetch;
 mod forward;
-mod look;
+mod freshness;
 mod metrics;
 mod multi;
 mod pipeline;
@@ -45,19 +45,14 @@ use self::readers::Readers;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
 
-/// What a node serves from once it belongs to a cluster.
+/// Everything that a node needs to serve requests. It exists once the node belongs to a cluster.
 pub struct Serving {
-    /// The seams.
     pub env: Env,
-    /// The groups.
     pub host: Arc<Host>,
-    /// The shards.
     pub shards: Arc<Shards>,
-    /// The routing table.
     pub tables: Arc<Tables>,
-    /// This node.
     pub node: NodeId,
-    /// For calls that it cannot answer.
+    /// Forwards the calls that this node cannot serve.
     pub forward: Arc<dyn Forward>,
 }
 
@@ -66,22 +61,21 @@ pub struct Serving {
 pub struct ServingCell(OnceLock<Arc<Serving>>);
 
 impl ServingCell {
-    /// Begins to serve. A second call changes nothing.
+    /// Starts serving. Later calls have no effect.
     pub fn set(&self, serving: Arc<Serving>) {
-        // A node is born once; the first value stays.
         let _ = self.0.set(serving);
     }
 
-    /// What there is to serve from, if anything.
+    /// Returns `None` until the node belongs to a cluster.
     #[must_use]
     pub fn peek(&self) -> Option<&Arc<Serving>> {
         self.0.get()
     }
 
-    /// What to serve a request from.
+    /// Returns the serving state after checking the request's cluster id.
     ///
     /// # Errors
-    /// `NotReady` before the birth; `WrongCluster` when the request, or its session, names another.
+    /// `NotReady` before bootstrap. `WrongCluster` if the header or its session token names another cluster.
     pub fn get(&self, header: &Header) -> Result<&Arc<Serving>, Error> {
         let Some(serving) = self.0.get() else {
             let reason = "this node belongs to no cluster yet; run annulus init".to_owned();
@@ -89,14 +83,14 @@ impl ServingCell {
         };
         let actual = serving.host.options().own.cluster;
         let session = header.session.as_ref().map(SessionToken::cluster);
-        if [header.cluster, session].into_iter().flatten().any(|meant| meant != actual) {
+        if [header.cluster, session].into_iter().flatten().any(|expected| expected != actual) {
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
         }
         Ok(serving)
     }
 }
 
-/// See the module.
+/// The implementation of the `Kv` gRPC service.
 #[derive(Clone)]
 pub struct KvService {
     serving: Arc<ServingCell>,
@@ -126,20 +120,21 @@ impl KvService {
 }
 
 impl Serving {
-    /// The shard that owns `token`, and its group, if they are here. Touches no disk (R3).
+    /// The shard that owns `token`, and its group, if this node hosts them. Does no disk I/O (R3).
     fn find(&self, token: Token) -> Option<(Arc<Shard>, Arc<Group>)> {
         let shard = self.shards.find(token).filter(|shard| shard.owns(token))?;
         let group = self.host.group(shard.group)?;
         Some((shard, group))
     }
 
-    /// The table may give the shard to a group here that is not open yet, or whose first entry is still on its way.
-    fn coming(&self, token: Token) -> Option<Error> {
+    /// Returns `NotReady` if the routing table assigns the shard to a local group that is not open yet, or that has not
+    /// applied the shard's creation yet.
+    fn not_ready_yet(&self, token: Token) -> Option<Error> {
         let id = self.tables.current()?.shard_of(token)?.group;
         let Some(group) = self.host.group(id) else {
             let is_held = self.host.held().iter().any(|(held, _)| *held == id);
             let is_lost = self.host.absent().iter().any(|(absent, ..)| *absent == id);
-            let reason = "its replica here is being opened";
+            let reason = "the replica on this node is being opened";
             return (is_held && !is_lost).then(|| Error::not_ready(reason));
         };
         Some(group.check_whole().err().unwrap_or_else(|| {
@@ -149,7 +144,8 @@ impl Serving {
     }
 
     fn locate(&self, token: Token) -> Result<(Arc<Shard>, Arc<Group>), Error> {
-        self.find(token).ok_or_else(|| self.coming(token).unwrap_or_else(|| self.stale_route()))
+        self.find(token)
+            .ok_or_else(|| self.not_ready_yet(token).unwrap_or_else(|| self.stale_route()))
     }
 
     fn stale_route(&self) -> Error {
@@ -157,8 +153,8 @@ impl Serving {
         Error::refused(ErrorKind::StaleRoute { routes })
     }
 
-    /// Logs a defect under an id that the caller is told.
-    fn defect(&self, what: &'static str, error: &dyn std::error::Error) -> Error {
+    /// Logs an internal error under a random id, and returns an error with that id for the caller.
+    fn internal_error(&self, what: &'static str, error: &dyn std::error::Error) -> Error {
         let id = format!("{:016x}", self.env.random.u64());
         tracing::error!(id, what, error = %error, "internal error");
         Error::unknown(ErrorKind::Internal { id })

@@ -1,12 +1,12 @@
-//! The storage node: shards on top of Raft groups, and the services that clients talk to.
+//! The storage layer of a node: shards on top of Raft groups, and the gRPC services for clients.
 //!
-//! [`operation`] and [`stored`] are pure encodings (what an entry says, what the engine holds), and
-//! [`writers`] is the pure table by which a repeated mutation takes effect once. [`shards`] is the
-//! replicated machine: it owns the shards of every group of this node. [`kv`] and [`routes`] are the
-//! gRPC services; [`tables`] keeps the routing table on disk.
+//! - [`kv`] and [`routes`] are the gRPC services, and [`tables`] persists the routing table.
+//! - [`shards`] is the replicated state machine. It owns the shards of all groups on this node.
+//! - [`operation`] defines the operations in the log, and [`outcome`] their results.
+//! - [`stored`] defines the rows in the engine.
+//! - [`writers`] deduplicates retried mutations.
 //!
-//! Invariant (H7): a route decides nothing here. Whether a request is served follows from what the
-//! groups of this node say about themselves.
+//! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
 pub mod deadline;
 pub mod kv;
@@ -18,7 +18,7 @@ pub mod stored;
 pub mod tables;
 pub mod writers;
 
-mod deadlines;
+mod expiry;
 mod txn;
 mod weaken;
 

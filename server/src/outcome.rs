@@ -1,27 +1,27 @@
-//! The outcome of an operation: the reply that its proposer gets, and what a writer table keeps of a
-//! named one (W3). Pure.
+//! The outcome of an operation. It is returned to the proposer and, for a mutation with an operation id, stored in the
+//! writer table (W3). Pure.
 //!
 //! ```text
-//! reply       0 u8: done | version u64 | point
+//! outcome     0 u8: done | version u64 | point
 //!             1 u8: precondition failed | exists u8 | current version u64
 //!             2 u8: the shard is not in this group, or does not own the key
-//!             3 u8: the operation id was used for something else, or is settled
-//!             4 u8: the writer is not known
-//!             5 u8: the operation id is none that its writer may use
+//!             3 u8: the operation id was used for another request, or is settled
+//!             4 u8: unknown writer
+//!             5 u8: the operation id is outside the writer's window
 //!             6 u8: the writer table is full
-//!             7 u8: counted | number i64 | point
+//!             7 u8: incremented | number i64 | point
 //!             8 u8: out of bounds | number i64 | point
 //!             9 u8: the value is not a number | point
-//!             10 u8: status | point | finding
+//!             10 u8: status | point | status
 //! point       revision u64 | epoch u64 | shard time ms u64
-//! finding     0 u8: applied | version u64 | revision u64 | has number u8 | number i64
-//!             1 u8: judged, and nothing changed
+//! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
+//!             1 u8: the condition failed
 //!             2 u8: not applied
-//!             3 u8: settled, result not kept
-//!             4 u8: the writer has ended
+//!             3 u8: settled, the outcome is no longer stored
+//!             4 u8: the writer was closed or has expired
 //! ```
 //!
-//! Numbers are big-endian. Replies are stored in writer tables: a new layout takes a new kind.
+//! Integers are big-endian. Outcomes are stored in writer tables, so a new layout needs a new kind.
 
 use annulus_types::{Epoch, Revision};
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
@@ -37,95 +37,82 @@ impl From<TryGetError> for Undecodable {
     }
 }
 
-/// Where a shard stood when it judged an operation: what a receipt says of it.
+/// The state of a shard right after an operation, as reported in the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// The shard's revision, the operation's own change included.
+    /// Includes the operation's own change.
     pub revision: Revision,
-    /// The shard's epoch.
     pub epoch: Epoch,
-    /// The shard's time, milliseconds.
     pub shard_time_ms: u64,
 }
 
-/// What an operation's status is.
+/// The status of a mutation, as returned by `OpStatus`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Finding {
-    /// It took effect, or there was nothing to change.
+pub enum MutationStatus {
+    /// The mutation took effect, or had nothing to change.
     Applied {
-        /// Of the key after it, as [`Outcome::Done`] has it.
+        /// The key's version after the mutation, as in [`Outcome::Done`].
         version: Revision,
-        /// The shard's after it.
+        /// The shard's revision after the mutation.
         revision: Revision,
-        /// The number after it, if it counted.
+        /// The sum, if the mutation was an increment.
         number: Option<i64>,
     },
-    /// It was judged, its condition did not hold, and nothing changed.
+    /// The mutation's condition failed, and nothing changed.
     Failed,
-    /// It was never judged, and from now on it is refused.
+    /// The mutation was not applied, and will be rejected from now on.
     NotApplied,
-    /// Its sender had its answer; what it was is not kept.
-    NotKept,
-    /// Its writer has ended: it cannot be applied any more; whether it was is not known.
-    Ended,
+    /// The client acknowledged the outcome, so it is no longer stored.
+    Settled,
+    /// The writer was closed or has expired. The mutation can no longer be applied, but it may have been.
+    WriterExpired,
 }
 
-/// What became of an operation.
+/// The result of applying an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was applied (or changed nothing because there was nothing to change).
+    /// The operation took effect, or had nothing to change.
     Done {
-        /// The key's version now; 0 when it does not exist. Of a batch: the version of every key
-        /// that it has set. Of an opened writer: 0; its id is the revision.
+        /// The key's new version, or 0 if it does not exist. For a batch, the version of every key that it set. For
+        /// `OpenWriter` it is 0, and `revision` is the writer's id.
         version: Revision,
-        /// The shard's revision now.
+        /// The shard's revision after the operation.
         revision: Revision,
-        /// The shard's epoch.
         epoch: Epoch,
-        /// The shard's time, milliseconds.
         shard_time_ms: u64,
     },
-    /// The key, or the first guarded one, is at another version.
+    /// A precondition does not hold. A batch reports its first failed guard.
     PreconditionFailed {
-        /// The version found.
+        /// The key's version, or `None` if it does not exist.
         current: Option<Revision>,
     },
-    /// The shard is not here, or does not own the key.
+    /// The shard is not in this group, or does not own the key.
     NotHere,
-    /// The operation id was used for something else, or is settled.
+    /// The operation id was used for another request, or is settled.
     OpIdReused,
-    /// The writer is not known: it was closed, ended by time, or never opened.
+    /// The writer was closed, has expired or was never opened.
     WriterExpired,
-    /// The operation id is none that its writer may use.
+    /// The operation id is outside the writer's window.
     OutsideWindow,
-    /// The shard takes no more writers.
+    /// The shard's writer table is full.
     WritersFull,
-    /// A number was added to.
+    /// An increment succeeded.
     Counted {
         /// The sum.
         number: i64,
-        /// Its revision is the key's version.
+        /// The revision in it is also the key's new version.
         at: Point,
     },
-    /// The sum would be outside of its bounds, or of 64 bits.
+    /// The sum would be out of bounds or overflow an `i64`.
     OutOfBounds {
-        /// The number as it is.
+        /// The unchanged number.
         number: i64,
-        /// Where this was found.
         at: Point,
     },
-    /// The key holds something else than a number.
-    NotANumber {
-        /// Where this was found.
-        at: Point,
-    },
-    /// What is known of another operation.
-    Status {
-        /// What is known.
-        finding: Finding,
-        /// Where this was found.
-        at: Point,
-    },
+    /// The key's value is not a number.
+    NotANumber { at: Point },
+    /// The status of another mutation.
+    Status { status: MutationStatus, at: Point },
 }
 
 const DONE: u8 = 0;
@@ -143,7 +130,7 @@ const STATUS: u8 = 10;
 const POINT_BYTES: usize = 24;
 
 impl Point {
-    fn put_into(self, out: &mut BytesMut) {
+    fn encode_into(self, out: &mut BytesMut) {
         out.put_u64(self.revision.0);
         out.put_u64(self.epoch.0);
         out.put_u64(self.shard_time_ms);
@@ -158,8 +145,8 @@ impl Point {
     }
 }
 
-impl Finding {
-    fn put_into(self, out: &mut BytesMut) {
+impl MutationStatus {
+    fn encode_into(self, out: &mut BytesMut) {
         match self {
             Self::Applied { version, revision, number } => {
                 out.put_u8(0);
@@ -170,8 +157,8 @@ impl Finding {
             }
             Self::Failed => out.put_u8(1),
             Self::NotApplied => out.put_u8(2),
-            Self::NotKept => out.put_u8(3),
-            Self::Ended => out.put_u8(4),
+            Self::Settled => out.put_u8(3),
+            Self::WriterExpired => out.put_u8(4),
         }
     }
 
@@ -186,15 +173,14 @@ impl Finding {
             }
             1 => Ok(Self::Failed),
             2 => Ok(Self::NotApplied),
-            3 => Ok(Self::NotKept),
-            4 => Ok(Self::Ended),
-            _ => Err(Undecodable("finding")),
+            3 => Ok(Self::Settled),
+            4 => Ok(Self::WriterExpired),
+            _ => Err(Undecodable("mutation status")),
         }
     }
 }
 
 impl Outcome {
-    /// A [`Outcome::Done`] at a point.
     #[must_use]
     pub fn done(version: Revision, at: Point) -> Self {
         let Point { revision, epoch, shard_time_ms } = at;
@@ -220,15 +206,13 @@ impl Outcome {
         }
     }
 
-    /// The form in which a proposer gets it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.encoded_len());
-        self.put_into(&mut out);
+        self.encode_into(&mut out);
         out.freeze()
     }
 
-    /// Bytes of that form.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         1 + match self {
@@ -240,18 +224,18 @@ impl Outcome {
             | Self::OutsideWindow
             | Self::WritersFull => 0,
             Self::NotANumber { .. } => POINT_BYTES,
-            Self::Status { finding: Finding::Applied { .. }, .. } => POINT_BYTES + 26,
+            Self::Status { status: MutationStatus::Applied { .. }, .. } => POINT_BYTES + 26,
             Self::Status { .. } => POINT_BYTES + 1,
         }
     }
 
-    /// Appends that form.
-    pub(crate) fn put_into(self, out: &mut BytesMut) {
+    /// Appends the encoding to `out`.
+    pub(crate) fn encode_into(self, out: &mut BytesMut) {
         match self {
             Self::Done { version, revision, epoch, shard_time_ms } => {
                 out.put_u8(DONE);
                 out.put_u64(version.0);
-                Point { revision, epoch, shard_time_ms }.put_into(out);
+                Point { revision, epoch, shard_time_ms }.encode_into(out);
             }
             Self::PreconditionFailed { current } => {
                 out.put_u8(PRECONDITION_FAILED);
@@ -266,29 +250,26 @@ impl Outcome {
             Self::Counted { number, at } => {
                 out.put_u8(COUNTED);
                 out.put_i64(number);
-                at.put_into(out);
+                at.encode_into(out);
             }
             Self::OutOfBounds { number, at } => {
                 out.put_u8(OUT_OF_BOUNDS);
                 out.put_i64(number);
-                at.put_into(out);
+                at.encode_into(out);
             }
             Self::NotANumber { at } => {
                 out.put_u8(NOT_A_NUMBER);
-                at.put_into(out);
+                at.encode_into(out);
             }
-            Self::Status { finding, at } => {
+            Self::Status { status, at } => {
                 out.put_u8(STATUS);
-                at.put_into(out);
-                finding.put_into(out);
+                at.encode_into(out);
+                status.encode_into(out);
             }
         }
     }
 
-    /// Reads it.
-    ///
-    /// # Errors
-    /// When it is cut short, has bytes left over, or is of an unknown kind.
+    /// Fails on truncated input, trailing bytes and unknown kinds.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
         let outcome = match bytes.try_get_u8()? {
             DONE => {
@@ -316,10 +297,10 @@ impl Outcome {
             NOT_A_NUMBER => Self::NotANumber { at: Point::take(&mut bytes)? },
             STATUS => {
                 let at = Point::take(&mut bytes)?;
-                Self::Status { finding: Finding::take(&mut bytes)?, at }
+                Self::Status { status: MutationStatus::take(&mut bytes)?, at }
             }
-            _ => return Err(Undecodable("reply kind")),
+            _ => return Err(Undecodable("outcome kind")),
         };
-        if bytes.has_remaining() { Err(Undecodable("reply")) } else { Ok(outcome) }
+        if bytes.has_remaining() { Err(Undecodable("outcome")) } else { Ok(outcome) }
     }
 }

@@ -1,4 +1,4 @@
-//! The `Routes` service: the routing table, from any node.
+//! The `Routes` service, which returns the routing table from any node.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use crate::kv::{Serving, ServingCell};
 
-/// See the module.
+/// The implementation of the `Routes` gRPC service.
 #[derive(Clone)]
 pub struct RoutesService {
     serving: Arc<ServingCell>,
@@ -37,14 +37,15 @@ impl Routes for RoutesService {
             return Ok(probe_reply(serving));
         }
         let table = serving.tables.annotated(&serving.host).ok_or_else(|| {
-            let reason = "the manager has not told this node a routing table yet".to_owned();
+            let reason =
+                "this node has not received the routing table from the manager yet".to_owned();
             status_of(&Error::not_ready(reason))
         })?;
         Ok(Response::new(v1::RoutingTable::from(&table)))
     }
 }
 
-/// Tells a client who this node is, and which peers it hears.
+/// Reports this node's identity and its live peers.
 fn probe_reply(serving: &Serving) -> Response<v1::RoutingTable> {
     let cluster_id = cluster_bytes(serving.host.options().own.cluster);
     let mut reply = Response::new(v1::RoutingTable { cluster_id, ..Default::default() });

@@ -1,32 +1,26 @@
-//! The shards of this node: the replicated machine that changes them, and the reads that look at
-//! them.
+//! The shards of this node: the replicated state machine that changes them, and local reads.
 //!
-//! Each group has one [`ShardMachine`]; all of them share one [`Shards`], in which readers find a
-//! shard by token. `apply` carries out an entry, `judge` says what a mutation does to its keys,
-//! `deadlines` which keys end by time, `records` how shards' records lie in the engine, `shown` what readers know
-//! of them without asking it, `snapshot` how shards leave and enter, `graves` what becomes of data that no record
-//! names any more.
+//! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
+//! `apply` applies log entries, `records` stores shard metadata in the engine, `head_cache` caches it for readers,
+//! `snapshot` exports and imports shards, and `gc` tracks unreferenced data until it is deleted.
 //!
 //! # Invariants
 //!
-//! - Every operation is judged by the shard that it names (W8): not in this group, or not the owner
-//!   of the key, and it is refused at apply, whatever any route said.
-//! - One operation that changes something takes one revision of its shard (W1); no change, no
-//!   revision.
-//! - A named mutation takes effect once (W3): its shard's writer table is part of the shard's record,
-//!   changed by the batch of the data and sent with them.
-//! - An answer's data, revision, epoch and shard time are those of one point (R3): the keys, the head of the
-//!   record and the group's time, from one read of the engine, or from memory if no entry came in between.
-//! - A reader holds its [`Shard`] from check to last byte (E6); until then its data stay. A head that
-//!   names another prefix than the one that was read means that the shard was switched under the read:
-//!   it starts over.
-//! - Keys end by applied entries (W5). A read judges no time: a key past its deadline is there until an entry
-//!   has ended it, on every replica the same one.
+//! - An operation is rejected at apply time if its shard is not in the group or does not own its key, regardless of
+//!   routing (W8).
+//! - An operation takes one revision of its shard if it changes anything, and none otherwise (W1).
+//! - A mutation with an operation id takes effect once (W3). The writer table is part of the shard's record, so it is
+//!   written in the same batch as the data and included in snapshots.
+//! - The data, revision, epoch and shard time of a read come from one state (R3).
+//! - A reader pins its [`Shard`] until it finishes, and pinned data is not deleted (E6). If the shard's prefix has
+//!   changed, a snapshot replaced the shard during the read, and the read must start over.
+//! - Only applied entries expire keys (W5). Reads never check the time, so a key past its deadline stays visible until
+//!   the same entry on every replica.
 
 mod apply;
-mod graves;
+mod gc;
+mod head_cache;
 mod records;
-mod shown;
 mod snapshot;
 
 use std::collections::BTreeMap;
@@ -41,19 +35,17 @@ use annulus_types::{GroupId, NamespaceId, ShardId, Token, token_of};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use self::graves::Graves;
-use self::shown::Shown;
-use crate::deadlines::Deadlines;
+use self::gc::PendingDeletions;
+use self::head_cache::HeadCache;
+use crate::expiry::ExpiryIndex;
 use crate::stored::{Head, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
 
-/// A shard that this node hosts. Never changes; a switched shard is another value.
+/// An immutable handle to a shard on this node. Installing a snapshot creates a new handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shard {
-    /// Its id.
     pub id: ShardId,
-    /// The group that hosts it.
     pub group: GroupId,
     prefix: Prefix,
     first: u16,
@@ -61,7 +53,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Whether its run holds `token`. The record that is read with the data has the last word.
+    /// Whether `token` is in the shard's range. Reads check this again against the stored record.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
         let micro = token.micro_slice();
@@ -69,81 +61,74 @@ impl Shard {
     }
 }
 
-/// What one read saw, all at one point.
+/// The result of reading one key, with the shard's metadata from the same state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
-    /// The head of the shard's record.
+pub struct KeyRead {
     pub head: Head,
-    /// The value, if the key exists.
+    /// `None` if the key does not exist.
     pub value: Option<Value>,
 }
 
-/// What one read of several keys of a shard saw, all at one point.
+/// The result of reading several keys of a shard from one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenAll {
-    /// The head of the shard's record.
+pub struct KeysRead {
     pub head: Head,
-    /// The shard's time, milliseconds (W5).
     pub shard_time_ms: u64,
-    /// The values of the leading keys; `None` where a key does not exist.
+    /// The values of the first keys, up to the size limit. `None` for a key that does not exist.
     pub values: Vec<Option<Value>>,
 }
 
-impl SeenAll {
-    /// Bytes of all values.
+impl KeysRead {
+    /// The total size of the values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.values.iter().flatten().map(|value| value.value.len()).sum()
     }
 }
 
-/// How far a read may go.
+/// Where a read may get its data from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
-    /// What is in memory.
+pub enum ReadFrom {
+    /// Only from cached rows.
     Memory,
-    /// The disk: it may take long, and blocks.
+    /// Also from disk, which blocks the thread.
     Disk,
 }
 
-/// What became of a look at a shard.
+/// The result of [`Shards::read_keys`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Looked {
-    /// All that was asked for, or as much as there was room for.
-    Seen(SeenAll),
-    /// The shard was switched or does not own all of the keys: look them up again.
-    Switched,
-    /// Not all of it is in memory.
-    OutOfReach,
+pub enum ReadResult {
+    /// The keys were read, up to the size limit.
+    Found(KeysRead),
+    /// The shard was replaced or does not own all of the keys. Look them up again.
+    Replaced,
+    /// Some rows are not cached.
+    NotCached,
 }
 
-/// All shards of this node, by their first micro-slice.
+/// All shards of this node, indexed by their first micro-slice.
 pub struct Shards {
     engine: Arc<dyn Engine>,
     by_first: RwLock<BTreeMap<u16, Arc<Shard>>>,
-    shown: RwLock<BTreeMap<GroupId, Arc<Shown>>>,
+    cache: RwLock<BTreeMap<GroupId, Arc<HeadCache>>>,
     next_prefix: Mutex<u64>,
-    graves: Graves,
+    deletions: PendingDeletions,
     weakened: Weakened,
 }
 
 const NEXT_PREFIX: &str = "next-prefix";
 
-/// What one point of a shard's history holds.
-struct State {
-    /// `None`: the shard is not there.
+/// A shard's metadata and encoded values, all from one state.
+struct RawRead {
+    /// `None` if the shard does not exist.
     head: Option<Head>,
     group_time_ms: u64,
     found: Vec<Option<Bytes>>,
 }
 
 impl Shards {
-    /// Reads what the engine says about itself; shards come with their groups. Data that no record
-    /// names, because a crash cut their installation or their end short, are left to
-    /// [`Shards::sweep`].
-    ///
-    /// # Errors
-    /// As the engine says, or when a record does not decode.
+    /// Opens the node-wide state. Shards are added later, as their groups are opened. Data that a crash left
+    /// unreferenced is queued for [`Shards::sweep`].
     pub fn open(engine: Arc<dyn Engine>) -> Result<Arc<Self>, EngineError> {
         Self::open_weakened(engine, Weakened::default())
     }
@@ -160,11 +145,11 @@ impl Shards {
                 u64::from_be_bytes(bytes)
             }
         };
-        let survey = graves::survey(engine.as_ref())?;
-        let next_prefix = Mutex::new(next.max(survey.next));
-        let graves = Graves::of(survey.orphans);
-        let (by_first, shown) = (RwLock::default(), RwLock::default());
-        Ok(Arc::new(Self { engine, by_first, shown, next_prefix, graves, weakened }))
+        let scan = gc::scan_prefixes(engine.as_ref())?;
+        let next_prefix = Mutex::new(next.max(scan.next));
+        let deletions = PendingDeletions::new(scan.orphans);
+        let (by_first, cache) = (RwLock::default(), RwLock::default());
+        Ok(Arc::new(Self { engine, by_first, cache, next_prefix, deletions, weakened }))
     }
 
     /// The shard that owns `token`, if this node hosts it.
@@ -180,48 +165,43 @@ impl Shards {
         self.by_first.read().values().cloned().collect()
     }
 
-    /// The head of a shard's record.
-    ///
-    /// # Errors
-    /// As the engine says.
+    /// Reads a shard's metadata from the engine.
     pub fn head(&self, shard: &Shard) -> Result<Option<Head>, EngineError> {
         let head_key = records::head_key(shard.group, shard.id);
         let found = self.engine.get(&[&head_key])?.into_iter().next().flatten();
         found.map(Head::decode).transpose().map_err(unreadable)
     }
 
-    /// Reads a key. `None` when the shard was switched or does not own the token: look it up again.
+    /// Reads one key. Returns `None` if the shard was replaced or does not own the key; look it up again then.
     ///
     /// # Errors
-    /// As [`Shards::look`].
+    /// See [`Shards::read_keys`].
     pub fn read(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
         user_key: &[u8],
-    ) -> Result<Option<Seen>, EngineError> {
-        Ok(match self.look(shard, namespace, &[user_key], usize::MAX, Reach::Disk)? {
-            Looked::Seen(SeenAll { head, values, .. }) => {
-                Some(Seen { head, value: values.into_iter().next().flatten() })
+    ) -> Result<Option<KeyRead>, EngineError> {
+        Ok(match self.read_keys(shard, namespace, &[user_key], usize::MAX, ReadFrom::Disk)? {
+            ReadResult::Found(KeysRead { head, values, .. }) => {
+                Some(KeyRead { head, value: values.into_iter().next().flatten() })
             }
-            Looked::Switched | Looked::OutOfReach => None,
+            ReadResult::Replaced | ReadResult::NotCached => None,
         })
     }
 
-    /// Reads keys of a shard, until the stored values have `bytes_most` bytes together, but at least the
-    /// first: fewer values than keys mean that the rest was left out.
+    /// Reads keys of a shard in order until the stored values reach `max_bytes`. The first key is always read.
     ///
     /// # Errors
-    /// As the engine says, and when stored bytes do not decode or do not match their checksum: the
-    /// replica's state is then not to be trusted.
-    pub fn look(
+    /// An engine error, a corrupt row or a checksum mismatch. The replica's state must not be trusted afterwards.
+    pub fn read_keys(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
         user_keys: &[&[u8]],
-        bytes_most: usize,
-        reach: Reach,
-    ) -> Result<Looked, EngineError> {
+        max_bytes: usize,
+        source: ReadFrom,
+    ) -> Result<ReadResult, EngineError> {
         let tokens: Vec<Token> = user_keys.iter().map(|user_key| token_of(user_key)).collect();
         let data: Vec<Bytes> = user_keys
             .iter()
@@ -229,48 +209,49 @@ impl Shards {
             .map(|(user_key, token)| key::data(shard.prefix, namespace, *token, user_key))
             .collect();
         let data: Vec<&[u8]> = data.iter().map(AsRef::as_ref).collect();
-        let Some(state) = self.state(shard, &data, bytes_most, reach)? else {
-            return Ok(Looked::OutOfReach);
+        let Some(state) = self.read_raw(shard, &data, max_bytes, source)? else {
+            return Ok(ReadResult::NotCached);
         };
-        let State { head: Some(head), group_time_ms, found } = state else {
-            return Ok(Looked::Switched);
+        let RawRead { head: Some(head), group_time_ms, found } = state else {
+            return Ok(ReadResult::Replaced);
         };
         if head.prefix != shard.prefix || !tokens.iter().all(|token| head.owns(*token)) {
-            return Ok(Looked::Switched);
+            return Ok(ReadResult::Replaced);
         }
         let shard_time_ms = head.shard_time_ms(group_time_ms);
-        let mut values = found.into_iter().map(checked).collect::<Result<Vec<_>, _>>()?;
-        if self.weakened.is(Weaken::ReadsJudgeTime) {
-            let is_over = |value: &Value| (1..=shard_time_ms).contains(&value.deadline_ms);
+        let mut values = found.into_iter().map(decode_value).collect::<Result<Vec<_>, _>>()?;
+        if self.weakened.is(Weaken::ReadsCheckTime) {
+            let is_expired = |value: &Value| (1..=shard_time_ms).contains(&value.deadline_ms);
             for value in &mut values {
-                if value.as_ref().is_some_and(is_over) {
+                if value.as_ref().is_some_and(is_expired) {
                     *value = None;
                 }
             }
         }
-        Ok(Looked::Seen(SeenAll { head, shard_time_ms, values }))
+        Ok(ReadResult::Found(KeysRead { head, shard_time_ms, values }))
     }
 
-    /// A shard's record, the group's time and stored values, all at one point. `None`: out of reach.
-    fn state(
+    /// Reads a shard's metadata, the group time and the encoded values from one state. Returns `None` if the read is
+    /// limited to memory and a row is not cached.
+    fn read_raw(
         &self,
         shard: &Shard,
         data: &[&[u8]],
-        bytes_most: usize,
-        reach: Reach,
-    ) -> Result<Option<State>, EngineError> {
-        let get = |always: &[&[u8]]| match reach {
-            Reach::Memory => self.engine.get_at_hand(always, data, bytes_most),
-            Reach::Disk => self.engine.get_within(always, data, bytes_most).map(Some),
+        max_bytes: usize,
+        source: ReadFrom,
+    ) -> Result<Option<RawRead>, EngineError> {
+        let get = |always: &[&[u8]]| match source {
+            ReadFrom::Memory => self.engine.get_at_hand(always, data, max_bytes),
+            ReadFrom::Disk => self.engine.get_within(always, data, max_bytes).map(Some),
         };
-        let shown = self.shown.read().get(&shard.group).cloned();
-        if let Some(shown) = shown
-            && let Some(look) = shown.look(shard.id)
+        let cache = self.cache.read().get(&shard.group).cloned();
+        if let Some(cache) = cache
+            && let Some(cached) = cache.get(shard.id)
         {
             let Some(found) = get(&[])? else { return Ok(None) };
-            if shown.holds(&look) {
-                let (head, group_time_ms) = (Some(look.head), look.group_time_ms);
-                return Ok(Some(State { head, group_time_ms, found }));
+            if cache.is_current(&cached) {
+                let (head, group_time_ms) = (Some(cached.head), cached.group_time_ms);
+                return Ok(Some(RawRead { head, group_time_ms, found }));
             }
         }
         let head_key = records::head_key(shard.group, shard.id);
@@ -278,16 +259,16 @@ impl Shards {
         let Some(mut found) = get(&[&head_key, &state_key])? else { return Ok(None) };
         let data = found.split_off(2);
         let [Some(head), state] = &found[..] else {
-            return Ok(Some(State { head: None, group_time_ms: 0, found: Vec::new() }));
+            return Ok(Some(RawRead { head: None, group_time_ms: 0, found: Vec::new() }));
         };
         let head = Some(Head::decode(head.clone()).map_err(unreadable)?);
         let group_time_ms = group_time_of(state.as_deref())?;
-        Ok(Some(State { head, group_time_ms, found: data }))
+        Ok(Some(RawRead { head, group_time_ms, found: data }))
     }
 
-    /// Takes a prefix that was never used on this node. The number is stored before it is used, in a
-    /// batch of its own: a crash wastes numbers, and never gives one twice.
-    fn take_prefix(&self) -> Result<Prefix, EngineError> {
+    /// Allocates a prefix that was never used on this node. The counter is written first, in its own batch, so a crash
+    /// may skip prefixes but never reuses one.
+    fn allocate_prefix(&self) -> Result<Prefix, EngineError> {
         let mut next = self.next_prefix.lock();
         let taken = *next;
         let mut batch = Batch::default();
@@ -297,31 +278,27 @@ impl Shards {
         Ok(Prefix(taken))
     }
 
-    /// Readers find these shards of a group from now on, and no others. The data of the former ones
-    /// stay until nobody holds them.
+    /// Replaces the shards of a group for new readers. The old data is kept until its last reader has finished.
     fn switch(&self, group: GroupId, shards: Vec<Shard>) {
         let mut by_first = self.by_first.write();
-        by_first.retain(|_, former| {
-            if former.group == group {
-                self.graves.add(former.prefix, Arc::downgrade(former));
+        by_first.retain(|_, old| {
+            if old.group == group {
+                self.deletions.add(old.prefix, Arc::downgrade(old));
             }
-            former.group != group
+            old.group != group
         });
         for shard in shards {
             by_first.insert(shard.first, Arc::new(shard));
         }
     }
 
-    /// Deletes data that no record names and no reader holds any more (E3, E6); returns of how many
-    /// prefixes. May take long and blocks.
-    ///
-    /// # Errors
-    /// As the engine says; what is left is tried again by the next call.
+    /// Deletes data that no record or reader refers to (E3, E6), and returns the number of deleted prefixes. Blocks,
+    /// possibly for a long time. After an error, the next call retries the remaining prefixes.
     pub fn sweep(&self) -> Result<usize, EngineError> {
-        let free = self.graves.take_free();
+        let free = self.deletions.take_unpinned();
         for (deleted, prefix) in free.iter().enumerate() {
             if let Err(error) = self.engine.delete_range(key::data_range(*prefix)) {
-                free[deleted..].iter().for_each(|left| self.graves.add(*left, Weak::new()));
+                free[deleted..].iter().for_each(|left| self.deletions.add(*left, Weak::new()));
                 return Err(error);
             }
         }
@@ -329,8 +306,8 @@ impl Shards {
     }
 }
 
-/// A stored value, whole.
-fn checked(stored: Option<Bytes>) -> Result<Option<Value>, EngineError> {
+/// Decodes a stored value and verifies its checksum.
+fn decode_value(stored: Option<Bytes>) -> Result<Option<Value>, EngineError> {
     let value = stored.map(Value::decode).transpose().map_err(unreadable)?;
     if let Some(value) = &value
         && crc32fast::hash(&value.value) != value.crc
@@ -340,61 +317,58 @@ fn checked(stored: Option<Bytes>) -> Result<Option<Value>, EngineError> {
     Ok(value)
 }
 
-/// The replicated machine of one group's shards.
+/// The replicated state machine for the shards of one group.
 pub struct ShardMachine {
     group: GroupId,
     shards: Arc<Shards>,
-    shown: Arc<Shown>,
-    applied: Mutex<Applied>,
+    cache: Arc<HeadCache>,
+    applied: Mutex<MachineState>,
 }
 
-/// A shard's record as the last entry has left it.
-struct Held {
+/// The in-memory state of a shard after the last applied entry.
+struct ShardState {
     head: Head,
     writers: Writers,
-    deadlines: Deadlines,
+    deadlines: ExpiryIndex,
 }
 
-struct Applied {
-    held: BTreeMap<ShardId, Held>,
-    /// Shards of the batch in the making.
+struct MachineState {
+    states: BTreeMap<ShardId, ShardState>,
+    /// The shards that the pending engine batch creates.
     created: Vec<Shard>,
-    /// Heads that it changes.
+    /// The heads that the pending engine batch changes.
     changed: Vec<(ShardId, Head)>,
-    /// How many keys and writers any entry may end (W5): [`ENDS_PER_ENTRY`], fewer in some tests.
-    ends_least: usize,
+    /// Every entry may expire at least this many keys and writers (W5). Only tests lower it from [`ENDS_PER_ENTRY`].
+    min_expiry_limit: usize,
 }
 
 impl ShardMachine {
-    /// Reads the records of the group's shards and makes them known to readers.
-    ///
-    /// # Errors
-    /// As the engine says, or when a record does not decode.
+    /// Loads the records of the group's shards and makes the shards visible to readers.
     pub fn open(group: GroupId, shards: Arc<Shards>) -> Result<Arc<Self>, EngineError> {
-        let held = records::load(shards.engine.as_ref(), group)?;
+        let states = records::load(shards.engine.as_ref(), group)?;
         {
             let mut by_first = shards.by_first.write();
-            for (shard, Held { head, .. }) in &held {
+            for (shard, ShardState { head, .. }) in &states {
                 by_first.insert(head.first, Arc::new(shard_of(group, *shard, head)));
             }
         }
         let state = shards.engine.get(&[&state_key(group)])?.into_iter().next().flatten();
-        let heads = held.iter().map(|(shard, held)| (*shard, held.head));
-        let shown = Arc::new(Shown::of(group_time_of(state.as_deref())?, heads));
-        let former = shards.shown.write().insert(group, Arc::clone(&shown));
-        if let Some(former) = former {
-            // Nobody tells it any more what becomes of the group; a reader may still hold it.
-            former.hide();
+        let heads = states.iter().map(|(shard, shard_state)| (*shard, shard_state.head));
+        let cache = Arc::new(HeadCache::new(group_time_of(state.as_deref())?, heads));
+        let old = shards.cache.write().insert(group, Arc::clone(&cache));
+        if let Some(old) = old {
+            // The old cache gets no more updates, but a reader may still hold it.
+            old.invalidate();
         }
         let (created, changed) = (Vec::new(), Vec::new());
-        let applied = Applied { held, created, changed, ends_least: ENDS_PER_ENTRY };
-        Ok(Arc::new(Self { group, shards, shown, applied: Mutex::new(applied) }))
+        let applied = MachineState { states, created, changed, min_expiry_limit: ENDS_PER_ENTRY };
+        Ok(Arc::new(Self { group, shards, cache, applied: Mutex::new(applied) }))
     }
 
-    /// The shards that the group hosts here.
+    /// The ids of the group's shards.
     #[must_use]
     pub fn hosted(&self) -> Vec<ShardId> {
-        self.applied.lock().held.keys().copied().collect()
+        self.applied.lock().states.keys().copied().collect()
     }
 }
 
@@ -410,7 +384,7 @@ impl Machine for ShardMachine {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
         let replies = self.apply_entry(at, operations, batch);
-        self.shown.hide();
+        self.cache.invalidate();
         replies
     }
 
@@ -419,7 +393,7 @@ impl Machine for ShardMachine {
             let mut applied = self.applied.lock();
             (std::mem::take(&mut applied.created), std::mem::take(&mut applied.changed))
         };
-        self.shown.show(group_time_ms, changed);
+        self.cache.publish(group_time_ms, changed);
         if created.is_empty() {
             return;
         }
@@ -431,19 +405,19 @@ impl Machine for ShardMachine {
 
     fn next_end_ms(&self) -> Option<u64> {
         let applied = self.applied.lock();
-        let ends = applied.held.values().filter_map(|held| {
-            let end_ms = held.next_end_ms()?;
-            Some(held.head.group_time_ms(end_ms))
+        let expiries = applied.states.values().filter_map(|shard_state| {
+            let expiry_ms = shard_state.next_expiry_ms()?;
+            Some(shard_state.head.group_time_ms(expiry_ms))
         });
-        ends.min()
+        expiries.min()
     }
 
     fn files(&self) -> Vec<FileSpec> {
-        snapshot::files(self.group, &self.applied.lock().held)
+        snapshot::files(self.group, &self.applied.lock().states)
     }
 
     fn min_snapshot_bytes(&self) -> u64 {
-        snapshot::min_bytes(&self.applied.lock().held)
+        snapshot::min_bytes(&self.applied.lock().states)
     }
 
     fn export(&self, file: u64, row: Row) -> Result<Row, EngineError> {
@@ -451,17 +425,17 @@ impl Machine for ShardMachine {
     }
 
     fn import(self: Arc<Self>) -> Box<dyn Import> {
-        Box::new(snapshot::Incoming::new(self))
+        Box::new(snapshot::SnapshotImport::new(self))
     }
 
-    /// The records are rows of the group, and go with them: only what is in memory is forgotten here.
+    /// Clears only the in-memory state. The records are deleted with the other rows of the group.
     fn destroy(&self, _batch: &mut Batch) {
         let mut applied = self.applied.lock();
-        applied.held.clear();
+        applied.states.clear();
         applied.created.clear();
         applied.changed.clear();
-        self.shown.replace([]);
-        // Readers find none of them any more; their data go when the last one has gone (E6).
+        self.cache.replace([]);
+        // Hide the shards from new readers. Their data is deleted after the last reader has finished (E6).
         self.shards.switch(self.group, Vec::new());
     }
 }

@@ -1,15 +1,15 @@
-//! The rows of a shard in the engine: the head of its record, values, and deadlines. Pure.
+//! The encodings of a shard's rows in the engine: its head (metadata), its values and its expiry index. Pure.
 //!
 //! ```text
 //! head    version u8 = 1 | prefix u64 | first micro-slice u16 | micro-slices u16 | revision u64
 //!         | epoch u64 | time offset ms i64 | keys u64 | bytes u64
 //! value   version u8 = 1 | revision u64 | deadline ms u64 (0: none) | crc u32 | value
-//! ending  version u8 = 1 | bytes of the value u64       the row of a deadline
+//! expiry  version u8 = 1 | value length u64
 //! ```
 //!
-//! Numbers are big-endian. A value's revision is the key's version. Its CRC-32 is the client's, and
-//! covers the value alone: it is checked whenever a value is read. A deadline is shown to people; when it is
-//! reached the key is still there, until an entry ends it (W5).
+//! Integers are big-endian. A value's revision is the key's version. Its CRC-32 comes from the client, covers only the
+//! value, and is verified whenever the value is read. Reads report the deadline but do not enforce it: a key exists
+//! until an entry expires it (W5).
 
 use annulus_engine::key::Prefix;
 use annulus_types::{Epoch, Revision, Token};
@@ -24,50 +24,49 @@ pub(crate) fn unreadable(error: impl std::fmt::Display) -> annulus_engine::Engin
 
 const HEAD_VERSION: u8 = 1;
 const VALUE_VERSION: u8 = 1;
-const ENDING_VERSION: u8 = 1;
+const EXPIRY_ROW_VERSION: u8 = 1;
 
-/// The head of a shard's record on this node.
+/// A shard's metadata, stored as the first row of its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Where its data lie (E3). Node-local.
+    /// The node-local prefix of the shard's data (E3).
     pub prefix: Prefix,
-    /// First micro-slice of its run.
+    /// The shard's first micro-slice.
     pub first: u16,
-    /// Micro-slices in its run.
+    /// The number of its micro-slices.
     pub count: u16,
-    /// Mutations so far (W1).
+    /// The number of changes so far (W1).
     pub revision: Revision,
-    /// Changes of group or slice so far.
+    /// Increases when the shard's group or slice changes.
     pub epoch: Epoch,
-    /// Shard time minus group time, milliseconds (W5).
+    /// Shard time minus group time (W5).
     pub time_offset_ms: i64,
-    /// Live keys.
+    /// The number of live keys.
     pub keys: u64,
-    /// Bytes of live keys and values.
+    /// The total size of live keys and values.
     pub bytes: u64,
 }
 
 impl Head {
-    /// Whether the shard's run holds `token`.
+    /// Whether `token` is in the shard's range.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
         let micro = token.micro_slice();
         micro >= self.first && micro - self.first < self.count
     }
 
-    /// The shard's time at a group time, milliseconds.
+    /// Converts group time to shard time.
     #[must_use]
     pub fn shard_time_ms(&self, group_time_ms: u64) -> u64 {
         group_time_ms.saturating_add_signed(self.time_offset_ms)
     }
 
-    /// The group time at which the shard's time is this, milliseconds.
+    /// Converts shard time to group time.
     #[must_use]
     pub fn group_time_ms(&self, shard_time_ms: u64) -> u64 {
         shard_time_ms.saturating_add_signed(self.time_offset_ms.saturating_neg())
     }
 
-    /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(53);
@@ -83,10 +82,7 @@ impl Head {
         out.freeze()
     }
 
-    /// Reads the stored form.
-    ///
-    /// # Errors
-    /// When it is cut short or of an unknown version.
+    /// Fails on a wrong length or an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
         if bytes.len() != 53 || bytes.get_u8() != HEAD_VERSION {
             return Err(Undecodable("shard record"));
@@ -107,24 +103,22 @@ impl Head {
 /// A stored value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
-    /// The revision that wrote it: the key's version.
+    /// The revision that wrote the value, which is the key's version.
     pub revision: Revision,
-    /// The shard time at which it ends; 0: never.
+    /// The shard time at which the key expires, or 0 for never.
     pub deadline_ms: u64,
-    /// CRC-32 of `value`, made by the client.
+    /// The client's CRC-32 of `value`.
     pub crc: u32,
-    /// The value.
     pub value: Bytes,
 }
 
-/// Bytes before the value.
-pub const VALUE_HEADER: usize = 21;
+/// The size of the fields before the value.
+pub const VALUE_HEADER_BYTES: usize = 21;
 
 impl Value {
-    /// The stored form.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(VALUE_HEADER + self.value.len());
+        let mut out = BytesMut::with_capacity(VALUE_HEADER_BYTES + self.value.len());
         out.put_u8(VALUE_VERSION);
         out.put_u64(self.revision.0);
         out.put_u64(self.deadline_ms);
@@ -133,12 +127,9 @@ impl Value {
         out.freeze()
     }
 
-    /// Reads the stored form; the value shares its buffer. Does not check the CRC.
-    ///
-    /// # Errors
-    /// When it is cut short or of an unknown version.
+    /// Decodes without copying the value or verifying its CRC. Fails on truncated input or an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
-        if bytes.len() < VALUE_HEADER || bytes.get_u8() != VALUE_VERSION {
+        if bytes.len() < VALUE_HEADER_BYTES || bytes.get_u8() != VALUE_VERSION {
             return Err(Undecodable("stored value"));
         }
         Ok(Self {
@@ -150,31 +141,26 @@ impl Value {
     }
 }
 
-/// What the row of a deadline holds beside the key that ends: enough to count it out without a look at its
-/// value.
+/// The value of an expiry index row. It allows updating the shard's size on expiry without reading the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ending {
-    /// Bytes of the value.
+pub struct ExpiryRow {
+    /// The size of the key's value.
     pub bytes: u64,
 }
 
-impl Ending {
-    /// The stored form.
+impl ExpiryRow {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(9);
-        out.put_u8(ENDING_VERSION);
+        out.put_u8(EXPIRY_ROW_VERSION);
         out.put_u64(self.bytes);
         out.freeze()
     }
 
-    /// Reads the stored form.
-    ///
-    /// # Errors
-    /// When it is cut short or of an unknown version.
+    /// Fails on a wrong length or an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
-        if bytes.len() != 9 || bytes.get_u8() != ENDING_VERSION {
-            return Err(Undecodable("deadline"));
+        if bytes.len() != 9 || bytes.get_u8() != EXPIRY_ROW_VERSION {
+            return Err(Undecodable("expiry index row"));
         }
         Ok(Self { bytes: bytes.get_u64() })
     }
@@ -212,14 +198,14 @@ mod tests {
         };
         assert_eq!(value.encode().as_ref(), b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x03v");
         assert_eq!(Value::decode(value.encode()), Ok(value));
-        let ending = Ending { bytes: 5 };
-        assert_eq!(ending.encode().as_ref(), b"\x01\0\0\0\0\0\0\0\x05");
-        assert_eq!(Ending::decode(ending.encode()), Ok(ending));
-        assert!(Ending::decode(ending.encode().slice(..8)).is_err());
+        let row = ExpiryRow { bytes: 5 };
+        assert_eq!(row.encode().as_ref(), b"\x01\0\0\0\0\0\0\0\x05");
+        assert_eq!(ExpiryRow::decode(row.encode()), Ok(row));
+        assert!(ExpiryRow::decode(row.encode().slice(..8)).is_err());
     }
 
     #[test]
-    fn shard_time_and_group_time_are_one_offset_apart() {
+    fn shard_time_is_group_time_plus_offset() {
         for (offset, group_ms, shard_ms) in [(0, 7, 7), (5, 7, 12), (-5, 7, 2)] {
             let head = Head {
                 prefix: Prefix(0),
@@ -237,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_owns_its_micro_slices_only() {
+    fn shard_owns_only_its_micro_slices() {
         let head = Head {
             prefix: Prefix(0),
             first: 8,

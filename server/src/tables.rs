@@ -1,16 +1,17 @@
-//! The routing table as this node knows it: pushed by the manager, kept on disk, shown to clients.
+//! This node's copy of the routing table. The manager pushes it, and the node persists it and serves it to clients.
 //!
 //! ```text
 //! file `routes`   version u8 = 1 | crc32 of the rest u32 | RoutingTable (protobuf)
 //! ```
 //!
-//! Invariants: a table replaces an older version only, and is durable before [`Tables::install`]
-//! returns. A newer table takes nothing back that is known better (H7): of a shard the route with the
-//! higher epoch stays, of a group the one with the higher membership index, then term. That matters when
-//! a manager has lost its memory: what groups and shards have told since is then newer than its table.
+//! # Invariants
 //!
-//! Failure: a file that does not read is ignored with a warning. The manager pushes again, and routes
-//! decide nothing.
+//! - A table replaces only a lower version, and is durable before [`Tables::install`] returns.
+//! - Individual routes never go backwards (H7). A shard keeps the route with the higher epoch, and a group the one with
+//!   the higher membership index, then term. This matters after the manager has lost state, when a table with a higher
+//!   version can contain older routes.
+//!
+//! A corrupt file is ignored with a warning, because routes are only hints and the manager pushes the table again.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ use tokio::sync::watch;
 const FILE: &str = "routes";
 const VERSION: u8 = 1;
 
-/// See the module.
+/// Holds and persists the current routing table.
 pub struct Tables {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -36,10 +37,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// Reads the copy on disk, if there is one.
-    ///
-    /// # Errors
-    /// When the folder cannot be read.
+    /// Loads the stored table, if there is one.
     pub fn open(env: &Env, dir: &Path) -> io::Result<Self> {
         let path = dir.join(FILE);
         let mut table = None;
@@ -47,7 +45,7 @@ impl Tables {
             let bytes = read_file(env.disk.as_ref(), &path, DECODE_BYTES as u64)?;
             table = decode(&bytes);
             if table.is_none() {
-                tracing::warn!(file = %path.display(), "the stored routing table does not read");
+                tracing::warn!(file = %path.display(), "ignoring the corrupt routing table file");
             }
         }
         Ok(Self {
@@ -57,33 +55,31 @@ impl Tables {
         })
     }
 
-    /// The newest table; `None` before the first.
+    /// The current table, or `None` if the node has not received one yet.
     #[must_use]
     pub fn current(&self) -> Option<Arc<RoutingTable>> {
         self.current.borrow().clone()
     }
 
-    /// Its version; 0 before the first.
+    /// The current table's version, or 0 without a table.
     #[must_use]
     pub fn version(&self) -> TableVersion {
         self.current.borrow().as_ref().map_or(TableVersion(0), |table| table.version)
     }
 
-    /// Changes of the table.
+    /// Subscribes to changes of the table.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<RoutingTable>>> {
         self.current.subscribe()
     }
 
-    /// Keeps `table`, with what is known better, if it is newer than the one held. Waits on the disk.
-    ///
-    /// # Errors
-    /// When it cannot be stored; the old one is then still held.
+    /// Merges and stores `table` if it is newer than the current one. Blocks on disk I/O. After an error, the current
+    /// table is unchanged.
     pub fn install(&self, table: RoutingTable) -> io::Result<()> {
-        let held = self.current();
-        let table = match held {
-            Some(held) if table.version <= held.version => return Ok(()),
-            Some(held) => merged(&held, table),
+        let current = self.current();
+        let table = match current {
+            Some(current) if table.version <= current.version => return Ok(()),
+            Some(current) => merged(&current, table),
             None => table,
         };
         let body = v1::RoutingTable::from(&table).encode_to_vec();
@@ -92,7 +88,7 @@ impl Tables {
         bytes.extend_from_slice(&body);
         replace_file(self.disk.as_ref(), &self.dir, FILE, &bytes)?;
         self.current.send_if_modified(|current| {
-            let newer = current.as_ref().is_none_or(|held| held.version < table.version);
+            let newer = current.as_ref().is_none_or(|old| old.version < table.version);
             if newer {
                 *current = Some(Arc::new(table));
             }
@@ -101,38 +97,38 @@ impl Tables {
         Ok(())
     }
 
-    /// The table with what this node's groups and address book know beyond it: leaders, terms,
-    /// memberships, addresses.
+    /// The current table, updated with leaders, terms and memberships from the local replicas and with addresses from
+    /// the address book.
     #[must_use]
     pub fn annotated(&self, host: &Host) -> Option<RoutingTable> {
         let mut table = RoutingTable::clone(self.current()?.as_ref());
         for route in &mut table.groups {
             if let Some(group) = host.group(route.id) {
-                annotate(route, told_by(&group));
+                annotate(route, view_of(&group));
             }
         }
         for node in &mut table.nodes {
-            if let Some(told) = host.book().find(node.id) {
-                *node = told;
+            if let Some(info) = host.book().find(node.id) {
+                *node = info;
             }
         }
         Some(table)
     }
 }
 
-/// The new table, with the routes of the held one that are newer (H7).
-fn merged(held: &RoutingTable, mut table: RoutingTable) -> RoutingTable {
+/// Returns `table`, but keeps the routes that are newer in `current` (H7).
+fn merged(current: &RoutingTable, mut table: RoutingTable) -> RoutingTable {
     for shard in &mut table.shards {
-        // Of the same slices, or they say nothing about each other.
-        let known = held.shards.get(shard.slice as usize).filter(|known| known.id == shard.id);
+        // Epochs are comparable only for the same shard and slice.
+        let known = current.shards.get(shard.slice as usize).filter(|known| known.id == shard.id);
         if let Some(known) = known.filter(|it| it.slice == shard.slice && it.epoch > shard.epoch) {
             *shard = known.clone();
         }
     }
     for route in &mut table.groups {
-        let told = (route.membership_index, route.term);
-        let known = held.group(route.id);
-        if let Some(known) = known.filter(|it| (it.membership_index, it.term) > told) {
+        let incoming = (route.membership_index, route.term);
+        let known = current.group(route.id);
+        if let Some(known) = known.filter(|it| (it.membership_index, it.term) > incoming) {
             route.members.clone_from(&known.members);
             route.membership_index = known.membership_index;
             route.leader = known.leader;
@@ -142,15 +138,15 @@ fn merged(held: &RoutingTable, mut table: RoutingTable) -> RoutingTable {
     table
 }
 
-/// What a replica says of its group.
-struct ToldOfGroup {
+/// A local replica's view of its group.
+struct ReplicaView {
     leader: Option<NodeId>,
     term: u64,
     membership_index: u64,
     members: Vec<MemberRoute>,
 }
 
-fn told_by(group: &Group) -> ToldOfGroup {
+fn view_of(group: &Group) -> ReplicaView {
     let status = group.status();
     let role = |voter| if voter { MemberRole::Voter } else { MemberRole::Learner };
     let members = status.members.iter().map(|member| MemberRoute {
@@ -158,7 +154,7 @@ fn told_by(group: &Group) -> ToldOfGroup {
         replica: member.replica,
         role: role(member.voter),
     });
-    ToldOfGroup {
+    ReplicaView {
         leader: status.leader,
         term: status.term,
         membership_index: status.membership_index,
@@ -166,19 +162,19 @@ fn told_by(group: &Group) -> ToldOfGroup {
     }
 }
 
-/// Adds what a replica knows beyond the table. One that is behind the table adds nothing (H7).
-fn annotate(route: &mut GroupRoute, told: ToldOfGroup) {
-    if (told.membership_index, told.term) < (route.membership_index, route.term) {
+/// Updates a route from a replica's view, unless the replica is behind the table (H7).
+fn annotate(route: &mut GroupRoute, view: ReplicaView) {
+    if (view.membership_index, view.term) < (route.membership_index, route.term) {
         return;
     }
-    route.leader = told.leader;
-    route.term = told.term;
-    if told.membership_index == route.membership_index || told.members.is_empty() {
+    route.leader = view.leader;
+    route.term = view.term;
+    if view.membership_index == route.membership_index || view.members.is_empty() {
         return;
     }
-    route.membership_index = told.membership_index;
+    route.membership_index = view.membership_index;
     let home = route.home;
-    route.members = told.members;
+    route.members = view.members;
     route.members.sort_by_key(|member| (member.node != home, member.node, member.replica));
 }
 
@@ -231,39 +227,39 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_table_keeps_the_routes_that_are_known_better() {
-        let held = table(5, route(&[1, 2, 4], 40, 0), 3, 8);
-        // Of a manager that was set back: its table counts higher and knows less.
-        let back = merged(&held, table(9, route(&[1, 2, 3], 12, 0), 2, 7));
+    fn merge_keeps_newer_routes_of_the_old_table() {
+        let current = table(5, route(&[1, 2, 4], 40, 0), 3, 8);
+        // The manager lost state: its table has a higher version but older routes.
+        let back = merged(&current, table(9, route(&[1, 2, 3], 12, 0), 2, 7));
         assert_eq!(back.version, TableVersion(9));
         assert_eq!((nodes(&back.groups[0]), back.groups[0].membership_index), (vec![1, 2, 4], 40));
         assert_eq!((back.shards[0].epoch, back.shards[0].group), (Epoch(3), GroupId(8)));
-        let on = merged(&held, table(6, route(&[1, 3, 4], 41, 0), 4, 9));
+        let on = merged(&current, table(6, route(&[1, 3, 4], 41, 0), 4, 9));
         assert_eq!((nodes(&on.groups[0]), on.shards[0].group), (vec![1, 3, 4], GroupId(9)));
-        // Of one age: the newer table's.
-        let same = merged(&held, table(6, route(&[1, 2], 40, 0), 3, 7));
+        // On a tie, the new table wins.
+        let same = merged(&current, table(6, route(&[1, 2], 40, 0), 3, 7));
         assert_eq!((nodes(&same.groups[0]), same.shards[0].group), (vec![1, 2], GroupId(7)));
     }
 
-    fn told(nodes: &[u32], membership_index: u64) -> ToldOfGroup {
+    fn view(nodes: &[u32], membership_index: u64) -> ReplicaView {
         let mut members: Vec<MemberRoute> = nodes.iter().map(|node| member(*node)).collect();
         for member in members.iter_mut().filter(|member| member.node == NodeId(9)) {
             member.role = MemberRole::Learner;
         }
-        ToldOfGroup { leader: Some(NodeId(2)), term: 3, membership_index, members }
+        ReplicaView { leader: Some(NodeId(2)), term: 3, membership_index, members }
     }
 
     #[test]
-    fn a_replica_adds_what_it_knows_unless_it_is_behind_the_table() {
+    fn replica_updates_its_route_unless_it_is_behind() {
         let mut same = route(&[1, 2, 3], 12, 0);
-        annotate(&mut same, told(&[1, 2, 3], 12));
+        annotate(&mut same, view(&[1, 2, 3], 12));
         assert_eq!((same.leader, same.term, nodes(&same)), (Some(NodeId(2)), 3, vec![1, 2, 3]));
         let mut ahead = route(&[1, 2, 3], 12, 0);
-        annotate(&mut ahead, told(&[9, 3, 1], 13));
+        annotate(&mut ahead, view(&[9, 3, 1], 13));
         assert_eq!((ahead.membership_index, nodes(&ahead)), (13, vec![1, 3, 9]));
         assert_eq!(ahead.members[2].role, MemberRole::Learner);
         let mut behind = route(&[1, 2, 4], 40, 0);
-        annotate(&mut behind, told(&[1, 2, 3], 12));
+        annotate(&mut behind, view(&[1, 2, 3], 12));
         assert_eq!(behind, route(&[1, 2, 4], 40, 0));
     }
 }

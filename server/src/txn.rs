@@ -15,7 +15,7 @@ use annulus_engine::key::DATA_HEADER;
 use annulus_types::{Revision, Token};
 use bytes::Bytes;
 
-use crate::deadlines::{Deadlines, Due};
+use crate::expiry::{DueKey, ExpiryIndex};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{Head, Value};
 use crate::writers::Writers;
@@ -55,7 +55,7 @@ fn key_bytes(row_key: &Bytes) -> u64 {
 pub(crate) struct Txn<'a> {
     pub(crate) head: &'a mut Head,
     pub(crate) writers: &'a mut Writers,
-    pub(crate) deadlines: &'a mut Deadlines,
+    pub(crate) deadlines: &'a mut ExpiryIndex,
     /// The current state of every key in the entry; `None` if the key does not exist.
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
@@ -93,12 +93,12 @@ impl Txn<'_> {
     }
 
     /// Deletes an expired key. The index row has all the metadata, so the key is not read.
-    pub(crate) fn expire(&mut self, due: Due) {
-        let Due { deadline_ms, physical, bytes } = due;
+    pub(crate) fn expire(&mut self, due: DueKey) {
+        let DueKey { deadline_ms, row_key, bytes } = due;
         self.advance_revision();
         let state =
             KeyState { version: Revision(0), value_bytes: bytes, number: None, deadline_ms };
-        self.remove_row(physical, Some(state));
+        self.remove_row(row_key, Some(state));
     }
 
     /// The deadline of a key that is set now, or 0 without a TTL. Shard time is truncated to milliseconds, so one is

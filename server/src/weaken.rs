@@ -1,16 +1,15 @@
-//! The safety rules that tests of this crate can turn off: see [`annulus_runtime::weakened`].
+//! The safety rules that this crate's tests can disable. See [`annulus_runtime::weakened`].
 
-/// A rule that a test can turn off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weaken {
-    /// W3: every mutation of a known writer is executed, also one that was executed before.
-    EveryMutationIsFresh,
-    /// R5: a session is answered although the state is older than what it has seen.
+    /// W3: retries are executed again instead of being deduplicated.
+    NoDeduplication,
+    /// R5: a session read is served from a state that is older than its token.
     OlderThanSession,
-    /// R4: a read with a bound is answered whatever the age of the state.
+    /// R4: a bounded read is served regardless of staleness.
     OlderThanBound,
-    /// W5: a read hides a key that is past its deadline, whether or not an entry has ended it.
-    ReadsJudgeTime,
+    /// W5: a read hides a key that is past its deadline, even if no entry has expired it yet.
+    ReadsCheckTime,
 }
 
 annulus_runtime::weakened!();

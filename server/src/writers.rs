@@ -1,65 +1,61 @@
-//! The writer table of a shard: what makes a repeated mutation take effect once (W3). Pure.
+//! A shard's writer table, which makes a retried mutation take effect once (W3). Pure.
 //!
 //! # The problem
 //!
-//! A client proposes a mutation and hears nothing. It may have been applied, it may be lost, or it may
-//! still be on its way: in a queue of the leader, in the log of a leader that was deposed, in a network.
-//! Repeating it is the only way to go on, and repeating it must not apply it twice. So mutations have
-//! names, and the shard remembers by name what it answered.
+//! A mutation that times out may have been applied, may be lost, or may still be in flight: in the network, in the
+//! leader's queue, or in the log of a deposed leader. The client can only retry, and the retry must not apply it twice.
+//! Mutations therefore carry an operation id, and the shard stores their outcomes by id.
 //!
 //! # Writers
 //!
-//! Nothing can be remembered for ever, and what is forgotten must not come back as new. A client
-//! therefore opens a *writer* first, by an entry of its own that takes a revision of the shard; the
-//! revision is the writer's id and is never used again. A mutation of a writer that the table does not
-//! hold is refused, so a writer may be forgotten as a whole at any time: what it sent, and what is still
-//! on its way, can then never be applied. An opening whose answer is lost leaves an idle writer and no
-//! other trace. Had the first mutation opened its writer by itself, its repetition would have no name.
+//! Outcomes cannot be stored forever, and a forgotten mutation must not be mistaken for a new one. A client therefore
+//! first opens a *writer*. This is a separate operation that takes a revision, and that revision is the writer's unique
+//! id. Mutations from unknown writers are rejected, so it is always safe to drop a whole writer: none of its mutations
+//! in flight can be applied afterwards. If the reply to an open is lost, only an idle writer remains. The first
+//! mutation cannot open the writer implicitly, because its own retry would have no id.
 //!
-//! A writer ends when it is closed, or when it was not used for ten minutes of shard time; nothing else
-//! ends it. A full table refuses *new* writers: to make room by ending an old one would let a late
-//! mutation of it fail that its client still counts on.
+//! A writer is removed only when it is closed or has been idle for ten minutes of shard time. A full table rejects
+//! *new* writers, because evicting an old one would fail mutations that its client is still waiting for.
 //!
-//! # Inside a writer
+//! # Sequence numbers
 //!
-//! Mutations are numbered from 1. Each one says below which number its client has all answers
-//! (`lowest_unacked`). The table believes the highest such number that came with an executed mutation:
-//! results below it are dropped, and what comes with a lower number is late for ever and refused. At or
-//! above it, a number that has a result is a repetition and gets that result, if it is the same request:
-//! results are kept with a hash of it, so that a client that gives one number to two mutations is told.
-//! Everything else is new and executed, with a window of [`WRITER_WINDOW`] numbers, so that what is kept
-//! has a bound.
+//! A writer numbers its mutations from 1. Each mutation also carries `lowest_unacked`: the client has received the
+//! replies to all lower numbers. The table keeps the highest `lowest_unacked` of any executed mutation.
 //!
-//! A result is whatever the first execution answered, a failed condition too: a repetition must not
-//! succeed where the original had failed.
+//! - A number below it is *settled*: its outcome is dropped, and a mutation with that number is rejected.
+//! - A number with a stored outcome is a retry and gets that outcome. The outcome is stored with a hash of the request,
+//!   so a different request with the same number is rejected.
+//! - Any other number is executed if it is within [`WRITER_WINDOW`], which bounds the stored outcomes.
 //!
-//! # Asking afterwards
+//! Failed conditions are stored too, because a retry must not succeed where the original failed.
 //!
-//! "Not applied" is an answer only if it stays true. The question is an entry; if it finds no result it
-//! leaves a mark, and what bears the marked number later is refused. At most [`WRITER_WINDOW`] marks are
-//! kept per writer; a client that has more questions than it may have mutations under way is refused.
+//! # Status queries
+//!
+//! The status "not applied" is useful only if it stays true. A status query therefore goes through the log. If it finds
+//! no outcome, it blocks the sequence number, and a mutation that arrives later with that number is rejected. A writer
+//! can have at most [`WRITER_WINDOW`] blocked numbers. Queries that would exceed this are rejected.
 //!
 //! # Invariants
 //!
-//! - A mutation is executed at most once: between [`Verdict::Fresh`] and [`Writers::record`] nothing else
-//!   happens to the table.
-//! - Replicas agree: the table depends on entries alone. Time is shard time (W5), order is by number,
-//!   limits are constants of the state machine version.
-//! - Replays and refusals change the time of the last use and nothing else.
-//! - A writer has at most [`WRITER_WINDOW`] results and as many marks.
+//! - A mutation is executed at most once. Nothing else touches the table between [`Verdict::Fresh`] and
+//!   [`Writers::record`].
+//! - The table is deterministic: it uses shard time (W5), orders by id, and its limits are fixed for a state machine
+//!   version.
+//! - Replays and rejections change only the writer's last-used time.
+//! - A writer has at most [`WRITER_WINDOW`] outcomes and as many blocked numbers.
 //!
 //! # Rows
 //!
-//! One row per writer, part 1 of the shard's record, named by the writer's id:
+//! Each writer is one row in part 1 of the shard's record, keyed by its id:
 //!
 //! ```text
-//! writer   version u8 = 1 | last used ms u64 | lowest unacked u64 | kept u32
-//!          | per kept, by number: seq u64 | 0 u8: refused for good
-//!                               | seq u64 | 1 u8 | hash 16 bytes | length u8 | reply
+//! writer   version u8 = 1 | last used ms u64 | lowest unacked u64 | slots u32 | slot..., ordered by seq
+//! slot     seq u64 | 0 u8: blocked
+//!          seq u64 | 1 u8 | hash 16 bytes | length u8 | outcome
 //! ```
 //!
-//! Numbers are big-endian, replies as in [`crate::outcome`]. All operations of a writer in
-//! one entry change its row once.
+//! Integers are big-endian, and outcomes are encoded as in [`crate::outcome`]. An entry writes a writer's row at most
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,13 +80,13 @@ pub struct OpId {
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
 
 const ROW_VERSION: u8 = 1;
-const REFUSED: u8 = 0;
+const BLOCKED: u8 = 0;
 const RESULT: u8 = 1;
 
-/// Bytes of a row before what is kept.
-const ROW_HEAD: usize = 21;
+/// The size of a row without its slots.
+const ROW_HEADER_BYTES: usize = 21;
 
-/// Tells requests under one operation id apart: murmur3 (x64, 128 bit, seed 0) of the request.
+/// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHash(u128);
 
@@ -99,61 +95,61 @@ impl RequestHash {
     #[must_use]
     pub fn of(request: &[u8]) -> Self {
         let mut reader = request;
-        // Reading from a slice cannot fail; the crate's signature allows for readers that can.
+        // Reading from a slice cannot fail.
         Self(murmur3::murmur3_x64_128(&mut reader, 0).unwrap_or_default())
     }
 }
 
-/// What to do with a named mutation.
+/// How to handle a mutation with an operation id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Execute it and [record](Writers::record) the result.
+    /// Execute the mutation and [record](Writers::record) its outcome.
     Fresh,
-    /// It was executed: answer this again.
+    /// The mutation is a retry. Return its original outcome.
     Replay(Outcome),
-    /// Do not execute it.
-    Refused(Refusal),
+    /// Do not execute the mutation.
+    Rejected(Rejection),
 }
 
-/// Why a named mutation is not executed.
+/// Why the writer table rejects a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// Its number was used by another request, or is settled.
+pub enum Rejection {
+    /// The sequence number was used by another request, or is blocked or settled.
     OpIdReused,
     /// The writer is not in the table.
     WriterExpired,
-    /// Its number is too far from the lowest one without an answer.
+    /// The sequence number is outside the window that starts at `lowest_unacked`.
     OutsideWindow,
 }
 
-/// What is known of a mutation.
+/// The result of looking up a sequence number in the writer table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
-    /// It was judged, with this outcome.
-    Applied(Outcome),
-    /// It was not judged and never will be.
+pub enum Lookup {
+    /// The mutation was executed with this outcome.
+    Executed(Outcome),
+    /// The mutation was not executed and never will be.
     NotApplied,
-    /// Its client had the answer; it is not kept.
-    SettledNotKept,
+    /// The client acknowledged the outcome, so it is no longer stored.
+    Settled,
     /// The writer is not in the table.
-    Unknown,
-    /// Nothing is known, and there is no room to remember that it was asked for.
-    NoRoom,
+    UnknownWriter,
+    /// There is no outcome, and the writer cannot block any more sequence numbers.
+    TooManyBlocked,
 }
 
-/// What is kept of a mutation.
+/// The stored state of one sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kept {
+enum Slot {
     Result { hash: RequestHash, outcome: Outcome },
-    RefusedForGood,
+    Blocked,
 }
 
-impl Kept {
-    /// Bytes in a row.
+impl Slot {
+    /// The encoded size.
     fn bytes(&self) -> u64 {
         match self {
             Self::Result { outcome, .. } => 26 + outcome.encoded_len() as u64,
-            Self::RefusedForGood => 9,
+            Self::Blocked => 9,
         }
     }
 }
@@ -162,10 +158,10 @@ impl Kept {
 struct Writer {
     last_used_ms: u64,
     lowest_unacked: u64,
-    kept: BTreeMap<u64, Kept>,
+    slots: BTreeMap<u64, Slot>,
 }
 
-/// How large a table may grow before it refuses new writers.
+/// The table rejects new writers once it reaches one of these limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Limits {
     writers: usize,
@@ -178,146 +174,142 @@ impl Default for Limits {
     }
 }
 
-/// See the module.
+/// The writer table of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     writers: BTreeMap<Revision, Writer>,
-    /// In the order in which they will end: last use, then id.
+    /// Writers in expiry order: by last use, then by id.
     by_use: BTreeSet<(u64, Revision)>,
-    /// Of everything kept, as rows hold it.
+    /// The encoded size of all slots.
     result_bytes: u64,
-    /// Writers whose rows differ from what is stored.
+    /// Writers whose rows must be written or deleted.
     changed: BTreeSet<Revision>,
     limits: Limits,
     weakened: Weakened,
 }
 
 impl Writers {
-    /// Opens the writer `id`, a revision just taken. Returns whether there was room.
+    /// Opens a writer, whose `id` must be a new revision. Returns `false` if the table is full.
     #[must_use]
     pub fn open(&mut self, id: Revision, now_ms: u64) -> bool {
         let Limits { writers, result_bytes } = self.limits;
         if self.writers.len() >= writers || self.result_bytes >= result_bytes {
             return false;
         }
-        let opened = Writer { last_used_ms: now_ms, lowest_unacked: 1, kept: BTreeMap::new() };
-        let former = self.writers.insert(id, opened);
-        assert!(former.is_none(), "a revision is taken once, {id} was there");
+        let opened = Writer { last_used_ms: now_ms, lowest_unacked: 1, slots: BTreeMap::new() };
+        let old = self.writers.insert(id, opened);
+        assert!(old.is_none(), "writer {id} was opened twice");
         self.by_use.insert((now_ms, id));
         self.changed.insert(id);
         true
     }
 
-    /// Ends a writer. Returns whether it was there.
+    /// Removes a writer. Returns whether it existed.
     pub fn close(&mut self, id: Revision) -> bool {
-        let Some(ended) = self.writers.remove(&id) else { return false };
-        self.by_use.remove(&(ended.last_used_ms, id));
-        self.result_bytes -= ended.kept.values().map(Kept::bytes).sum::<u64>();
+        let Some(removed) = self.writers.remove(&id) else { return false };
+        self.by_use.remove(&(removed.last_used_ms, id));
+        self.result_bytes -= removed.slots.values().map(Slot::bytes).sum::<u64>();
         self.changed.insert(id);
         true
     }
 
-    /// When the next writer ends if it is not used before, milliseconds.
+    /// The shard time at which the least recently used writer expires.
     #[must_use]
-    pub fn next_end_ms(&self) -> Option<u64> {
+    pub fn next_expiry_ms(&self) -> Option<u64> {
         self.by_use.first().map(|(used, _)| used.saturating_add(IDLE_MS))
     }
 
-    /// Ends the writers that were not used for too long, `most` at most, and returns them in the order
-    /// in which they were due.
-    pub fn expire(&mut self, now_ms: u64, most: usize) -> Vec<Revision> {
-        let mut ended = Vec::new();
-        while ended.len() < most
+    /// Removes up to `max_writers` expired writers and returns them in expiry order.
+    pub fn expire(&mut self, now_ms: u64, max_writers: usize) -> Vec<Revision> {
+        let mut removed = Vec::new();
+        while removed.len() < max_writers
             && let Some(&(used, id)) = self.by_use.first()
             && used.saturating_add(IDLE_MS) <= now_ms
         {
             self.close(id);
-            ended.push(id);
+            removed.push(id);
         }
-        ended
+        removed
     }
 
-    /// Says what to do with a mutation. After [`Verdict::Fresh`] the caller executes it and records
-    /// the result before anything else.
+    /// Decides how to handle a mutation. After [`Verdict::Fresh`], the caller must execute it and record its outcome
+    /// before any other use of the table.
     pub fn admit(&mut self, id: &OpId, hash: RequestHash, now_ms: u64) -> Verdict {
         let Some(writer) = self.writers.get_mut(&id.writer) else {
-            return Verdict::Refused(Refusal::WriterExpired);
+            return Verdict::Rejected(Rejection::WriterExpired);
         };
-        let verdict = writer.judge(id, hash);
+        let verdict = writer.check(id, hash);
         if writer.last_used_ms < now_ms {
             self.by_use.remove(&(writer.last_used_ms, id.writer));
             self.by_use.insert((now_ms, id.writer));
             writer.last_used_ms = now_ms;
             self.changed.insert(id.writer);
         }
-        if self.weakened.is(Weaken::EveryMutationIsFresh) { Verdict::Fresh } else { verdict }
+        if self.weakened.is(Weaken::NoDeduplication) { Verdict::Fresh } else { verdict }
     }
 
-    /// Keeps the result of a mutation that was just executed, and drops those that nobody will ask for.
+    /// Stores the outcome of a mutation that was just executed, and drops the outcomes that it settles.
     pub fn record(&mut self, id: &OpId, hash: RequestHash, outcome: Outcome) {
         let Some(writer) = self.writers.get_mut(&id.writer) else { return };
         if writer.lowest_unacked < id.lowest_unacked {
             writer.lowest_unacked = id.lowest_unacked;
-            let kept = writer.kept.split_off(&id.lowest_unacked);
-            let settled = std::mem::replace(&mut writer.kept, kept);
-            self.result_bytes -= settled.values().map(Kept::bytes).sum::<u64>();
+            let slots = writer.slots.split_off(&id.lowest_unacked);
+            let settled = std::mem::replace(&mut writer.slots, slots);
+            self.result_bytes -= settled.values().map(Slot::bytes).sum::<u64>();
         }
-        let result = Kept::Result { hash, outcome };
+        let result = Slot::Result { hash, outcome };
         self.result_bytes += result.bytes();
-        if let Some(former) = writer.kept.insert(id.seq, result) {
-            self.result_bytes -= former.bytes();
+        if let Some(old) = writer.slots.insert(id.seq, result) {
+            self.result_bytes -= old.bytes();
         }
         self.changed.insert(id.writer);
     }
 
-    /// What is known of a mutation; if nothing is, it is refused from now on. Not a use of the writer.
-    pub fn status(&mut self, id: Revision, seq: u64) -> Standing {
-        let Some(writer) = self.writers.get_mut(&id) else { return Standing::Unknown };
+    /// Looks up a sequence number, and blocks it if it has no outcome. Does not update the writer's last-used time.
+    pub fn status(&mut self, id: Revision, seq: u64) -> Lookup {
+        let Some(writer) = self.writers.get_mut(&id) else { return Lookup::UnknownWriter };
         if seq < writer.lowest_unacked {
-            return Standing::SettledNotKept;
+            return Lookup::Settled;
         }
-        match writer.kept.get(&seq) {
-            Some(Kept::Result { outcome, .. }) => return Standing::Applied(*outcome),
-            Some(Kept::RefusedForGood) => return Standing::NotApplied,
+        match writer.slots.get(&seq) {
+            Some(Slot::Result { outcome, .. }) => return Lookup::Executed(*outcome),
+            Some(Slot::Blocked) => return Lookup::NotApplied,
             None => {}
         }
-        if writer.marks() >= WRITER_WINDOW {
-            return Standing::NoRoom;
+        if writer.blocked_count() >= WRITER_WINDOW {
+            return Lookup::TooManyBlocked;
         }
-        let mark = Kept::RefusedForGood;
-        self.result_bytes += mark.bytes();
-        writer.kept.insert(seq, mark);
+        let blocked = Slot::Blocked;
+        self.result_bytes += blocked.bytes();
+        writer.slots.insert(seq, blocked);
         self.changed.insert(id);
-        Standing::NotApplied
+        Lookup::NotApplied
     }
 
-    /// The rows that changed since the last call, by writer; one without a row has ended.
+    /// Returns the rows that changed since the last call. `None` means that the writer was removed.
     pub fn take_changed(&mut self) -> Vec<(Revision, Option<Bytes>)> {
         let changed = std::mem::take(&mut self.changed).into_iter();
         changed.map(|id| (id, self.writers.get(&id).map(Writer::encode))).collect()
     }
 
-    /// All rows, by writer.
+    /// The encoded rows of all writers, ordered by id.
     pub fn rows(&self) -> impl Iterator<Item = (Revision, Bytes)> {
         self.writers.iter().map(|(id, writer)| (*id, writer.encode()))
     }
 
-    /// Takes a writer back from its row.
-    ///
-    /// # Errors
-    /// When the row does not decode, or the writer is there already.
+    /// Loads a writer from its row. Fails if the row is corrupt or the writer already exists.
     pub fn restore(&mut self, id: Revision, row: Bytes) -> Result<(), Undecodable> {
         let writer = Writer::decode(row)?;
         if self.writers.contains_key(&id) {
-            return Err(Undecodable("a second row of a writer"));
+            return Err(Undecodable("duplicate writer row"));
         }
         self.by_use.insert((writer.last_used_ms, id));
-        self.result_bytes += writer.kept.values().map(Kept::bytes).sum::<u64>();
+        self.result_bytes += writer.slots.values().map(Slot::bytes).sum::<u64>();
         self.writers.insert(id, writer);
         Ok(())
     }
 
-    /// Turns a rule off.
+    /// Disables a safety rule.
     #[cfg(test)]
     pub(crate) fn weaken(&mut self, rule: Weaken) {
         self.weakened = Weakened::by(rule);
@@ -325,45 +317,46 @@ impl Writers {
 }
 
 impl Writer {
-    fn judge(&self, id: &OpId, hash: RequestHash) -> Verdict {
+    fn check(&self, id: &OpId, hash: RequestHash) -> Verdict {
         if id.seq < self.lowest_unacked {
-            return Verdict::Refused(Refusal::OpIdReused);
+            return Verdict::Rejected(Rejection::OpIdReused);
         }
-        match self.kept.get(&id.seq) {
-            Some(Kept::Result { hash: first, outcome }) if *first == hash => {
+        match self.slots.get(&id.seq) {
+            Some(Slot::Result { hash: first, outcome }) if *first == hash => {
                 Verdict::Replay(*outcome)
             }
-            Some(_) => Verdict::Refused(Refusal::OpIdReused),
+            Some(_) => Verdict::Rejected(Rejection::OpIdReused),
             None => {
                 let lowest = self.lowest_unacked.max(id.lowest_unacked);
                 let is_inside = id.seq >= lowest && id.seq - lowest < WRITER_WINDOW;
-                if is_inside { Verdict::Fresh } else { Verdict::Refused(Refusal::OutsideWindow) }
+                if is_inside { Verdict::Fresh } else { Verdict::Rejected(Rejection::OutsideWindow) }
             }
         }
     }
 
-    fn marks(&self) -> u64 {
-        self.kept.values().filter(|kept| matches!(kept, Kept::RefusedForGood)).count() as u64
+    fn blocked_count(&self) -> u64 {
+        self.slots.values().filter(|slot| matches!(slot, Slot::Blocked)).count() as u64
     }
 
     fn encode(&self) -> Bytes {
-        let kept: u64 = self.kept.values().map(Kept::bytes).sum();
-        let mut out = BytesMut::with_capacity(ROW_HEAD + usize::try_from(kept).unwrap_or(0));
+        let slot_bytes: u64 = self.slots.values().map(Slot::bytes).sum();
+        let mut out =
+            BytesMut::with_capacity(ROW_HEADER_BYTES + usize::try_from(slot_bytes).unwrap_or(0));
         out.put_u8(ROW_VERSION);
         out.put_u64(self.last_used_ms);
         out.put_u64(self.lowest_unacked);
-        // At most two windows.
-        out.put_u32(u32::try_from(self.kept.len()).unwrap_or(u32::MAX));
-        for (seq, kept) in &self.kept {
+        // There are at most `2 * WRITER_WINDOW` slots.
+        out.put_u32(u32::try_from(self.slots.len()).unwrap_or(u32::MAX));
+        for (seq, slot) in &self.slots {
             out.put_u64(*seq);
-            match kept {
-                Kept::RefusedForGood => out.put_u8(REFUSED),
-                Kept::Result { hash, outcome } => {
+            match slot {
+                Slot::Blocked => out.put_u8(BLOCKED),
+                Slot::Result { hash, outcome } => {
                     out.put_u8(RESULT);
                     out.put_u128(hash.0);
-                    // The longest reply has 51 bytes.
+                    // The longest outcome has 51 bytes.
                     out.put_u8(u8::try_from(outcome.encoded_len()).unwrap_or(u8::MAX));
-                    outcome.put_into(&mut out);
+                    outcome.encode_into(&mut out);
                 }
             }
         }
@@ -377,29 +370,29 @@ impl Writer {
         }
         let last_used_ms = bytes.try_get_u64().map_err(short)?;
         let lowest_unacked = bytes.try_get_u64().map_err(short)?;
-        let mut kept = BTreeMap::new();
+        let mut slots = BTreeMap::new();
         for _ in 0..bytes.try_get_u32().map_err(short)? {
             let seq = bytes.try_get_u64().map_err(short)?;
-            let one = match bytes.try_get_u8().map_err(short)? {
-                REFUSED => Kept::RefusedForGood,
+            let slot = match bytes.try_get_u8().map_err(short)? {
+                BLOCKED => Slot::Blocked,
                 RESULT => {
                     let hash = RequestHash(bytes.try_get_u128().map_err(short)?);
                     let length = usize::from(bytes.try_get_u8().map_err(short)?);
                     if bytes.len() < length {
                         return Err(Undecodable("writer"));
                     }
-                    Kept::Result { hash, outcome: Outcome::decode(bytes.split_to(length))? }
+                    Slot::Result { hash, outcome: Outcome::decode(bytes.split_to(length))? }
                 }
-                _ => return Err(Undecodable("what a writer keeps")),
+                _ => return Err(Undecodable("writer slot kind")),
             };
-            if kept.insert(seq, one).is_some() {
-                return Err(Undecodable("a second result of one number"));
+            if slots.insert(seq, slot).is_some() {
+                return Err(Undecodable("duplicate sequence number in a writer row"));
             }
         }
         if bytes.has_remaining() {
             return Err(Undecodable("writer"));
         }
-        Ok(Self { last_used_ms, lowest_unacked, kept })
+        Ok(Self { last_used_ms, lowest_unacked, slots })
     }
 }
 

@@ -1,11 +1,10 @@
-//! Errors: `ErrorDetail` inside a gRPC status.
+//! Conversion between errors and gRPC statuses that carry an `ErrorDetail`.
 //!
-//! The detail is the whole truth; code and message of the status are for tools that do not know
-//! it. Eight codes are used, listed at `code_of`.
+//! The detail holds the complete error. The status code and message are for tools that cannot decode it. `code_of`
+//! lists the eight codes in use.
 //!
-//! Invariant (W4): an unreadable error promises nothing. A kind that this version does not know,
-//! and a status without a detail (made by the transport or by something in between), decode to
-//! [`MayHaveApplied::Unknown`]. A caller that knows better, because nothing left the process, says so.
+//! Invariant (W4): an unknown error kind, and a status without a detail (from the transport or a proxy), decode to
+//! [`MayHaveApplied::Unknown`]. A caller may override that if it knows that the request was never sent.
 
 use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, Revision, RoutingTable};
 use prost::Message;
@@ -15,9 +14,8 @@ use super::{cluster_bytes, cluster_of};
 use crate::v1;
 use crate::v1::error_detail::Kind;
 
-/// A status travels in HTTP/2 header fields, which receivers limit to 16 KiB by default, and in
-/// base64, a third longer than this. The routes of a detail that would be longer are left out: the
-/// caller then fetches them.
+/// A detail that exceeds this size is sent without its routing table, and the caller fetches the table separately. A
+/// status travels in HTTP/2 headers, which receivers limit to 16 KiB by default, and base64 adds a third.
 pub const DETAIL_BYTES_MOST: usize = 8 * 1024;
 
 impl From<MayHaveApplied> for v1::MayHaveApplied {
@@ -51,7 +49,7 @@ impl From<&Error> for v1::ErrorDetail {
 impl From<v1::ErrorDetail> for Error {
     fn from(wire: v1::ErrorDetail) -> Self {
         let Some(kind) = wire.kind else {
-            return unreadable("an error of a kind that is not known here");
+            return unreadable("unknown error kind");
         };
         Self {
             kind: ErrorKind::from(kind),
@@ -115,7 +113,7 @@ impl From<Kind> for ErrorKind {
     fn from(wire: Kind) -> Self {
         match wire {
             Kind::NotLeader(detail) => Self::NotLeader { leader: detail.leader.map(NodeId) },
-            // Routes are a hint (H7); one that cannot be read is none.
+            // Routes are only hints (H7), so an invalid table is dropped.
             Kind::StaleRoute(detail) => Self::StaleRoute {
                 routes: detail
                     .routes
@@ -146,7 +144,7 @@ impl From<Kind> for ErrorKind {
             Kind::BadRequest(detail) => {
                 Self::BadRequest { field: detail.field, message: detail.message }
             }
-            // The id is for people; that the cluster is another one stays true without it.
+            // The id is only for display, so the error stays valid without it.
             Kind::WrongCluster(detail) => {
                 Self::WrongCluster { actual: cluster_of(&detail.actual).unwrap_or_default() }
             }
@@ -169,8 +167,8 @@ fn unreadable(what: &str) -> Error {
     Error::unknown(ErrorKind::Internal { id: what.to_owned() })
 }
 
-/// The gRPC code of a kind. What may have happened shares a code with deadlines and not with
-/// unavailability, because tools repeat on the latter.
+/// The gRPC code for an error kind. Unknown outcomes map to `DeadlineExceeded`, because generic tools retry on
+/// `Unavailable`.
 fn code_of(kind: &ErrorKind) -> Code {
     match kind {
         ErrorKind::NotLeader { .. }
@@ -198,14 +196,13 @@ fn code_of(kind: &ErrorKind) -> Code {
     }
 }
 
-/// Names our detail where gRPC libraries look for details of any service.
+/// The type URL of our detail inside a `google.rpc.Status`.
 const DETAIL_TYPE: &str = "type.googleapis.com/annulus.v1.ErrorDetail";
 
-/// The status that carries `error` to clients that are not ours: `google.rpc.Status` is what gRPC libraries expect
-/// in the details, and refuse anything else.
+/// Encodes `error` for third-party clients. Their gRPC libraries accept only a `google.rpc.Status` in the details.
 #[must_use]
 pub fn foreign_status_of(error: &Error) -> Status {
-    // Routes are for clients that follow them.
+    // These clients do not use routing tables.
     let kind = match &error.kind {
         ErrorKind::StaleRoute { .. } => ErrorKind::StaleRoute { routes: None },
         kind => kind.clone(),
@@ -219,7 +216,7 @@ pub fn foreign_status_of(error: &Error) -> Status {
     Status::with_details(code, message, status.encode_to_vec().into())
 }
 
-/// The status that carries `error` to our clients and nodes.
+/// Encodes `error` for the Annulus client library and for other nodes.
 #[must_use]
 pub fn status_of(error: &Error) -> Status {
     let mut detail = v1::ErrorDetail::from(error);
@@ -231,18 +228,18 @@ pub fn status_of(error: &Error) -> Status {
     Status::with_details(code_of(&error.kind), error.to_string(), detail.encode_to_vec().into())
 }
 
-/// The error that a status carries, in either form. A status without details comes from the transport, not from a
-/// node of ours: nothing is known then.
+/// Decodes the error in a status of either encoding. A status without details comes from the transport, so the outcome
+/// is unknown.
 #[must_use]
 pub fn error_of(status: &Status) -> Error {
     if !status.details().is_empty() {
-        // Neither form reads as the other one: the second field is a number here and a text there.
-        let told = v1::ErrorDetail::decode(status.details()).ok().or_else(|| {
-            let told = tonic_types::Status::decode(status.details()).ok()?;
-            let detail = told.details.iter().find(|detail| detail.type_url == DETAIL_TYPE)?;
+        // The encodings cannot be confused: field 2 is a number in one and a string in the other.
+        let decoded = v1::ErrorDetail::decode(status.details()).ok().or_else(|| {
+            let decoded = tonic_types::Status::decode(status.details()).ok()?;
+            let detail = decoded.details.iter().find(|detail| detail.type_url == DETAIL_TYPE)?;
             v1::ErrorDetail::decode(&*detail.value).ok()
         });
-        return told.map_or_else(|| unreadable("an error detail that cannot be read"), Error::from);
+        return decoded.map_or_else(|| unreadable("cannot decode the error detail"), Error::from);
     }
     Error::unknown(match status.code() {
         Code::DeadlineExceeded => {

@@ -1,11 +1,10 @@
-//! The only conversions between the wire and the domain types.
+//! All conversions between protobuf messages and domain types.
 //!
-//! Encoding cannot fail. Decoding checks what the domain types promise and names the field that
-//! breaks the promise in a [`ConvertError`]; nothing is repaired silently. Whether a value is
-//! *true* (a route, a redirect) is not checked here: routes decide nothing (H7).
+//! Encoding cannot fail. Decoding checks the invariants of the domain types and returns a [`ConvertError`] that names
+//! the invalid field. It does not check whether a route or redirect is current, because routes are only hints (H7).
 //!
-//! Exhaustive matches in both directions: a new variant on either side does not compile until it
-//! is given a place here.
+//! Matches are exhaustive in both directions, so a new variant on either side does not compile until it is handled
+//! here.
 
 mod error;
 mod multi;
@@ -30,68 +29,62 @@ pub use receipt::{mode_of, role_of, served_by_of};
 use crate::calls::Effect;
 use crate::v1;
 
-/// A message that says something the domain types cannot hold.
+/// A message field with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct ConvertError {
-    /// The field, by its wire name.
+    /// The protobuf name of the field.
     pub field: &'static str,
-    /// What is wrong with it.
+    /// Why the value is invalid.
     pub problem: String,
 }
 
 impl ConvertError {
-    /// The field holds a number that no version known here gives a meaning to.
-    fn meaningless(field: &'static str, value: i32) -> Self {
-        Self { field, problem: format!("the value {value} has no meaning here") }
+    /// The error for an unknown or unspecified enum value.
+    fn unknown_value(field: &'static str, value: i32) -> Self {
+        Self { field, problem: format!("unknown value {value}") }
     }
 }
 
-/// As the answer to a request that holds such a field. Whoever decodes an *answer* must not use
-/// this: there it is the sender who is wrong.
+/// Rejects a request with an invalid field. Do not use this for an invalid reply, which is the server's fault.
 impl From<ConvertError> for Error {
     fn from(error: ConvertError) -> Self {
         Self::bad_request(error.field, error.problem)
     }
 }
 
-/// Reads a cluster id of exactly 16 bytes.
-///
-/// # Errors
-/// When there are more or fewer.
+/// Parses a cluster id, which must have exactly 16 bytes.
 pub fn cluster_of(bytes: &[u8]) -> Result<ClusterId, ConvertError> {
     let id = <[u8; 16]>::try_from(bytes).map_err(|_| ConvertError {
         field: "cluster_id",
-        problem: format!("16 bytes expected, got {}", bytes.len()),
+        problem: format!("must have 16 bytes, has {}", bytes.len()),
     })?;
     Ok(ClusterId(id))
 }
 
-/// The 16 bytes of a cluster id.
 #[must_use]
 pub fn cluster_bytes(cluster: ClusterId) -> Bytes {
     Bytes::copy_from_slice(&cluster.0)
 }
 
-/// A request header after its check.
+/// A validated request header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// The cluster meant; `None` means whichever the node belongs to.
+    /// The expected cluster. `None` accepts any cluster.
     pub cluster: Option<ClusterId>,
-    /// The namespace: always `default` so far.
+    /// Only namespace 0 exists.
     pub namespace: NamespaceId,
-    /// The newest routing table that the caller holds.
+    /// The version of the caller's routing table.
     pub table_version: TableVersion,
-    /// What a read asks for.
+    /// The consistency of a read.
     pub consistency: Consistency,
-    /// What a read of the consistency `session` must not be older than; `None` if the session has seen
-    /// nothing.
+    /// The minimum revisions for a `session` read. `None` for a new session.
     pub session: Option<SessionToken>,
-    /// A linearizable read that the gate must not answer.
+    /// Requires a linearizable read to confirm leadership with heartbeats instead of relying on the leader lease.
     pub strict: bool,
-    /// The request yields to normal traffic (priority class 1).
+    /// The request has low priority (class 1).
     pub yielding: bool,
-    /// Asks for an account of how the answer was found.
+    /// Requests an explanation of how the call was served.
     pub explain: bool,
 }
 
@@ -156,7 +149,7 @@ pub fn op_for(
     let op = op.map(op_of).transpose()?;
     match effect {
         Effect::Mutation if header.session.is_some() => {
-            Err(Error::bad_request(TOKEN, "is only allowed on reads, not on mutations"))
+            Err(Error::bad_request(TOKEN_FIELD, "is only allowed on reads, not on mutations"))
         }
         Effect::Read | Effect::Control if op.is_some() => {
             Err(Error::bad_request("op", "is only allowed on mutations"))
@@ -165,8 +158,7 @@ pub fn op_for(
     }
 }
 
-/// The field of a session token.
-const TOKEN: &str = "session_token";
+const TOKEN_FIELD: &str = "session_token";
 
 /// Validates the header fields that pipelined calls share, which is all but the operation id.
 ///
@@ -188,7 +180,7 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
     if wire.priority > 1 {
         return Err(Error::bad_request(
             "priority",
-            format!("the classes are 0 and 1, got {}", wire.priority),
+            format!("must be 0 or 1, got {}", wire.priority),
         ));
     }
     let consistency = consistency_of(wire.consistency, wire.bound_us)?;
@@ -205,21 +197,20 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
     })
 }
 
-/// What to ask for by whoever would accept no age at all.
-const INSTEAD_OF_NO_AGE: &str =
-    "the consistency `linearizable` sees everything acknowledged before";
+/// The remedy for a staleness bound of zero.
+const ZERO_BOUND_HINT: &str = "use the consistency `linearizable` to see every acknowledged write";
 
 fn consistency_of(wire: i32, bound_us: u64) -> Result<Consistency, ConvertError> {
     match v1::Consistency::try_from(wire) {
         Ok(v1::Consistency::Linearizable) => Ok(Consistency::Linearizable),
         Ok(v1::Consistency::Session) => Ok(Consistency::Session),
         Ok(v1::Consistency::Bounded) if bound_us == 0 => {
-            let problem = format!("must be at least 1; {INSTEAD_OF_NO_AGE}");
+            let problem = format!("must be at least 1; {ZERO_BOUND_HINT}");
             Err(ConvertError { field: "bound_us", problem })
         }
         Ok(v1::Consistency::Bounded) => Ok(Consistency::Bounded(Duration::from_micros(bound_us))),
         Ok(v1::Consistency::Any) => Ok(Consistency::Any),
-        Err(_) => Err(ConvertError::meaningless("consistency", wire)),
+        Err(_) => Err(ConvertError::unknown_value("consistency", wire)),
     }
 }
 
@@ -231,11 +222,11 @@ fn session_of(
         return Ok(None);
     }
     if *consistency != Consistency::Session {
-        let problem = "goes with the consistency `session` and no other".to_owned();
-        return Err(ConvertError { field: TOKEN, problem });
+        let problem = "is only allowed with the consistency `session`".to_owned();
+        return Err(ConvertError { field: TOKEN_FIELD, problem });
     }
     match SessionToken::decode(wire) {
         Ok(token) => Ok(Some(token)),
-        Err(bad) => Err(ConvertError { field: TOKEN, problem: bad.to_string() }),
+        Err(bad) => Err(ConvertError { field: TOKEN_FIELD, problem: bad.to_string() }),
     }
 }

@@ -1,6 +1,6 @@
-//! Answers to a multi-get. Items travel as arrays that belong together and point to what they share, a
-//! receipt or an error; here each item says all of that itself. An answer whose arrays do not fit
-//! together, or point beside what there is, is refused whole: it might give one key another's value.
+//! Conversion of multi-get replies. On the wire, items are parallel arrays with indexes into shared lists of receipts
+//! and errors. A reply with mismatched lengths or an index out of range is rejected as a whole, because it could return
+//! the value of the wrong key.
 
 use annulus_types::{Error, Receipt, Revision};
 use bytes::Bytes;
@@ -8,50 +8,49 @@ use bytes::Bytes;
 use super::ConvertError;
 use crate::v1;
 
-/// What became of one key.
+/// The result for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// It exists.
+    /// The key exists.
     Found {
-        /// Place of its receipt.
+        /// Index into [`Items::receipts`].
         receipt: usize,
-        /// The revision that wrote it.
+        /// The revision that wrote the key.
         version: Revision,
-        /// CRC-32 of the value, made by who wrote it. Not checked here.
+        /// The writing client's CRC-32 of the value. It is not verified here.
         crc: u32,
-        /// The value.
         value: Bytes,
-        /// The shard time at which it ends, milliseconds; 0: never.
+        /// The shard time at which the key expires, or 0 for never.
         deadline_ms: u64,
     },
-    /// It does not exist.
+    /// The key does not exist.
     Absent {
-        /// Place of its receipt.
+        /// Index into [`Items::receipts`].
         receipt: usize,
     },
-    /// Its shard did not answer.
+    /// The key's shard could not be read.
     Failed {
-        /// Place of the reason.
+        /// Index into [`Items::errors`].
         error: usize,
     },
-    /// The answer was full before its turn.
+    /// The key was omitted because the reply was full.
     LeftOut,
 }
 
-/// The answer to a multi-get.
+/// The reply to a multi-get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Items {
-    /// One per shard that answered.
+    /// One receipt per shard that was read.
     pub receipts: Vec<Receipt>,
-    /// Why others did not.
+    /// The errors of the shards that could not be read.
     pub errors: Vec<Error>,
-    /// In the order of the keys.
+    /// One item per requested key, in request order.
     pub items: Vec<Item>,
 }
 
-/// Place of something among fewer than 2^32, which the limit of a message sees to.
-fn wire_place(place: usize) -> u32 {
-    u32::try_from(place).unwrap_or(u32::MAX)
+/// Converts an index. The message size limit keeps it below 2^32.
+fn wire_index(index: usize) -> u32 {
+    u32::try_from(index).unwrap_or(u32::MAX)
 }
 
 impl From<Items> for v1::MultiGetReply {
@@ -63,7 +62,7 @@ impl From<Items> for v1::MultiGetReply {
         };
         for item in answer.items {
             let nothing = (Bytes::new(), 0, 0, 0);
-            let (result, place, (value, version, crc, deadline_ms)) = match item {
+            let (result, index, (value, version, crc, deadline_ms)) = match item {
                 Item::Found { receipt, version, crc, value, deadline_ms } => {
                     (v1::KeyResult::Found, receipt, (value, version.0, crc, deadline_ms))
                 }
@@ -72,7 +71,7 @@ impl From<Items> for v1::MultiGetReply {
                 Item::LeftOut => (v1::KeyResult::LeftOut, 0, nothing),
             };
             wire.results.push(result.into());
-            wire.places.push(wire_place(place));
+            wire.places.push(wire_index(index));
             wire.values.push(value);
             wire.versions.push(version);
             wire.value_crc32s.push(crc);
@@ -95,7 +94,7 @@ impl TryFrom<v1::MultiGetReply> for Items {
             ("deadlines_ms", wire.deadlines_ms.len()),
         ] {
             if length != count {
-                let problem = format!("must be {count}, as many as results, are {length}");
+                let problem = format!("must have one element per result ({count}), has {length}");
                 return Err(ConvertError { field, problem });
             }
         }
@@ -105,24 +104,26 @@ impl TryFrom<v1::MultiGetReply> for Items {
         let numbers = wire.value_crc32s.into_iter().zip(wire.deadlines_ms);
         let values = wire.values.into_iter().zip(wire.versions).zip(numbers);
         let mut items = Vec::with_capacity(count);
-        for ((result, place), ((value, version), (crc, deadline_ms))) in
+        for ((result, index), ((value, version), (crc, deadline_ms))) in
             wire.results.into_iter().zip(wire.places).zip(values)
         {
             items.push(match v1::KeyResult::try_from(result) {
                 Ok(v1::KeyResult::Found) => Item::Found {
-                    receipt: place_of(place, receipts.len())?,
+                    receipt: checked_index(index, receipts.len())?,
                     version: Revision(version),
                     crc,
                     value,
                     deadline_ms,
                 },
                 Ok(v1::KeyResult::Absent) => {
-                    Item::Absent { receipt: place_of(place, receipts.len())? }
+                    Item::Absent { receipt: checked_index(index, receipts.len())? }
                 }
-                Ok(v1::KeyResult::Failed) => Item::Failed { error: place_of(place, errors.len())? },
+                Ok(v1::KeyResult::Failed) => {
+                    Item::Failed { error: checked_index(index, errors.len())? }
+                }
                 Ok(v1::KeyResult::LeftOut) => Item::LeftOut,
                 Ok(v1::KeyResult::Unspecified) | Err(_) => {
-                    return Err(ConvertError::meaningless("results", result));
+                    return Err(ConvertError::unknown_value("results", result));
                 }
             });
         }
@@ -130,11 +131,11 @@ impl TryFrom<v1::MultiGetReply> for Items {
     }
 }
 
-fn place_of(wire: u32, count: usize) -> Result<usize, ConvertError> {
+fn checked_index(wire: u32, count: usize) -> Result<usize, ConvertError> {
     match usize::try_from(wire) {
-        Ok(place) if place < count => Ok(place),
+        Ok(index) if index < count => Ok(index),
         _ => {
-            let problem = format!("{wire} is beside what there is, which are {count}");
+            let problem = format!("index {wire} is out of range for {count} elements");
             Err(ConvertError { field: "places", problem })
         }
     }

@@ -1,7 +1,7 @@
-//! Names of mutations, and what is said about them (W3).
+//! Conversion of operation ids and mutation results (W3).
 //!
-//! A name that a shard's table could not hold is refused here, before anything is proposed: the window
-//! between a number and the lowest one without an answer has a limit.
+//! An operation id that is too far above its `lowest_unacked` does not fit the writer table. It is rejected here,
+//! before anything is proposed.
 
 use annulus_types::Revision;
 use annulus_types::ids::ID_LIMIT;
@@ -10,16 +10,17 @@ use annulus_types::limits::WRITER_WINDOW;
 use super::ConvertError;
 use crate::v1;
 
-/// Names a mutation within its shard.
+/// Identifies a mutation within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId {
-    /// The writer, by the revision that its opening took.
+    /// The revision at which the writer was opened.
     pub writer: Revision,
-    /// Number of the mutation within the writer, from 1.
+    /// The writer's sequence number, starting at 1.
     pub seq: u64,
-    /// The client has the answers of all lower numbers. Less than the window below `seq`.
+    /// The client has received the replies to all lower sequence numbers. `seq` exceeds this by less than
+    /// [`WRITER_WINDOW`].
     pub lowest_unacked: u64,
-    /// Counts the attempts, from 0.
+    /// The attempt number, starting at 0.
     pub attempt: u32,
 }
 
@@ -34,60 +35,50 @@ impl From<&OpId> for v1::OpId {
     }
 }
 
-/// Reads a number from 1 to 2^53 - 1.
-///
-/// # Errors
-/// When it is not.
+/// Checks that a number is between 1 and 2^53 - 1.
 pub fn number_of(field: &'static str, wire: u64) -> Result<u64, ConvertError> {
     if wire == 0 || wire >= ID_LIMIT {
-        let problem = format!("must be 1 to 2^53 - 1, is {wire}");
+        let problem = format!("must be 1 to 2^53 - 1, got {wire}");
         return Err(ConvertError { field, problem });
     }
     Ok(wire)
 }
 
-/// Reads the id of a writer.
-///
-/// # Errors
-/// When it is none.
+/// Validates a writer id.
 pub fn writer_of(field: &'static str, wire: u64) -> Result<Revision, ConvertError> {
     number_of(field, wire).map(Revision)
 }
 
-/// Reads the name of a mutation.
-///
-/// # Errors
-/// When it is none that a writer may use.
+/// Validates an operation id, including its distance from `lowest_unacked`.
 pub fn op_of(wire: &v1::OpId) -> Result<OpId, ConvertError> {
     let writer = writer_of("op.writer", wire.writer)?;
     let seq = number_of("op.seq", wire.seq)?;
     let lowest_unacked = wire.lowest_unacked;
     let Some(ahead) = seq.checked_sub(lowest_unacked) else {
-        let problem = format!("must be at most seq, which is {seq}; is {lowest_unacked}");
+        let problem = format!("must be at most seq ({seq}), got {lowest_unacked}");
         return Err(ConvertError { field: "op.lowest_unacked", problem });
     };
     if ahead >= WRITER_WINDOW {
         let problem = format!(
-            "must be less than {WRITER_WINDOW} above lowest_unacked, which is {lowest_unacked}; \
-             is {seq}"
+            "must be less than {WRITER_WINDOW} above lowest_unacked ({lowest_unacked}), got {seq}"
         );
         return Err(ConvertError { field: "op.seq", problem });
     }
     Ok(OpId { writer, seq, lowest_unacked, attempt: wire.attempt })
 }
 
-/// What is known of a named mutation.
+/// The status of a mutation with an operation id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpState {
-    /// It was applied.
+    /// The mutation was applied.
     Applied,
-    /// It was judged, its condition did not hold, and nothing was changed.
+    /// The mutation's condition failed, and nothing changed.
     Failed,
-    /// It was not applied and never will be.
+    /// The mutation was not applied and never will be.
     NotApplied,
-    /// Its client had the answer, which is not kept.
+    /// The client acknowledged the result, so the shard no longer stores it.
     Settled,
-    /// Its writer has ended: it cannot be applied any more, whether it was is not known.
+    /// The writer was closed or has expired. The mutation can no longer be applied, but it may have been.
     Ended,
 }
 
@@ -103,10 +94,7 @@ impl From<OpState> for v1::OpState {
     }
 }
 
-/// Reads what is known of a mutation.
-///
-/// # Errors
-/// When nothing is given or the value is unknown.
+/// Converts a mutation status. Fails if the value is unspecified or unknown.
 pub fn op_state_of(wire: i32) -> Result<OpState, ConvertError> {
     match v1::OpState::try_from(wire) {
         Ok(v1::OpState::Applied) => Ok(OpState::Applied),
@@ -114,18 +102,18 @@ pub fn op_state_of(wire: i32) -> Result<OpState, ConvertError> {
         Ok(v1::OpState::NotApplied) => Ok(OpState::NotApplied),
         Ok(v1::OpState::Settled) => Ok(OpState::Settled),
         Ok(v1::OpState::Ended) => Ok(OpState::Ended),
-        Ok(v1::OpState::Unspecified) | Err(_) => Err(ConvertError::meaningless("state", wire)),
+        Ok(v1::OpState::Unspecified) | Err(_) => Err(ConvertError::unknown_value("state", wire)),
     }
 }
 
-/// What became of an addition to a number.
+/// The result of an increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncrResult {
-    /// It was done.
+    /// The sum was stored.
     Done,
-    /// The sum would be outside of its limits.
+    /// The sum would be out of bounds.
     OutOfBounds,
-    /// The key holds something else than a number.
+    /// The key's value is not a number.
     NotANumber,
 }
 
@@ -139,15 +127,14 @@ impl From<IncrResult> for v1::IncrResult {
     }
 }
 
-/// Reads what became of an addition.
-///
-/// # Errors
-/// When nothing is given or the value is unknown.
+/// Converts an increment result. Fails if the value is unspecified or unknown.
 pub fn incr_result_of(wire: i32) -> Result<IncrResult, ConvertError> {
     match v1::IncrResult::try_from(wire) {
         Ok(v1::IncrResult::Done) => Ok(IncrResult::Done),
         Ok(v1::IncrResult::OutOfBounds) => Ok(IncrResult::OutOfBounds),
         Ok(v1::IncrResult::NotANumber) => Ok(IncrResult::NotANumber),
-        Ok(v1::IncrResult::Unspecified) | Err(_) => Err(ConvertError::meaningless("result", wire)),
+        Ok(v1::IncrResult::Unspecified) | Err(_) => {
+            Err(ConvertError::unknown_value("result", wire))
+        }
     }
 }

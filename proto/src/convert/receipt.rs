@@ -1,5 +1,4 @@
-//! Receipts. Mode, role and the voucher must be given: a receipt that leaves them out vouches for
-//! nothing and is refused.
+//! Conversion of receipts. A receipt without `mode`, `role` or `served_by` guarantees nothing and is rejected.
 
 use annulus_types::{
     Epoch, Mode, NodeId, Receipt, ReplicaId, Revision, Role, ServedBy, ShardId, TableVersion,
@@ -20,10 +19,7 @@ impl From<Mode> for v1::Mode {
     }
 }
 
-/// Reads a mode.
-///
-/// # Errors
-/// When none is given or the value is unknown.
+/// Converts a mode. Fails if the value is unspecified or unknown.
 pub fn mode_of(wire: i32) -> Result<Mode, ConvertError> {
     match v1::Mode::try_from(wire) {
         Ok(v1::Mode::Write) => Ok(Mode::Write),
@@ -31,7 +27,7 @@ pub fn mode_of(wire: i32) -> Result<Mode, ConvertError> {
         Ok(v1::Mode::Session) => Ok(Mode::Session),
         Ok(v1::Mode::Bounded) => Ok(Mode::Bounded),
         Ok(v1::Mode::Any) => Ok(Mode::Any),
-        Ok(v1::Mode::Unspecified) | Err(_) => Err(ConvertError::meaningless("mode", wire)),
+        Ok(v1::Mode::Unspecified) | Err(_) => Err(ConvertError::unknown_value("mode", wire)),
     }
 }
 
@@ -45,16 +41,13 @@ impl From<Role> for v1::Role {
     }
 }
 
-/// Reads a role.
-///
-/// # Errors
-/// When none is given or the value is unknown.
+/// Converts a role. Fails if the value is unspecified or unknown.
 pub fn role_of(wire: i32) -> Result<Role, ConvertError> {
     match v1::Role::try_from(wire) {
         Ok(v1::Role::Leader) => Ok(Role::Leader),
         Ok(v1::Role::Follower) => Ok(Role::Follower),
         Ok(v1::Role::Learner) => Ok(Role::Learner),
-        Ok(v1::Role::Unspecified) | Err(_) => Err(ConvertError::meaningless("role", wire)),
+        Ok(v1::Role::Unspecified) | Err(_) => Err(ConvertError::unknown_value("role", wire)),
     }
 }
 
@@ -69,17 +62,16 @@ impl From<ServedBy> for v1::ServedBy {
     }
 }
 
-/// Reads what vouched for an answer.
-///
-/// # Errors
-/// When nothing is given or the value is unknown.
+/// Converts `served_by`. Fails if the value is unspecified or unknown.
 pub fn served_by_of(wire: i32) -> Result<ServedBy, ConvertError> {
     match v1::ServedBy::try_from(wire) {
         Ok(v1::ServedBy::Lease) => Ok(ServedBy::Lease),
         Ok(v1::ServedBy::ReadIndex) => Ok(ServedBy::ReadIndex),
         Ok(v1::ServedBy::Local) => Ok(ServedBy::Local),
         Ok(v1::ServedBy::Log) => Ok(ServedBy::Log),
-        Ok(v1::ServedBy::Unspecified) | Err(_) => Err(ConvertError::meaningless("served_by", wire)),
+        Ok(v1::ServedBy::Unspecified) | Err(_) => {
+            Err(ConvertError::unknown_value("served_by", wire))
+        }
     }
 }
 

@@ -1,6 +1,5 @@
-//! The routing table. Decoding insists on what `RoutingTable::shard_of` relies on: as many shards
-//! as slices, a power of two, in slice order. An empty table (a node before its cluster's birth)
-//! passes.
+//! Conversion of routing tables. Decoding checks what `RoutingTable::shard_of` relies on: the number of shards is a
+//! power of two, and they are in slice order. An empty table is valid, because a node has no shards before bootstrap.
 
 use annulus_types::{
     Epoch, GroupId, GroupRoute, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId, RoutingTable,
@@ -144,12 +143,13 @@ fn check_slices(shards: &[v1::ShardRoute]) -> Result<(), ConvertError> {
     let count = shards.len();
     let allowed = count == 0 || (count.is_power_of_two() && count <= limits::SHARDS as usize);
     if !allowed {
-        let problem = format!("a power of two up to {} expected, got {count}", limits::SHARDS);
+        let problem =
+            format!("the count must be a power of two up to {}, got {count}", limits::SHARDS);
         return Err(ConvertError { field: "shards", problem });
     }
-    match shards.iter().enumerate().find(|(place, shard)| shard.slice as usize != *place) {
-        Some((place, shard)) => {
-            let problem = format!("slice {} stands at place {place}", shard.slice);
+    match shards.iter().enumerate().find(|(index, shard)| shard.slice as usize != *index) {
+        Some((index, shard)) => {
+            let problem = format!("slice {} is out of order at index {index}", shard.slice);
             Err(ConvertError { field: "shards", problem })
         }
         None => Ok(()),

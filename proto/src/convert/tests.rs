@@ -1,4 +1,4 @@
-//! Every variant of every converted type goes to the wire, through its bytes, and back.
+//! Round-trips every variant of every converted type through its protobuf encoding.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -12,24 +12,24 @@ use tonic::{Code, Status};
 
 use super::*;
 
-/// One line per variant, `pattern => sample`. A variant without a line does not compile, and a
-/// sample that is not of its pattern fails.
+/// Builds one sample per variant from lines of `pattern => sample`. A missing variant does not compile, and a sample
+/// that does not match its pattern panics.
 macro_rules! samples {
     ($type:ty { $($pattern:pat => $sample:expr),* $(,)? }) => {{
         fn _every_variant_has_a_line(value: &$type) {
             match value { $($pattern => {})* }
         }
-        $(assert!(matches!(&$sample, $pattern), "{} is not its sample", stringify!($pattern));)*
+        $(assert!(matches!(&$sample, $pattern), "the sample does not match {}", stringify!($pattern));)*
         Vec::<$type>::from([$($sample),*])
     }};
 }
 
-fn through_bytes<T: Message + Default>(message: &T) -> T {
-    T::decode(message.encode_to_vec().as_slice()).expect("what was encoded can be decoded")
+fn round_trip<T: Message + Default>(message: &T) -> T {
+    T::decode(message.encode_to_vec().as_slice()).expect("an encoded message decodes")
 }
 
-fn refused<T: Debug>(result: Result<T, ConvertError>) -> &'static str {
-    result.expect_err("must be refused").field
+fn rejected_field<T: Debug>(result: Result<T, ConvertError>) -> &'static str {
+    result.expect_err("must be rejected").field
 }
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -132,7 +132,7 @@ fn every_error_kind() -> Vec<ErrorKind> {
     })
 }
 
-fn every_verdict() -> Vec<MayHaveApplied> {
+fn every_may_have_applied() -> Vec<MayHaveApplied> {
     samples!(MayHaveApplied {
         MayHaveApplied::No => MayHaveApplied::No,
         MayHaveApplied::Yes => MayHaveApplied::Yes,
@@ -141,17 +141,17 @@ fn every_verdict() -> Vec<MayHaveApplied> {
 }
 
 #[test]
-fn errors_survive_a_status() {
+fn errors_round_trip_through_a_status() {
     for kind in every_error_kind() {
-        for may_have_applied in every_verdict() {
+        for may_have_applied in every_may_have_applied() {
             let error = Error { kind: kind.clone(), may_have_applied, retry_after_ms: 250 };
             let status = status_of(&error);
             assert_eq!(error_of(&status), error);
             assert_eq!(status.message(), error.to_string());
 
             let status = foreign_status_of(&error);
-            let told = tonic_types::Status::decode(status.details()).unwrap();
-            assert_eq!((told.code, &*told.message), (status.code().into(), status.message()));
+            let decoded = tonic_types::Status::decode(status.details()).unwrap();
+            assert_eq!((decoded.code, &*decoded.message), (status.code().into(), status.message()));
             let kind = match kind.clone() {
                 ErrorKind::StaleRoute { .. } => ErrorKind::StaleRoute { routes: None },
                 kind => kind,
@@ -172,7 +172,7 @@ fn at_most_eight_codes_are_used() {
 }
 
 #[test]
-fn an_unknown_kind_promises_nothing() {
+fn unknown_error_kind_has_an_unknown_outcome() {
     let wire = v1::ErrorDetail {
         may_have_applied: v1::MayHaveApplied::No.into(),
         retry_after_ms: 1,
@@ -184,14 +184,14 @@ fn an_unknown_kind_promises_nothing() {
 }
 
 #[test]
-fn an_unknown_verdict_promises_nothing() {
+fn unknown_may_have_applied_value_decodes_as_unknown() {
     let mut wire = v1::ErrorDetail::from(&Error::refused(ErrorKind::Overloaded));
     wire.may_have_applied = 77;
     assert_eq!(Error::from(wire).may_have_applied, MayHaveApplied::Unknown);
 }
 
 #[test]
-fn a_status_of_the_transport_promises_nothing() {
+fn transport_status_has_an_unknown_outcome() {
     for code in 1..=16 {
         let error = error_of(&Status::new(Code::from_i32(code), "broken pipe"));
         assert_eq!(error.may_have_applied, MayHaveApplied::Unknown, "code {code}");
@@ -205,7 +205,7 @@ fn a_status_of_the_transport_promises_nothing() {
 }
 
 #[test]
-fn routes_that_do_not_fit_into_a_status_are_left_out() {
+fn oversized_routing_table_is_omitted_from_a_status() {
     let routes = Some(Box::new(table(limits::SHARDS)));
     let status = status_of(&Error::refused(ErrorKind::StaleRoute { routes }));
     assert!(status.details().len() <= DETAIL_BYTES_MOST);
@@ -217,7 +217,7 @@ fn routes_that_do_not_fit_into_a_status_are_left_out() {
 }
 
 #[test]
-fn unreadable_routes_in_an_error_are_no_routes() {
+fn invalid_routing_table_in_an_error_is_dropped() {
     let mut wire = v1::RoutingTable::from(&table(4));
     wire.shards.truncate(3);
     let kind = v1::error_detail::Kind::StaleRoute(v1::StaleRoute { routes: Some(wire) });
@@ -225,7 +225,7 @@ fn unreadable_routes_in_an_error_are_no_routes() {
 }
 
 #[test]
-fn receipts_survive() {
+fn receipts_round_trip() {
     let modes = samples!(Mode {
         Mode::Write => Mode::Write,
         Mode::Linearizable => Mode::Linearizable,
@@ -238,7 +238,7 @@ fn receipts_survive() {
         Role::Follower => Role::Follower,
         Role::Learner => Role::Learner,
     });
-    let vouchers = samples!(ServedBy {
+    let proofs = samples!(ServedBy {
         ServedBy::Lease => ServedBy::Lease,
         ServedBy::ReadIndex => ServedBy::ReadIndex,
         ServedBy::Local => ServedBy::Local,
@@ -247,11 +247,11 @@ fn receipts_survive() {
     for (((mode, role), served_by), staleness_bound_us) in modes
         .iter()
         .flat_map(|mode| roles.iter().map(move |role| (mode, role)))
-        .flat_map(|pair| vouchers.iter().map(move |voucher| (pair, voucher)))
+        .flat_map(|pair| proofs.iter().map(move |proof| (pair, proof)))
         .zip([None, Some(0), Some(1_500)].into_iter().cycle())
     {
         let receipt = receipt(*mode, *role, *served_by, staleness_bound_us);
-        let wire = through_bytes(&v1::Receipt::from(&receipt));
+        let wire = round_trip(&v1::Receipt::from(&receipt));
         assert_eq!(Receipt::try_from(wire), Ok(receipt));
     }
 }
@@ -274,47 +274,47 @@ fn receipt(mode: Mode, role: Role, served_by: ServedBy, bound: Option<u64>) -> R
 }
 
 #[test]
-fn a_receipt_that_vouches_for_nothing_is_refused() {
-    let whole = || v1::Receipt::from(&receipt(Mode::Any, Role::Follower, ServedBy::Local, None));
-    for meaningless in [0, -1, 99] {
-        let wire = v1::Receipt { mode: meaningless, ..whole() };
-        assert_eq!(refused(Receipt::try_from(wire)), "mode");
-        let wire = v1::Receipt { role: meaningless, ..whole() };
-        assert_eq!(refused(Receipt::try_from(wire)), "role");
-        let wire = v1::Receipt { served_by: meaningless, ..whole() };
-        assert_eq!(refused(Receipt::try_from(wire)), "served_by");
+fn receipt_with_an_unknown_enum_value_is_rejected() {
+    let valid = || v1::Receipt::from(&receipt(Mode::Any, Role::Follower, ServedBy::Local, None));
+    for unknown_value in [0, -1, 99] {
+        let wire = v1::Receipt { mode: unknown_value, ..valid() };
+        assert_eq!(rejected_field(Receipt::try_from(wire)), "mode");
+        let wire = v1::Receipt { role: unknown_value, ..valid() };
+        assert_eq!(rejected_field(Receipt::try_from(wire)), "role");
+        let wire = v1::Receipt { served_by: unknown_value, ..valid() };
+        assert_eq!(rejected_field(Receipt::try_from(wire)), "served_by");
     }
 }
 
 #[test]
-fn routing_tables_survive() {
+fn routing_tables_round_trip() {
     for table in [table(1), table(8), table(limits::SHARDS), RoutingTable::default()] {
-        let wire = through_bytes(&v1::RoutingTable::from(&table));
+        let wire = round_trip(&v1::RoutingTable::from(&table));
         assert_eq!(RoutingTable::try_from(wire), Ok(table));
     }
 }
 
 #[test]
-fn a_table_that_is_not_one_is_refused() {
+fn invalid_routing_table_is_rejected() {
     let good = v1::RoutingTable::from(&table(4));
 
     let mut wire = good.clone();
     wire.shards.pop();
-    assert_eq!(refused(RoutingTable::try_from(wire)), "shards");
+    assert_eq!(rejected_field(RoutingTable::try_from(wire)), "shards");
 
     let mut wire = good.clone();
     wire.shards.swap(1, 2);
-    assert_eq!(refused(RoutingTable::try_from(wire)), "shards");
+    assert_eq!(rejected_field(RoutingTable::try_from(wire)), "shards");
 
     let too_many = v1::RoutingTable::from(&table(2 * limits::SHARDS));
-    assert_eq!(refused(RoutingTable::try_from(too_many)), "shards");
+    assert_eq!(rejected_field(RoutingTable::try_from(too_many)), "shards");
 
     let wire = v1::RoutingTable { cluster_id: Bytes::from_static(b"short"), ..good };
-    assert_eq!(refused(RoutingTable::try_from(wire)), "cluster_id");
+    assert_eq!(rejected_field(RoutingTable::try_from(wire)), "cluster_id");
 }
 
 #[test]
-fn headers_survive() {
+fn headers_round_trip() {
     let modes = samples!(Consistency {
         Consistency::Linearizable => Consistency::Linearizable,
         Consistency::Session => Consistency::Session,
@@ -332,18 +332,18 @@ fn headers_survive() {
             yielding: cluster.is_none(),
             explain: cluster.is_some(),
         };
-        let wire = through_bytes(&v1::RequestHeader::from(&header));
+        let wire = round_trip(&v1::RequestHeader::from(&header));
         assert_eq!(header_of(Some(&wire)), Ok(header));
     }
     assert_eq!(header_of(None), Ok(Header::default()));
 }
 
 #[test]
-fn a_header_that_asks_for_what_is_not_there_is_refused() {
-    let bad = |spoil: &dyn Fn(&mut v1::RequestHeader)| {
+fn invalid_header_is_rejected_with_its_field_name() {
+    let bad = |mutate: &dyn Fn(&mut v1::RequestHeader)| {
         let mut wire = v1::RequestHeader::from(&Header::default());
-        spoil(&mut wire);
-        let error = header_of(Some(&wire)).expect_err("must be refused");
+        mutate(&mut wire);
+        let error = header_of(Some(&wire)).expect_err("must be rejected");
         assert_eq!(error.may_have_applied, MayHaveApplied::No);
         match error.kind {
             ErrorKind::BadRequest { field, .. } => field,
@@ -371,25 +371,27 @@ fn a_header_that_asks_for_what_is_not_there_is_refused() {
 
 fn session() -> SessionToken {
     let mut token = SessionToken::new(CLUSTER);
-    token.observe(&receipt(Mode::Write, Role::Leader, ServedBy::Log, None)).expect("room for one");
+    token
+        .observe(&receipt(Mode::Write, Role::Leader, ServedBy::Log, None))
+        .expect("the token has room for a shard");
     token
 }
 
 #[test]
-fn a_session_that_has_seen_nothing_needs_no_token() {
+fn new_session_needs_no_token() {
     let mut wire = v1::RequestHeader::from(&Header::default());
     wire.consistency = v1::Consistency::Session.into();
-    let header = header_of(Some(&wire)).expect("a read");
+    let header = header_of(Some(&wire)).expect("the header is valid for a read");
     assert_eq!((header.consistency, header.session), (Consistency::Session, None));
 }
 
 #[test]
-fn a_mutation_has_no_session_token() {
+fn mutation_with_a_session_token_is_rejected() {
     let mut wire = v1::RequestHeader::from(&Header::default());
     wire.consistency = v1::Consistency::Session.into();
     wire.session_token = session().encode();
     assert!(header_of(Some(&wire)).is_ok());
-    match mutation_of(Some(&wire)).expect_err("must be refused").kind {
+    match mutation_of(Some(&wire)).expect_err("must be rejected").kind {
         ErrorKind::BadRequest { field, .. } => assert_eq!(field, "session_token"),
         other => panic!("{other:?}"),
     }
@@ -400,35 +402,35 @@ fn op_id(seq: u64, lowest_unacked: u64) -> OpId {
 }
 
 #[test]
-fn names_of_mutations_survive_a_header() {
+fn operation_ids_round_trip() {
     let window = limits::WRITER_WINDOW;
     for op in [op_id(1, 0), op_id(7, 7), op_id(9_000, 9_001 - window)] {
         let mut header = v1::RequestHeader::from(&Header::default());
         header.op = Some((&op).into());
-        let wire = through_bytes(&header);
+        let wire = round_trip(&header);
         assert_eq!(mutation_of(Some(&wire)), Ok((Header::default(), Some(op))));
     }
     assert_eq!(mutation_of(None), Ok((Header::default(), None)));
 }
 
 #[test]
-fn a_name_that_no_writer_may_use_is_refused() {
-    let most = 1 << 53;
+fn invalid_operation_id_is_rejected() {
+    let max = 1 << 53;
     let bad = |writer, seq, lowest_unacked| {
-        refused(op_of(&v1::OpId { writer, seq, lowest_unacked, attempt: 0 }))
+        rejected_field(op_of(&v1::OpId { writer, seq, lowest_unacked, attempt: 0 }))
     };
     assert_eq!(bad(0, 1, 1), "op.writer");
-    assert_eq!(bad(most, 1, 1), "op.writer");
+    assert_eq!(bad(max, 1, 1), "op.writer");
     assert_eq!(bad(5, 0, 0), "op.seq");
-    assert_eq!(bad(5, most, most), "op.seq");
+    assert_eq!(bad(5, max, max), "op.seq");
     assert_eq!(bad(5, 7, 8), "op.lowest_unacked");
     assert_eq!(bad(5, limits::WRITER_WINDOW, 0), "op.seq");
     assert!(op_of(&(&op_id(limits::WRITER_WINDOW, 1)).into()).is_ok());
-    assert_eq!(refused(writer_of("writer", 0)), "writer");
+    assert_eq!(rejected_field(writer_of("writer", 0)), "writer");
 }
 
 #[test]
-fn what_became_of_mutations_survives() {
+fn mutation_states_and_increment_results_round_trip() {
     let states = samples!(OpState {
         OpState::Applied => OpState::Applied,
         OpState::Failed => OpState::Failed,
@@ -447,9 +449,9 @@ fn what_became_of_mutations_survives() {
     for result in results {
         assert_eq!(incr_result_of(v1::IncrResult::from(result).into()), Ok(result));
     }
-    for meaningless in [0, -1, 99] {
-        assert_eq!(refused(op_state_of(meaningless)), "state");
-        assert_eq!(refused(incr_result_of(meaningless)), "result");
+    for unknown_value in [0, -1, 99] {
+        assert_eq!(rejected_field(op_state_of(unknown_value)), "state");
+        assert_eq!(rejected_field(incr_result_of(unknown_value)), "result");
     }
 }
 
@@ -475,19 +477,19 @@ fn many() -> Items {
 }
 
 #[test]
-fn answers_about_many_keys_survive() {
+fn multi_get_replies_round_trip() {
     for answer in [many(), Items::default()] {
-        let wire = through_bytes(&v1::MultiGetReply::from(answer.clone()));
+        let wire = round_trip(&v1::MultiGetReply::from(answer.clone()));
         assert_eq!(Items::try_from(wire), Ok(answer));
     }
 }
 
 #[test]
-fn an_answer_whose_arrays_do_not_fit_is_refused() {
-    let bad = |spoil: &dyn Fn(&mut v1::MultiGetReply)| {
+fn inconsistent_multi_get_reply_is_rejected() {
+    let bad = |mutate: &dyn Fn(&mut v1::MultiGetReply)| {
         let mut wire = v1::MultiGetReply::from(many());
-        spoil(&mut wire);
-        refused(Items::try_from(wire))
+        mutate(&mut wire);
+        rejected_field(Items::try_from(wire))
     };
     assert_eq!(bad(&|reply| reply.results.truncate(3)), "places");
     assert_eq!(bad(&|reply| reply.values.truncate(3)), "values");

@@ -1,7 +1,7 @@
 //! Bounds the memory that replies hold, from the read until the last byte is written to the socket.
 //!
-//! The size of a value is unknown until it has been read. A read therefore runs first and pays afterwards. If the
-//! budget is exhausted, it drops its values, waits its turn and runs again.
+//! The size of a value is unknown until it has been read, so a read runs first and is charged afterwards. If the budget
+//! is exhausted, the read drops its values, waits for a reservation and runs again.
 //!
 //! # Invariants
 //!
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Replies up to this size are not charged: an open gRPC call takes about as much.
 const FREE_BYTES: usize = 16 * 1024;
-/// A connection may hold this fraction of the budget.
+/// A connection may hold `1 / SHARES` of the budget.
 const SHARES: usize = 8;
 const MIN_SHARE_BYTES: usize = 2 * VALUE_BYTES;
 const RETRY_AFTER_MS: u32 = 20;
@@ -95,23 +95,23 @@ pub(super) struct Charge<'a> {
 struct ChargeState {
     bytes: usize,
     held: Option<Reservation>,
-    is_refused: bool,
+    is_rejected: bool,
 }
 
 impl Charge<'_> {
-    /// Charges values that were just read. Adding 0 bytes checks whether reading more is of any use.
+    /// Charges values that were just read. Adding 0 bytes checks whether the charge has already been rejected.
     ///
     /// # Errors
-    /// `Overloaded` if they do not fit. The caller must drop them, and [`Charge::run`] retries the read.
+    /// `Overloaded` if the values do not fit. The caller must drop them, and [`Charge::run`] retries the read.
     pub(super) fn add(&self, bytes: usize) -> Result<(), Error> {
         let state = &mut *self.state.lock();
         state.bytes += bytes;
         let held = state.held.as_ref().map_or(0, |held| held.node.num_permits());
         let missing =
             self.budget.cost(state.bytes).saturating_sub(u32::try_from(held).unwrap_or(u32::MAX));
-        if missing > 0 && !state.is_refused {
+        if missing > 0 && !state.is_rejected {
             match (self.budget.try_reserve(missing), &mut state.held) {
-                (None, _) => state.is_refused = true,
+                (None, _) => state.is_rejected = true,
                 (Some(more), Some(held)) => {
                     held.connection.merge(more.connection);
                     held.node.merge(more.node);
@@ -119,7 +119,7 @@ impl Charge<'_> {
                 (first, held) => *held = first,
             }
         }
-        if state.is_refused { Err(overloaded()) } else { Ok(()) }
+        if state.is_rejected { Err(overloaded()) } else { Ok(()) }
     }
 
     /// Runs `read` until the budget covers its values, at most three times.
@@ -131,7 +131,7 @@ impl Charge<'_> {
         deadline: Instant,
         read: impl Fn() -> F,
     ) -> Result<T, Error> {
-        // A refused read stops early, so its size is only a lower bound. The last attempt reserves a whole share.
+        // A rejected read stops early, so its size is only a lower bound. The last attempt reserves a whole share.
         for min_bytes in [0, VALUE_BYTES, usize::MAX] {
             if min_bytes > 0 {
                 let bytes = std::mem::take(&mut *self.state.lock()).bytes.max(min_bytes);
@@ -141,7 +141,7 @@ impl Charge<'_> {
                 self.state.lock().held = held;
             }
             let result = read().await;
-            if !self.state.lock().is_refused {
+            if !self.state.lock().is_rejected {
                 return Ok(result);
             }
         }

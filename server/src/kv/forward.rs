@@ -1,8 +1,8 @@
 //! Forwards the calls of clients that cannot route them.
 //!
-//! Our client has a routing table, says so in the header, and follows redirects. A client built from stock gRPC stubs
-//! has none, so any node serves it: locally if possible, otherwise through the right node. That node admits the call
-//! like any other and never forwards it again.
+//! The Annulus client sends its routing table version in the header and follows redirects. A client built from stock
+//! gRPC stubs has no table, so any node serves it: locally if possible, otherwise through the right node. That node
+//! admits the call like any other and never forwards it again.
 //!
 //! Invariant (W4): a call is forwarded only after a local rejection that proves it was not applied.
 
@@ -20,17 +20,17 @@ use super::admit::Context;
 use super::budget::Charge;
 use super::multi::{value_bytes, value_room};
 
-/// Keys of one multi-get that are asked for elsewhere at a time: their values are in memory together.
-const FORWARDED_AT_ONCE: usize = 8;
+/// The number of keys of a multi-get that are forwarded concurrently. This bounds the memory for their values.
+const MAX_CONCURRENT_FORWARDS: usize = 8;
 
-/// Takes calls to the nodes that answer them.
+/// Sends calls to the nodes that can serve them.
 pub trait Forward: Send + Sync {
-    /// Takes a call there, until it is answered or `limit` is over.
+    /// Forwards a call and waits at most `limit` for the reply.
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>>;
 }
 
-/// Whether another node may answer what this one has refused.
-pub(super) fn is_elsewhere(error: &Error) -> bool {
+/// Whether another node may be able to serve a call that this node rejected with `error`.
+pub(super) fn should_forward(error: &Error) -> bool {
     let concerns_node = matches!(
         error.kind,
         ErrorKind::NotLeader { .. }
@@ -58,66 +58,74 @@ pub(super) async fn forward(
 }
 
 /// Forwards the keys of a multi-get that this node could not read, one by one, until the reply is full.
-pub(super) async fn read_elsewhere(
+pub(super) async fn forward_missing(
     serving: &Serving,
     context: &Context,
     request: &v1::MultiGetRequest,
     mut items: Items,
     charge: &Charge<'_>,
 ) -> Items {
-    let lacks = |item: &Item| match item {
-        Item::Failed { error } => items.errors.get(*error).is_some_and(is_elsewhere),
+    let needs_forwarding = |item: &Item| match item {
+        Item::Failed { error } => items.errors.get(*error).is_some_and(should_forward),
         _ => false,
     };
-    let places: Vec<usize> =
-        items.items.iter().enumerate().filter(|(_, item)| lacks(item)).map(|it| it.0).collect();
+    let positions: Vec<usize> = items
+        .items
+        .iter()
+        .enumerate()
+        .filter(|(_, item)| needs_forwarding(item))
+        .map(|it| it.0)
+        .collect();
     let room = value_room(request);
     let mut bytes: usize = items.items.iter().map(value_bytes).sum();
-    for some in places.chunks(FORWARDED_AT_ONCE) {
-        // One that waits for its group leaves time for those behind it.
+    for chunk in positions.chunks(MAX_CONCURRENT_FORWARDS) {
+        // Use half of the remaining time, so that an unavailable group leaves time for later keys.
         let limit = context.remaining() / 2;
         let is_full = bytes >= room || charge.add(0).is_err();
-        let asked = some.iter().filter(|_| !is_full).filter_map(|place| {
-            let (header, key) = (request.header.clone(), request.keys.get(*place)?.clone());
+        let calls = chunk.iter().filter(|_| !is_full).filter_map(|position| {
+            let (header, key) = (request.header.clone(), request.keys.get(*position)?.clone());
             Some(forward(serving, Call::Get(v1::GetRequest { header, key }), limit, charge))
         });
-        let mut answers = join_all(asked).await.into_iter();
-        for place in some {
+        let mut answers = join_all(calls).await.into_iter();
+        for position in chunk {
             let item = match answers.next().filter(|_| bytes < room) {
                 Some(answer) => item_of(answer, &mut items.receipts, &mut items.errors),
                 None => Item::LeftOut,
             };
             bytes += value_bytes(&item);
-            if let Some(slot) = items.items.get_mut(*place) {
+            if let Some(slot) = items.items.get_mut(*position) {
                 *slot = item;
             }
         }
     }
-    drop_settled(&mut items);
+    drop_unused_errors(&mut items);
     items
 }
 
-/// Drops the errors that no key points to any more.
-fn drop_settled(items: &mut Items) {
+/// Removes the errors that no item refers to any more.
+fn drop_unused_errors(items: &mut Items) {
     let mut kept = Vec::new();
     for item in &mut items.items {
         if let Item::Failed { error } = item {
             let known = kept.iter().position(|known| known == error);
-            let place = known.unwrap_or(kept.len());
+            let position = known.unwrap_or(kept.len());
             if known.is_none() {
                 kept.push(*error);
             }
-            *error = place;
+            *error = position;
         }
     }
-    items.errors = kept.iter().filter_map(|place| items.errors.get(*place).cloned()).collect();
+    items.errors =
+        kept.iter().filter_map(|position| items.errors.get(*position).cloned()).collect();
 }
 
-fn unusable(problem: &dyn std::fmt::Display) -> Error {
-    Error::refused(ErrorKind::Internal { id: format!("another node's answer: {problem}") })
+fn invalid_reply(problem: &dyn std::fmt::Display) -> Error {
+    Error::refused(ErrorKind::Internal {
+        id: format!("invalid reply from another node: {problem}"),
+    })
 }
 
-/// What a key was answered, with its receipt or error among the others.
+/// Converts the reply for one key to an item, and appends its receipt or error to the shared lists.
 fn item_of(
     answer: Result<Answer, Error>,
     receipts: &mut Vec<Receipt>,
@@ -132,16 +140,16 @@ fn item_of(
             value_crc32,
             deadline_ms,
         }) => {
-            let receipt = Receipt::try_from(receipt).map_err(|problem| unusable(&problem))?;
+            let receipt = Receipt::try_from(receipt).map_err(|problem| invalid_reply(&problem))?;
             let (version, crc) = (Revision(version), value_crc32);
             Ok((receipt, found.then_some((version, crc, value, deadline_ms))))
         }
-        _ => Err(unusable(&"of another kind")),
+        _ => Err(invalid_reply(&"unexpected reply type")),
     });
     match found {
-        Ok((answered, found)) => {
+        Ok((parsed, found)) => {
             let receipt = receipts.len();
-            receipts.push(answered);
+            receipts.push(parsed);
             match found {
                 Some((version, crc, value, deadline_ms)) => {
                     Item::Found { receipt, version, crc, value, deadline_ms }

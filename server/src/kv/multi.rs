@@ -1,10 +1,14 @@
-//! Reads of several keys. Items are sorted by group and shard. Groups whose gates grant the read at once are
-//! looked at together, the others each by itself and at the same time, so that one without a leader costs the
-//! others nothing. Each shard answers by itself, or fails for all of its items.
+//! Reads several keys, grouped by Raft group and shard.
 //!
-//! Invariants: an item is never silently missing. It is found, absent, failed with a reason, or left out
-//! because the reply was full, and at least one item is something else than left out. A shard's items
-//! are read at one point, that of its one receipt (R3); two shards have no common point.
+//! Groups with a valid leader lease are read together. Every other group is read separately and concurrently, so a
+//! group without a leader does not delay the others. A shard either succeeds or fails for all of its keys.
+//!
+//! # Invariants
+//!
+//! - Every key has an item: found, absent, failed, or left out because the reply was full. At least one item is not
+//!   left out.
+//! - The keys of a shard are read from one state, which its receipt describes (R3). Different shards are not read
+//!   atomically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,35 +25,35 @@ use tokio::sync::Mutex;
 
 use super::admit::Context;
 use super::budget::Charge;
-use super::look::Share;
-use super::read::{Answer, Message, NoAnswer, Reading, Vouched, Voucher};
+use super::fetch::ShardKeys;
+use super::read::{GroupRead, MissingResult, Proof, ProvenKeys, ReadScope, ShardValues};
 use super::{KvService, Serving};
 use crate::operation::get;
 use crate::shards::Shard;
 use crate::stored::Value;
 
-/// The items of one group: per shard their places in the request.
-pub(super) struct Lot {
+/// The requested keys of one group: for each shard, their positions in the request.
+pub(super) struct GroupKeys {
     group: Arc<Group>,
     shards: BTreeMap<ShardId, (Arc<Shard>, Vec<usize>)>,
 }
 
-/// Places that have no shard here, and why.
-pub(super) type Misplaced = (Vec<usize>, Error);
+/// The positions of keys whose shard is not available on this node, and the error for them.
+pub(super) type Unroutable = (Vec<usize>, Error);
 
-/// What is read together.
+/// A set of keys that is read as a unit.
 pub(super) enum Part {
-    /// Their gates have granted the read.
-    Granted(Vec<(Lot, Voucher)>),
-    /// Has to be asked.
-    Asked(Lot),
+    /// Groups whose leader lease already allows the read.
+    Leased(Vec<(GroupKeys, Proof)>),
+    /// One group that still has to prove its freshness.
+    Single(GroupKeys),
 }
 
-/// What a shard says about the items at these places: about the leading ones, as far as there was room.
-pub(super) type Told = (Vec<usize>, Result<Answer, Error>);
+/// The positions of a shard's keys in the request, and the result of reading them.
+pub(super) type ShardResult = (Vec<usize>, Result<ShardValues, Error>);
 
-/// What is known of the items so far.
-struct Gathered(Items);
+/// Collects the results of shards into a multi-get reply.
+struct ItemsBuilder(Items);
 
 impl KvService {
     pub(super) async fn read_one(
@@ -59,9 +63,9 @@ impl KvService {
         key: Bytes,
         charge: &Charge<'_>,
     ) -> Result<v1::GetReply, Error> {
-        let missing = || serving.defect("read failed", &NoAnswer);
+        let missing = || serving.internal_error("read failed", &MissingResult);
         let shard = self.read_keys(serving, context, &[key], usize::MAX, charge).await.pop();
-        let Answer { receipt, mut values } = shard.ok_or_else(missing)?.1?;
+        let ShardValues { receipt, mut values } = shard.ok_or_else(missing)?.1?;
         Ok(get::reply(&receipt, values.pop().ok_or_else(missing)?))
     }
 
@@ -72,16 +76,17 @@ impl KvService {
         request: &v1::MultiGetRequest,
         charge: &Charge<'_>,
     ) -> Items {
-        let mut gathered = Gathered::of(request.keys.len());
+        let mut builder = ItemsBuilder::new(request.keys.len());
         let room = value_room(request);
-        for (places, answer) in self.read_keys(serving, context, &request.keys, room, charge).await
+        for (positions, answer) in
+            self.read_keys(serving, context, &request.keys, room, charge).await
         {
             match answer {
-                Ok(answer) => gathered.answered(&places, answer),
-                Err(error) => gathered.failed(&places, error),
+                Ok(answer) => builder.add_values(&positions, answer),
+                Err(error) => builder.add_error(&positions, error),
             }
         }
-        gathered.0
+        builder.0
     }
 
     /// Reads all parts concurrently, until the values fill `room` bytes.
@@ -92,13 +97,18 @@ impl KvService {
         keys: &[Bytes],
         room: usize,
         charge: &Charge<'_>,
-    ) -> Vec<Told> {
+    ) -> Vec<ShardResult> {
         let room = &Mutex::new(room);
-        let message = Message { readers: &self.readers, serving, context, room, charge };
-        let (parts, misplaced) = plan(serving, &context.header, keys);
-        let answers = join_all(parts.iter().map(|part| read_part(message, part, keys))).await;
-        let read = parts.into_iter().flat_map(Part::into_places).zip(answers.into_iter().flatten());
-        misplaced.into_iter().map(|(places, error)| (places, Err(error))).chain(read).collect()
+        let scope = ReadScope { readers: &self.readers, serving, context, room, charge };
+        let (parts, unroutable) = plan(serving, &context.header, keys);
+        let answers = join_all(parts.iter().map(|part| read_part(scope, part, keys))).await;
+        let read =
+            parts.into_iter().flat_map(Part::into_positions).zip(answers.into_iter().flatten());
+        unroutable
+            .into_iter()
+            .map(|(positions, error)| (positions, Err(error)))
+            .chain(read)
+            .collect()
     }
 }
 
@@ -107,83 +117,96 @@ pub(super) fn plan(
     serving: &Serving,
     header: &Header,
     keys: &[Bytes],
-) -> (Vec<Part>, Vec<Misplaced>) {
-    let mut lots: BTreeMap<GroupId, Lot> = BTreeMap::new();
-    let (mut misplaced, mut elsewhere) = (Vec::new(), Vec::new());
-    for (place, key) in keys.iter().enumerate() {
+) -> (Vec<Part>, Vec<Unroutable>) {
+    let mut groups: BTreeMap<GroupId, GroupKeys> = BTreeMap::new();
+    let (mut unroutable, mut elsewhere) = (Vec::new(), Vec::new());
+    for (position, key) in keys.iter().enumerate() {
         let token = token_of(key);
         if let Some((shard, group)) = serving.find(token) {
-            let empty = || Lot { group: Arc::clone(&group), shards: BTreeMap::new() };
-            let lot = lots.entry(group.id()).or_insert_with(empty);
+            let empty = || GroupKeys { group: Arc::clone(&group), shards: BTreeMap::new() };
+            let group_keys = groups.entry(group.id()).or_insert_with(empty);
             let id = shard.id;
-            lot.shards.entry(id).or_insert_with(|| (shard, Vec::new())).1.push(place);
-        } else if let Some(error) = serving.coming(token) {
-            misplaced.push((vec![place], error));
+            group_keys.shards.entry(id).or_insert_with(|| (shard, Vec::new())).1.push(position);
+        } else if let Some(error) = serving.not_ready_yet(token) {
+            unroutable.push((vec![position], error));
         } else {
-            elsewhere.push(place);
+            elsewhere.push(position);
         }
     }
     if !elsewhere.is_empty() {
-        misplaced.push((elsewhere, serving.stale_route()));
+        unroutable.push((elsewhere, serving.stale_route()));
     }
-    (parted(serving, header, lots.into_values()), misplaced)
+    (partition(serving, header, groups.into_values()), unroutable)
 }
 
-/// Parts groups that grant the read at once from those that have to be asked.
-fn parted(serving: &Serving, header: &Header, lots: impl Iterator<Item = Lot>) -> Vec<Part> {
-    let is_gated = header.consistency == Consistency::Linearizable && !header.strict;
-    let (mut granted, mut parts) = (Vec::new(), Vec::new());
-    for lot in lots {
-        match Some(&lot.group).filter(|_| is_gated).and_then(|it| Voucher::at_once(serving, it)) {
-            Some(voucher) => granted.push((lot, voucher)),
-            None => parts.push(Part::Asked(lot)),
+/// Combines the groups with a valid leader lease into one part. Every other group gets its own part.
+fn partition(
+    serving: &Serving,
+    header: &Header,
+    groups: impl Iterator<Item = GroupKeys>,
+) -> Vec<Part> {
+    let may_use_lease = header.consistency == Consistency::Linearizable && !header.strict;
+    let (mut leased, mut parts) = (Vec::new(), Vec::new());
+    for group_keys in groups {
+        match Some(&group_keys.group)
+            .filter(|_| may_use_lease)
+            .and_then(|it| Proof::from_lease(serving, it))
+        {
+            Some(proof) => leased.push((group_keys, proof)),
+            None => parts.push(Part::Single(group_keys)),
         }
     }
-    if !granted.is_empty() {
-        parts.push(Part::Granted(granted));
+    if !leased.is_empty() {
+        parts.push(Part::Leased(leased));
     }
     parts
 }
 
-/// Reads a part. Returns one answer per shard, in the order of [`Part::into_places`].
+/// Reads a part. Returns one result per shard, in the order of [`Part::into_positions`].
 pub(super) async fn read_part(
-    message: Message<'_>,
+    scope: ReadScope<'_>,
     part: &Part,
     keys: &[Bytes],
-) -> Vec<Result<Answer, Error>> {
-    let shares_of = |lot: &Lot| {
-        let shares = lot.shards.values().map(|(shard, items)| {
-            let asked = items.iter().filter_map(|place| keys.get(*place).cloned()).collect();
-            Arc::new(Share::new(Arc::clone(shard), asked, &message.context.header))
+) -> Vec<Result<ShardValues, Error>> {
+    let requests_of = |group_keys: &GroupKeys| {
+        let requests = group_keys.shards.values().map(|(shard, items)| {
+            let shard_keys =
+                items.iter().filter_map(|position| keys.get(*position).cloned()).collect();
+            Arc::new(ShardKeys::new(Arc::clone(shard), shard_keys, &scope.context.header))
         });
-        shares.collect::<Vec<_>>()
+        requests.collect::<Vec<_>>()
     };
     match part {
-        Part::Asked(lot) => {
-            Reading { message, group: Arc::clone(&lot.group) }.answer(&shares_of(lot)).await
+        Part::Single(group_keys) => {
+            GroupRead { scope, group: Arc::clone(&group_keys.group) }
+                .run(&requests_of(group_keys))
+                .await
         }
-        Part::Granted(lots) => {
-            let lots: Vec<Vouched> = lots
+        Part::Leased(groups) => {
+            let groups: Vec<ProvenKeys> = groups
                 .iter()
-                .map(|(lot, voucher)| Vouched {
-                    group: Arc::clone(&lot.group),
-                    shares: shares_of(lot),
-                    voucher: *voucher,
+                .map(|(group_keys, proof)| ProvenKeys {
+                    group: Arc::clone(&group_keys.group),
+                    requests: requests_of(group_keys),
+                    proof: *proof,
                 })
                 .collect();
-            message.look(&lots, Mode::Linearizable).await
+            scope.fetch(&groups, Mode::Linearizable).await
         }
     }
 }
 
 impl Part {
     /// For each shard, the positions of its keys in the request.
-    pub(super) fn into_places(self) -> impl Iterator<Item = Vec<usize>> {
-        let lots = match self {
-            Self::Asked(lot) => vec![lot],
-            Self::Granted(lots) => lots.into_iter().map(|(lot, _)| lot).collect(),
+    pub(super) fn into_positions(self) -> impl Iterator<Item = Vec<usize>> {
+        let groups = match self {
+            Self::Single(group_keys) => vec![group_keys],
+            Self::Leased(groups) => groups.into_iter().map(|(group_keys, _)| group_keys).collect(),
         };
-        lots.into_iter().flat_map(|lot| lot.shards.into_values()).map(|(_, places)| places)
+        groups
+            .into_iter()
+            .flat_map(|group_keys| group_keys.shards.into_values())
+            .map(|(_, positions)| positions)
     }
 }
 
@@ -216,47 +239,47 @@ pub(super) fn value_bytes(item: &Item) -> usize {
     if let Item::Found { value, .. } = item { value.len() } else { 0 }
 }
 
-impl Gathered {
-    /// Nothing is known of so many items.
-    fn of(items: usize) -> Self {
+impl ItemsBuilder {
+    /// All items start as left out.
+    fn new(items: usize) -> Self {
         Self(Items { items: vec![Item::LeftOut; items], ..Items::default() })
     }
 
-    fn set(&mut self, place: usize, item: Item) {
-        if let Some(slot) = self.0.items.get_mut(place) {
+    fn set(&mut self, position: usize, item: Item) {
+        if let Some(slot) = self.0.items.get_mut(position) {
             *slot = item;
         }
     }
 
-    /// A shard has answered for its items, or for the first of them.
-    fn answered(&mut self, places: &[usize], Answer { receipt, values }: Answer) {
+    /// Records the values of a shard. There may be fewer values than positions if the reply is full.
+    fn add_values(&mut self, positions: &[usize], ShardValues { receipt, values }: ShardValues) {
         if values.is_empty() {
             return;
         }
         let here = self.0.receipts.len();
         self.0.receipts.push(receipt);
-        for (place, value) in places.iter().zip(values) {
+        for (position, value) in positions.iter().zip(values) {
             let item = match value {
                 Some(Value { revision: version, deadline_ms, crc, value }) => {
                     Item::Found { receipt: here, version, crc, value, deadline_ms }
                 }
                 None => Item::Absent { receipt: here },
             };
-            self.set(*place, item);
+            self.set(*position, item);
         }
     }
 
-    fn failed(&mut self, places: &[usize], error: Error) {
+    fn add_error(&mut self, positions: &[usize], error: Error) {
         let is_stale = |error: &Error| matches!(error.kind, ErrorKind::StaleRoute { .. });
-        // One table is enough, whichever shards it is about.
+        // Keep only one `StaleRoute` error, because each carries the whole routing table.
         let same = |known: &Error| *known == error || is_stale(known) && is_stale(&error);
         let known = self.0.errors.iter().position(same);
         let here = known.unwrap_or(self.0.errors.len());
         if known.is_none() {
             self.0.errors.push(error);
         }
-        for place in places {
-            self.set(*place, Item::Failed { error: here });
+        for position in positions {
+            self.set(*position, Item::Failed { error: here });
         }
     }
 }

@@ -35,7 +35,7 @@ use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Status, Streaming};
 
-use self::outbox::Fates;
+use self::outbox::WriteOutbox;
 use self::reads::{Reads, Results};
 use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
@@ -73,7 +73,7 @@ pub struct Pipeline {
     requests: Option<Streaming<v1::PipelineRequest>>,
     /// Why the request stream failed.
     failure: Option<Status>,
-    fates: Arc<Fates>,
+    outbox: Arc<WriteOutbox>,
     writes: Slab<(OpenCall, PendingWrite)>,
     reads: Reads<OpenCall>,
     open_calls: usize,
@@ -97,7 +97,7 @@ impl Pipeline {
             service: service.clone(),
             requests: Some(requests),
             failure: None,
-            fates: Arc::default(),
+            outbox: Arc::default(),
             writes: Slab::new(),
             reads: Reads::new(Arc::clone(&service.readers), budget),
             open_calls: 0,
@@ -195,7 +195,7 @@ impl Pipeline {
             self.service.serving.get(&context.header)?.route(write)?;
         let shard = pending.shard;
         let ticket = self.writes.insert((open, pending)) as u64;
-        let answer = annulus_raft::Answer::to_outbox(Arc::clone(&self.fates) as _, ticket);
+        let answer = annulus_raft::Answer::to_outbox(Arc::clone(&self.outbox) as _, ticket);
         let proposal = Proposal { shard, body, limit: context.deadline - now, answer };
         match batch.proposals.iter_mut().find(|(known, _)| known.id() == group.id()) {
             Some((_, proposals)) => proposals.push(proposal),
@@ -260,7 +260,7 @@ impl Pipeline {
     }
 
     fn poll_answers(&mut self, cx: &mut task::Context<'_>) {
-        for (ticket, result) in self.fates.take(cx.waker()) {
+        for (ticket, result) in self.outbox.take(cx.waker()) {
             let write = usize::try_from(ticket).ok().and_then(|key| self.writes.try_remove(key));
             if let (Some((open, pending)), Some(serving)) = (write, self.service.serving.peek()) {
                 let result = result.and_then(|applied| pending.finish(serving, applied));

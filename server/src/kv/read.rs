@@ -1,31 +1,31 @@
-//! Reads of shards of one group: what vouches for the state, one look at it, a receipt of exactly that.
+//! Executes reads: proves that the replica is fresh enough, fetches the keys, and builds the receipts.
 //!
-//! | mode | before the look | after it |
+//! | mode | check before the fetch | check after the fetch |
 //! | --- | --- | --- |
-//! | linearizable | the gate or a confirmation round (R1, R2) | |
-//! | session | the state is whole | at least what the session has seen; else wait, ask the leader, look again (R5) |
-//! | bounded | the state is whole | not older than the limit (R4) |
-//! | any | the state is whole (E6) | |
+//! | linearizable | leader lease or heartbeat round (R1, R2) | |
+//! | session | replica is caught up | state includes the session's revision; otherwise catch up and retry (R5) |
+//! | bounded | replica is caught up | staleness is within the limit (R4) |
+//! | any | replica is caught up (E6) | |
 //!
-//! A look takes one or more shards of a message: each is read at one point, with its head and the group's
-//! time, so that the receipt tells of that state and no other (R3). Data in memory is read in the task that
-//! asks, the rest in one job on another thread.
+//! The keys of a shard are read from one state together with its revision and time, so the receipt describes exactly
+//! that state (R3).
 //!
-//! # The age of an answer (R4)
+//! # Staleness (R4)
 //!
-//! The state is vouched for *before* the look: a look sees everything that was acknowledged before that
-//! moment, and perhaps newer data. The age is counted from there to *after* the look, so it holds however
-//! long the disk took. [`Voucher`] carries the moment from the one side to the other.
+//! Freshness is proven *before* the fetch, so the fetch sees every write that was acknowledged before the time in the
+//! [`Proof`]. Staleness is measured from that time until *after* the fetch, so the bound holds however slow the disk
+//! is.
 //!
 //! # Invariants
 //!
-//! - A reader holds its [`Shard`] from check to last byte (E6), in the job too, which may outlive who asked.
-//! - Looks of one message follow each other and share what the reply has room for: nothing that has no room
-//!   is held.
-//! - Nothing is answered that nobody vouches for. Refusals say NO: reading changes nothing.
+//! - A read pins its [`Shard`](crate::shards::Shard) until it finishes (E6). So does its disk job, which may outlive
+//!   the caller.
+//! - The fetches of one request run one at a time and share the room in the reply, so they stop reading once it is
+//!   full.
+//! - Every result has a proof. Every rejection reports "not applied", because reads change nothing.
 //!
-//! An engine that fails, or bytes that fail their check, are a defect: the replica answers no reads any more
-//! (E6), and the caller is told an id.
+//! After an engine error or a checksum mismatch, the replica stops serving reads (E6) and the caller gets an internal
+//! error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,223 +41,226 @@ use tokio::time::{Instant, timeout_at};
 use super::Serving;
 use super::admit::Context;
 use super::budget::Charge;
-use super::decide::{self, Before, Position, Step};
-use super::look::{Share, ShareReader};
+use super::fetch::{Fetcher, ShardKeys};
+use super::freshness::{self, CatchUp, SessionState, Step};
 use super::readers::Readers;
-use crate::shards::{Looked, SeenAll};
+use crate::shards::{KeysRead, ReadResult};
 use crate::stored::Value;
 use crate::weaken::Weakened;
 
-/// How long a session waits for entries that are on their way here, before the leader is asked. A
-/// follower is behind by about a round trip and a sync; longer than this it is cut off or slow.
-const SESSION_PATIENCE: Duration = Duration::from_millis(50);
+/// How long a session read waits for new entries before it asks the leader. A healthy follower lags by about one round
+/// trip and one sync.
+const SESSION_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// What one shard answered: the values of the leading keys, for as many as there was room.
+/// The result of reading one shard. `values` may cover only the first keys if the reply is full.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct ShardValues {
     pub(super) receipt: Receipt,
     pub(super) values: Vec<Option<Value>>,
 }
 
-/// Who vouches for the state that is looked at next.
+/// Evidence of how fresh a replica's state is, obtained before reading it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Voucher {
+pub(super) struct Proof {
     served_by: ServedBy,
     role: Role,
     term: u64,
-    /// Whatever was acknowledged before this is in it; `None`: nobody can tell.
+    /// The state includes every write that was acknowledged before this time. `None` if no such time is known.
     since: Option<BootTime>,
 }
 
-/// What the reads of one message share.
+/// The state that all reads of one request share.
 #[derive(Clone, Copy)]
-pub(super) struct Message<'a> {
+pub(super) struct ReadScope<'a> {
     pub(super) readers: &'a Readers,
     pub(super) serving: &'a Serving,
     pub(super) context: &'a Context,
-    /// Bytes of values that the reply has room for. Held over a look, which may wait for the disk: the next
-    /// look must know what this one leaves.
+    /// The remaining bytes for values in the reply. The lock is held during a fetch, even across disk I/O, because the
+    /// next fetch needs to know how much is left.
     pub(super) room: &'a Mutex<usize>,
     pub(super) charge: &'a Charge<'a>,
 }
 
-/// One message's reading from one group.
-pub(super) struct Reading<'a> {
-    pub(super) message: Message<'a>,
+/// The reads of one request from one group.
+pub(super) struct GroupRead<'a> {
+    pub(super) scope: ReadScope<'a>,
     pub(super) group: Arc<Group>,
 }
 
-/// Shares of one group, and who vouches for its state.
-pub(super) struct Vouched {
+/// The requested keys of one group, with the group's proof of freshness.
+pub(super) struct ProvenKeys {
     pub(super) group: Arc<Group>,
-    pub(super) shares: Vec<Arc<Share>>,
-    pub(super) voucher: Voucher,
+    pub(super) requests: Vec<Arc<ShardKeys>>,
+    pub(super) proof: Proof,
 }
 
-/// A read came back without what was asked.
 #[derive(Debug, thiserror::Error)]
-#[error("a read of one key has no answer for it")]
-pub(super) struct NoAnswer;
+#[error("the read returned no result for its key")]
+pub(super) struct MissingResult;
 
-impl Reading<'_> {
-    /// One answer for each share, in their order.
-    pub(super) async fn answer(&self, shares: &[Arc<Share>]) -> Vec<Result<Answer, Error>> {
-        let answers = match &self.message.context.header.consistency {
-            Consistency::Linearizable => self.linearizable(shares).await,
-            Consistency::Session => Ok(self.session(shares).await),
-            Consistency::Bounded(limit) => self.bounded(shares, *limit).await,
-            Consistency::Any => self.any(shares).await,
+impl GroupRead<'_> {
+    /// Returns one result per shard, in order.
+    pub(super) async fn run(&self, requests: &[Arc<ShardKeys>]) -> Vec<Result<ShardValues, Error>> {
+        let results = match &self.scope.context.header.consistency {
+            Consistency::Linearizable => self.linearizable(requests).await,
+            Consistency::Session => Ok(self.session(requests).await),
+            Consistency::Bounded(limit) => self.bounded(requests, *limit).await,
+            Consistency::Any => self.any(requests).await,
         };
-        answers.unwrap_or_else(|error| all_failed(shares, &error))
+        results.unwrap_or_else(|error| all_failed(requests, &error))
     }
 
     async fn linearizable(
         &self,
-        shares: &[Arc<Share>],
-    ) -> Result<Vec<Result<Answer, Error>>, Error> {
-        let voucher = self.granted(self.message.context.header.strict).await?;
-        Ok(self.look(shares, Mode::Linearizable, voucher).await)
+        requests: &[Arc<ShardKeys>],
+    ) -> Result<Vec<Result<ShardValues, Error>>, Error> {
+        let proof = self.linearizable_proof(self.scope.context.header.strict).await?;
+        Ok(self.fetch(requests, Mode::Linearizable, proof).await)
     }
 
-    async fn any(&self, shares: &[Arc<Share>]) -> Result<Vec<Result<Answer, Error>>, Error> {
-        let voucher = self.local()?;
-        Ok(self.look(shares, Mode::Any, voucher).await)
+    async fn any(
+        &self,
+        requests: &[Arc<ShardKeys>],
+    ) -> Result<Vec<Result<ShardValues, Error>>, Error> {
+        let proof = self.local_proof()?;
+        Ok(self.fetch(requests, Mode::Any, proof).await)
     }
 
     async fn bounded(
         &self,
-        shares: &[Arc<Share>],
+        requests: &[Arc<ShardKeys>],
         limit: Duration,
-    ) -> Result<Vec<Result<Answer, Error>>, Error> {
+    ) -> Result<Vec<Result<ShardValues, Error>>, Error> {
         let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-        let judge = |age_us| decide::bounded(limit_us, age_us, Weakened::default());
-        let voucher = self.local()?;
-        // What is too old already only grows older.
-        judge(voucher.age_us(&self.group))?;
-        let mut answers = self.look(shares, Mode::Bounded, voucher).await;
-        for answer in &mut answers {
-            if let Ok(Answer { receipt, .. }) = answer
-                && let Err(stale) = judge(receipt.staleness_bound_us)
+        let check_age = |age_us| freshness::bounded(limit_us, age_us, Weakened::default());
+        let proof = self.local_proof()?;
+        // Fail early, because the staleness only grows during the fetch.
+        check_age(proof.age_us(&self.group))?;
+        let mut results = self.fetch(requests, Mode::Bounded, proof).await;
+        for result in &mut results {
+            if let Ok(ShardValues { receipt, .. }) = result
+                && let Err(stale) = check_age(receipt.staleness_bound_us)
             {
-                *answer = Err(stale);
+                *result = Err(stale);
             }
         }
-        Ok(answers)
+        Ok(results)
     }
 
-    async fn session(&self, shares: &[Arc<Share>]) -> Vec<Result<Answer, Error>> {
-        let mut answers = BTreeMap::new();
-        if let Err(error) = self.follow_session(shares, &mut answers).await {
-            for place in 0..shares.len() {
-                answers.entry(place).or_insert_with(|| Err(error.clone()));
+    async fn session(&self, requests: &[Arc<ShardKeys>]) -> Vec<Result<ShardValues, Error>> {
+        let mut results = BTreeMap::new();
+        if let Err(error) = self.retry_session(requests, &mut results).await {
+            for position in 0..requests.len() {
+                results.entry(position).or_insert_with(|| Err(error.clone()));
             }
         }
-        answers.into_values().collect()
+        results.into_values().collect()
     }
 
-    /// Looks until every share has its answer; they come by the places of the shares.
-    ///
-    /// # Errors
-    /// Why those that have none will get none.
-    async fn follow_session(
+    /// Retries until every shard has a result in `results`, keyed by the shard's position. An error applies to all
+    /// shards that have no result yet.
+    async fn retry_session(
         &self,
-        shares: &[Arc<Share>],
-        answers: &mut BTreeMap<usize, Result<Answer, Error>>,
+        requests: &[Arc<ShardKeys>],
+        results: &mut BTreeMap<usize, Result<ShardValues, Error>>,
     ) -> Result<(), Error> {
-        let patience = self.message.context.deadline.min(Instant::now() + SESSION_PATIENCE);
+        let wait_until = self.scope.context.deadline.min(Instant::now() + SESSION_WAIT_TIMEOUT);
         let (mut waited, mut confirmed) = (false, None);
-        let mut open: Vec<(usize, Arc<Share>)> = shares.iter().cloned().enumerate().collect();
+        let mut open: Vec<(usize, Arc<ShardKeys>)> = requests.iter().cloned().enumerate().collect();
         loop {
-            // Taken before the look: what is applied during it ends the wait at once.
+            // Get this before the fetch, so that an entry applied during the fetch ends the wait at once.
             let applied = self.group.applied_index();
-            let voucher = match confirmed {
-                Some(voucher) => voucher,
-                None => self.local()?,
+            let proof = match confirmed {
+                Some(proof) => proof,
+                None => self.local_proof()?,
             };
-            let asked: Vec<Arc<Share>> = open.iter().map(|(_, share)| Arc::clone(share)).collect();
-            let looked = self.look(&asked, Mode::Session, voucher).await;
-            let (mut behind, mut before) = (Vec::new(), None);
-            for ((place, share), answer) in open.into_iter().zip(looked) {
-                let step = match &answer {
-                    Ok(Answer { receipt, .. }) => {
-                        let (head, seen) = (receipt.revision, share.seen);
-                        let at = Position { head, seen, waited, confirmed: confirmed.is_some() };
-                        decide::session(at, Weakened::default())
+            let requests: Vec<Arc<ShardKeys>> =
+                open.iter().map(|(_, shard_keys)| Arc::clone(shard_keys)).collect();
+            let fetched = self.fetch(&requests, Mode::Session, proof).await;
+            let (mut behind, mut catch_up) = (Vec::new(), None);
+            for ((position, shard_keys), result) in open.into_iter().zip(fetched) {
+                let step = match &result {
+                    Ok(ShardValues { receipt, .. }) => {
+                        let (head, seen) = (receipt.revision, shard_keys.seen);
+                        let at =
+                            SessionState { head, seen, waited, confirmed: confirmed.is_some() };
+                        freshness::session(at, Weakened::default())
                     }
-                    // Looking again would not mend it.
+                    // Retrying would not fix the error.
                     Err(_) => Step::Answer,
                 };
                 match step {
                     Step::Answer => {
-                        answers.insert(place, answer);
+                        results.insert(position, result);
                     }
                     Step::HistoryLost => {
-                        answers.insert(place, Err(Error::refused(ErrorKind::HistoryLost)));
+                        results.insert(position, Err(Error::refused(ErrorKind::HistoryLost)));
                     }
-                    Step::Again(what) => {
-                        before = Some(what);
-                        behind.push((place, share));
+                    Step::Retry(how) => {
+                        catch_up = Some(how);
+                        behind.push((position, shard_keys));
                     }
                 }
             }
             open = behind;
-            match before {
+            match catch_up {
                 None => return Ok(()),
-                Some(Before::Wait) => {
-                    let newer = timeout_at(patience, self.group.wait_applied_beyond(applied)).await;
-                    // In a busy group there is always something newer.
-                    waited = newer.is_err() || Instant::now() >= patience;
+                Some(CatchUp::Wait) => {
+                    let newer =
+                        timeout_at(wait_until, self.group.wait_applied_beyond(applied)).await;
+                    // Check the clock too, because in a busy group the wait never times out.
+                    waited = newer.is_err() || Instant::now() >= wait_until;
                 }
-                Some(Before::Confirm) => confirmed = Some(self.granted(true).await?),
+                Some(CatchUp::Confirm) => confirmed = Some(self.linearizable_proof(true).await?),
             }
         }
     }
 
-    /// Vouched for by what this replica knows about itself.
-    fn local(&self) -> Result<Voucher, Error> {
+    /// Builds a proof from the replica's own state, without contacting the leader.
+    fn local_proof(&self) -> Result<Proof, Error> {
         self.group.check_whole()?;
         let since = self.group.vouched();
         let (role, term) = self.group.role();
-        Ok(Voucher { served_by: ServedBy::Local, role, term, since })
+        Ok(Proof { served_by: ServedBy::Local, role, term, since })
     }
 
-    /// Vouched for by a linearizable point.
-    async fn granted(&self, strict: bool) -> Result<Voucher, Error> {
-        let asked = self.message.serving.env.clock.boot();
-        let left = self.message.context.remaining();
-        Ok(Voucher::of(self.group.read_grant(strict, left).await?, asked))
+    /// Obtains the proof for a linearizable read.
+    async fn linearizable_proof(&self, strict: bool) -> Result<Proof, Error> {
+        let requested_at = self.scope.serving.env.clock.boot();
+        let left = self.scope.context.remaining();
+        Ok(Proof::from_grant(self.group.read_grant(strict, left).await?, requested_at))
     }
 
-    /// Looks once at every share, and writes the receipts.
-    async fn look(
+    /// Fetches the keys of this group once and builds the receipts.
+    async fn fetch(
         &self,
-        shares: &[Arc<Share>],
+        requests: &[Arc<ShardKeys>],
         mode: Mode,
-        voucher: Voucher,
-    ) -> Vec<Result<Answer, Error>> {
-        let shares = shares.to_vec();
-        let lot = Vouched { group: Arc::clone(&self.group), shares, voucher };
-        self.message.look(&[lot], mode).await
+        proof: Proof,
+    ) -> Vec<Result<ShardValues, Error>> {
+        let requests = requests.to_vec();
+        let proven = ProvenKeys { group: Arc::clone(&self.group), requests, proof };
+        self.scope.fetch(&[proven], mode).await
     }
 }
 
-impl Voucher {
-    /// By a grant that was asked for at this moment.
-    fn of(grant: ReadGrant, asked: BootTime) -> Self {
+impl Proof {
+    /// Builds a proof from a grant that was requested at `requested_at`.
+    fn from_grant(grant: ReadGrant, requested_at: BootTime) -> Self {
         let since = grant.staleness_bound_us.map(|age_us| match grant.served_by {
-            // The round began after this, and saw everything acknowledged before.
-            ServedBy::ReadIndex => asked,
+            // The heartbeat round started after the request, so it covers all earlier writes.
+            ServedBy::ReadIndex => requested_at,
             ServedBy::Lease | ServedBy::Local | ServedBy::Log => {
-                BootTime(asked.0.saturating_sub(age_us))
+                BootTime(requested_at.0.saturating_sub(age_us))
             }
         });
         Self { served_by: grant.served_by, role: grant.role, term: grant.term, since }
     }
 
-    /// By the gate of a group that grants a linearizable read at once.
-    pub(super) fn at_once(serving: &Serving, group: &Group) -> Option<Self> {
-        let asked = serving.env.clock.boot();
-        Some(Self::of(group.read_grant_now()?, asked))
+    /// Returns a proof if the group's leader lease allows a linearizable read without waiting.
+    pub(super) fn from_lease(serving: &Serving, group: &Group) -> Option<Self> {
+        let requested_at = serving.env.clock.boot();
+        Some(Self::from_grant(group.read_grant_now()?, requested_at))
     }
 
     fn age_us(&self, group: &Group) -> Option<u64> {
@@ -265,76 +268,90 @@ impl Voucher {
     }
 }
 
-impl Message<'_> {
-    /// Looks once at every share, and writes the receipts: one answer for each share, in their order.
-    pub(super) async fn look(&self, lots: &[Vouched], mode: Mode) -> Vec<Result<Answer, Error>> {
-        let shares: Vec<Arc<Share>> = lots.iter().flat_map(|lot| lot.shares.clone()).collect();
-        let looked = async {
+impl ReadScope<'_> {
+    /// Fetches the keys once and builds the receipts. Returns one result per shard, in order.
+    pub(super) async fn fetch(
+        &self,
+        groups: &[ProvenKeys],
+        mode: Mode,
+    ) -> Vec<Result<ShardValues, Error>> {
+        let requests: Vec<Arc<ShardKeys>> =
+            groups.iter().flat_map(|proven| proven.requests.clone()).collect();
+        let fetched = async {
             let mut room = self.room.lock().await;
             let Self { readers, serving, context, .. } = *self;
-            let reader = ShareReader {
+            let reader = Fetcher {
                 readers,
                 shards: &serving.shards,
                 namespace: context.header.namespace,
                 deadline: context.deadline,
             };
             self.charge.add(0)?;
-            let looked = reader.look(shares, &mut room).await;
-            let seen = looked.iter().map(|look| match look {
-                Ok(Ok(Looked::Seen(seen))) => seen.bytes(),
+            let fetched = reader.fetch(requests, &mut room).await;
+            let seen = fetched.iter().map(|result| match result {
+                Ok(Ok(ReadResult::Found(seen))) => seen.bytes(),
                 _ => 0,
             });
-            self.charge.add(seen.sum()).map(|()| looked)
+            self.charge.add(seen.sum()).map(|()| fetched)
         };
-        let looked = match looked.await {
-            Ok(looked) => looked,
+        let fetched = match fetched.await {
+            Ok(fetched) => fetched,
             Err(error) => {
-                return lots.iter().flat_map(|lot| all_failed(&lot.shares, &error)).collect();
+                return groups
+                    .iter()
+                    .flat_map(|proven| all_failed(&proven.requests, &error))
+                    .collect();
             }
         };
-        let whose = lots.iter().flat_map(|lot| lot.shares.iter().map(move |share| (lot, share)));
-        whose
-            .zip(looked)
-            .map(|((lot, share), looked)| self.told(lot, share, looked?, mode))
+        let owners = groups
+            .iter()
+            .flat_map(|proven| proven.requests.iter().map(move |shard_keys| (proven, shard_keys)));
+        owners
+            .zip(fetched)
+            .map(|((proven, shard_keys), fetched)| {
+                self.with_receipt(proven, shard_keys, fetched?, mode)
+            })
             .collect()
     }
 
-    /// What was seen of a share, with its receipt.
-    fn told(
+    /// Adds the receipt to a shard's values, or converts its failure to an error.
+    fn with_receipt(
         &self,
-        lot: &Vouched,
-        share: &Share,
-        looked: Result<Looked, EngineError>,
+        proven: &ProvenKeys,
+        shard_keys: &ShardKeys,
+        fetched: Result<ReadResult, EngineError>,
         mode: Mode,
-    ) -> Result<Answer, Error> {
-        let Vouched { group, voucher, .. } = lot;
-        let SeenAll { head, shard_time_ms, values } = match looked {
-            Ok(Looked::Seen(seen)) => seen,
-            Ok(Looked::Switched) => return Err(self.serving.stale_route()),
-            Ok(Looked::OutOfReach) => return Err(self.serving.defect("a read", &NoAnswer)),
+    ) -> Result<ShardValues, Error> {
+        let ProvenKeys { group, proof, .. } = proven;
+        let KeysRead { head, shard_time_ms, values } = match fetched {
+            Ok(ReadResult::Found(seen)) => seen,
+            Ok(ReadResult::Replaced) => return Err(self.serving.stale_route()),
+            Ok(ReadResult::NotCached) => {
+                return Err(self.serving.internal_error("disk read failed", &MissingResult));
+            }
             Err(error) => {
                 group.distrust(&error.to_string());
-                return Err(self.serving.defect("a read failed", &error));
+                return Err(self.serving.internal_error("read failed", &error));
             }
         };
         let receipt = Receipt {
             mode,
-            shard: share.shard.id,
+            shard: shard_keys.shard.id,
             epoch: head.epoch,
             node: self.serving.node,
             replica: group.replica(),
-            role: voucher.role,
-            served_by: voucher.served_by,
-            term: voucher.term,
+            role: proof.role,
+            served_by: proof.served_by,
+            term: proof.term,
             revision: head.revision,
-            staleness_bound_us: voucher.age_us(group),
+            staleness_bound_us: proof.age_us(group),
             shard_time_ms,
             table_version: self.serving.tables.version(),
         };
-        Ok(Answer { receipt, values })
+        Ok(ShardValues { receipt, values })
     }
 }
 
-fn all_failed(shares: &[Arc<Share>], error: &Error) -> Vec<Result<Answer, Error>> {
-    shares.iter().map(|_| Err(error.clone())).collect()
+fn all_failed(requests: &[Arc<ShardKeys>], error: &Error) -> Vec<Result<ShardValues, Error>> {
+    requests.iter().map(|_| Err(error.clone())).collect()
 }

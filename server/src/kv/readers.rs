@@ -1,18 +1,16 @@
-//! Reads that may have to wait for a disk: never where they would make others wait, too (R3).
+//! Runs disk reads on blocking threads, so that they never stall the runtime (R3).
 //!
-//! They run on threads for work that blocks. The way there and back costs several times what a read of
-//! cached blocks does, so what is known to be in memory is read in the task that asks, and reads of one message
-//! go together.
+//! The thread handoff costs several times as much as a cached read. Callers therefore read cached rows in their own
+//! task, and batch the disk reads of a request.
 //!
 //! # Invariants
 //!
-//! - At most [`RUNNING_MOST`] reads run at once, and fewer if they may be large or memory is small.
-//! - At most [`ADMITTED_MOST`] have begun or wait; more are refused at once (`Overloaded`).
-//! - A read that has begun keeps its place until it ends, also when nobody waits for it any more: a disk
-//!   that hangs stops reads, it does not pile them up.
+//! - At most [`MAX_RUNNING`] reads run at once, and fewer if they may be large or the memory budget is small.
+//! - At most [`MAX_ADMITTED`] reads are running or queued. Further reads fail at once with `Overloaded`.
+//! - A running read keeps its permits until it finishes, even if its caller has gone, so a hung disk does not pile up
+//!   threads.
 //!
-//! A read that is not done by its deadline answers `DeadlineExceeded`. One that panics does so in the task
-//! that asked.
+//! A read that misses its deadline fails with `DeadlineExceeded`. A panic is propagated to the calling task.
 
 use std::sync::Arc;
 
@@ -24,16 +22,16 @@ use tokio::time::{Instant, timeout_at};
 
 use super::budget::overloaded;
 
-/// Threads that reads may hold: more than disks have use for, and far fewer than the runtime has.
-const RUNNING_MOST: usize = 64;
-/// Reads that run or wait.
-const ADMITTED_MOST: usize = 4_096;
-/// A read takes one slot for each of these that it may return.
+/// The maximum number of threads for reads: enough to saturate a disk, and far below the runtime's limit.
+const MAX_RUNNING: usize = 64;
+/// The maximum number of running and queued reads.
+const MAX_ADMITTED: usize = 4_096;
+/// A read takes one slot for each multiple of this size that it may return.
 const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 /// Enough slots for two of the largest reads.
 const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
-/// See the module.
+/// Limits the concurrency of disk reads.
 pub(super) struct Readers {
     blocking: Blocking,
     running: Arc<Semaphore>,
@@ -44,8 +42,8 @@ impl Readers {
     pub(super) fn new(blocking: Blocking, reply_bytes: usize) -> Self {
         Self::bounded(
             blocking,
-            (reply_bytes / VALUE_BYTES).clamp(MIN_SLOTS, RUNNING_MOST),
-            ADMITTED_MOST,
+            (reply_bytes / VALUE_BYTES).clamp(MIN_SLOTS, MAX_RUNNING),
+            MAX_ADMITTED,
         )
     }
 
@@ -54,10 +52,10 @@ impl Readers {
         Self { blocking, running: Arc::new(running), admitted: Arc::new(admitted) }
     }
 
-    /// Runs `read`, which returns up to `max_bytes`. Dropping the future does not end a read that has begun.
+    /// Runs `read`, which returns up to `max_bytes`. Dropping the future does not cancel a running read.
     ///
     /// # Errors
-    /// `Overloaded`, `DeadlineExceeded`, and `NotReady` while the node stops.
+    /// `Overloaded`, `DeadlineExceeded`, or `NotReady` during shutdown.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,
@@ -70,35 +68,34 @@ impl Readers {
         let slots = (max_bytes / SLOT_BYTES).clamp(1, MIN_SLOTS) as u32;
         let running = Arc::clone(&self.running).acquire_many_owned(slots);
         let blocking = self.blocking;
-        let aside = async move {
+        let job = async move {
             let Ok(running) = running.await else { return Err(stopping()) };
-            let places = (admitted, running);
+            let permits = (admitted, running);
             let done = blocking.run(move || {
                 let found = read();
-                drop(places);
+                drop(permits);
                 found
             });
             match done.await {
                 Ok(found) => Ok(found),
-                Err(ended) => match ended.try_into_panic() {
+                Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),
                     Err(_) => Err(stopping()),
                 },
             }
         };
-        match timeout_at(deadline, aside).await {
+        match timeout_at(deadline, job).await {
             Ok(found) => found,
             Err(_) => {
-                let stage = "the node was reading".to_owned();
+                let stage = "reading from disk".to_owned();
                 Err(Error::refused(ErrorKind::DeadlineExceeded { stage }))
             }
         }
     }
 }
 
-/// The runtime takes no more work.
 fn stopping() -> Error {
-    let reason = "the node stops".to_owned();
+    let reason = "the node is shutting down".to_owned();
     Error::not_ready(reason)
 }
 
@@ -115,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_leave_the_thread_that_asks() {
+    async fn reads_run_on_another_thread() {
         let here = thread::current().id();
         assert_ne!(
             Readers::new(Blocking::Aside, 0).run(later(), 0, || thread::current().id()).await,
@@ -124,29 +121,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn places_are_few_and_kept_until_a_read_ends() {
+    async fn permits_are_limited_and_held_until_the_read_finishes() {
         let readers = Readers::bounded(Blocking::Aside, 1, 2);
         let (begun, has_begun) = mpsc::channel();
         let (end, ends) = mpsc::channel::<()>();
         let hanging = readers.run(later(), 0, move || {
             begun.send(()).unwrap();
-            // Ends when the test does.
+            // Blocks until the test drops the sender.
             let _ = ends.recv();
         });
         let mut hanging = Box::pin(hanging);
         let stopped = timeout_at(Instant::now(), &mut hanging).await;
-        assert!(stopped.is_err(), "it hangs");
+        assert!(stopped.is_err(), "the first read must block");
         has_begun.recv().unwrap();
 
         let waiting = readers.run(Instant::now(), 0, || ()).await.unwrap_err();
         assert!(matches!(waiting.kind, ErrorKind::DeadlineExceeded { .. }), "{waiting:?}");
 
         let mut second = Box::pin(readers.run(later(), 0, || 2));
-        assert!(timeout_at(Instant::now(), &mut second).await.is_err(), "there is one thread");
+        assert!(timeout_at(Instant::now(), &mut second).await.is_err(), "only one read may run");
         let third = readers.run(later(), 0, || 3).await.unwrap_err();
         assert_eq!(third, overloaded());
 
-        // Nobody waits for the first any more, and still it has its place.
+        // The first read keeps its permit after its caller has gone.
         drop(hanging);
         assert!(timeout_at(Instant::now(), &mut second).await.is_err());
         drop(end);
@@ -155,8 +152,8 @@ mod tests {
     }
 
     #[tokio::test]
-    #[should_panic(expected = "rotten")]
-    async fn a_panic_goes_to_who_asked() {
-        let _ = Readers::new(Blocking::Aside, 0).run(later(), 0, || panic!("rotten")).await;
+    #[should_panic(expected = "boom")]
+    async fn panic_propagates_to_the_caller() {
+        let _ = Readers::new(Blocking::Aside, 0).run(later(), 0, || panic!("boom")).await;
     }
 }

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::admit::{self, Admitted, Context};
 use super::budget::{Charge, ReplyBudget, Unsent};
-use super::forward::{forward, is_elsewhere, read_elsewhere};
+use super::forward::{forward, forward_missing, should_forward};
 use super::metrics::Timer;
 use super::multi::reply_within;
 use super::write::Routed;
@@ -38,7 +38,7 @@ impl KvService {
         let attempt = || async {
             let context = Context::new(call.header(), rpc.deadline)?;
             match (self.execute(&context, call.clone(), &charge).await, self.serving.peek()) {
-                (Err(error), Some(serving)) if !rpc.has_routes && is_elsewhere(&error) => {
+                (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
                     forward(serving, call.clone(), context.remaining(), &charge).await
                 }
                 (local, _) => local,
@@ -67,7 +67,7 @@ impl KvService {
             let deadline = context.deadline - context.remaining() / 2;
             let local = Context { deadline, ..context.clone() };
             let items = self.read_many(serving, &local, &request, &charge).await;
-            Ok(read_elsewhere(serving, &context, &request, items, &charge).await)
+            Ok(forward_missing(serving, &context, &request, items, &charge).await)
         };
         let result = charge.run(rpc.deadline, attempt).await.flatten();
         self.finish(&rpc, result.map(|items| reply_within(items, request.max_reply_bytes)), charge)

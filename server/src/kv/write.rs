@@ -72,7 +72,7 @@ fn check_version(required: u16, replica: impl FnOnce() -> (u16, Role)) -> Result
 impl PendingWrite {
     pub(super) fn finish(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
         let outcome = Outcome::decode(applied.reply)
-            .map_err(|error| serving.defect("cannot decode an outcome", &error))?;
+            .map_err(|error| serving.internal_error("cannot decode an outcome", &error))?;
         let Some(at) = outcome.point() else { return Err(self.rejection(serving, outcome)) };
         let receipt = Receipt {
             mode: Mode::Write,
@@ -89,7 +89,7 @@ impl PendingWrite {
             table_version: serving.tables.version(),
         };
         (self.answer)(outcome, (&receipt).into())
-            .ok_or_else(|| serving.defect("unexpected outcome", &MismatchedOutcome))
+            .ok_or_else(|| serving.internal_error("unexpected outcome", &MismatchedOutcome))
     }
 
     fn rejection(&self, serving: &Serving, outcome: Outcome) -> Error {
@@ -116,7 +116,9 @@ impl PendingWrite {
             | Outcome::Counted { .. }
             | Outcome::OutOfBounds { .. }
             | Outcome::NotANumber { .. }
-            | Outcome::Status { .. } => serving.defect("unexpected outcome", &MismatchedOutcome),
+            | Outcome::Status { .. } => {
+                serving.internal_error("unexpected outcome", &MismatchedOutcome)
+            }
         }
     }
 }

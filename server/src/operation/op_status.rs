@@ -11,9 +11,9 @@ use annulus_types::{Error, NamespaceId, Revision, ShardId, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Scope, Work};
-use crate::outcome::{Finding, Outcome, Undecodable};
+use crate::outcome::{MutationStatus, Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
-use crate::writers::Standing;
+use crate::writers::Lookup;
 
 pub(super) const KIND: u8 = 8;
 
@@ -34,17 +34,17 @@ pub(super) fn validate(request: v1::OpStatusRequest, _: NamespaceId) -> Result<W
 }
 
 fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1::OpStatusReply> {
-    let Outcome::Status { finding, .. } = outcome else { return None };
+    let Outcome::Status { status, .. } = outcome else { return None };
     let mut reply = v1::OpStatusReply { receipt, ..Default::default() };
-    let state = match finding {
-        Finding::Applied { version, revision, number } => {
+    let state = match status {
+        MutationStatus::Applied { version, revision, number } => {
             (reply.version, reply.revision, reply.value) = (version.0, revision.0, number);
             v1::OpState::Applied
         }
-        Finding::Failed => v1::OpState::Failed,
-        Finding::NotApplied => v1::OpState::NotApplied,
-        Finding::NotKept => v1::OpState::Settled,
-        Finding::Ended => v1::OpState::Ended,
+        MutationStatus::Failed => v1::OpState::Failed,
+        MutationStatus::NotApplied => v1::OpState::NotApplied,
+        MutationStatus::Settled => v1::OpState::Settled,
+        MutationStatus::WriterExpired => v1::OpState::Ended,
     };
     reply.set_state(state);
     Some(reply)
@@ -79,26 +79,28 @@ impl Operation for OpStatus {
         if self.writer > txn.head.revision {
             return Outcome::OutsideWindow;
         }
-        let finding = match txn.writers.status(self.writer, self.seq) {
-            Standing::Applied(outcome) => finding_of(outcome),
-            Standing::NotApplied => Finding::NotApplied,
-            Standing::SettledNotKept => Finding::NotKept,
-            Standing::Unknown => Finding::Ended,
-            Standing::NoRoom => return Outcome::OutsideWindow,
+        let status = match txn.writers.status(self.writer, self.seq) {
+            Lookup::Executed(outcome) => status_of(outcome),
+            Lookup::NotApplied => MutationStatus::NotApplied,
+            Lookup::Settled => MutationStatus::Settled,
+            Lookup::UnknownWriter => MutationStatus::WriterExpired,
+            Lookup::TooManyBlocked => return Outcome::OutsideWindow,
         };
-        Outcome::Status { finding, at: txn.point() }
+        Outcome::Status { status, at: txn.point() }
     }
 }
 
 /// The status of a mutation whose outcome the writer table still holds.
-fn finding_of(outcome: Outcome) -> Finding {
+fn status_of(outcome: Outcome) -> MutationStatus {
     match outcome {
         Outcome::Done { version, revision, .. } => {
-            Finding::Applied { version, revision, number: None }
+            MutationStatus::Applied { version, revision, number: None }
         }
-        Outcome::Counted { number, at } => {
-            Finding::Applied { version: at.revision, revision: at.revision, number: Some(number) }
-        }
+        Outcome::Counted { number, at } => MutationStatus::Applied {
+            version: at.revision,
+            revision: at.revision,
+            number: Some(number),
+        },
         // The writer table never holds the last six.
         Outcome::PreconditionFailed { .. }
         | Outcome::OutOfBounds { .. }
@@ -108,6 +110,6 @@ fn finding_of(outcome: Outcome) -> Finding {
         | Outcome::WriterExpired
         | Outcome::OutsideWindow
         | Outcome::WritersFull
-        | Outcome::Status { .. } => Finding::Failed,
+        | Outcome::Status { .. } => MutationStatus::Failed,
     }
 }

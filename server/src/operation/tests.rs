@@ -1,11 +1,11 @@
-//! The bytes of operations and replies.
+//! Pins the encodings of operations and outcomes.
 
 use std::num::NonZeroU64;
 
 use annulus_types::{Epoch, Revision};
 
 use super::*;
-use crate::outcome::{Finding, Point};
+use crate::outcome::{MutationStatus, Point};
 
 const DEFAULT: NamespaceId = NamespaceId(0);
 
@@ -29,7 +29,7 @@ fn pin(op: Op, bytes: &'static [u8]) -> (Op, &'static [u8]) {
     (op, bytes)
 }
 
-/// Every kind, with the bytes that it has in a log.
+/// Every kind of operation with its encoding in the log.
 fn pinned() -> Vec<(Op, &'static [u8])> {
     let (token, writer) = (Token(0x0102_0304), Revision(7));
     let guards = vec![
@@ -125,9 +125,9 @@ fn operations_round_trip_and_their_bytes_are_pinned() {
 }
 
 #[test]
-fn what_is_cut_short_or_too_long_does_not_decode() {
+fn truncated_input_and_trailing_bytes_are_rejected() {
     for (op, bytes) in pinned() {
-        // These end in something that may have any length.
+        // These end with a field of arbitrary length.
         let open_end = match op {
             Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
             Op::Identified(Identified { .. }) => Some(put().encode().len()),
@@ -135,7 +135,7 @@ fn what_is_cut_short_or_too_long_does_not_decode() {
         };
         for length in 0..bytes.len() - open_end.unwrap_or(0) {
             let cut = Op::decode(Bytes::from_static(&bytes[..length]));
-            assert!(cut.is_err(), "{length} bytes of {op:?} are {cut:?}");
+            assert!(cut.is_err(), "the first {length} bytes of {op:?} decoded as {cut:?}");
         }
         let longer = Op::decode(Bytes::from([bytes, &b"\0"[..]].concat()));
         assert_eq!(longer.is_err(), open_end.is_none(), "{longer:?}");
@@ -143,7 +143,7 @@ fn what_is_cut_short_or_too_long_does_not_decode() {
 }
 
 #[test]
-fn a_name_goes_before_the_bytes_of_its_mutation() {
+fn encode_with_id_matches_the_identified_wrapper() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
         let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
@@ -152,18 +152,19 @@ fn a_name_goes_before_the_bytes_of_its_mutation() {
 }
 
 #[test]
-fn no_encoding_outgrows_what_was_set_aside_for_it() {
+fn max_encoded_bytes_is_an_upper_bound() {
     for (op, bytes) in pinned() {
         assert!(op.max_encoded_bytes() >= bytes.len(), "{op:?}");
     }
 }
 
 #[test]
-fn replies_round_trip_and_their_bytes_are_pinned() {
+fn outcomes_round_trip_and_their_bytes_are_pinned() {
     let at = Point { revision: Revision(7), epoch: Epoch(1), shard_time_ms: 8 };
     let point = b"\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x08";
-    let status = |finding| Outcome::Status { finding, at };
-    let applied = |number| Finding::Applied { version: Revision(5), revision: Revision(6), number };
+    let status = |status| Outcome::Status { status, at };
+    let applied =
+        |number| MutationStatus::Applied { version: Revision(5), revision: Revision(6), number };
     let with_point = |before: &[u8], after: &[u8]| [before, &point[..], after].concat();
     let pinned = [
         (Outcome::done(Revision(5), at), with_point(b"\0\0\0\0\0\0\0\0\x05", b"")),
@@ -191,10 +192,10 @@ fn replies_round_trip_and_their_bytes_are_pinned() {
             status(applied(None)),
             with_point(b"\x0a", b"\0\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\0\0"),
         ),
-        (status(Finding::Failed), with_point(b"\x0a", b"\x01")),
-        (status(Finding::NotApplied), with_point(b"\x0a", b"\x02")),
-        (status(Finding::NotKept), with_point(b"\x0a", b"\x03")),
-        (status(Finding::Ended), with_point(b"\x0a", b"\x04")),
+        (status(MutationStatus::Failed), with_point(b"\x0a", b"\x01")),
+        (status(MutationStatus::NotApplied), with_point(b"\x0a", b"\x02")),
+        (status(MutationStatus::Settled), with_point(b"\x0a", b"\x03")),
+        (status(MutationStatus::WriterExpired), with_point(b"\x0a", b"\x04")),
     ];
     for (outcome, bytes) in pinned {
         assert_eq!(outcome.encode(), bytes, "{outcome:?}");

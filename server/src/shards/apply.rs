@@ -1,16 +1,15 @@
-//! Applies one entry to the shards of a group (W8, W9).
+//! Applies one log entry to the shards of a group (W8, W9).
 //!
-//! 1. Everything that the engine holds for the keys of the entry is read at once.
-//! 2. Expired keys and writers are removed (W5), each key with a revision: in deadline order, 1,000 per entry,
-//!    and more if the entry's operations name more than half as many keys; the rest follows with the next
-//!    entries, and until then it is there. An entry may consist of nothing but this.
-//! 3. The operations are judged one by one; later ones see what earlier ones did. A named mutation
-//!    passes its shard's writer table first (W3).
-//! 4. Every row of a record that changed goes into the batch of the data.
+//! 1. Load the current state of all keys in the entry.
+//! 2. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
+//!    or twice the number of keys in its operations if that is more. The rest stay visible until a later entry. An
+//!    entry without operations does only this step.
+//! 3. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
+//!    id is first checked against the writer table (W3).
+//! 4. Write the changed record rows in the same batch as the data.
 //!
-//! Nothing here may differ between replicas: order is that of the log or of numbers, time is the
-//! entry's. An engine that cannot be read, or whose bytes do not match their checksum, is an error and
-//! stops the replica; it never becomes a reply.
+//! All of this must be deterministic: order comes from the log or from sorting, and time from the entry. An engine
+//! error or a checksum mismatch stops the replica and never becomes an outcome.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -22,62 +21,61 @@ use annulus_runtime::blocking::in_place;
 use annulus_types::{Epoch, Revision, ShardId, Token, token_of};
 use bytes::Bytes;
 
-use super::{Applied, Held, ShardMachine, records, shard_of, unreadable};
-use crate::deadlines::Deadlines;
+use super::{MachineState, ShardMachine, ShardState, records, shard_of, unreadable};
+use crate::expiry::ExpiryIndex;
 use crate::operation::{Create, Identified, Op, Scope};
 use crate::outcome::{Outcome, Point};
-use crate::stored::{Head, VALUE_HEADER, Value};
+use crate::stored::{Head, VALUE_HEADER_BYTES, Value};
 use crate::txn::{KeyState, RowKey, Txn, parse_number};
-use crate::writers::{OpId, Refusal, RequestHash, Verdict, Writers};
+use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
 
-/// Former values that are read at a time: they may be of the longest.
-const VALUES_AT_ONCE: usize = 32;
+/// The number of old values that are read at a time. It is small because each may have the maximum size.
+const VALUES_PER_READ: usize = 32;
 
-/// The name of a mutation.
-struct Name {
+/// The operation id of a mutation, with its token and request hash.
+struct MutationId {
     id: OpId,
     token: Token,
     hash: RequestHash,
 }
 
-/// One operation of an entry.
-struct OneOperation {
+struct DecodedOp {
     shard: ShardId,
-    name: Option<Name>,
-    /// `None`: it does not decode. It was proposed by a newer version than this one, or is a defect;
-    /// refusing it is the same on every replica of this version (W8).
+    mutation: Option<MutationId>,
+    /// `None` if the operation cannot be decoded, because of a newer version or a bug. Every replica of this version
+    /// rejects it in the same way (W8).
     op: Option<Op>,
-    /// Tokens and physical keys, if the shard was there before the entry.
+    /// Empty if the shard did not exist before this entry.
     keys: Vec<RowKey>,
 }
 
-impl OneOperation {
-    fn of(operation: Operation) -> Self {
+impl DecodedOp {
+    fn decode(operation: Operation) -> Self {
         let Operation { shard, body } = operation;
-        let (name, op) = match Op::decode(body) {
+        let (mutation, op) = match Op::decode(body) {
             Ok(Op::Identified(Identified { id, token, body })) => {
-                let name = Name { id, token, hash: RequestHash::of(&body) };
-                (Some(name), Op::decode(body).ok().filter(Op::is_mutation))
+                let mutation = MutationId { id, token, hash: RequestHash::of(&body) };
+                (Some(mutation), Op::decode(body).ok().filter(Op::is_mutation))
             }
             decoded => (None, decoded.ok()),
         };
-        Self { shard, name, op, keys: Vec::new() }
+        Self { shard, mutation, op, keys: Vec::new() }
     }
 }
 
-/// What the operations of one entry share.
+/// The state that the operations of one entry share.
 struct Entry<'a> {
     group_time_ms: u64,
-    /// It has no operations.
+    /// The entry has no operations.
     is_idle: bool,
-    /// How many keys and writers it may still end.
-    ends_left: usize,
-    known: HashMap<Bytes, Option<KeyState>>,
+    /// How many more keys and writers the entry may expire.
+    expiries_left: usize,
+    key_states: HashMap<Bytes, Option<KeyState>>,
     batch: &'a mut Batch,
 }
 
 impl ShardMachine {
-    /// Applies the operations of one entry; one reply each.
+    /// Applies the operations of one entry and returns an encoded outcome for each.
     pub(super) fn apply_entry(
         &self,
         at: &Applying,
@@ -85,33 +83,34 @@ impl ShardMachine {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
         let mut applied = self.applied.lock();
-        let Applied { held: shards, created, changed: heads, ends_least } = &mut *applied;
-        let mut steps: Vec<OneOperation> = operations.into_iter().map(OneOperation::of).collect();
-        let known = self.known(shards, &mut steps)?;
+        let MachineState { states: shards, created, changed: heads, min_expiry_limit } =
+            &mut *applied;
+        let mut steps: Vec<DecodedOp> = operations.into_iter().map(DecodedOp::decode).collect();
+        let key_states = self.load_keys(shards, &mut steps)?;
         let mut entry = Entry {
             group_time_ms: at.group_time_ms,
             is_idle: steps.is_empty(),
-            ends_left: ends_most(*ends_least, &steps),
-            known,
+            expiries_left: expiry_limit(*min_expiry_limit, &steps),
+            key_states,
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();
-        let mut changed = end_due(engine, shards, &mut entry)?;
+        let mut changed = expire_due(engine, shards, &mut entry)?;
         let mut replies = Vec::with_capacity(steps.len());
-        for OneOperation { shard, name, op, keys } in steps {
+        for DecodedOp { shard, mutation, op, keys } in steps {
             let outcome = match (op, shards.get_mut(&shard)) {
                 (Some(Op::Create(Create { first, count, epoch })), None) => {
-                    let held = self.create(first, count, epoch)?;
-                    created.push(shard_of(self.group, shard, &held.head));
+                    let state = self.create(first, count, epoch)?;
+                    created.push(shard_of(self.group, shard, &state.head));
                     changed.insert(shard);
-                    let outcome = Outcome::done(Revision(0), held.point(at.group_time_ms));
-                    shards.insert(shard, held);
+                    let outcome = Outcome::done(Revision(0), state.point(at.group_time_ms));
+                    shards.insert(shard, state);
                     outcome
                 }
-                (Some(op), Some(held)) => {
-                    let before = held.head.revision;
-                    let outcome = held.judge(name, op, keys, &mut entry);
-                    if held.head.revision != before {
+                (Some(op), Some(state)) => {
+                    let before = state.head.revision;
+                    let outcome = state.execute(mutation, op, keys, &mut entry);
+                    if state.head.revision != before {
                         changed.insert(shard);
                     }
                     outcome
@@ -125,51 +124,51 @@ impl ShardMachine {
         Ok(replies)
     }
 
-    /// What the engine holds now for the keys that the steps name; fills in those keys.
-    fn known(
+    /// Fills in the row keys of `steps` and loads their current state from the engine.
+    fn load_keys(
         &self,
-        shards: &BTreeMap<ShardId, Held>,
-        steps: &mut [OneOperation],
+        shards: &BTreeMap<ShardId, ShardState>,
+        steps: &mut [DecodedOp],
     ) -> Result<HashMap<Bytes, Option<KeyState>>, EngineError> {
         let mut keys: Vec<Bytes> = Vec::with_capacity(steps.len());
-        let mut counted: HashSet<Bytes> = HashSet::new();
+        let mut numeric: HashSet<Bytes> = HashSet::new();
         for step in steps {
-            let (Some(op), Some(held)) = (&step.op, shards.get(&step.shard)) else { continue };
-            step.keys = row_keys(op, held.head.prefix);
-            let physical = step.keys.iter().map(|key| key.bytes.clone());
+            let (Some(op), Some(state)) = (&step.op, shards.get(&step.shard)) else { continue };
+            step.keys = row_keys(op, state.head.prefix);
+            let step_keys = step.keys.iter().map(|key| key.bytes.clone());
             if op.reads_number() {
-                counted.extend(physical.clone());
+                numeric.extend(step_keys.clone());
             }
-            keys.extend(physical);
+            keys.extend(step_keys);
         }
-        // Neighbours share much of the way to them.
+        // Sorted lookups have better locality in the engine.
         keys.sort_unstable();
         keys.dedup();
-        let mut known = HashMap::with_capacity(keys.len());
-        // Of a value that is not counted on only the head is kept: few are in memory at a time.
-        for keys in keys.chunks(VALUES_AT_ONCE) {
+        let mut key_states = HashMap::with_capacity(keys.len());
+        // Only metadata is kept, so few values are in memory at a time.
+        for keys in keys.chunks(VALUES_PER_READ) {
             let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-            for (physical, stored) in keys.iter().zip(self.stored(&borrowed)?) {
-                let counts = counted.contains(physical);
-                let found = stored.map(|stored| known_of(stored, counts)).transpose()?;
-                known.insert(physical.clone(), found);
+            for (row_key, stored) in keys.iter().zip(self.read_values(&borrowed)?) {
+                let is_numeric = numeric.contains(row_key);
+                let found = stored.map(|stored| key_state_of(stored, is_numeric)).transpose()?;
+                key_states.insert(row_key.clone(), found);
             }
         }
-        Ok(known)
+        Ok(key_states)
     }
 
-    fn stored(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+    fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         let engine = &self.shards.engine;
         match engine.get_at_hand(&[], keys, usize::MAX)? {
             Some(values) => Ok(values),
-            // A read of the disk may wait for its syncs.
+            // A disk read may block behind a sync.
             None => in_place(|| engine.get(keys)),
         }
     }
 
-    /// A new shard, under a prefix of its own.
-    fn create(&self, first: u16, count: u16, epoch: Epoch) -> Result<Held, EngineError> {
-        let prefix = self.shards.take_prefix()?;
+    /// Creates an empty shard under a new prefix.
+    fn create(&self, first: u16, count: u16, epoch: Epoch) -> Result<ShardState, EngineError> {
+        let prefix = self.shards.allocate_prefix()?;
         let head = Head {
             prefix,
             first,
@@ -180,21 +179,21 @@ impl ShardMachine {
             keys: 0,
             bytes: 0,
         };
-        Ok(Held { head, writers: Writers::default(), deadlines: Deadlines::default() })
+        Ok(ShardState { head, writers: Writers::default(), deadlines: ExpiryIndex::default() })
     }
 
-    /// Puts what changed of the records into the batch.
+    /// Adds the changed record rows to the batch.
     fn store(
         &self,
-        shards: &mut BTreeMap<ShardId, Held>,
+        shards: &mut BTreeMap<ShardId, ShardState>,
         changed: &BTreeSet<ShardId>,
         batch: &mut Batch,
     ) {
-        for (shard, held) in shards {
+        for (shard, state) in shards {
             if changed.contains(shard) {
-                batch.put(records::head_key(self.group, *shard), held.head.encode());
+                batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
-            for (writer, row) in held.writers.take_changed() {
+            for (writer, row) in state.writers.take_changed() {
                 let record = records::writer_key(self.group, *shard, writer);
                 match row {
                     Some(row) => batch.put(record, row),
@@ -205,83 +204,87 @@ impl ShardMachine {
     }
 }
 
-/// What a stored value tells. One that is counted on is checked: a sum would hide that it is rotten.
-fn known_of(stored: Bytes, counts: bool) -> Result<KeyState, EngineError> {
-    let bytes = (stored.len() - VALUE_HEADER.min(stored.len())) as u64;
+/// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would
+/// get a new checksum and hide the corruption.
+fn key_state_of(stored: Bytes, is_numeric: bool) -> Result<KeyState, EngineError> {
+    let bytes = (stored.len() - VALUE_HEADER_BYTES.min(stored.len())) as u64;
     let stored = Value::decode(stored).map_err(unreadable)?;
     let Value { revision: version, deadline_ms, crc, value } = stored;
-    if counts && crc32fast::hash(&value) != crc {
+    if is_numeric && crc32fast::hash(&value) != crc {
         return Err(unreadable("a value does not match its checksum"));
     }
-    let number = if counts { parse_number(&value) } else { None };
+    let number = if is_numeric { parse_number(&value) } else { None };
     Ok(KeyState { version, value_bytes: bytes, number, deadline_ms })
 }
 
-/// How many keys and writers an entry may end. Twice as many as it can add: so while anything is left over,
-/// each entry ends more than it adds, and what is left over comes to an end under any load. By the entry's
-/// own bytes alone, whichever of its operations are refused, so that all replicas agree.
-fn ends_most(least: usize, steps: &[OneOperation]) -> usize {
-    let named: usize =
+/// How many keys and writers an entry may expire: at least twice as many as it can add, so a backlog shrinks under any
+/// load. Rejected operations count too, so the limit depends only on the entry's bytes and is the same on all replicas.
+fn expiry_limit(min: usize, steps: &[DecodedOp]) -> usize {
+    let keys: usize =
         steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
-    least.max(2 * named)
+    min.max(2 * keys)
 }
 
-/// Ends what is due: shards in the order of their earliest deadlines, keys and writers in the order of
-/// theirs, as many as the entry may. Returns the shards whose revision changed.
-fn end_due(
+/// Expires due keys and writers up to the entry's limit, starting with the most overdue shard. Returns the shards whose
+/// revision changed.
+fn expire_due(
     engine: &dyn Engine,
-    shards: &mut BTreeMap<ShardId, Held>,
+    shards: &mut BTreeMap<ShardId, ShardState>,
     entry: &mut Entry<'_>,
 ) -> Result<BTreeSet<ShardId>, EngineError> {
     let mut due: Vec<(Reverse<u64>, ShardId)> = Vec::new();
-    for (shard, held) in shards.iter_mut() {
-        let now_ms = held.head.shard_time_ms(entry.group_time_ms);
-        held.deadlines.look(engine, held.head.prefix, now_ms, entry.is_idle)?;
-        if let Some(end_ms) = held.next_end_ms()
-            && end_ms <= now_ms
+    for (shard, state) in shards.iter_mut() {
+        let now_ms = state.head.shard_time_ms(entry.group_time_ms);
+        state.deadlines.refresh(engine, state.head.prefix, now_ms, entry.is_idle)?;
+        if let Some(expiry_ms) = state.next_expiry_ms()
+            && expiry_ms <= now_ms
         {
-            due.push((Reverse(now_ms - end_ms), *shard));
+            due.push((Reverse(now_ms - expiry_ms), *shard));
         }
     }
     due.sort_unstable();
     let mut changed = BTreeSet::new();
     for (_, shard) in due {
-        if entry.ends_left == 0 {
+        if entry.expiries_left == 0 {
             break;
         }
-        let Some(held) = shards.get_mut(&shard) else { continue };
-        let before = held.head.revision;
-        held.end_due(engine, entry)?;
-        if held.head.revision != before {
+        let Some(state) = shards.get_mut(&shard) else { continue };
+        let before = state.head.revision;
+        state.expire_due(engine, entry)?;
+        if state.head.revision != before {
             changed.insert(shard);
         }
     }
     Ok(changed)
 }
 
-impl Held {
-    /// Before this no key or writer ends, milliseconds of shard time. Exact if it is reached, at an entry
-    /// that has looked.
-    pub(super) fn next_end_ms(&self) -> Option<u64> {
-        let ends = [self.deadlines.next_ms(), self.writers.next_end_ms()];
-        ends.into_iter().flatten().min()
+impl ShardState {
+    /// A lower bound on the next expiry of a key or writer, in shard time. After [`ExpiryIndex::refresh`] it is exact
+    /// if it has been reached.
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        let expiries = [self.deadlines.next_ms(), self.writers.next_expiry_ms()];
+        expiries.into_iter().flatten().min()
     }
 
-    /// Ends what is due here, as long as something is left of what the entry may end.
-    fn end_due(&mut self, engine: &dyn Engine, entry: &mut Entry<'_>) -> Result<(), EngineError> {
+    /// Expires this shard's due keys and writers in deadline order, up to the entry's limit.
+    fn expire_due(
+        &mut self,
+        engine: &dyn Engine,
+        entry: &mut Entry<'_>,
+    ) -> Result<(), EngineError> {
         let now_ms = self.head.shard_time_ms(entry.group_time_ms);
         let prefix = self.head.prefix;
-        for due in self.deadlines.take_due(engine, prefix, now_ms, entry.ends_left)? {
-            // Writers that ended before the key.
-            entry.ends_left -= self.writers.expire(due.deadline_ms, entry.ends_left).len();
-            if entry.ends_left == 0 {
-                self.deadlines.give_back(&due);
+        for due in self.deadlines.take_due(engine, prefix, now_ms, entry.expiries_left)? {
+            // First expire the writers that are due no later than this key.
+            entry.expiries_left -= self.writers.expire(due.deadline_ms, entry.expiries_left).len();
+            if entry.expiries_left == 0 {
+                self.deadlines.put_back(&due);
                 return Ok(());
             }
             self.txn(entry).expire(due);
-            entry.ends_left -= 1;
+            entry.expiries_left -= 1;
         }
-        entry.ends_left -= self.writers.expire(now_ms, entry.ends_left).len();
+        entry.expiries_left -= self.writers.expire(now_ms, entry.expiries_left).len();
         Ok(())
     }
 
@@ -291,7 +294,7 @@ impl Held {
             writers: &mut self.writers,
             head: &mut self.head,
             deadlines: &mut self.deadlines,
-            states: &mut entry.known,
+            states: &mut entry.key_states,
             batch: &mut *entry.batch,
             shard_time_ms,
         }
@@ -302,16 +305,16 @@ impl Held {
         Point { revision, epoch, shard_time_ms: self.head.shard_time_ms(group_time_ms) }
     }
 
-    /// Judges one operation on this shard, which has to own whatever it names.
-    fn judge(
+    /// Executes one operation, or rejects it if this shard does not own its keys or token.
+    fn execute(
         &mut self,
-        name: Option<Name>,
+        mutation: Option<MutationId>,
         op: Op,
         keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Outcome {
         match op.scope() {
-            Scope::Key(..) | Scope::Keys(..) => self.mutate(name, op, keys, entry),
+            Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
             Scope::Shard(token) if self.head.owns(token) => op.apply(&mut self.txn(entry), &[]),
             Scope::Shard(_) | Scope::None => Outcome::NotHere,
         }
@@ -319,32 +322,33 @@ impl Held {
 
     fn mutate(
         &mut self,
-        name: Option<Name>,
+        mutation: Option<MutationId>,
         op: Op,
         keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Outcome {
-        // The shard may have come into being in this very entry.
+        // The shard may have been created earlier in this entry.
         let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
         let is_ours = |token: Token| {
-            self.head.owns(token) && name.as_ref().is_none_or(|name| name.token == token)
+            self.head.owns(token)
+                && mutation.as_ref().is_none_or(|mutation| mutation.token == token)
         };
         if keys.is_empty() || !keys.iter().all(|key| is_ours(key.token)) {
             return Outcome::NotHere;
         }
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        if let Some(name) = &name {
-            match self.writers.admit(&name.id, name.hash, shard_time_ms) {
+        if let Some(mutation) = &mutation {
+            match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
                 Verdict::Fresh => {}
                 Verdict::Replay(first) => return first,
-                Verdict::Refused(Refusal::OpIdReused) => return Outcome::OpIdReused,
-                Verdict::Refused(Refusal::WriterExpired) => return Outcome::WriterExpired,
-                Verdict::Refused(Refusal::OutsideWindow) => return Outcome::OutsideWindow,
+                Verdict::Rejected(Rejection::OpIdReused) => return Outcome::OpIdReused,
+                Verdict::Rejected(Rejection::WriterExpired) => return Outcome::WriterExpired,
+                Verdict::Rejected(Rejection::OutsideWindow) => return Outcome::OutsideWindow,
             }
         }
         let outcome = op.apply(&mut self.txn(entry), &keys);
-        if let Some(name) = &name {
-            self.writers.record(&name.id, name.hash, outcome);
+        if let Some(mutation) = &mutation {
+            self.writers.record(&mutation.id, mutation.hash, outcome);
         }
         outcome
     }

@@ -1,19 +1,19 @@
-//! How a group's shards leave this node as the files of a snapshot, and enter it as such (E3).
+//! Exports and imports a group's shards as snapshot files (E3).
 //!
-//! One file per shard. Its rows are those of the engine without what holds on this node only:
+//! Each shard is one file. Its rows are the engine's rows without the node-local prefix:
 //!
 //! ```text
-//! record   name 0x02 | part u8 | rest     value as stored; a head has prefix 0
-//! data     name 0x01 | namespace u32 | micro-slice u16 | key     value as stored
-//! deadline name 0x01 | what follows the prefix in its row        value as stored
+//! row        key                                              value
+//! record     0x02 | part u8 | rest                            as stored, but a head has prefix 0
+//! data       0x01 | namespace u32 | micro-slice u16 | key     as stored
+//! deadline   0x01 | the engine key after the prefix           as stored
 //! ```
 //!
-//! Shards that come in get prefixes that were never used here, and their rows are written under them
-//! while the former shards are read as before. Then the records are switched, in one batch of the
-//! caller's; readers follow.
+//! An import writes each shard under a new prefix while readers continue to use the old shards. Then one batch, which
+//! the caller applies, switches the records, and new readers see the new shards.
 //!
-//! On failure before the switch the new prefixes are graves. A switch of which nobody knows whether it
-//! happened leaves both former and new prefixes alone: the next start looks what the records name.
+//! If the import fails before the switch, the new prefixes are queued for deletion. If the outcome of the switch is
+//! unknown, both the old and the new prefixes are kept, and the next startup deletes the unreferenced ones.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -26,33 +26,33 @@ use annulus_types::{GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::records::{self, HEAD, WRITER};
-use super::{Held, ShardMachine, shard_of, unreadable};
-use crate::deadlines::Deadlines;
+use super::{ShardMachine, ShardState, shard_of, unreadable};
+use crate::expiry::ExpiryIndex;
 use crate::stored::Head;
 use crate::writers::Writers;
 
 const DATA: u8 = 1;
 const RECORD: u8 = 2;
-/// Bytes of a data key up to the end of the prefix.
+/// The length of a data key's tag and prefix.
 const PREFIX_BYTES: usize = 9;
 
-/// The files of a group's shards.
-pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, Held>) -> Vec<FileSpec> {
-    let file = |(shard, held): (&ShardId, &Held)| FileSpec {
+/// One snapshot file per shard.
+pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> Vec<FileSpec> {
+    let file = |(shard, state): (&ShardId, &ShardState)| FileSpec {
         id: shard.0,
-        ranges: vec![key::record_range(group, *shard), key::data_range(held.head.prefix)],
+        ranges: vec![key::record_range(group, *shard), key::data_range(state.head.prefix)],
     };
     shards.iter().map(file).collect()
 }
 
 /// The size of the data rows in these files. Records and deadlines add to it.
-pub(super) fn min_bytes(shards: &BTreeMap<ShardId, Held>) -> u64 {
-    /// The two lengths, the prefix of the name, and the header of a stored value.
+pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
+    /// The two length fields, the fixed part of the key, and the header of a stored value.
     const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
-    shards.values().map(|held| held.head.bytes + held.head.keys * ROW_OVERHEAD_BYTES).sum()
+    shards.values().map(|state| state.head.bytes + state.head.keys * ROW_OVERHEAD_BYTES).sum()
 }
 
-/// The row of a file that stands for a row of the engine.
+/// Converts an engine row to a snapshot row.
 pub(super) fn export(
     group: GroupId,
     shard: ShardId,
@@ -67,61 +67,61 @@ pub(super) fn export(
             }
             _ => value,
         };
-        return Ok((named(RECORD, part), value));
+        return Ok((tagged(RECORD, part), value));
     }
     match key.get(PREFIX_BYTES..) {
         Some(rest) if key::user_key(&key).is_some() || key::deadline_of(&key).is_some() => {
-            Ok((named(DATA, rest), value))
+            Ok((tagged(DATA, rest), value))
         }
-        _ => Err(unreadable("a row belongs to no shard")),
+        _ => Err(unreadable("row does not belong to the exported shard")),
     }
 }
 
-fn named(kind: u8, rest: &[u8]) -> Bytes {
+fn tagged(kind: u8, rest: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(1 + rest.len());
     name.put_u8(kind);
     name.put_slice(rest);
     name.freeze()
 }
 
-/// A shard on its way in.
-struct Arriving {
+/// A shard that is being imported.
+struct ImportedShard {
     prefix: Prefix,
     head: Option<Head>,
     writers: Writers,
-    /// Known when everything has arrived.
-    deadlines: Deadlines,
+    /// Loaded after all rows have been written.
+    deadlines: ExpiryIndex,
 }
 
-/// A group's shards on their way in.
-pub(super) struct Incoming {
+/// An import of a group's shards in progress.
+pub(super) struct SnapshotImport {
     machine: Arc<ShardMachine>,
-    shards: BTreeMap<ShardId, Arriving>,
-    /// The switch may have happened.
+    shards: BTreeMap<ShardId, ImportedShard>,
+    /// The switch may have been applied, so the new prefixes must not be deleted.
     is_switching: bool,
 }
 
-impl Incoming {
+impl SnapshotImport {
     pub(super) fn new(machine: Arc<ShardMachine>) -> Self {
         Self { machine, shards: BTreeMap::new(), is_switching: false }
     }
 }
 
-impl Import for Incoming {
+impl Import for SnapshotImport {
     fn rows(&mut self, file: u64, rows: Vec<Row>, batch: &mut Batch) -> Result<(), EngineError> {
         let shard = ShardId(file);
-        let arriving = match self.shards.entry(shard) {
+        let imported = match self.shards.entry(shard) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                let prefix = self.machine.shards.take_prefix()?;
-                let (writers, deadlines) = (Writers::default(), Deadlines::default());
-                new.insert(Arriving { prefix, head: None, writers, deadlines })
+                let prefix = self.machine.shards.allocate_prefix()?;
+                let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
+                new.insert(ImportedShard { prefix, head: None, writers, deadlines })
             }
         };
         for (name, value) in rows {
             match name.split_first() {
                 Some((&DATA, rest)) => {
-                    let prefix = key::data_range(arriving.prefix).start;
+                    let prefix = key::data_range(imported.prefix).start;
                     let mut data = BytesMut::with_capacity(prefix.len() + rest.len());
                     data.put_slice(&prefix);
                     data.put_slice(rest);
@@ -129,15 +129,15 @@ impl Import for Incoming {
                 }
                 Some((&RECORD, [HEAD])) => {
                     let head = Head::decode(value).map_err(unreadable)?;
-                    arriving.head = Some(Head { prefix: arriving.prefix, ..head });
+                    imported.head = Some(Head { prefix: imported.prefix, ..head });
                 }
                 Some((&RECORD, [WRITER, writer @ ..])) => {
                     let writer = records::writer_of(writer)
-                        .ok_or_else(|| unreadable("a row of a snapshot names no writer"))?;
-                    arriving.writers.restore(writer, value).map_err(unreadable)?;
+                        .ok_or_else(|| unreadable("invalid writer id in a snapshot row"))?;
+                    imported.writers.restore(writer, value).map_err(unreadable)?;
                 }
-                // A later version's; without it the shard would not be the same.
-                _ => return Err(unreadable("a row of a snapshot that has no meaning here")),
+                // The row comes from a later version. Ignoring it would lose state.
+                _ => return Err(unreadable("unknown row in a snapshot")),
             }
         }
         Ok(())
@@ -146,14 +146,14 @@ impl Import for Incoming {
     fn switch(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let ShardMachine { group, shards, .. } = &*self.machine;
         let mut rows = Vec::new();
-        for (shard, Arriving { prefix, head, writers, deadlines }) in &mut self.shards {
-            *deadlines = Deadlines::load(shards.engine.as_ref(), *prefix)?;
-            let head = head.ok_or_else(|| unreadable("a shard without its record"))?;
+        for (shard, ImportedShard { prefix, head, writers, deadlines }) in &mut self.shards {
+            *deadlines = ExpiryIndex::load(shards.engine.as_ref(), *prefix)?;
+            let head = head.ok_or_else(|| unreadable("shard in a snapshot has no head row"))?;
             rows.push((records::head_key(*group, *shard), head.encode()));
             let writer_key = |writer| records::writer_key(*group, *shard, writer);
             rows.extend(writers.rows().map(|(writer, row)| (writer_key(writer), row)));
         }
-        records::each_row(shards.engine.as_ref(), *group, |record, _| {
+        records::for_each_row(shards.engine.as_ref(), *group, |record, _| {
             batch.delete(record);
             Ok(())
         })?;
@@ -161,23 +161,25 @@ impl Import for Incoming {
             batch.put(record, value);
         }
         self.is_switching = true;
-        self.machine.shown.hide();
+        self.machine.cache.invalidate();
         Ok(())
     }
 
     fn switched(mut self: Box<Self>) {
-        // None lacks its head, else there had been no switch.
+        // `switch` has checked that every shard has a head.
         let arrived = std::mem::take(&mut self.shards).into_iter();
-        let held = arrived.filter_map(|(shard, Arriving { head, writers, deadlines, .. })| {
-            Some((shard, Held { head: head?, writers, deadlines }))
-        });
-        let held: BTreeMap<ShardId, Held> = held.collect();
+        let states =
+            arrived.filter_map(|(shard, ImportedShard { head, writers, deadlines, .. })| {
+                Some((shard, ShardState { head: head?, writers, deadlines }))
+            });
+        let states: BTreeMap<ShardId, ShardState> = states.collect();
         let group = self.machine.group;
-        let shards = held.iter().map(|(shard, held)| shard_of(group, *shard, &held.head)).collect();
-        self.machine.shown.replace(held.iter().map(|(shard, held)| (*shard, held.head)));
+        let shards =
+            states.iter().map(|(shard, state)| shard_of(group, *shard, &state.head)).collect();
+        self.machine.cache.replace(states.iter().map(|(shard, state)| (*shard, state.head)));
         {
             let mut applied = self.machine.applied.lock();
-            applied.held = held;
+            applied.states = states;
             applied.created.clear();
             applied.changed.clear();
         }
@@ -185,13 +187,13 @@ impl Import for Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for SnapshotImport {
     fn drop(&mut self) {
         if self.is_switching {
             return;
         }
-        for arriving in self.shards.values() {
-            self.machine.shards.graves.add(arriving.prefix, Weak::new());
+        for imported in self.shards.values() {
+            self.machine.shards.deletions.add(imported.prefix, Weak::new());
         }
     }
 }

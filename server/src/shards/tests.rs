@@ -1,13 +1,10 @@
-//! The machine against the memory engine: judgement of operations, revisions, counts, recovery,
-//! snapshots. `counting` has numbers and batches, `deadlines` keys that end by time and `endings` many
-//! schedules of them, `once` named mutations and `laws` many schedules of them, `reads` several keys at one
-//! point.
+//! Tests the state machine on the memory engine: operations, revisions, counts, recovery and snapshots.
 
-mod counting;
-mod deadlines;
-mod endings;
-mod laws;
-mod once;
+mod dedup;
+mod dedup_model;
+mod expiry;
+mod expiry_model;
+mod incr_and_batch;
 mod reads;
 
 use annulus_engine::MemoryEngine;
@@ -25,7 +22,7 @@ struct Fixture {
     shards: Arc<Shards>,
     machine: Arc<ShardMachine>,
     index: u64,
-    /// Group time runs so much ahead of ten milliseconds per entry.
+    /// Added to the group time, which otherwise advances by 10 ms per entry.
     later_ms: u64,
 }
 
@@ -51,13 +48,13 @@ impl Fixture {
         Self { engine, shards, machine, index: 0, later_ms: 0 }
     }
 
-    /// The process after a restart.
+    /// Simulates a restart on the same engine.
     fn restarted(&self) -> Self {
         let again = Self::over(Arc::clone(&self.engine), self.shards.weakened);
         Self { index: self.index, later_ms: self.later_ms, ..again }
     }
 
-    /// The place of the next entry in the log.
+    /// Advances to the next log entry.
     fn next_entry(&mut self) -> Applying {
         self.index += 1;
         let id = annulus_raft::EntryId { term: 1, leader: ReplicaId(1), index: self.index };
@@ -65,7 +62,7 @@ impl Fixture {
         Applying { group: GroupId(9), id, version: 1, group_time_ms, wall_ms: 0 }
     }
 
-    /// The group's time at the last entry, milliseconds.
+    /// The group time of the last entry.
     fn time_ms(&self) -> u64 {
         self.index * 10 + self.later_ms
     }
@@ -82,16 +79,16 @@ impl Fixture {
         replies.into_iter().map(|reply| Outcome::decode(reply).unwrap()).collect()
     }
 
-    /// One operation on [`SHARD`], in an entry of its own.
+    /// Applies one operation to [`SHARD`] in its own entry.
     fn one(&mut self, op: Op) -> Outcome {
         self.apply(vec![(SHARD, op)]).remove(0)
     }
 
     fn revision(&self) -> u64 {
-        self.machine.applied.lock().held[&SHARD].head.revision.0
+        self.machine.applied.lock().states[&SHARD].head.revision.0
     }
 
-    fn read(&self, key: &str) -> Seen {
+    fn read(&self, key: &str) -> KeyRead {
         let shard = self.shards.find(token_of(key.as_bytes())).unwrap();
         self.shards.read(&shard, DEFAULT, key.as_bytes()).unwrap().unwrap()
     }
@@ -128,7 +125,7 @@ fn version(outcome: &Outcome) -> u64 {
 }
 
 #[test]
-fn later_operations_of_an_entry_see_earlier_ones_and_failures_poison_nobody() {
+fn operations_in_an_entry_see_earlier_ones_and_fail_independently() {
     let mut fixture = Fixture::new();
     let outcomes = fixture.apply(vec![
         (SHARD, put("a", "1")),
@@ -164,7 +161,7 @@ fn overwriting_and_deleting_keep_the_counts_exact() {
 }
 
 #[test]
-fn a_shard_refuses_keys_that_it_does_not_own_and_is_created_once() {
+fn shard_is_created_once_and_rejects_foreign_keys() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let mut fixture = Fixture::open(engine);
     let create = |epoch| Op::Create(op::Create { first: 8, count: 8, epoch: Epoch(epoch) });
@@ -176,26 +173,26 @@ fn a_shard_refuses_keys_that_it_does_not_own_and_is_created_once() {
 }
 
 #[test]
-fn a_restart_finds_shards_revisions_and_never_a_used_prefix() {
+fn restart_restores_shards_and_never_reuses_a_prefix() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1"))]);
     let prefix = fixture.read("a").head.prefix;
     let mut again = Fixture::open(Arc::clone(&fixture.engine));
     assert_eq!(again.machine.hosted(), [SHARD]);
     assert_eq!(version(&again.apply(vec![(SHARD, put("a", "2"))])[0]), 2);
-    assert!(again.shards.take_prefix().unwrap().0 > prefix.0);
+    assert!(again.shards.allocate_prefix().unwrap().0 > prefix.0);
 }
 
 #[test]
-fn a_rotten_value_is_an_error_not_an_answer() {
+fn reading_a_corrupt_value_fails() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1"))]);
     let seen = fixture.read("a");
-    let physical = key::data(seen.head.prefix, DEFAULT, token_of(b"a"), b"a");
+    let row_key = key::data(seen.head.prefix, DEFAULT, token_of(b"a"), b"a");
     let mut value = seen.value.unwrap();
     value.value = Bytes::from_static(b"2");
     let mut batch = Batch::default();
-    batch.put(physical, value.encode());
+    batch.put(row_key, value.encode());
     fixture.engine.apply(batch).unwrap();
     let shard = fixture.shards.find(token_of(b"a")).unwrap();
     assert!(fixture.shards.read(&shard, DEFAULT, b"a").is_err());
@@ -213,7 +210,7 @@ fn files_of(fixture: &Fixture) -> Files {
     copied.collect()
 }
 
-/// Writes the files' rows, one by one, and returns what is left to be switched.
+/// Imports the rows one by one, but does not switch to the new shards yet.
 fn fill(fixture: &Fixture, files: Files) -> Box<dyn Import> {
     let mut import = Arc::clone(&fixture.machine).import();
     for (file, rows) in files {
@@ -234,7 +231,7 @@ fn install(fixture: &Fixture, files: Files) {
     import.switched();
 }
 
-/// Two shards with keys in both, some of them written twice, some deleted.
+/// Two shards with overwritten and deleted keys.
 fn two_shards() -> Fixture {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
@@ -251,11 +248,11 @@ fn two_shards() -> Fixture {
 }
 
 #[test]
-fn a_snapshot_brings_the_same_shards_under_prefixes_of_their_own() {
+fn snapshot_installs_the_same_shards_under_new_prefixes() {
     let source = two_shards();
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("only here", "1"))]);
-    let former = target.read("only here").head.prefix;
+    let old = target.read("only here").head.prefix;
     install(&target, files_of(&source));
 
     for node in [&target, &Fixture::open(Arc::clone(&target.engine))] {
@@ -265,8 +262,8 @@ fn a_snapshot_brings_the_same_shards_under_prefixes_of_their_own() {
             let there = node.shards.find(token).unwrap();
             let head = source.shards.head(&shard).unwrap().unwrap();
             let found = node.shards.head(&there).unwrap().unwrap();
-            assert_eq!(Head { prefix: head.prefix, ..found }, head, "counts, revision, times");
-            assert!(head.keys > 0 && found.prefix > former);
+            assert_eq!(Head { prefix: head.prefix, ..found }, head, "only the prefix differs");
+            assert!(head.keys > 0 && found.prefix > old);
         }
         for number in 0..20 {
             let key = format!("key {number}");
@@ -275,7 +272,7 @@ fn a_snapshot_brings_the_same_shards_under_prefixes_of_their_own() {
             assert_eq!(value, source.read(&key).value);
         }
         assert_eq!(node.read("only here").value, None);
-        assert_eq!(files_of(node), files_of(&source), "equal states make equal files");
+        assert_eq!(files_of(node), files_of(&source), "equal states export equal files");
     }
     let shard = target.shards.find(token_of(b"key 1")).unwrap().id;
     let version = source.read("key 1").value.unwrap().revision;
@@ -284,27 +281,27 @@ fn a_snapshot_brings_the_same_shards_under_prefixes_of_their_own() {
 }
 
 #[test]
-fn what_a_reader_holds_stays_until_it_lets_go() {
+fn replaced_data_is_kept_until_its_reader_finishes() {
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("a", "1"))]);
-    let held = target.shards.find(token_of(b"a")).unwrap();
-    let data = key::data_range(held.prefix);
+    let pinned = target.shards.find(token_of(b"a")).unwrap();
+    let data = key::data_range(pinned.prefix);
     install(&target, files_of(&Fixture::new()));
 
     assert_eq!(target.read("a").value, None);
-    let seen = target.shards.read(&held, DEFAULT, b"a").unwrap();
-    assert_eq!(seen, None, "it was switched: that is not the same as absent");
+    let seen = target.shards.read(&pinned, DEFAULT, b"a").unwrap();
+    assert_eq!(seen, None, "a replaced shard must not report the key as absent");
     assert_eq!(target.shards.sweep().unwrap(), 0);
     let rows = target.engine.rows(data.clone(), 9).unwrap();
-    assert_eq!(key::user_key(&rows[0].0), Some(&b"a"[..]), "the former data are all there");
-    drop(held);
+    assert_eq!(key::user_key(&rows[0].0), Some(&b"a"[..]), "the old data still exists");
+    drop(pinned);
     assert_eq!(target.shards.sweep().unwrap(), 1);
     assert!(target.engine.rows(data, 9).unwrap().is_empty());
     assert_eq!(target.shards.sweep().unwrap(), 0);
 }
 
 #[test]
-fn an_installation_that_is_cut_short_changes_nothing_and_leaves_nothing() {
+fn interrupted_install_changes_nothing_and_is_cleaned_up() {
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("a", "1"))]);
     let rows_of_all = |fixture: &Fixture| {
@@ -314,13 +311,13 @@ fn an_installation_that_is_cut_short_changes_nothing_and_leaves_nothing() {
     let import = fill(&target, files_of(&two_shards()));
     assert_eq!(rows_of_all(&target), 17);
 
-    // After a crash nobody remembers the new prefixes.
+    // After a crash, the startup scan finds the new prefixes.
     let again = Fixture::open(Arc::clone(&target.engine));
     assert_eq!(again.read("a").value.unwrap().value.as_ref(), b"1");
     assert_eq!((again.shards.sweep().unwrap(), rows_of_all(&again)), (2, 1));
-    assert!(again.shards.take_prefix().unwrap().0 > again.read("a").head.prefix.0 + 2);
+    assert!(again.shards.allocate_prefix().unwrap().0 > again.read("a").head.prefix.0 + 2);
 
-    // Without a crash they are remembered.
+    // Without a crash, dropping the import queues them for deletion.
     drop(import);
     let import = fill(&target, files_of(&two_shards()));
     drop(import);
@@ -329,7 +326,7 @@ fn an_installation_that_is_cut_short_changes_nothing_and_leaves_nothing() {
 }
 
 #[test]
-fn rows_name_no_prefix_and_what_they_must_say_is_checked() {
+fn snapshot_rows_omit_the_prefix_and_are_validated() {
     let source = two_shards();
     let (_, rows) = files_of(&source).remove(0);
     let (name, head) = rows[0].clone();
@@ -340,9 +337,9 @@ fn rows_name_no_prefix_and_what_they_must_say_is_checked() {
     let mut import = Arc::clone(&target.machine).import();
     let mut batch = Batch::default();
     import.rows(3, rows[1..].to_vec(), &mut batch).unwrap();
-    assert!(import.switch(&mut batch).is_err(), "a shard without its head");
+    assert!(import.switch(&mut batch).is_err(), "the head row is missing");
     let later = vec![(Bytes::from_static(b"\x02\x07"), Bytes::new())];
-    assert!(import.rows(3, later, &mut batch).is_err(), "a part that nobody knows");
+    assert!(import.rows(3, later, &mut batch).is_err(), "the record part is unknown");
     let foreign = key::record(GroupId(8), SHARD, 0, &[]);
     assert!(target.machine.export(3, (foreign, Bytes::new())).is_err());
 }

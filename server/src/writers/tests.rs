@@ -1,4 +1,4 @@
-//! One test per sentence of W3 that is about the table, and the bytes of its rows.
+//! Tests the writer table's part of W3 and the encoding of its rows.
 
 use annulus_types::Epoch;
 
@@ -15,7 +15,7 @@ fn hash(request: &str) -> RequestHash {
     RequestHash::of(request.as_bytes())
 }
 
-/// The result of the execution that took `revision`.
+/// The outcome of a mutation that took `revision`.
 fn result(revision: u64) -> Outcome {
     let revision = Revision(revision);
     Outcome::done(revision, Point { revision, epoch: Epoch(1), shard_time_ms: 9 })
@@ -28,13 +28,13 @@ fn table() -> Writers {
     writers
 }
 
-/// Executes a mutation that has to be new.
+/// Executes a mutation, and asserts that it is not a retry.
 fn execute(writers: &mut Writers, id: OpId, request: &str, revision: u64) {
     assert_eq!(writers.admit(&id, hash(request), 0), Verdict::Fresh, "{id:?}");
     writers.record(&id, hash(request), result(revision));
 }
 
-/// The table as a restart or a snapshot brings it back.
+/// Rebuilds the table from its rows, as a restart or snapshot does.
 fn restored(writers: &Writers) -> Writers {
     let mut again = Writers::default();
     for (id, row) in writers.rows() {
@@ -44,19 +44,19 @@ fn restored(writers: &Writers) -> Writers {
 }
 
 #[test]
-fn a_repetition_gets_the_first_result() {
+fn retry_gets_the_original_outcome() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "put", 6);
     execute(&mut writers, id(2, 1), "put", 7);
     for _ in 0..2 {
         assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), Verdict::Replay(result(6)));
     }
-    // Its client may know more by now than when it sent the original.
+    // A retry may carry a higher `lowest_unacked` than the original.
     assert_eq!(writers.admit(&id(2, 2), hash("put"), 0), Verdict::Replay(result(7)));
 }
 
 #[test]
-fn a_failed_condition_is_a_result_like_any_other() {
+fn failed_condition_is_replayed() {
     let mut writers = table();
     let failed = Outcome::PreconditionFailed { current: None };
     assert_eq!(writers.admit(&id(1, 1), hash("cas"), 0), Verdict::Fresh);
@@ -65,31 +65,31 @@ fn a_failed_condition_is_a_result_like_any_other() {
 }
 
 #[test]
-fn one_number_for_two_requests_is_refused() {
+fn reused_sequence_number_is_rejected() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "put", 6);
-    let refused = Verdict::Refused(Refusal::OpIdReused);
-    assert_eq!(writers.admit(&id(1, 1), hash("another"), 0), refused);
+    let rejected = Verdict::Rejected(Rejection::OpIdReused);
+    assert_eq!(writers.admit(&id(1, 1), hash("another"), 0), rejected);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), Verdict::Replay(result(6)));
 }
 
 #[test]
-fn a_number_below_the_highest_lowest_unacked_is_refused_and_never_executed() {
+fn settled_sequence_number_is_rejected() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "one", 6);
     execute(&mut writers, id(3, 3), "three", 7);
-    let refused = Verdict::Refused(Refusal::OpIdReused);
-    // One that was executed, and one that never came: nobody can tell them apart any more.
-    assert_eq!(writers.admit(&id(1, 1), hash("one"), 0), refused);
-    assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), refused);
-    // What an older message says about lower numbers brings nothing back.
+    let rejected = Verdict::Rejected(Rejection::OpIdReused);
+    // Number 1 was executed and number 2 never arrived. The table can no longer tell them apart.
+    assert_eq!(writers.admit(&id(1, 1), hash("one"), 0), rejected);
+    assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), rejected);
+    // A delayed message with a lower `lowest_unacked` does not unsettle them.
     execute(&mut writers, id(4, 1), "four", 8);
-    assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), refused);
+    assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), rejected);
     assert_eq!(writers.admit(&id(3, 1), hash("three"), 0), Verdict::Replay(result(7)));
 }
 
 #[test]
-fn numbers_may_come_in_any_order() {
+fn sequence_numbers_may_arrive_in_any_order() {
     let mut writers = table();
     for (revision, seq) in (6..).zip([4, 2, 3, 1]) {
         execute(&mut writers, id(seq, 1), "put", revision);
@@ -98,66 +98,66 @@ fn numbers_may_come_in_any_order() {
 }
 
 #[test]
-fn the_window_ends_one_before_its_width() {
+fn sequence_number_outside_the_window_is_rejected() {
     let mut writers = table();
-    let outside = Verdict::Refused(Refusal::OutsideWindow);
+    let outside = Verdict::Rejected(Rejection::OutsideWindow);
     assert_eq!(writers.admit(&id(1 + WRITER_WINDOW, 1), hash("far"), 0), outside);
     execute(&mut writers, id(WRITER_WINDOW, 1), "last", 6);
-    // A number that its own sender gives up, and the number that nobody has.
+    // A number below its own `lowest_unacked` is invalid, and so is 0.
     assert_eq!(writers.admit(&id(7, 8), hash("odd"), 0), outside);
-    assert_eq!(writers.admit(&id(0, 0), hash("odd"), 0), Verdict::Refused(Refusal::OpIdReused));
-    // Whoever has its answers may go on from any number.
+    assert_eq!(writers.admit(&id(0, 0), hash("odd"), 0), Verdict::Rejected(Rejection::OpIdReused));
+    // A client without outstanding mutations may skip ahead to any number.
     execute(&mut writers, id(9_000, 9_000), "later", 7);
     assert_eq!(writers.admit(&id(9_000 + WRITER_WINDOW, 1), hash("far"), 0), outside);
     assert_eq!(writers.rows().count(), 1);
-    assert_eq!(writers.writers[&WRITER].kept.len(), 1, "what is settled is dropped");
+    assert_eq!(writers.writers[&WRITER].slots.len(), 1, "settled outcomes are dropped");
 }
 
 #[test]
-fn a_writer_keeps_one_window_of_results_at_most() {
+fn writer_stores_at_most_one_window_of_outcomes() {
     let mut writers = table();
     for seq in 1..=5 * WRITER_WINDOW {
         let lowest = seq.saturating_sub(WRITER_WINDOW - 1).max(1);
         execute(&mut writers, id(seq, lowest), "put", seq);
-        assert!(writers.writers[&WRITER].kept.len() as u64 <= WRITER_WINDOW);
+        assert!(writers.writers[&WRITER].slots.len() as u64 <= WRITER_WINDOW);
     }
     let each = 26 + result(1).encoded_len() as u64;
     assert_eq!(writers.result_bytes, WRITER_WINDOW * each);
 }
 
 #[test]
-fn an_unknown_writer_is_refused_and_never_executed() {
+fn unknown_writer_is_rejected() {
     let mut writers = Writers::default();
-    let refused = Verdict::Refused(Refusal::WriterExpired);
-    assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), refused);
+    let rejected = Verdict::Rejected(Rejection::WriterExpired);
+    assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), rejected);
     assert!(writers.open(WRITER, 0));
     execute(&mut writers, id(1, 1), "put", 6);
     assert!(writers.close(WRITER));
-    assert!(!writers.close(WRITER), "a repeated close finds nothing to do");
-    assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), refused);
+    assert!(!writers.close(WRITER), "closing twice has no effect");
+    assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), rejected);
     assert_eq!(writers.result_bytes, 0);
 }
 
 #[test]
-fn ten_minutes_without_use_end_a_writer_and_nothing_less_does() {
+fn writer_expires_after_ten_idle_minutes() {
     let mut writers = table();
-    assert_eq!(writers.next_end_ms(), Some(600_000));
+    assert_eq!(writers.next_expiry_ms(), Some(600_000));
     assert!(writers.expire(599_999, 9).is_empty());
-    // A use, also by a repetition or by what is refused.
+    // Retries and rejected mutations count as use.
     execute(&mut writers, id(1, 1), "put", 6);
     for (used, seq) in [(300_000, 1), (600_000, 0)] {
         let _ = writers.admit(&id(seq, 0), hash("put"), used);
-        assert_eq!(writers.next_end_ms(), Some(used + 600_000));
+        assert_eq!(writers.next_expiry_ms(), Some(used + 600_000));
     }
-    // To ask about it is none.
-    assert_eq!(writers.status(WRITER, 1), Standing::Applied(result(6)));
+    // A status query does not count as use.
+    assert_eq!(writers.status(WRITER, 1), Lookup::Executed(result(6)));
     assert!(writers.expire(1_199_999, 9).is_empty());
     assert_eq!(writers.expire(1_200_000, 9), [WRITER]);
-    assert_eq!((writers.next_end_ms(), writers.result_bytes), (None, 0));
+    assert_eq!((writers.next_expiry_ms(), writers.result_bytes), (None, 0));
 }
 
 #[test]
-fn writers_end_in_the_order_of_their_deadlines_and_so_many_at_once() {
+fn writers_expire_in_deadline_order_up_to_the_limit() {
     let mut writers = Writers::default();
     for (opened, number) in [(30, 1), (10, 2), (20, 3), (10, 4)] {
         assert!(writers.open(Revision(number), opened));
@@ -165,24 +165,24 @@ fn writers_end_in_the_order_of_their_deadlines_and_so_many_at_once() {
     let now = 600_020;
     assert_eq!(writers.expire(now, 2), [Revision(2), Revision(4)]);
     assert_eq!(writers.expire(now, 2), [Revision(3)]);
-    assert_eq!(writers.next_end_ms(), Some(600_030));
+    assert_eq!(writers.next_expiry_ms(), Some(600_030));
 }
 
 #[test]
-fn a_full_table_refuses_new_writers_and_serves_the_old_ones() {
+fn full_table_rejects_new_writers_and_serves_existing_ones() {
     let mut writers = table();
     for number in 0..SHARD_WRITERS as u64 - 1 {
         assert!(writers.open(Revision(10 + number), 0));
     }
     assert!(!writers.open(Revision(1 << 40), 0));
     execute(&mut writers, id(1, 1), "put", 9_000);
-    assert!(!writers.open(Revision(1 << 40), 0), "nobody was ended to make room");
+    assert!(!writers.open(Revision(1 << 40), 0), "no writer is evicted");
     assert!(writers.close(Revision(10)));
     assert!(writers.open(Revision(1 << 40), 0));
 }
 
 #[test]
-fn full_is_also_a_table_with_too_many_bytes_of_results() {
+fn table_is_full_at_its_byte_limit() {
     let mut writers = table();
     assert_eq!(writers.limits, Limits { writers: 8_192, result_bytes: 64 << 20 });
     writers.limits.result_bytes = 200;
@@ -193,64 +193,64 @@ fn full_is_also_a_table_with_too_many_bytes_of_results() {
     }
     assert!(writers.result_bytes >= 200 && writers.result_bytes < 300);
     execute(&mut writers, id(seq + 1, seq + 1), "put", 9_999);
-    assert!(writers.open(Revision(1 << 40), 0), "what is settled makes room");
+    assert!(writers.open(Revision(1 << 40), 0), "settling outcomes frees space");
 }
 
 #[test]
-fn not_applied_is_said_of_what_can_never_be_applied() {
+fn not_applied_status_is_final() {
     let mut writers = table();
     execute(&mut writers, id(2, 2), "two", 6);
     for _ in 0..2 {
-        assert_eq!(writers.status(WRITER, 1), Standing::SettledNotKept);
-        assert_eq!(writers.status(WRITER, 2), Standing::Applied(result(6)));
-        assert_eq!(writers.status(WRITER, 3), Standing::NotApplied);
-        assert_eq!(writers.status(WRITER, 1 << 40), Standing::NotApplied, "however far away");
-        assert_eq!(writers.status(Revision(6), 1), Standing::Unknown);
+        assert_eq!(writers.status(WRITER, 1), Lookup::Settled);
+        assert_eq!(writers.status(WRITER, 2), Lookup::Executed(result(6)));
+        assert_eq!(writers.status(WRITER, 3), Lookup::NotApplied);
+        assert_eq!(writers.status(WRITER, 1 << 40), Lookup::NotApplied, "outside the window");
+        assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
     }
-    // The original arrives after all, also as one that settles everything before it.
-    let refused = Verdict::Refused(Refusal::OpIdReused);
-    assert_eq!(writers.admit(&id(3, 2), hash("three"), 0), refused);
-    assert_eq!(writers.admit(&id(1 << 40, 1 << 40), hash("far"), 0), refused);
+    // The delayed original is rejected, even if its `lowest_unacked` would move the window to it.
+    let rejected = Verdict::Rejected(Rejection::OpIdReused);
+    assert_eq!(writers.admit(&id(3, 2), hash("three"), 0), rejected);
+    assert_eq!(writers.admit(&id(1 << 40, 1 << 40), hash("far"), 0), rejected);
     execute(&mut writers, id(4, 2), "four", 7);
-    // Its result is not kept either once its client has settled it.
+    // A blocked number is dropped too once it is settled.
     execute(&mut writers, id(5, 4), "five", 8);
-    assert_eq!(writers.status(WRITER, 3), Standing::SettledNotKept);
+    assert_eq!(writers.status(WRITER, 3), Lookup::Settled);
     writers.close(WRITER);
-    assert_eq!(writers.status(WRITER, 4), Standing::Unknown);
+    assert_eq!(writers.status(WRITER, 4), Lookup::UnknownWriter);
 }
 
 #[test]
-fn questions_have_a_limit_and_the_one_too_many_gets_no_answer() {
+fn blocked_numbers_per_writer_are_limited() {
     let mut writers = table();
     for seq in 0..WRITER_WINDOW {
-        assert_eq!(writers.status(WRITER, 10 * seq + 10), Standing::NotApplied);
+        assert_eq!(writers.status(WRITER, 10 * seq + 10), Lookup::NotApplied);
     }
-    assert_eq!(writers.status(WRITER, 7), Standing::NoRoom);
+    assert_eq!(writers.status(WRITER, 7), Lookup::TooManyBlocked);
     execute(&mut writers, id(7, 7), "put", 6);
     execute(&mut writers, id(11, 11), "put", 7);
-    assert_eq!(writers.status(WRITER, 12), Standing::NotApplied, "one mark was settled");
+    assert_eq!(writers.status(WRITER, 12), Lookup::NotApplied, "one blocked number was settled");
     assert_eq!(writers.result_bytes, 9 * WRITER_WINDOW + 26 + 33);
 }
 
 #[test]
-fn rows_are_pinned_and_bring_the_table_back() {
+fn rows_are_pinned_and_restore_the_table() {
     let mut writers = table();
     let request = hash("put");
     assert_eq!(writers.admit(&id(3, 2), request, 7), Verdict::Fresh);
     writers.record(&id(3, 2), request, Outcome::PreconditionFailed { current: None });
-    assert_eq!(writers.status(WRITER, 4), Standing::NotApplied);
+    assert_eq!(writers.status(WRITER, 4), Lookup::NotApplied);
     let mut row = b"\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x02\0\0\0\x02".to_vec();
     row.extend_from_slice(b"\0\0\0\0\0\0\0\x03\x01");
     row.extend_from_slice(&request.0.to_be_bytes());
     row.extend_from_slice(b"\x0a\x01\0\0\0\0\0\0\0\0\0");
     row.extend_from_slice(b"\0\0\0\0\0\0\0\x04\0");
     assert_eq!(writers.rows().collect::<Vec<_>>(), [(WRITER, Bytes::from(row.clone()))]);
-    assert_eq!(writers.result_bytes as usize, row.len() - ROW_HEAD);
+    assert_eq!(writers.result_bytes as usize, row.len() - ROW_HEADER_BYTES);
 
     let mut again = restored(&writers);
     writers.take_changed();
-    assert_eq!(again, writers, "everything but what is to be stored");
-    assert!(again.restore(WRITER, Bytes::from(row.clone())).is_err(), "it is there");
+    assert_eq!(again, writers, "equal apart from pending changes");
+    assert!(again.restore(WRITER, Bytes::from(row.clone())).is_err(), "duplicate writer");
     for length in 0..row.len() {
         let cut = Bytes::copy_from_slice(&row[..length]);
         assert!(Writers::default().restore(WRITER, cut).is_err(), "{length} bytes");
@@ -268,7 +268,7 @@ fn only_rows_that_changed_are_stored() {
     execute(&mut writers, id(1, 1), "put", 7);
     let changed = writers.take_changed();
     assert_eq!(changed, [(WRITER, writers.rows().next().map(|(_, row)| row))]);
-    // A repetition at the same time changes nothing, a later one its time of use.
+    // A retry changes the row only if it advances the last-used time.
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), Verdict::Replay(result(7)));
     assert!(writers.take_changed().is_empty());
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 1), Verdict::Replay(result(7)));
@@ -278,7 +278,7 @@ fn only_rows_that_changed_are_stored() {
 }
 
 #[test]
-fn the_hash_is_the_public_one() {
+fn request_hash_matches_reference_murmur3() {
     assert_eq!(RequestHash::of(b"").0, 0);
     let hello = 0x5b1e_906a_48ae_1d19_cbd8_a7b3_41bd_9b02;
     assert_eq!(RequestHash::of(b"hello").0, hello);
@@ -286,9 +286,9 @@ fn the_hash_is_the_public_one() {
 }
 
 #[test]
-fn without_the_rule_a_repetition_is_executed_again() {
+fn retry_is_executed_again_without_deduplication() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "put", 6);
-    writers.weaken(Weaken::EveryMutationIsFresh);
+    writers.weaken(Weaken::NoDeduplication);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), Verdict::Fresh);
 }

@@ -1,4 +1,4 @@
-//! A refusal names its field and says NO; an accepted request keeps its content.
+//! A rejection names its field and reports "not applied". An admitted request keeps its content.
 
 use std::num::NonZeroU64;
 
@@ -42,13 +42,13 @@ fn text(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-fn named(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHeader> {
+fn with_id(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHeader> {
     let op = Some(v1::OpId { writer, seq, lowest_unacked, attempt: 1 });
     Some(v1::RequestHeader { op, ..v1::RequestHeader::default() })
 }
 
 #[test]
-fn calls_have_a_limit_that_leaves_the_answer_its_way() {
+fn deadline_is_capped_and_leaves_time_for_the_reply() {
     let now = Instant::now();
     for (timeout_ms, expected_ms) in [(None, 4_800), (Some(100), 90), (Some(u64::MAX), 59_800)] {
         let deadline = deadline_for(now, timeout_ms.map(Duration::from_millis));
@@ -57,7 +57,7 @@ fn calls_have_a_limit_that_leaves_the_answer_its_way() {
 }
 
 #[test]
-fn bad_input_names_field_and_limit() {
+fn rejection_names_the_field_and_its_limit() {
     let put = |key_bytes, value_bytes, value_crc32| {
         let (key, value) = (vec![0; key_bytes].into(), vec![0; value_bytes].into());
         v1::PutRequest { key, value, value_crc32, ..Default::default() }
@@ -71,20 +71,21 @@ fn bad_input_names_field_and_limit() {
 }
 
 #[test]
-fn many_keys_have_their_limits_too() {
-    let asked = |keys: Vec<Bytes>| multi_get(&v1::MultiGetRequest { keys, ..Default::default() });
-    assert_eq!(asked(vec![text("k"); MULTI_GET_KEYS]), Ok(()));
-    let many = field(asked(vec![text("k"); MULTI_GET_KEYS + 1]).unwrap_err());
+fn multi_get_keys_are_validated() {
+    let validate =
+        |keys: Vec<Bytes>| multi_get(&v1::MultiGetRequest { keys, ..Default::default() });
+    assert_eq!(validate(vec![text("k"); MULTI_GET_KEYS]), Ok(()));
+    let many = field(validate(vec![text("k"); MULTI_GET_KEYS + 1]).unwrap_err());
     assert!(many.0 == "keys" && many.1.contains("1000"), "{many:?}");
-    assert_eq!(field(asked(vec![]).unwrap_err()).0, "keys");
-    assert_eq!(field(asked(vec![text("k"), text("")]).unwrap_err()).0, "keys");
-    let named =
-        v1::MultiGetRequest { header: named(9, 4, 2), keys: vec![text("k")], max_reply_bytes: 0 };
-    assert_eq!(field(multi_get(&named).unwrap_err()).0, "op");
+    assert_eq!(field(validate(vec![]).unwrap_err()).0, "keys");
+    assert_eq!(field(validate(vec![text("k"), text("")]).unwrap_err()).0, "keys");
+    let with_id =
+        v1::MultiGetRequest { header: with_id(9, 4, 2), keys: vec![text("k")], max_reply_bytes: 0 };
+    assert_eq!(field(multi_get(&with_id).unwrap_err()).0, "op");
 }
 
 #[test]
-fn a_named_mutation_becomes_a_named_operation() {
+fn operation_id_is_validated_and_encoded() {
     let request = |header| v1::PutRequest {
         header,
         key: text("k"),
@@ -100,19 +101,19 @@ fn a_named_mutation_becomes_a_named_operation() {
     );
     assert_eq!(plain.token, token_of(b"k"));
 
-    let ready = write(request(named(9, 4, 2))).unwrap();
+    let ready = write(request(with_id(9, 4, 2))).unwrap();
     let id = OpId { writer: Revision(9), seq: 4, lowest_unacked: 2 };
     let expected = Op::Identified(op::Identified { id, token: token_of(b"k"), body: plain.body });
     assert_eq!(Op::decode(ready.body), Ok(expected));
 
-    assert_eq!(rejected(request(named(0, 4, 2))).0, "op.writer");
-    assert_eq!(rejected(request(named(9, 0, 0))).0, "op.seq");
-    assert_eq!(rejected(request(named(9, 1_024, 0))).0, "op.seq");
-    assert_eq!(rejected(request(named(9, 4, 5))).0, "op.lowest_unacked");
+    assert_eq!(rejected(request(with_id(0, 4, 2))).0, "op.writer");
+    assert_eq!(rejected(request(with_id(9, 0, 0))).0, "op.seq");
+    assert_eq!(rejected(request(with_id(9, 1_024, 0))).0, "op.seq");
+    assert_eq!(rejected(request(with_id(9, 4, 5))).0, "op.lowest_unacked");
 }
 
 #[test]
-fn a_time_to_live_has_limits_that_its_refusal_names() {
+fn ttl_is_validated_and_encoded() {
     let setting = |ttl_ms| {
         write(v1::PutRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
     };
@@ -120,27 +121,29 @@ fn a_time_to_live_has_limits_that_its_refusal_names() {
         write(v1::CasRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
     };
     let crc = crc32fast::hash(b"v");
-    let most = NonZeroU64::new(TTL_MS_MOST);
-    for (told, ttl_ms) in [(None, None), (Some(1), NonZeroU64::new(1)), (Some(TTL_MS_MOST), most)] {
+    let max = NonZeroU64::new(TTL_MS_MOST);
+    for (requested, ttl_ms) in
+        [(None, None), (Some(1), NonZeroU64::new(1)), (Some(TTL_MS_MOST), max)]
+    {
         let (namespace, key, value) = (Default::default(), text("k"), text("v"));
         let op = Op::Put(op::Put { namespace, key, crc, value, ttl_ms });
-        assert_eq!(Op::decode(setting(told).unwrap().body), Ok(op));
+        assert_eq!(Op::decode(setting(requested).unwrap().body), Ok(op));
         let (key, value, expect) = (text("k"), text("v"), Expect::Absent);
         let op = Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms });
-        assert_eq!(Op::decode(swapping(told).unwrap().body), Ok(op));
+        assert_eq!(Op::decode(swapping(requested).unwrap().body), Ok(op));
     }
-    for told in [0, TTL_MS_MOST + 1, u64::MAX] {
-        for refused in [setting(Some(told)), swapping(Some(told))] {
-            let (refused, message) = field(refused.err().unwrap());
-            assert_eq!(refused, "ttl_ms", "{told}");
+    for requested in [0, TTL_MS_MOST + 1, u64::MAX] {
+        for rejection in [setting(Some(requested)), swapping(Some(requested))] {
+            let (rejection, message) = field(rejection.err().unwrap());
+            assert_eq!(rejection, "ttl_ms", "{requested}");
             assert!(message.contains("1 to 3155760000000 ms"), "{message}");
         }
     }
 }
 
 #[test]
-fn only_mutations_have_names() {
-    let opening = v1::OpenWriterRequest { header: named(9, 4, 2), token: 7 };
+fn only_mutations_accept_an_operation_id() {
+    let opening = v1::OpenWriterRequest { header: with_id(9, 4, 2), token: 7 };
     assert_eq!(rejected(opening.clone()).0, "op");
     let opening = v1::OpenWriterRequest { header: None, token: 7 };
     let ready = write(opening).unwrap();
@@ -148,25 +151,25 @@ fn only_mutations_have_names() {
 }
 
 #[test]
-fn writers_and_numbers_are_checked_where_they_are_asked_about() {
+fn close_writer_and_op_status_validate_their_ids() {
     let close = |writer| write(v1::CloseWriterRequest { header: None, token: 7, writer });
     assert_eq!(field(close(0).err().unwrap()).0, "writer");
     let closing = Op::CloseWriter(op::CloseWriter { token: Token(7), writer: Revision(9) });
     assert_eq!(Op::decode(close(9).unwrap().body), Ok(closing));
 
-    let asked = |writer, seq| {
+    let validate = |writer, seq| {
         write(v1::OpStatusRequest { header: None, token: 7, writer, seq, shard: Some(3) })
     };
-    assert_eq!(field(asked(1 << 53, 1).err().unwrap()).0, "writer");
-    assert_eq!(field(asked(9, 0).err().unwrap()).0, "seq");
-    let ready = asked(9, 4).unwrap();
+    assert_eq!(field(validate(1 << 53, 1).err().unwrap()).0, "writer");
+    assert_eq!(field(validate(9, 0).err().unwrap()).0, "seq");
+    let ready = validate(9, 4).unwrap();
     assert_eq!(ready.shard, Some(ShardId(3)));
     let asking = Op::OpStatus(op::OpStatus { token: Token(7), writer: Revision(9), seq: 4 });
     assert_eq!(Op::decode(ready.body), Ok(asking));
 }
 
 #[test]
-fn the_bounds_of_an_addition_have_an_order() {
+fn incr_rejects_min_above_max() {
     let request = |min, max| v1::IncrRequest { header: None, key: text("k"), delta: -2, min, max };
     assert_eq!(rejected(request(Some(2), Some(1))).0, "max");
     let ready = write(request(Some(1), Some(1))).unwrap();
@@ -220,10 +223,10 @@ fn a_batch_becomes_one_operation() {
 }
 
 #[test]
-fn a_batch_that_is_none_is_refused_by_field() {
-    let bad = |spoil: &dyn Fn(&mut v1::BatchRequest)| {
+fn invalid_batch_is_rejected_with_its_field_name() {
+    let bad = |mutate: &dyn Fn(&mut v1::BatchRequest)| {
         let mut request = good();
-        spoil(&mut request);
+        mutate(&mut request);
         rejected(request).0
     };
     assert_eq!(bad(&|r| r.keys.clear()), "keys");
@@ -248,21 +251,21 @@ fn a_batch_that_is_none_is_refused_by_field() {
     assert_eq!(bad(&|r| r.guard_kinds.clear()), "guard_kinds");
     assert_eq!(bad(&|r| r.guard_kinds[0] = 0), "guard_kinds");
     assert_eq!(bad(&|r| r.guard_versions.clear()), "guard_versions");
-    assert_eq!(bad(&|r| r.header = named(0, 1, 1)), "op.writer");
+    assert_eq!(bad(&|r| r.header = with_id(0, 1, 1)), "op.writer");
 }
 
-/// Two keys that share a shard by chance would come apart when it is divided (W6).
+/// Keys that share a shard by chance could be separated by a split (W6).
 #[test]
-fn keys_without_a_common_tag_are_no_batch_even_if_they_share_a_shard() {
+fn batch_requires_a_common_routing_key() {
     let mut request = good();
     request.keys = vec![text("a"), text("b")];
-    let (refused, message) = rejected(request);
-    assert_eq!(refused, "keys");
+    let (rejection, message) = rejected(request);
+    assert_eq!(rejection, "keys");
     assert!(message.contains("{tag}"), "{message}");
 }
 
 #[test]
-fn a_batch_has_a_limit_in_bytes() {
+fn batch_size_is_limited() {
     let mut request = good();
     let places = BATCH_BYTES / VALUE_BYTES + 1;
     request.keys = (0..places).map(|place| Bytes::from(format!("{{t}}{place}"))).collect();
@@ -270,7 +273,7 @@ fn a_batch_has_a_limit_in_bytes() {
     request.values = vec![Bytes::from(vec![0; VALUE_BYTES]); places];
     request.value_crc32s.clear();
     request.ttls_ms.clear();
-    let (refused, message) = rejected(request);
-    assert_eq!(refused, "values");
+    let (rejection, message) = rejected(request);
+    assert_eq!(rejection, "values");
     assert!(message.contains("8388608"), "{message}");
 }

@@ -1,10 +1,10 @@
-//! Items and what they point to.
+//! Tests how multi-get items refer to receipts and errors.
 
 use annulus_types::{Epoch, Mode, NodeId, Receipt, ReplicaId, Revision, Role, ServedBy};
 
 use super::*;
 
-fn answer(shard: u64, values: Vec<Option<&'static str>>) -> Answer {
+fn shard_values(shard: u64, values: Vec<Option<&'static str>>) -> ShardValues {
     let receipt = Receipt {
         mode: Mode::Any,
         shard: ShardId(shard),
@@ -25,7 +25,7 @@ fn answer(shard: u64, values: Vec<Option<&'static str>>) -> Answer {
         crc: 5,
         value: Bytes::from_static(text.as_bytes()),
     };
-    Answer { receipt, values: values.into_iter().map(|text| text.map(value)).collect() }
+    ShardValues { receipt, values: values.into_iter().map(|text| text.map(value)).collect() }
 }
 
 fn found(receipt: usize, text: &'static str) -> Item {
@@ -35,10 +35,10 @@ fn found(receipt: usize, text: &'static str) -> Item {
 
 #[test]
 fn items_point_to_the_receipt_of_their_shard() {
-    let mut gathered = Gathered::of(5);
-    gathered.answered(&[1, 4], answer(8, vec![Some("one"), None]));
-    gathered.answered(&[3, 0], answer(6, vec![Some(""), Some("zero")]));
-    let Items { receipts, errors, items } = gathered.0;
+    let mut builder = ItemsBuilder::new(5);
+    builder.add_values(&[1, 4], shard_values(8, vec![Some("one"), None]));
+    builder.add_values(&[3, 0], shard_values(6, vec![Some(""), Some("zero")]));
+    let Items { receipts, errors, items } = builder.0;
     let shards: Vec<ShardId> = receipts.iter().map(|receipt| receipt.shard).collect();
     assert_eq!((shards, errors), (vec![ShardId(8), ShardId(6)], vec![]));
     let absent = Item::Absent { receipt: 0 };
@@ -46,24 +46,24 @@ fn items_point_to_the_receipt_of_their_shard() {
 }
 
 #[test]
-fn what_had_no_room_is_left_out_and_a_shard_without_any_has_no_receipt() {
-    let mut gathered = Gathered::of(3);
-    gathered.answered(&[0, 2], answer(8, vec![Some("zero")]));
-    gathered.answered(&[1], answer(6, vec![]));
-    assert_eq!(gathered.0.receipts.len(), 1);
-    assert_eq!(gathered.0.items, [found(0, "zero"), Item::LeftOut, Item::LeftOut]);
+fn unread_keys_are_left_out_and_unread_shards_have_no_receipt() {
+    let mut builder = ItemsBuilder::new(3);
+    builder.add_values(&[0, 2], shard_values(8, vec![Some("zero")]));
+    builder.add_values(&[1], shard_values(6, vec![]));
+    assert_eq!(builder.0.receipts.len(), 1);
+    assert_eq!(builder.0.items, [found(0, "zero"), Item::LeftOut, Item::LeftOut]);
 }
 
 #[test]
-fn one_reason_is_told_once() {
-    let mut gathered = Gathered::of(4);
+fn equal_errors_are_deduplicated() {
+    let mut builder = ItemsBuilder::new(4);
     let stale = || Error::refused(ErrorKind::StaleRoute { routes: None });
     let newer = Error { retry_after_ms: 7, ..stale() };
-    gathered.failed(&[0], Error::refused(ErrorKind::NoQuorum));
-    gathered.failed(&[1], stale());
-    gathered.failed(&[2], Error::refused(ErrorKind::NoQuorum));
-    gathered.failed(&[3], newer);
-    assert_eq!(gathered.0.errors, [Error::refused(ErrorKind::NoQuorum), stale()]);
-    let failed = |error| Item::Failed { error };
-    assert_eq!(gathered.0.items, [failed(0), failed(1), failed(0), failed(1)]);
+    builder.add_error(&[0], Error::refused(ErrorKind::NoQuorum));
+    builder.add_error(&[1], stale());
+    builder.add_error(&[2], Error::refused(ErrorKind::NoQuorum));
+    builder.add_error(&[3], newer);
+    assert_eq!(builder.0.errors, [Error::refused(ErrorKind::NoQuorum), stale()]);
+    let add_error = |error| Item::Failed { error };
+    assert_eq!(builder.0.items, [add_error(0), add_error(1), add_error(0), add_error(1)]);
 }

@@ -1,26 +1,26 @@
-//! The outcomes of one stream's mutations, until the stream takes them.
+//! Passes the results of writes from their groups to the stream that proposed them.
 
 use annulus_raft::{Fate, Outbox};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// See the module. Bounded by the mutations that the stream has under way.
+/// The write results that a stream has not collected yet. Bounded by the stream's writes in flight.
 #[derive(Default)]
-pub(super) struct Fates {
+pub(super) struct WriteOutbox {
     ready: Mutex<Vec<(u64, Fate)>>,
     stream: AtomicWaker,
 }
 
-impl Fates {
-    /// Takes what is there. The task of `waker` is woken by the next flush.
+impl WriteOutbox {
+    /// Takes all results. The next flush wakes `waker`.
     pub(super) fn take(&self, waker: &std::task::Waker) -> Vec<(u64, Fate)> {
-        // Before the look, so that no flush after it is missed.
+        // Register first, so that a concurrent flush is not missed.
         self.stream.register(waker);
         std::mem::take(&mut *self.ready.lock())
     }
 }
 
-impl Outbox for Fates {
+impl Outbox for WriteOutbox {
     fn put(&self, ticket: u64, fate: Fate) {
         self.ready.lock().push((ticket, fate));
     }

@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use crate::kv::Serving;
 use crate::kv::admit::Context;
 use crate::kv::budget::{ReplyBudget, Reservation};
-use crate::kv::multi::{Part, Told, plan, read_part};
-use crate::kv::read::Message;
+use crate::kv::multi::{Part, ShardResult, plan, read_part};
+use crate::kv::read::ReadScope;
 use crate::kv::readers::Readers;
 use crate::operation::get;
 
@@ -41,7 +41,7 @@ struct Batch<T> {
     keys: Vec<Bytes>,
 }
 
-type JobOutput<T> = (Arc<Batch<T>>, Vec<Told>, Option<Reservation>);
+type JobOutput<T> = (Arc<Batch<T>>, Vec<ShardResult>, Option<Reservation>);
 
 pub(super) struct Reads<T> {
     readers: Arc<Readers>,
@@ -62,11 +62,11 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         context: Context,
         (calls, keys): (Vec<T>, Vec<Bytes>),
     ) -> Results<T> {
-        let (parts, misplaced) = plan(&serving, &context.header, &keys);
+        let (parts, unroutable) = plan(&serving, &context.header, &keys);
         let batch = Arc::new(Batch { serving, context, calls, keys });
         self.waiting.extend(parts.into_iter().map(|part| (Arc::clone(&batch), part)));
-        let rejected = misplaced.iter().flat_map(|(places, error)| {
-            places.iter().map(|place| (batch.calls[*place], Err(error.clone())))
+        let rejected = unroutable.iter().flat_map(|(positions, error)| {
+            positions.iter().map(|position| (batch.calls[*position], Err(error.clone())))
         });
         rejected.collect()
     }
@@ -103,10 +103,11 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         }
     }
 
-    fn results(&mut self, batch: &Batch<T>, shards: Vec<Told>) -> Results<T> {
+    fn results(&mut self, batch: &Batch<T>, shards: Vec<ShardResult>) -> Results<T> {
         let (mut results, mut unread) = (Vec::new(), (Vec::new(), Vec::new()));
-        for (places, read) in shards {
-            let calls = places.iter().map(|place| (batch.calls[*place], &batch.keys[*place]));
+        for (positions, read) in shards {
+            let calls =
+                positions.iter().map(|position| (batch.calls[*position], &batch.keys[*position]));
             match read {
                 Ok(read) => {
                     let mut values = read.values.into_iter();
@@ -137,11 +138,14 @@ async fn read<T>(
     let attempt = || async {
         let Batch { serving, context, keys, .. } = &*batch;
         let (room, charge) = (&Mutex::new(MAX_JOB_BYTES), &charge);
-        read_part(Message { readers: &readers, serving, context, room, charge }, &part, keys).await
+        read_part(ReadScope { readers: &readers, serving, context, room, charge }, &part, keys)
+            .await
     };
     let shards = match charge.run(batch.context.deadline, attempt).await {
-        Ok(reads) => part.into_places().zip(reads).collect(),
-        Err(error) => part.into_places().map(|places| (places, Err(error.clone()))).collect(),
+        Ok(reads) => part.into_positions().zip(reads).collect(),
+        Err(error) => {
+            part.into_positions().map(|positions| (positions, Err(error.clone()))).collect()
+        }
     };
     (batch, shards, charge.finish())
 }

@@ -1,4 +1,4 @@
-//! Reads of several keys at one point (R3).
+//! Tests that a read of several keys sees one consistent state (R3).
 
 use std::fmt;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use annulus_engine::{EngineStats, View};
 
 use super::*;
 
-/// The row of a group as a replica writes it.
+/// Encodes a group's state row as a replica does.
 pub(super) fn group_row(group_time_ms: u64) -> Vec<u8> {
     let mut row = vec![1, 1];
     row.extend_from_slice(&group_time_ms.to_be_bytes());
@@ -18,30 +18,30 @@ fn read(
     fixture: &Fixture,
     shard: &Shard,
     keys: &[&[u8]],
-    bytes_most: usize,
-) -> Result<Option<SeenAll>, EngineError> {
-    look(&fixture.shards, shard, keys, bytes_most)
+    max_bytes: usize,
+) -> Result<Option<KeysRead>, EngineError> {
+    read_from(&fixture.shards, shard, keys, max_bytes)
 }
 
-fn look(
+fn read_from(
     shards: &Shards,
     shard: &Shard,
     keys: &[&[u8]],
-    bytes_most: usize,
-) -> Result<Option<SeenAll>, EngineError> {
-    Ok(match shards.look(shard, DEFAULT, keys, bytes_most, Reach::Disk)? {
-        Looked::Seen(seen) => Some(seen),
-        Looked::Switched => None,
-        Looked::OutOfReach => panic!("a disk is never out of reach"),
+    max_bytes: usize,
+) -> Result<Option<KeysRead>, EngineError> {
+    Ok(match shards.read_keys(shard, DEFAULT, keys, max_bytes, ReadFrom::Disk)? {
+        ReadResult::Found(seen) => Some(seen),
+        ReadResult::Replaced => None,
+        ReadResult::NotCached => panic!("a disk read cannot miss the cache"),
     })
 }
 
-fn texts(seen: &SeenAll) -> Vec<Option<&[u8]>> {
+fn texts(seen: &KeysRead) -> Vec<Option<&[u8]>> {
     seen.values.iter().map(|value| value.as_ref().map(|value| &value.value[..])).collect()
 }
 
 #[test]
-fn values_revision_and_time_are_those_of_one_state() {
+fn values_revision_and_time_come_from_one_state() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1")), (SHARD, put("b", "22"))]);
     let shard = fixture.shards.find(Token(0)).unwrap();
@@ -50,7 +50,7 @@ fn values_revision_and_time_are_those_of_one_state() {
     assert_eq!(texts(&seen), [Some(&b"22"[..]), None, Some(&b"1"[..])]);
     assert_eq!((seen.head.revision, seen.shard_time_ms, seen.bytes()), (Revision(2), 20, 3));
 
-    // The next entry, step by step: what it changes is seen with its revision and its time, or not at all.
+    // Apply the next entry step by step. Its data, revision and time must become visible together.
     let at = fixture.next_entry();
     let mut batch = Batch::default();
     let operation = Operation { shard: SHARD, body: put("a", "new").encode() };
@@ -64,7 +64,7 @@ fn values_revision_and_time_are_those_of_one_state() {
     fixture.machine.batch_visible(at.group_time_ms);
     assert_eq!(read(&fixture, &shard, &keys, usize::MAX).unwrap().unwrap(), newer);
 
-    // An entry without operations tells the time.
+    // An entry without operations advances the time.
     fixture.machine.batch_visible(5_000);
     let seen = read(&fixture, &shard, &[], 1).unwrap().unwrap();
     assert_eq!((seen.shard_time_ms, seen.values.len()), (5_000, 0));
@@ -72,20 +72,20 @@ fn values_revision_and_time_are_those_of_one_state() {
 
 type Event = Box<dyn FnOnce() + Send>;
 
-/// An engine in which something happens right before the next read.
+/// An engine that runs a callback right before the next read.
 #[derive(Default)]
-struct Overtaken {
+struct RacingEngine {
     engine: MemoryEngine,
     event: Mutex<Option<Event>>,
 }
 
-impl fmt::Debug for Overtaken {
+impl fmt::Debug for RacingEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.engine.fmt(f)
     }
 }
 
-impl Engine for Overtaken {
+impl Engine for RacingEngine {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
         self.engine.apply(batch)
     }
@@ -112,40 +112,40 @@ impl Engine for Overtaken {
 }
 
 #[test]
-fn a_read_that_an_entry_overtakes_tells_of_one_state() {
-    let engine = Arc::new(Overtaken::default());
+fn read_that_races_with_an_entry_sees_one_state() {
+    let engine = Arc::new(RacingEngine::default());
     let mut fixture = Fixture::over(Arc::clone(&engine) as Arc<dyn Engine>, Weakened::default());
     let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create), (SHARD, put("a", "1"))]);
     let (shards, shard) = (Arc::clone(&fixture.shards), fixture.shards.find(Token(0)).unwrap());
-    // The reader has taken the head, and gets to the data when the entry is through.
+    // The entry is applied after the reader has taken the cached head and before it reads the data.
     *engine.event.lock() = Some(Box::new(move || {
         fixture.one(put("a", "2"));
     }));
-    let seen = look(&shards, &shard, &[b"a"], usize::MAX).unwrap().unwrap();
+    let seen = read_from(&shards, &shard, &[b"a"], usize::MAX).unwrap().unwrap();
     assert_eq!((texts(&seen), seen.head.revision), (vec![Some(&b"2"[..])], Revision(2)));
     assert!(engine.event.lock().is_none());
 }
 
 #[test]
-fn a_read_ends_with_the_value_that_fills_it() {
+fn read_stops_at_the_size_limit() {
     let mut fixture = Fixture::new();
     for key in ["a", "b", "c", "d"] {
         fixture.apply(vec![(SHARD, put(key, "ten bytes."))]);
     }
     let shard = fixture.shards.find(Token(0)).unwrap();
     let keys: [&[u8]; 5] = [b"a", b"gone", b"b", b"c", b"d"];
-    let count = |bytes_most| {
-        let seen = read(&fixture, &shard, &keys, bytes_most).unwrap().unwrap();
+    let count = |max_bytes| {
+        let seen = read(&fixture, &shard, &keys, max_bytes).unwrap().unwrap();
         (seen.values.len(), seen.bytes())
     };
-    assert_eq!(count(1), (1, 10), "a first one is always read");
+    assert_eq!(count(1), (1, 10), "the first key is always read");
     assert_eq!(count(40), (3, 20), "absent keys cost nothing");
     assert_eq!(count(usize::MAX), (5, 40));
 }
 
 #[test]
-fn keys_of_two_shards_are_no_read() {
+fn read_with_keys_of_another_shard_is_rejected() {
     let fixture = two_shards();
     let shards = fixture.shards.all();
     let keys: Vec<Bytes> = (0..20).map(|number| Bytes::from(format!("key {number}"))).collect();
@@ -162,13 +162,13 @@ fn keys_of_two_shards_are_no_read() {
 }
 
 #[test]
-fn one_rotten_value_spoils_the_read() {
+fn one_corrupt_value_fails_the_whole_read() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1")), (SHARD, put("b", "2"))]);
     let shard = fixture.shards.find(Token(0)).unwrap();
-    let rotten = Value { value: Bytes::from_static(b"3"), ..fixture.read("b").value.unwrap() };
+    let corrupt = Value { value: Bytes::from_static(b"3"), ..fixture.read("b").value.unwrap() };
     let mut batch = Batch::default();
-    batch.put(key::data(shard.prefix, DEFAULT, token_of(b"b"), b"b"), rotten.encode());
+    batch.put(key::data(shard.prefix, DEFAULT, token_of(b"b"), b"b"), corrupt.encode());
     fixture.engine.apply(batch).unwrap();
     assert!(read(&fixture, &shard, &[b"a"], usize::MAX).is_ok());
     assert!(read(&fixture, &shard, &[b"a", b"b"], usize::MAX).is_err());

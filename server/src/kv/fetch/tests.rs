@@ -1,4 +1,4 @@
-//! Looks at shards of an engine that has some rows in memory, and others not.
+//! Fetches from an engine that has only some of its rows cached.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::shards::ShardMachine;
 
 const DEFAULT: NamespaceId = NamespaceId(0);
 
-/// Rows whose key contains `far` are not in memory.
+/// An engine in which rows are cached unless their key contains `far`.
 #[derive(Debug, Default)]
-struct Half(MemoryEngine);
+struct PartlyCached(MemoryEngine);
 
-impl Engine for Half {
+impl Engine for PartlyCached {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
         self.0.apply(batch)
     }
@@ -29,13 +29,13 @@ impl Engine for Half {
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
         let is_far = |key: &&[u8]| key.windows(3).any(|part| part == b"far");
         if keys.iter().any(is_far) {
             return Ok(None);
         }
-        self.0.get_at_hand(always, keys, bytes_most)
+        self.0.get_at_hand(always, keys, max_bytes)
     }
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.0.rows(range, limit)
@@ -54,9 +54,9 @@ impl Engine for Half {
     }
 }
 
-/// One shard, in which the value of each key is the key.
+/// Creates one shard in which each key has itself as its value.
 fn shards(keys: &[&'static str]) -> Arc<Shards> {
-    let engine = Arc::new(Half::default());
+    let engine = Arc::new(PartlyCached::default());
     let shards = Shards::open(Arc::clone(&engine) as Arc<dyn Engine>).unwrap();
     let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
     let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
@@ -76,51 +76,53 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
     shards
 }
 
-/// Reads each of `keys` as a share of its own. Returns the values, and the room that is left.
-async fn found(
+/// Fetches each key as a separate `ShardKeys`. Returns the values and the remaining room.
+async fn fetch(
     shards: &Arc<Shards>,
     readers: &Readers,
     keys: &[&'static str],
     mut room: usize,
 ) -> (Vec<Result<Vec<Bytes>, Error>>, usize) {
     let shard = shards.find(Token(0)).unwrap();
-    let share = |key: &&'static str| {
+    let shard_keys = |key: &&'static str| {
         let keys = vec![Bytes::from_static(key.as_bytes())];
-        Arc::new(Share::new(Arc::clone(&shard), keys, &Header::default()))
+        Arc::new(ShardKeys::new(Arc::clone(&shard), keys, &Header::default()))
     };
     let deadline = Instant::now() + Duration::from_secs(60);
-    let reader = ShareReader { readers, shards, namespace: DEFAULT, deadline };
-    let looks = reader.look(keys.iter().map(share).collect(), &mut room).await;
-    let values = |look: Result<Result<Looked, EngineError>, Error>| {
-        look.map(|look| match look.unwrap() {
-            Looked::Seen(seen) => seen.values.into_iter().flatten().map(|it| it.value).collect(),
+    let reader = Fetcher { readers, shards, namespace: DEFAULT, deadline };
+    let results = reader.fetch(keys.iter().map(shard_keys).collect(), &mut room).await;
+    let values = |result: Result<Result<ReadResult, EngineError>, Error>| {
+        result.map(|result| match result.unwrap() {
+            ReadResult::Found(seen) => {
+                seen.values.into_iter().flatten().map(|it| it.value).collect()
+            }
             other => panic!("{other:?}"),
         })
     };
-    (looks.into_iter().map(values).collect(), room)
+    (results.into_iter().map(values).collect(), room)
 }
 
 #[tokio::test]
-async fn each_share_has_its_own_answer_wherever_it_was_read() {
+async fn cached_and_disk_results_keep_request_order() {
     let keys = ["far 1", "near 1", "far 2", "far 3", "near 2"];
     let shards = shards(&keys);
-    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside, 0), &keys, 100).await;
-    let whole: Vec<_> =
+    let (results, room) = fetch(&shards, &Readers::new(Blocking::Aside, 0), &keys, 100).await;
+    let expected: Vec<_> =
         keys.iter().map(|key| Ok(vec![Bytes::from_static(key.as_bytes())])).collect();
-    assert_eq!((looks, room), (whole, 100 - 27));
+    assert_eq!((results, room), (expected, 100 - 27));
 
-    // Rows in memory come first when there is room for some only.
-    let (looks, room) = found(&shards, &Readers::new(Blocking::Aside, 0), &keys, 13).await;
-    let read: Vec<usize> = looks.into_iter().map(|look| look.unwrap().len()).collect();
+    // Cached rows take priority when not all values fit.
+    let (results, room) = fetch(&shards, &Readers::new(Blocking::Aside, 0), &keys, 13).await;
+    let read: Vec<usize> = results.into_iter().map(|result| result.unwrap().len()).collect();
     assert_eq!((read, room), (vec![1, 1, 0, 0, 1], 0));
 }
 
 #[tokio::test]
-async fn a_refused_disk_read_fails_only_its_own_share() {
+async fn rejected_disk_read_does_not_fail_cached_reads() {
     let keys = ["near 1", "far 1"];
-    let (looks, room) =
-        found(&shards(&keys), &Readers::bounded(Blocking::Aside, 0, 0), &keys, 100).await;
-    assert_eq!(looks[0], Ok(vec![Bytes::from_static(b"near 1")]));
-    assert_eq!(looks[1].clone().unwrap_err().kind, ErrorKind::Overloaded);
+    let (results, room) =
+        fetch(&shards(&keys), &Readers::bounded(Blocking::Aside, 0, 0), &keys, 100).await;
+    assert_eq!(results[0], Ok(vec![Bytes::from_static(b"near 1")]));
+    assert_eq!(results[1].clone().unwrap_err().kind, ErrorKind::Overloaded);
     assert_eq!(room, 94);
 }

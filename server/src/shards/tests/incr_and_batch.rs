@@ -1,4 +1,4 @@
-//! Numbers, and batches.
+//! Tests increments and atomic batches.
 
 use super::*;
 use crate::operation::{Guard, Item};
@@ -59,17 +59,17 @@ fn sums_are_exact_and_stored_as_text() {
     assert_eq!((counted(outcomes[3]), counted(outcomes[4])), (42, 42));
     let Outcome::Counted { at, .. } = outcomes[4] else { panic!("{outcomes:?}") };
     assert_eq!((at.revision, at.epoch, at.shard_time_ms), (Revision(5), Epoch(1), 20));
-    // A read checks the checksum.
+    // The read also verifies the checksum.
     let seen = fixture.read("n");
     let value = seen.value.unwrap();
     assert_eq!((value.value.as_ref(), value.revision), (&b"42"[..], Revision(5)));
     assert_eq!((seen.head.keys, seen.head.bytes), (1, 3));
     let mut again = fixture.restarted();
-    assert_eq!(counted(again.one(incr("n", 1))), 43, "from the engine too");
+    assert_eq!(counted(again.one(incr("n", 1))), 43, "the number is loaded from the engine");
 }
 
 #[test]
-fn a_sum_that_is_out_of_bounds_changes_nothing() {
+fn out_of_bounds_increment_changes_nothing() {
     let mut fixture = Fixture::new();
     fixture.one(put("n", "5"));
     for op in [
@@ -90,27 +90,27 @@ fn a_sum_that_is_out_of_bounds_changes_nothing() {
 }
 
 #[test]
-fn what_is_not_a_number_is_not_counted_on() {
+fn increment_of_a_non_number_fails() {
     let mut fixture = Fixture::new();
     for value in ["", " 1", "1.0", "ten", "9223372036854775808", "000000000000000000001"] {
         fixture.one(put("n", value));
         let revision = fixture.revision();
         let outcomes = fixture.apply(vec![(SHARD, incr("n", 1)), (SHARD, incr("m", 1))]);
         assert!(matches!(outcomes[0], Outcome::NotANumber { .. }), "{value:?}: {outcomes:?}");
-        assert_eq!(fixture.revision(), revision + 1, "the neighbour alone took one");
+        assert_eq!(fixture.revision(), revision + 1, "only the other increment takes a revision");
         assert_eq!(text(&fixture, "n"), Some(value.to_owned()));
     }
 }
 
 #[test]
-fn a_rotten_number_stops_the_replica() {
+fn incrementing_a_corrupt_value_stops_the_replica() {
     let mut fixture = Fixture::new();
     fixture.one(put("n", "1"));
     let seen = fixture.read("n");
-    let physical = key::data(seen.head.prefix, DEFAULT, token_of(b"n"), b"n");
-    let rotten = Value { value: Bytes::from_static(b"2"), ..seen.value.unwrap() };
+    let row_key = key::data(seen.head.prefix, DEFAULT, token_of(b"n"), b"n");
+    let corrupt = Value { value: Bytes::from_static(b"2"), ..seen.value.unwrap() };
     let mut changes = Batch::default();
-    changes.put(physical, rotten.encode());
+    changes.put(row_key, corrupt.encode());
     fixture.engine.apply(changes).unwrap();
     let at = fixture.next_entry();
     let operations = vec![Operation { shard: SHARD, body: incr("n", 1).encode() }];
@@ -141,7 +141,7 @@ fn a_batch_takes_one_revision_for_all_of_its_keys() {
 }
 
 #[test]
-fn one_guard_that_does_not_hold_refuses_the_whole_batch() {
+fn failed_guard_rejects_the_whole_batch() {
     let mut fixture = Fixture::new();
     fixture.one(put("{t}a", "1"));
     let items = || vec![set("{t}a", "2"), set("{t}b", "2"), unset("{t}a")];
@@ -150,7 +150,7 @@ fn one_guard_that_does_not_hold_refuses_the_whole_batch() {
         (vec![guard("{t}a", Expect::Version(Revision(2)))], Some(Revision(1))),
         (vec![guard("{t}a", Expect::Present), guard("{t}b", Expect::Present)], None),
     ] {
-        // The same entry's next operation sees that nothing happened.
+        // The next operation in the same entry must see no change.
         let outcomes = fixture.apply(vec![
             (SHARD, batch(guards, items())),
             (SHARD, cas("{t}b", Expect::Present, "x")),
@@ -164,14 +164,14 @@ fn one_guard_that_does_not_hold_refuses_the_whole_batch() {
 }
 
 #[test]
-fn a_batch_that_finds_nothing_to_change_takes_no_revision() {
+fn batch_without_changes_takes_no_revision() {
     let mut fixture = Fixture::new();
     let outcome = fixture.one(batch(Vec::new(), vec![unset("{t}a"), unset("{t}b")]));
     assert_eq!((version(&outcome), fixture.revision()), (0, 0));
 }
 
 #[test]
-fn a_batch_is_refused_if_one_of_its_keys_or_guards_is_not_owned() {
+fn batch_with_a_foreign_key_or_guard_is_rejected() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let first = token_of(b"{here}").micro_slice();
     fixture.one(Op::Create(op::Create { first, count: 1, epoch: Epoch(1) }));

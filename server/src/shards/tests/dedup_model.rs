@@ -1,36 +1,38 @@
-//! Named mutations under many schedules: requests are lost, sent again, delivered late, twice and in any
-//! order; answers are lost; people ask for the status; writers end; the process restarts; a snapshot
-//! carries the state to another node. Whatever happens, a mutation takes effect at most once and every
-//! answer about it is the first one.
+//! Randomized test of deduplication (W3).
+//!
+//! Requests are lost, retried, delayed, duplicated and reordered, and replies are lost. Clients query statuses, writers
+//! close or expire, and the replica restarts or is replaced through a snapshot. A mutation must take effect at most
+//! once, and every reply must match its first outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::counting::incr;
-use super::once::{named, open, status};
+use super::dedup::{open, status, with_id};
+use super::incr_and_batch::incr;
 use super::*;
-use crate::outcome::Finding;
+use crate::outcome::MutationStatus;
 use crate::weaken::Weaken;
 
 const CLIENTS: usize = 3;
 
-/// What happens next. Numbers choose among what there is.
+/// A step of the scenario. Indexes are taken modulo the number of candidates.
 #[derive(Clone, Debug)]
 enum Event {
-    /// A client has a new mutation; without a writer it opens one first.
+    /// A client sends a new mutation, after opening a writer if it has none.
     Issue(usize),
-    /// A client sends one again that it has no answer to.
+    /// A client retries an unacknowledged mutation.
     Resend(usize, usize),
-    /// An entry delivers messages. Each may stay to be delivered again, and its answer may arrive.
+    /// One entry applies some messages. The flags say whether a duplicate stays in flight and whether the reply
+    /// arrives.
     Deliver(Vec<(usize, bool, bool)>),
     /// A message is lost.
     Lose(usize),
-    /// Somebody asks what became of a mutation.
-    Ask(usize, usize),
+    /// A client queries the status of a mutation.
+    QueryStatus(usize, usize),
     Close(usize),
-    /// Ten minutes in which nobody does anything.
+    /// Ten idle minutes pass.
     Wait,
     Restart,
     Snapshot,
@@ -45,7 +47,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         6 => pair.clone().prop_map(|(client, which)| Event::Resend(client, which)),
         12 => vec(delivery, 1..6).prop_map(Event::Deliver),
         2 => any::<usize>().prop_map(Event::Lose),
-        2 => pair.prop_map(|(client, which)| Event::Ask(client, which)),
+        2 => pair.prop_map(|(client, which)| Event::QueryStatus(client, which)),
         1 => client.prop_map(Event::Close),
         1 => Just(Event::Wait),
         1 => Just(Event::Restart),
@@ -56,7 +58,7 @@ fn any_event() -> impl Strategy<Value = Event> {
 struct Client {
     writer: Revision,
     next_seq: u64,
-    /// Mutations without an answer.
+    /// The sequence numbers without a reply.
     waiting: BTreeSet<u64>,
 }
 
@@ -77,16 +79,16 @@ struct Message {
 struct World {
     fixture: Fixture,
     clients: Vec<Option<Client>>,
-    under_way: Vec<Message>,
+    in_flight: Vec<Message>,
     opened: u64,
     ended: BTreeSet<Revision>,
-    /// The first answer of every mutation that was judged.
+    /// The first outcome of every executed mutation.
     results: BTreeMap<(Revision, u64), Outcome>,
-    /// Mutations of which it was said that they are not applied.
-    refused: BTreeSet<(Revision, u64)>,
+    /// The mutations that a status query reported as not applied.
+    rejected: BTreeSet<(Revision, u64)>,
 }
 
-/// The mutation of a number: most count, some depend on who is first.
+/// The mutation for a sequence number: usually an increment, sometimes a put-if-absent that only one can win.
 fn mutation(seq: u64) -> Op {
     match seq % 4 {
         0 => cas("first", Expect::Absent, "x"),
@@ -99,15 +101,15 @@ impl World {
         Self {
             fixture: Fixture::new(),
             clients: (0..CLIENTS).map(|_| None).collect(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             opened: 0,
             ended: BTreeSet::new(),
             results: BTreeMap::new(),
-            refused: BTreeSet::new(),
+            rejected: BTreeSet::new(),
         }
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), TestCaseError> {
+    fn step(&mut self, event: Event) -> Result<(), TestCaseError> {
         match event {
             Event::Issue(client) => self.issue(client),
             Event::Resend(client, which) => {
@@ -119,11 +121,11 @@ impl World {
                 }
             }
             Event::Deliver(picks) => self.deliver(picks)?,
-            Event::Lose(place) if !self.under_way.is_empty() => {
-                self.under_way.remove(place % self.under_way.len());
+            Event::Lose(place) if !self.in_flight.is_empty() => {
+                self.in_flight.remove(place % self.in_flight.len());
             }
             Event::Lose(_) => {}
-            Event::Ask(client, which) => self.ask(client, which)?,
+            Event::QueryStatus(client, which) => self.query_status(client, which)?,
             Event::Close(client) => {
                 if let Some(Client { writer, .. }) = self.clients[client].take() {
                     self.fixture.one(Op::CloseWriter(op::CloseWriter { token: Token(0), writer }));
@@ -164,28 +166,28 @@ impl World {
 
     fn send(&mut self, client: usize, seq: u64) {
         if let Some(state) = &self.clients[client] {
-            let op = named(state.writer, seq, state.lowest_unacked(), &mutation(seq));
-            self.under_way.push(Message { client, writer: state.writer, seq, op });
+            let op = with_id(state.writer, seq, state.lowest_unacked(), &mutation(seq));
+            self.in_flight.push(Message { client, writer: state.writer, seq, op });
         }
     }
 
     fn deliver(&mut self, picks: Vec<(usize, bool, bool)>) -> Result<(), TestCaseError> {
         let mut messages = Vec::new();
         for (place, stays, arrives) in picks {
-            if self.under_way.is_empty() {
+            if self.in_flight.is_empty() {
                 break;
             }
-            let place = place % self.under_way.len();
-            let message = self.under_way[place].clone();
+            let place = place % self.in_flight.len();
+            let message = self.in_flight[place].clone();
             if !stays {
-                self.under_way.remove(place);
+                self.in_flight.remove(place);
             }
             messages.push((message, arrives));
         }
         let ops = messages.iter().map(|(message, _)| (SHARD, message.op.clone())).collect();
         let replies = self.fixture.apply(ops);
         for ((message, _), reply) in messages.iter().zip(replies) {
-            self.judge(message, reply)?;
+            self.check_reply(message, reply)?;
         }
         for (message, _) in messages.into_iter().filter(|(_, arrives)| *arrives) {
             if let Some(state) = &mut self.clients[message.client]
@@ -197,7 +199,7 @@ impl World {
         Ok(())
     }
 
-    fn judge(&mut self, message: &Message, reply: Outcome) -> Result<(), TestCaseError> {
+    fn check_reply(&mut self, message: &Message, reply: Outcome) -> Result<(), TestCaseError> {
         let name = (message.writer, message.seq);
         if self.ended.contains(&message.writer) {
             prop_assert_eq!(reply, Outcome::WriterExpired, "{:?}", name);
@@ -205,53 +207,61 @@ impl World {
         }
         match reply {
             Outcome::Counted { .. } | Outcome::Done { .. } | Outcome::PreconditionFailed { .. } => {
-                prop_assert!(!self.refused.contains(&name), "{:?} was said to be refused", name);
+                prop_assert!(
+                    !self.rejected.contains(&name),
+                    "{:?} ran after its status was \"not applied\"",
+                    name
+                );
                 let first = *self.results.entry(name).or_insert(reply);
                 prop_assert_eq!(reply, first, "{:?}", name);
             }
             Outcome::OpIdReused => {
                 let state = self.clients[message.client].as_ref();
                 let waits = state.is_some_and(|state| state.waiting.contains(&message.seq));
-                let told = self.refused.contains(&name);
-                prop_assert!(told || !waits, "{:?} waits for its answer", name);
+                let reported = self.rejected.contains(&name);
+                prop_assert!(reported || !waits, "{:?} was rejected while unacknowledged", name);
             }
             other => return Err(TestCaseError::fail(format!("{name:?}: {other:?}"))),
         }
         Ok(())
     }
 
-    fn ask(&mut self, client: usize, which: usize) -> Result<(), TestCaseError> {
+    fn query_status(&mut self, client: usize, which: usize) -> Result<(), TestCaseError> {
         let Some(Client { writer, next_seq, waiting }) = &self.clients[client] else {
             return Ok(());
         };
         let seq = 1 + which as u64 % (next_seq - 1);
         let (name, waits) = ((*writer, seq), waiting.contains(&seq));
-        let finding = status(&mut self.fixture, name.0, seq);
-        let told = match finding {
-            Finding::Applied { version, revision, number } => Some((version, revision, number)),
+        let status = status(&mut self.fixture, name.0, seq);
+        let reported = match status {
+            MutationStatus::Applied { version, revision, number } => {
+                Some((version, revision, number))
+            }
             _ => None,
         };
-        match (finding, self.results.get(&name)) {
-            (Finding::Applied { .. }, Some(Outcome::Done { version, revision, .. })) => {
-                prop_assert_eq!(told, Some((*version, *revision, None)), "{:?}", name);
+        match (status, self.results.get(&name)) {
+            (MutationStatus::Applied { .. }, Some(Outcome::Done { version, revision, .. })) => {
+                prop_assert_eq!(reported, Some((*version, *revision, None)), "{:?}", name);
             }
-            (Finding::Applied { .. }, Some(Outcome::Counted { number, at })) => {
+            (MutationStatus::Applied { .. }, Some(Outcome::Counted { number, at })) => {
                 let expected = (at.revision, at.revision, Some(*number));
-                prop_assert_eq!(told, Some(expected), "{:?}", name);
+                prop_assert_eq!(reported, Some(expected), "{:?}", name);
             }
-            (Finding::Failed, Some(Outcome::PreconditionFailed { .. })) => {}
-            (Finding::NotApplied, None) => {
-                self.refused.insert(name);
+            (MutationStatus::Failed, Some(Outcome::PreconditionFailed { .. })) => {}
+            (MutationStatus::NotApplied, None) => {
+                self.rejected.insert(name);
             }
-            (Finding::NotKept, _) => prop_assert!(!waits, "{:?} waits for its answer", name),
+            (MutationStatus::Settled, _) => {
+                prop_assert!(!waits, "{:?} was settled while unacknowledged", name)
+            }
             other => return Err(TestCaseError::fail(format!("{name:?}: {other:?}"))),
         }
         Ok(())
     }
 
-    /// Delivers what is left, and counts.
+    /// Delivers the remaining messages and checks the final state.
     fn end(&mut self) -> Result<(), TestCaseError> {
-        while !self.under_way.is_empty() {
+        while !self.in_flight.is_empty() {
             self.deliver(vec![(0, false, true)])?;
         }
         let count = |is: fn(&Outcome) -> bool| self.results.values().filter(|one| is(one)).count();
@@ -268,7 +278,7 @@ impl World {
 
 fn run(mut world: World, events: Vec<Event>) -> Result<(), TestCaseError> {
     for event in events {
-        world.happen(event)?;
+        world.step(event)?;
     }
     world.end()
 }
@@ -277,23 +287,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn a_mutation_takes_effect_once_and_its_result_is_the_first(
+    fn mutation_takes_effect_once_and_replays_its_first_outcome(
         events in vec(any_event(), 1..120),
     ) {
         run(World::new(), events)?;
     }
 }
 
-/// The judge would find it: without the table a repetition counts again.
+/// Disables W3.
 #[test]
-fn a_table_that_forgets_is_found() {
+fn model_detects_missing_deduplication() {
     let events = vec![Event::Issue(0), Event::Deliver(vec![(0, true, false), (0, true, false)])];
     assert!(run(World::new(), events.clone()).is_ok());
     let weakened = World::new();
     {
         let mut applied = weakened.fixture.machine.applied.lock();
-        let held = applied.held.get_mut(&SHARD).unwrap();
-        held.writers.weaken(Weaken::EveryMutationIsFresh);
+        let state = applied.states.get_mut(&SHARD).unwrap();
+        state.writers.weaken(Weaken::NoDeduplication);
     }
     assert!(run(weakened, events).is_err());
 }

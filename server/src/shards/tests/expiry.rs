@@ -1,15 +1,14 @@
-//! Keys end by time (W5): with which entry, in which order, how many, and what they leave. Many schedules of
-//! that are in `endings`.
+//! Tests key expiry (W5): its timing, order, limit per entry and cleanup. `expiry_model` has the randomized tests.
 
 use std::num::NonZeroU64;
 
-use super::counting::{batch, counted, guard, incr, set, unset};
-use super::once::{named, open};
+use super::dedup::{open, with_id};
+use super::incr_and_batch::{batch, counted, guard, incr, set, unset};
 use super::*;
 use crate::operation::Item;
 
-/// The same operation, with a time to live for what it sets.
-pub(super) fn living(op: Op, ttl_ms: u64) -> Op {
+/// Adds a TTL to a put or compare-and-swap.
+pub(super) fn with_ttl(op: Op, ttl_ms: u64) -> Op {
     let ttl_ms = NonZeroU64::new(ttl_ms);
     match op {
         Op::Put(op::Put { namespace, key, crc, value, .. }) => {
@@ -18,36 +17,36 @@ pub(super) fn living(op: Op, ttl_ms: u64) -> Op {
         Op::Cas(op::Cas { namespace, key, expect, crc, value, .. }) => {
             Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms })
         }
-        other => panic!("{other:?} sets nothing"),
+        other => panic!("{other:?} cannot have a TTL"),
     }
 }
 
-pub(super) fn living_item(item: Item, ttl_ms: u64) -> Item {
+pub(super) fn item_with_ttl(item: Item, ttl_ms: u64) -> Item {
     match item {
         Item::Put { key, crc, value, .. } => {
             Item::Put { key, crc, value, ttl_ms: NonZeroU64::new(ttl_ms) }
         }
-        Item::Delete { .. } => panic!("a delete sets nothing"),
+        Item::Delete { .. } => panic!("a delete cannot have a TTL"),
     }
 }
 
-/// The next entry has this group time.
+/// Sets the group time of the next entry.
 fn go_to(fixture: &mut Fixture, time_ms: u64) {
     fixture.later_ms = time_ms - (fixture.index + 1) * 10;
 }
 
-/// The rows of the index of [`SHARD`]: when, and which key.
+/// The expiry index of [`SHARD`].
 fn index_of(fixture: &Fixture) -> Vec<(u64, String)> {
     index_in(fixture, SHARD)
 }
 
-/// The same of any shard.
+/// The expiry index of a shard, as pairs of deadline and key.
 pub(super) fn index_in(fixture: &Fixture, shard: ShardId) -> Vec<(u64, String)> {
-    let prefix = fixture.machine.applied.lock().held[&shard].head.prefix;
+    let prefix = fixture.machine.applied.lock().states[&shard].head.prefix;
     let rows = fixture.engine.rows(key::deadlines_range(prefix), usize::MAX).unwrap();
     let read = rows.into_iter().map(|(row, _)| {
-        let (deadline_ms, physical) = key::deadline_of(&row).unwrap();
-        let name = key::user_key(&physical).unwrap().to_vec();
+        let (deadline_ms, row_key) = key::deadline_of(&row).unwrap();
+        let name = key::user_key(&row_key).unwrap().to_vec();
         (deadline_ms, String::from_utf8(name).unwrap())
     });
     read.collect()
@@ -62,14 +61,14 @@ fn deadline(fixture: &Fixture, key: &str) -> u64 {
 }
 
 #[test]
-fn a_key_ends_with_the_first_entry_that_is_not_before_its_deadline() {
+fn key_expires_with_the_first_entry_that_reaches_its_deadline() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.machine.next_end_ms(), None);
     go_to(&mut fixture, 100);
-    fixture.one(living(put("a", "1"), 500));
+    fixture.one(with_ttl(put("a", "1"), 500));
     assert_eq!((deadline(&fixture, "a"), fixture.machine.next_end_ms()), (601, Some(601)));
-    // The request may have come in the last microsecond of the entry's millisecond.
-    assert!(deadline(&fixture, "a") * 1_000 - 100_999 >= 500_000, "not shorter than asked");
+    // The request may have arrived in the last microsecond of the entry's millisecond.
+    assert!(deadline(&fixture, "a") * 1_000 - 100_999 >= 500_000, "the key lives for its full TTL");
 
     go_to(&mut fixture, 600);
     fixture.one(put("b", "2"));
@@ -78,16 +77,21 @@ fn a_key_ends_with_the_first_entry_that_is_not_before_its_deadline() {
     assert!(fixture.apply(Vec::new()).is_empty(), "an entry without operations has no replies");
     assert!(!exists(&fixture, "a"));
     let head = fixture.read("b").head;
-    assert_eq!((head.revision, head.keys, head.bytes), (Revision(3), 1, 2), "its end took one");
+    assert_eq!(
+        (head.revision, head.keys, head.bytes),
+        (Revision(3), 1, 2),
+        "the expiry takes a revision"
+    );
     assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
-    let physical = key::data(head.prefix, DEFAULT, token_of(b"a"), b"a");
-    assert!(fixture.engine.get(&[&physical]).unwrap()[0].is_none());
+    let row_key = key::data(head.prefix, DEFAULT, token_of(b"a"), b"a");
+    assert!(fixture.engine.get(&[&row_key]).unwrap()[0].is_none());
 }
 
 #[test]
-fn keys_end_before_the_operations_of_the_entry_that_ends_them() {
+fn keys_expire_before_the_operations_of_their_entry() {
     let mut fixture = Fixture::new();
-    fixture.apply(vec![(SHARD, living(put("a", "1"), 500)), (SHARD, living(put("n", "7"), 500))]);
+    fixture
+        .apply(vec![(SHARD, with_ttl(put("a", "1"), 500)), (SHARD, with_ttl(put("n", "7"), 500))]);
     fixture.later_ms += 500;
     let outcomes = fixture.apply(vec![
         (SHARD, cas("a", Expect::Version(Revision(1)), "late")),
@@ -95,14 +99,14 @@ fn keys_end_before_the_operations_of_the_entry_that_ends_them() {
         (SHARD, incr("n", 1)),
     ]);
     assert_eq!(outcomes[0], Outcome::PreconditionFailed { current: None });
-    assert_eq!(version(&outcomes[1]), 5, "two ended, each with a revision");
-    assert_eq!(counted(outcomes[2]), 1, "from nothing");
+    assert_eq!(version(&outcomes[1]), 5, "each of the two expiries takes a revision");
+    assert_eq!(counted(outcomes[2]), 1, "the counter restarts at 0");
     assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
     assert_eq!((fixture.read("a").head.keys, fixture.revision()), (2, 6));
 }
 
 #[test]
-fn what_sets_a_key_says_anew_whether_it_ends_and_counting_does_not() {
+fn writes_replace_the_ttl_and_increments_keep_it() {
     let mut fixture = Fixture::new();
     let ends = |fixture: &Fixture| {
         let index = index_of(fixture);
@@ -112,96 +116,102 @@ fn what_sets_a_key_says_anew_whether_it_ends_and_counting_does_not() {
         }
         index.into_iter().map(|(deadline_ms, _)| deadline_ms).collect::<Vec<u64>>()
     };
-    fixture.one(living(put("a", "1"), 500));
+    fixture.one(with_ttl(put("a", "1"), 500));
     assert_eq!(ends(&fixture), [521]);
-    fixture.one(living(put("a", "1"), 100));
+    fixture.one(with_ttl(put("a", "1"), 100));
     assert_eq!(ends(&fixture), [131], "shorter");
-    fixture.one(living(put("a", "1"), 900));
+    fixture.one(with_ttl(put("a", "1"), 900));
     assert_eq!(ends(&fixture), [941], "longer");
     assert_eq!(counted(fixture.one(incr("a", 4))), 5);
     assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![941], 941), "kept");
     fixture.one(put("a", "1"));
-    assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![], 0), "for ever");
-    let swap = living(cas("a", Expect::Version(Revision(5)), "2"), 30);
+    assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![], 0), "no TTL");
+    let swap = with_ttl(cas("a", Expect::Version(Revision(5)), "2"), 30);
     fixture.one(swap);
     assert_eq!(ends(&fixture), [101]);
     fixture.one(cas("a", Expect::Version(Revision(9)), "3"));
     assert_eq!(ends(&fixture), [101], "a failed condition changes nothing");
     fixture.one(cas("a", Expect::Version(Revision(6)), "3"));
     assert!(ends(&fixture).is_empty());
-    let items = vec![living_item(set("a", "4"), 1_000), living_item(set("b", "5"), 2_000)];
+    let items = vec![item_with_ttl(set("a", "4"), 1_000), item_with_ttl(set("b", "5"), 2_000)];
     fixture.one(batch(Vec::new(), items));
     assert_eq!(ends(&fixture), [1_101, 2_101]);
     fixture.one(batch(Vec::new(), vec![unset("a"), set("c", "6")]));
     assert_eq!(ends(&fixture), [2_101]);
-    // Several changes of one key in one entry.
+    // One entry changes the same key several times.
     fixture.apply(vec![
         (SHARD, delete("b")),
-        (SHARD, living(put("b", "7"), 40)),
-        (SHARD, living(put("b", "8"), 70)),
+        (SHARD, with_ttl(put("b", "7"), 40)),
+        (SHARD, with_ttl(put("b", "8"), 70)),
     ]);
     assert_eq!(ends(&fixture), [191]);
-    fixture.apply(vec![(SHARD, living(put("c", "9"), 5)), (SHARD, delete("c"))]);
-    assert_eq!(ends(&fixture), [191], "what came and went in one entry leaves nothing");
+    fixture.apply(vec![(SHARD, with_ttl(put("c", "9"), 5)), (SHARD, delete("c"))]);
+    assert_eq!(ends(&fixture), [191], "a key that is set and deleted in one entry leaves no row");
     fixture.apply(Vec::new());
     assert_eq!((ends(&fixture), fixture.machine.next_end_ms()), (vec![191], Some(191)));
 }
 
 #[test]
-fn the_next_deadline_is_looked_for_when_its_time_has_come_or_nothing_else_is_done() {
+fn stale_bound_is_refreshed_only_when_reached_or_idle() {
     let mut fixture = Fixture::new();
-    fixture.apply(vec![(SHARD, living(put("a", "1"), 500)), (SHARD, living(put("b", "2"), 900))]);
+    fixture
+        .apply(vec![(SHARD, with_ttl(put("a", "1"), 500)), (SHARD, with_ttl(put("b", "2"), 900))]);
     fixture.one(delete("a"));
     fixture.one(put("c", "3"));
-    assert_eq!(fixture.machine.next_end_ms(), Some(521), "other entries do not wait for that");
+    assert_eq!(
+        fixture.machine.next_end_ms(),
+        Some(521),
+        "entries with operations do not refresh it"
+    );
     go_to(&mut fixture, 521);
     fixture.one(put("c", "4"));
     assert_eq!(fixture.machine.next_end_ms(), Some(921));
-    assert_eq!(fixture.revision(), 5, "and nothing has ended");
+    assert_eq!(fixture.revision(), 5, "no key has expired");
     fixture.one(delete("b"));
     assert_eq!(fixture.machine.next_end_ms(), Some(921));
-    assert_eq!(fixture.restarted().machine.next_end_ms(), None, "a restart looks");
+    assert_eq!(fixture.restarted().machine.next_end_ms(), None, "a restart reloads the bound");
     fixture.apply(Vec::new());
-    assert_eq!(fixture.machine.next_end_ms(), None, "a group in which nothing ends falls silent");
+    assert_eq!(fixture.machine.next_end_ms(), None, "no more time entries are needed");
 }
 
 #[test]
-fn an_entry_ends_a_thousand_in_the_order_of_their_deadlines_and_the_next_ones_the_rest() {
+fn entry_expires_at_most_1000_keys_in_deadline_order() {
     let mut fixture = Fixture::new();
-    // The later a key is written, the earlier it ends.
+    // Keys that are written later expire earlier.
     let name = |number: u64| format!("key {number}");
-    let writes = (0..1_200).map(|number| (SHARD, living(put(&name(number), "v"), 5_000 - number)));
+    let writes =
+        (0..1_200).map(|number| (SHARD, with_ttl(put(&name(number), "v"), 5_000 - number)));
     fixture.apply(writes.collect());
     fixture.later_ms += 10_000;
     fixture.apply(Vec::new());
-    assert_eq!(fixture.revision(), 2_200, "a thousand ended, each with a revision");
+    assert_eq!(fixture.revision(), 2_200, "each of the 1,000 expiries takes a revision");
     let left: Vec<String> = index_of(&fixture).into_iter().map(|(_, name)| name).collect();
     let expected: Vec<String> = (0..200).rev().map(name).collect();
-    assert_eq!(left, expected, "the last ones in the order of time");
-    // Reads judge no time: what no entry has ended is there.
+    assert_eq!(left, expected, "the keys with the latest deadlines remain");
+    // Reads do not check the time, so an overdue key is still visible.
     let late = fixture.read("key 0").value.unwrap();
     assert_eq!((late.value.as_ref(), late.deadline_ms), (&b"v"[..], 5_021));
     assert!(exists(&fixture, "key 199") && !exists(&fixture, "key 200"));
     let due = fixture.machine.next_end_ms().unwrap();
-    assert!(due <= fixture.index * 10 + fixture.later_ms, "the next entry is asked for at once");
+    assert!(due <= fixture.index * 10 + fixture.later_ms, "the next time entry is due at once");
 
     fixture.apply(vec![(SHARD, put("other", "1"))]);
     assert_eq!((fixture.revision(), fixture.read("other").head.keys), (2_401, 1));
     assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
 }
 
-/// The puts of an entry of three thousand keys of its own.
+/// Puts for 3,000 keys that are unique to `entry`.
 fn many(entry: u64, ttl_ms: u64) -> Vec<(ShardId, Op)> {
-    let op = |number: u64| living(put(&format!("{entry} {number}"), "v"), ttl_ms);
+    let op = |number: u64| with_ttl(put(&format!("{entry} {number}"), "v"), ttl_ms);
     (0..3_000).map(|number| (SHARD, op(number))).collect()
 }
 
 #[test]
-fn under_load_more_ends_than_begins_as_long_as_anything_is_left_over() {
+fn expiry_backlog_shrinks_under_load() {
     let mut fixture = Fixture::new();
     for entry in 0..20 {
         fixture.apply(many(entry, 1));
-        assert_eq!(index_of(&fixture).len(), 3_000, "those of the last entry alone");
+        assert_eq!(index_of(&fixture).len(), 3_000, "only the keys of the last entry remain");
     }
     for entry in 20..23 {
         fixture.apply(many(entry, 10_000));
@@ -215,42 +225,42 @@ fn under_load_more_ends_than_begins_as_long_as_anything_is_left_over() {
 }
 
 #[test]
-fn what_an_entry_may_end_depends_on_its_bytes_alone() {
+fn expiry_limit_depends_only_on_the_entry() {
     let mut fixture = Fixture::new();
     fixture.apply(many(1, 100));
     fixture.apply(many(2, 100));
     fixture.later_ms += 1_000;
-    // All of them are refused: nobody has the writer, and nobody hosts the shard.
-    let refused = |number: u64| {
+    // All operations are rejected, because the writer or the shard does not exist.
+    let rejected = |number: u64| {
         let put = put(&format!("other {number}"), "v");
-        [(SHARD, named(Revision(1), 1, 1, &put)), (ShardId(4), put)]
+        [(SHARD, with_id(Revision(1), 1, 1, &put)), (ShardId(4), put)]
     };
-    let outcomes = fixture.apply((0..300).flat_map(refused).collect());
+    let outcomes = fixture.apply((0..300).flat_map(rejected).collect());
     assert!(!outcomes.iter().any(|outcome| matches!(outcome, Outcome::Done { .. })));
-    assert_eq!(index_of(&fixture).len(), 4_800, "twice the six hundred keys that it names");
+    assert_eq!(index_of(&fixture).len(), 4_800, "the limit is twice the entry's 600 keys");
     let guards = (0..500).map(|number| guard(&format!("{{t}}{number}"), Expect::Absent)).collect();
     let items = (0..200).map(|number| unset(&format!("{{t}}{number}"))).collect();
     fixture.one(batch(guards, items));
-    assert_eq!(index_of(&fixture).len(), 3_400, "guards and items");
+    assert_eq!(index_of(&fixture).len(), 3_400, "guards and items both count");
     let openings = (0..600).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
     fixture.apply(openings.collect());
     assert_eq!(index_of(&fixture).len(), 2_200, "writers");
 }
 
 #[test]
-fn keys_and_writers_end_in_one_order() {
+fn keys_and_writers_expire_in_one_deadline_order() {
     let mut fixture = Fixture::new();
     go_to(&mut fixture, 1_000);
-    // Used until now, it ends at 601,000.
+    // The writer is not used again, so it expires at 601,000.
     let writer = open(&mut fixture);
     go_to(&mut fixture, 2_000);
-    let before = (0..999).map(|number| living(put(&format!("before {number}"), "v"), 598_998));
-    let after = (0..2).map(|number| living(put(&format!("after {number}"), "v"), 600_000));
+    let before = (0..999).map(|number| with_ttl(put(&format!("before {number}"), "v"), 598_998));
+    let after = (0..2).map(|number| with_ttl(put(&format!("after {number}"), "v"), 600_000));
     fixture.apply(before.chain(after).map(|op| (SHARD, op)).collect());
     assert_eq!(fixture.machine.next_end_ms(), Some(600_999));
     go_to(&mut fixture, 700_000);
-    let late = fixture.one(named(writer, 1, 1, &put("a", "1")));
-    assert_eq!(late, Outcome::WriterExpired, "the thousandth to end");
+    let late = fixture.one(with_id(writer, 1, 1, &put("a", "1")));
+    assert_eq!(late, Outcome::WriterExpired, "the writer is the 1,000th expiry");
     let left: Vec<u64> = index_of(&fixture).into_iter().map(|(at, _)| at).collect();
     assert_eq!(left, [602_001, 602_001]);
     fixture.apply(Vec::new());
@@ -258,7 +268,7 @@ fn keys_and_writers_end_in_one_order() {
 }
 
 #[test]
-fn a_writer_alone_asks_for_time_entries_until_it_has_ended() {
+fn idle_writer_triggers_time_entries_until_it_expires() {
     let mut fixture = Fixture::new();
     go_to(&mut fixture, 1_000);
     open(&mut fixture);
@@ -269,17 +279,17 @@ fn a_writer_alone_asks_for_time_entries_until_it_has_ended() {
 }
 
 #[test]
-fn deadlines_are_shard_times() {
+fn deadlines_use_shard_time() {
     let mut fixture = Fixture::new();
     let shift = |fixture: &Fixture, offset_ms| {
         let mut applied = fixture.machine.applied.lock();
-        applied.held.get_mut(&SHARD).unwrap().head.time_offset_ms = offset_ms;
+        applied.states.get_mut(&SHARD).unwrap().head.time_offset_ms = offset_ms;
     };
     shift(&fixture, 5_000);
     go_to(&mut fixture, 100);
-    fixture.one(living(put("a", "1"), 500));
+    fixture.one(with_ttl(put("a", "1"), 500));
     assert_eq!((deadline(&fixture, "a"), fixture.machine.next_end_ms()), (5_601, Some(601)));
-    // In a group whose time is ahead of that of the former one.
+    // Simulates a move to a group whose time is further ahead.
     shift(&fixture, -2_000);
     assert_eq!(fixture.machine.next_end_ms(), Some(7_601));
     go_to(&mut fixture, 7_600);
@@ -291,10 +301,10 @@ fn deadlines_are_shard_times() {
 }
 
 #[test]
-fn a_repetition_does_not_bring_back_a_key_that_has_ended() {
+fn retry_does_not_restore_an_expired_key() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let original = named(writer, 1, 1, &living(put("a", "1"), 500));
+    let original = with_id(writer, 1, 1, &with_ttl(put("a", "1"), 500));
     let first = fixture.one(original.clone());
     fixture.later_ms += 500;
     assert_eq!(fixture.one(original), first);
@@ -303,10 +313,10 @@ fn a_repetition_does_not_bring_back_a_key_that_has_ended() {
 }
 
 #[test]
-fn a_repetition_does_not_prolong_a_key() {
+fn retry_does_not_extend_a_ttl() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let original = named(writer, 1, 1, &living(put("a", "1"), 500));
+    let original = with_id(writer, 1, 1, &with_ttl(put("a", "1"), 500));
     let first = fixture.one(original.clone());
     let stored = fixture.read("a");
     assert_eq!(deadline(&fixture, "a"), 531);
@@ -319,18 +329,18 @@ fn a_repetition_does_not_prolong_a_key() {
 }
 
 #[test]
-fn deadlines_survive_a_restart_and_travel_with_a_snapshot() {
+fn deadlines_survive_restart_and_snapshot() {
     let mut source = Fixture::new();
     source.apply(vec![
-        (SHARD, living(put("a", "1"), 500)),
-        (SHARD, living(put("b", "2"), 300)),
+        (SHARD, with_ttl(put("a", "1"), 500)),
+        (SHARD, with_ttl(put("b", "2"), 300)),
         (SHARD, put("c", "3")),
     ]);
     let mut target = Fixture::new();
-    target.one(living(put("only here", "1"), 1));
+    target.one(with_ttl(put("only here", "1"), 1));
     install(&target, files_of(&source));
     target.index = source.index;
-    assert_eq!(files_of(&target), files_of(&source), "the index is part of them");
+    assert_eq!(files_of(&target), files_of(&source), "the files include the index");
 
     let mut ends = Vec::new();
     let restarted = [source.restarted(), target.restarted()];
@@ -343,31 +353,31 @@ fn deadlines_survive_a_restart_and_travel_with_a_snapshot() {
         node.machine.apply(&at, Vec::new(), &mut changes).unwrap();
         ends.push((changes.changes.len(), node.machine.next_end_ms()));
     }
-    assert_eq!(ends, vec![(3, Some(521)); 4], "the key, its row and the head");
+    assert_eq!(ends, vec![(3, Some(521)); 4], "the key, its index row and the head change");
 }
 
 #[test]
-fn the_data_of_a_shard_that_is_gone_take_their_deadlines_with_them() {
+fn expiry_index_is_deleted_with_its_shard() {
     let mut fixture = Fixture::new();
-    fixture.one(living(put("a", "1"), 500));
-    let former = key::data_range(fixture.read("a").head.prefix);
+    fixture.one(with_ttl(put("a", "1"), 500));
+    let old = key::data_range(fixture.read("a").head.prefix);
     install(&fixture, files_of(&Fixture::new()));
     assert_eq!(fixture.machine.next_end_ms(), None);
-    assert_eq!(fixture.engine.rows(former.clone(), 9).unwrap().len(), 2);
+    assert_eq!(fixture.engine.rows(old.clone(), 9).unwrap().len(), 2);
     fixture.shards.sweep().unwrap();
-    assert!(fixture.engine.rows(former, 9).unwrap().is_empty());
+    assert!(fixture.engine.rows(old, 9).unwrap().is_empty());
 }
 
 #[test]
-fn a_row_that_is_no_deadline_stops_the_replica() {
+fn corrupt_index_row_stops_the_replica() {
     let mut fixture = Fixture::new();
-    fixture.one(living(put("a", "1"), 500));
+    fixture.one(with_ttl(put("a", "1"), 500));
     let prefix = fixture.read("a").head.prefix;
     let row =
         key::deadline(&key::data(prefix, DEFAULT, token_of(b"a"), b"a"), deadline(&fixture, "a"));
-    let mut rot = Batch::default();
-    rot.put(row, "no ending");
-    fixture.engine.apply(rot).unwrap();
+    let mut corruption = Batch::default();
+    corruption.put(row, "not an index row");
+    fixture.engine.apply(corruption).unwrap();
     fixture.later_ms += 500;
     let at = fixture.next_entry();
     assert!(fixture.machine.apply(&at, Vec::new(), &mut Batch::default()).is_err());

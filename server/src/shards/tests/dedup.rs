@@ -1,13 +1,13 @@
-//! Named mutations take effect once (W3), whatever happens between the original and its repetition.
+//! Tests that a mutation with an operation id takes effect once, whatever happens before its retry (W3).
 
-use super::counting::{batch, counted, incr};
+use super::incr_and_batch::{batch, counted, incr};
 use super::*;
 use crate::operation::{Guard, Item};
-use crate::outcome::Finding;
+use crate::outcome::MutationStatus;
 use crate::weaken::Weaken;
 use crate::writers::OpId;
 
-pub(super) fn named(writer: Revision, seq: u64, lowest_unacked: u64, op: &Op) -> Op {
+pub(super) fn with_id(writer: Revision, seq: u64, lowest_unacked: u64, op: &Op) -> Op {
     let token = apply::row_keys(op, Prefix(0))[0].token;
     Op::Identified(op::Identified {
         id: OpId { writer, seq, lowest_unacked },
@@ -28,19 +28,19 @@ fn close(fixture: &mut Fixture, writer: Revision) {
     assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
 }
 
-pub(super) fn status(fixture: &mut Fixture, writer: Revision, seq: u64) -> Finding {
+pub(super) fn status(fixture: &mut Fixture, writer: Revision, seq: u64) -> MutationStatus {
     match fixture.one(Op::OpStatus(op::OpStatus { token: Token(0), writer, seq })) {
-        Outcome::Status { finding, .. } => finding,
+        Outcome::Status { status, .. } => status,
         other => panic!("{other:?}"),
     }
 }
 
-/// Writers that the engine has rows for.
+/// The writers that have a row in the engine.
 fn stored(fixture: &Fixture) -> Vec<Revision> {
     let mut writers = Vec::new();
     let engine = fixture.engine.as_ref();
-    records::each_row(engine, GroupId(9), |record, _| {
-        let place = records::place_of(&record).unwrap();
+    records::for_each_row(engine, GroupId(9), |record, _| {
+        let place = records::parse_key(&record).unwrap();
         if place.part == records::WRITER {
             writers.push(records::writer_of(place.rest).unwrap());
         }
@@ -51,7 +51,7 @@ fn stored(fixture: &Fixture) -> Vec<Revision> {
 }
 
 #[test]
-fn each_opening_takes_one_revision_and_is_named_by_it() {
+fn writer_id_is_the_revision_of_its_open() {
     let mut fixture = Fixture::new();
     fixture.one(put("a", "1"));
     assert_eq!((open(&mut fixture), open(&mut fixture)), (Revision(2), Revision(3)));
@@ -59,16 +59,16 @@ fn each_opening_takes_one_revision_and_is_named_by_it() {
     close(&mut fixture, Revision(2));
     close(&mut fixture, Revision(2));
     assert_eq!((stored(&fixture), fixture.revision()), (vec![Revision(3)], 3));
-    assert_eq!(open(&mut fixture), Revision(4), "an id never comes back");
+    assert_eq!(open(&mut fixture), Revision(4), "ids are never reused");
     let head = fixture.read("a").head;
-    assert_eq!(head.revision, Revision(4), "stored with the writer");
+    assert_eq!(head.revision, Revision(4), "the revision is stored with the writer");
 }
 
 #[test]
-fn a_repetition_in_the_same_entry_and_in_later_ones_has_the_first_result() {
+fn retry_in_the_same_or_a_later_entry_gets_the_original_outcome() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let original = named(writer, 1, 1, &put("a", "1"));
+    let original = with_id(writer, 1, 1, &put("a", "1"));
     let outcomes = fixture.apply(vec![
         (SHARD, original.clone()),
         (SHARD, original.clone()),
@@ -80,7 +80,7 @@ fn a_repetition_in_the_same_entry_and_in_later_ones_has_the_first_result() {
     assert_eq!(fixture.one(original), outcomes[0], "with the time and revision of the original");
     let seen = fixture.read("a");
     assert_eq!(seen.value.unwrap().value.as_ref(), b"2");
-    assert_eq!(seen.head.revision, Revision(3), "a replay takes none");
+    assert_eq!(seen.head.revision, Revision(3), "a replay takes no revision");
 }
 
 #[test]
@@ -98,57 +98,57 @@ fn every_kind_of_mutation_takes_effect_once() {
         delete("{t}a"),
     ];
     let first: Vec<Outcome> =
-        (1..).zip(&kinds).map(|(seq, op)| fixture.one(named(writer, seq, 1, op))).collect();
+        (1..).zip(&kinds).map(|(seq, op)| fixture.one(with_id(writer, seq, 1, op))).collect();
     assert!(!first.iter().any(|one| matches!(one, Outcome::PreconditionFailed { .. })));
     let (revision, head) = (fixture.revision(), fixture.read("{t}a").head);
     assert_eq!(revision, 6);
     for ((seq, op), first) in (1..).zip(&kinds).zip(first) {
-        assert_eq!(fixture.one(named(writer, seq, 1, op)), first, "{op:?}");
+        assert_eq!(fixture.one(with_id(writer, seq, 1, op)), first, "{op:?}");
     }
     assert_eq!((fixture.revision(), fixture.read("{t}a").head), (revision, head));
 }
 
 #[test]
-fn a_repetition_does_not_succeed_where_the_original_had_failed() {
+fn retry_of_a_failed_condition_still_fails() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let original = named(writer, 1, 1, &cas("a", Expect::Version(Revision(2)), "x"));
+    let original = with_id(writer, 1, 1, &cas("a", Expect::Version(Revision(2)), "x"));
     let failed = Outcome::PreconditionFailed { current: None };
     assert_eq!(fixture.one(original.clone()), failed);
-    assert_eq!(version(&fixture.one(put("a", "1"))), 2, "now its condition would hold");
+    assert_eq!(version(&fixture.one(put("a", "1"))), 2, "the condition would hold now");
     assert_eq!(fixture.one(original), failed);
-    assert_eq!(status(&mut fixture, writer, 1), Finding::Failed);
+    assert_eq!(status(&mut fixture, writer, 1), MutationStatus::Failed);
 }
 
 #[test]
-fn the_table_survives_a_restart_and_travels_with_a_snapshot() {
+fn writer_table_survives_restart_and_snapshot() {
     let mut source = Fixture::new();
     let writer = open(&mut source);
-    let original = named(writer, 1, 1, &incr("n", 5));
+    let original = with_id(writer, 1, 1, &incr("n", 5));
     let first = source.one(original.clone());
-    assert_eq!(status(&mut source, writer, 2), Finding::NotApplied);
+    assert_eq!(status(&mut source, writer, 2), MutationStatus::NotApplied);
 
     let mut target = Fixture::new();
-    let former = open(&mut target);
+    let old = open(&mut target);
     open(&mut target);
-    target.one(named(former, 1, 1, &incr("n", 100)));
+    target.one(with_id(old, 1, 1, &incr("n", 100)));
     target.index = 50;
     install(&target, files_of(&source));
-    assert_eq!(stored(&target), [writer], "the former writers are gone");
+    assert_eq!(stored(&target), [writer], "the old writers are removed");
     assert_eq!(files_of(&target), files_of(&source));
 
     let restarted = source.restarted();
     for mut node in [restarted, target.restarted(), target] {
         assert_eq!(node.one(original.clone()), first);
-        let refused = named(writer, 2, 1, &incr("n", 5));
-        assert_eq!(node.one(refused), Outcome::OpIdReused, "the mark is there as well");
+        let rejected = with_id(writer, 2, 1, &incr("n", 5));
+        assert_eq!(node.one(rejected), Outcome::OpIdReused, "the number is still blocked");
         assert_eq!(node.read("n").value.unwrap().value.as_ref(), b"5");
         assert_eq!(node.revision(), 2);
     }
 }
 
 #[test]
-fn a_snapshot_with_a_row_that_is_no_writer_is_refused() {
+fn snapshot_with_an_invalid_writer_row_is_rejected() {
     let mut source = Fixture::new();
     open(&mut source);
     let (_, rows) = files_of(&source).remove(0);
@@ -164,32 +164,32 @@ fn a_snapshot_with_a_row_that_is_no_writer_is_refused() {
 }
 
 #[test]
-fn one_name_for_two_mutations_is_refused_and_so_is_what_is_settled() {
+fn reused_settled_and_out_of_window_ids_are_rejected() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    fixture.one(named(writer, 1, 1, &put("a", "1")));
-    let other = fixture.one(named(writer, 1, 1, &put("a", "2")));
+    fixture.one(with_id(writer, 1, 1, &put("a", "1")));
+    let other = fixture.one(with_id(writer, 1, 1, &put("a", "2")));
     assert_eq!(other, Outcome::OpIdReused);
-    let elsewhere = fixture.one(named(writer, 1, 1, &put("b", "1")));
+    let elsewhere = fixture.one(with_id(writer, 1, 1, &put("b", "1")));
     assert_eq!(elsewhere, Outcome::OpIdReused);
-    fixture.one(named(writer, 3, 3, &put("c", "1")));
-    let settled = fixture.one(named(writer, 2, 1, &put("d", "1")));
+    fixture.one(with_id(writer, 3, 3, &put("c", "1")));
+    let settled = fixture.one(with_id(writer, 2, 1, &put("d", "1")));
     assert_eq!(settled, Outcome::OpIdReused);
-    let far = fixture.one(named(writer, 3 + 1_024, 1, &put("d", "1")));
+    let far = fixture.one(with_id(writer, 3 + 1_024, 1, &put("d", "1")));
     assert_eq!(far, Outcome::OutsideWindow);
     assert_eq!((fixture.read("a").head.keys, fixture.revision()), (2, 3));
 }
 
 #[test]
-fn what_an_ended_writer_has_sent_is_never_applied() {
+fn mutation_of_an_unknown_or_closed_writer_is_rejected() {
     let mut fixture = Fixture::new();
-    let never = fixture.one(named(Revision(1), 1, 1, &put("a", "1")));
+    let never = fixture.one(with_id(Revision(1), 1, 1, &put("a", "1")));
     assert_eq!(never, Outcome::WriterExpired);
     let writer = open(&mut fixture);
     close(&mut fixture, writer);
-    let late = fixture.one(named(writer, 1, 1, &put("a", "1")));
+    let late = fixture.one(with_id(writer, 1, 1, &put("a", "1")));
     assert_eq!(late, Outcome::WriterExpired);
-    assert_eq!(status(&mut fixture, writer, 1), Finding::Ended);
+    assert_eq!(status(&mut fixture, writer, 1), MutationStatus::WriterExpired);
     assert_eq!(fixture.read("a").value, None);
 }
 
@@ -197,52 +197,52 @@ fn what_an_ended_writer_has_sent_is_never_applied() {
 fn a_status_is_final() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
-    let late = named(writer, 1, 1, &put("a", "1"));
-    // The question overtakes the original, in one entry.
+    let late = with_id(writer, 1, 1, &put("a", "1"));
+    // The status query overtakes the mutation within one entry.
     let asked = Op::OpStatus(op::OpStatus { token: Token(0), writer, seq: 1 });
     let outcomes = fixture.apply(vec![(SHARD, asked), (SHARD, late.clone())]);
-    assert!(matches!(outcomes[0], Outcome::Status { finding: Finding::NotApplied, .. }));
+    assert!(matches!(outcomes[0], Outcome::Status { status: MutationStatus::NotApplied, .. }));
     assert_eq!(outcomes[1], Outcome::OpIdReused);
     assert_eq!(fixture.restarted().one(late), Outcome::OpIdReused);
 
-    fixture.one(named(writer, 2, 1, &incr("n", 3)));
+    fixture.one(with_id(writer, 2, 1, &incr("n", 3)));
     let revision = Revision(2);
-    let applied = Finding::Applied { version: revision, revision, number: Some(3) };
+    let applied = MutationStatus::Applied { version: revision, revision, number: Some(3) };
     assert_eq!(status(&mut fixture, writer, 2), applied);
-    fixture.one(named(writer, 3, 3, &delete("n")));
-    assert_eq!(status(&mut fixture, writer, 2), Finding::NotKept);
+    fixture.one(with_id(writer, 3, 3, &delete("n")));
+    assert_eq!(status(&mut fixture, writer, 2), MutationStatus::Settled);
     let (version, revision) = (Revision(0), Revision(3));
-    let removed = Finding::Applied { version, revision, number: None };
+    let removed = MutationStatus::Applied { version, revision, number: None };
     assert_eq!(status(&mut fixture, writer, 3), removed);
-    assert_eq!(fixture.revision(), 3, "asking takes no revision");
-    // A writer that may yet be opened is not spoken of.
+    assert_eq!(fixture.revision(), 3, "a status query takes no revision");
+    // A writer with this id could still be opened, so the query is rejected.
     let early = Op::OpStatus(op::OpStatus { token: Token(0), writer: Revision(4), seq: 1 });
     assert_eq!(fixture.one(early), Outcome::OutsideWindow);
 }
 
 #[test]
-fn writers_end_by_group_time_before_the_entry_that_reaches_their_deadline() {
+fn writers_expire_before_the_operations_of_their_entry() {
     let mut fixture = Fixture::new();
     let (idle, busy) = (open(&mut fixture), open(&mut fixture));
     fixture.later_ms += 599_000;
-    fixture.one(named(busy, 1, 1, &put("a", "1")));
+    fixture.one(with_id(busy, 1, 1, &put("a", "1")));
     fixture.later_ms += 1_000;
     let outcomes = fixture.apply(vec![
-        (SHARD, named(idle, 1, 1, &put("b", "1"))),
-        (SHARD, named(busy, 1, 1, &put("a", "1"))),
+        (SHARD, with_id(idle, 1, 1, &put("b", "1"))),
+        (SHARD, with_id(busy, 1, 1, &put("a", "1"))),
     ]);
     assert_eq!(outcomes[0], Outcome::WriterExpired);
     assert_eq!(version(&outcomes[1]), 3);
-    assert_eq!((stored(&fixture), fixture.revision()), (vec![busy], 3), "an end takes none");
+    assert_eq!((stored(&fixture), fixture.revision()), (vec![busy], 3), "expiry takes no revision");
     assert_eq!(stored(&fixture.restarted()), [busy]);
-    // An entry about something else will do.
+    // An unrelated entry also expires the writer.
     fixture.later_ms += 600_000;
     fixture.one(put("c", "1"));
     assert!(stored(&fixture).is_empty());
 }
 
 #[test]
-fn an_entry_ends_a_thousand_writers_at_most() {
+fn entry_expires_at_most_1000_writers() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create(0)), (ShardId(4), create(512))]);
@@ -251,18 +251,18 @@ fn an_entry_ends_a_thousand_writers_at_most() {
     fixture.apply((0..600).map(|_| opening(SHARD, 0)).collect());
     assert_eq!(stored(&fixture).len(), 1_200);
     fixture.later_ms += 600_000;
-    // The last writer in the order is due as well. Until its turn comes it is used as before.
-    let outcome = fixture.one(named(Revision(600), 1, 1, &incr("a", 1)));
+    // The last writer is overdue too, but it keeps working until an entry expires it.
+    let outcome = fixture.one(with_id(Revision(600), 1, 1, &incr("a", 1)));
     assert_eq!(counted(outcome), 1);
     let left = stored(&fixture);
-    assert_eq!(left.len(), 200, "the shard that waited longest came first");
+    assert_eq!(left.len(), 200, "the most overdue shard goes first");
     assert_eq!((left[0], left[199]), (Revision(401), Revision(600)));
     fixture.one(put("a", "1"));
     assert_eq!(stored(&fixture), [Revision(600)]);
 }
 
 #[test]
-fn a_full_table_refuses_a_new_writer_and_keeps_old_ones_working() {
+fn full_table_rejects_new_writers_and_serves_existing_ones() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     let openings = (1..8_192).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
@@ -272,14 +272,14 @@ fn a_full_table_refuses_a_new_writer_and_keeps_old_ones_working() {
         fixture.one(Op::OpenWriter(op::OpenWriter { token: Token(0) })),
         Outcome::WritersFull
     );
-    assert_eq!(fixture.revision(), 8_192, "a refusal takes no revision");
-    assert_eq!(counted(fixture.one(named(writer, 1, 1, &incr("n", 1)))), 1);
+    assert_eq!(fixture.revision(), 8_192, "a rejection takes no revision");
+    assert_eq!(counted(fixture.one(with_id(writer, 1, 1, &incr("n", 1)))), 1);
     close(&mut fixture, Revision(8_192));
     assert_eq!(open(&mut fixture), Revision(8_194));
 }
 
 #[test]
-fn a_shard_answers_for_its_own_tokens_only() {
+fn shard_rejects_foreign_tokens_and_invalid_wrappers() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     fixture.one(Op::Create(op::Create { first: 0, count: 512, epoch: Epoch(1) }));
     let (mine, other) = (Token(0), Token(u32::MAX));
@@ -288,14 +288,14 @@ fn a_shard_answers_for_its_own_tokens_only() {
     for op in [
         Op::CloseWriter(op::CloseWriter { token: other, writer }),
         Op::OpStatus(op::OpStatus { token: other, writer, seq: 1 }),
-        named(writer, 1, 1, &put("n", "1")),
-        // The name belongs to another key than the mutation.
+        with_id(writer, 1, 1, &put("n", "1")),
+        // The token does not match the mutation's key.
         Op::Identified(op::Identified {
             id: OpId { writer, seq: 1, lowest_unacked: 1 },
             token: mine,
             body: put("a", "1").encode(),
         }),
-        // What is no mutation has no name.
+        // Only mutations may have an operation id.
         Op::Identified(op::Identified {
             id: OpId { writer, seq: 1, lowest_unacked: 1 },
             token: mine,
@@ -304,22 +304,22 @@ fn a_shard_answers_for_its_own_tokens_only() {
     ] {
         assert_eq!(fixture.one(op.clone()), Outcome::NotHere, "{op:?}");
     }
-    // None of them has used the number.
-    assert_eq!(version(&fixture.one(named(writer, 1, 1, &put("a", "1")))), 2);
+    // The rejected operations have not used up the sequence number.
+    assert_eq!(version(&fixture.one(with_id(writer, 1, 1, &put("a", "1")))), 2);
 }
 
-/// The twin without the rule: what the tests above show is due to the table.
+/// Disables W3 to show that the other tests depend on the writer table.
 #[test]
-fn without_the_rule_a_repetition_takes_effect_again() {
+fn retry_takes_effect_again_without_deduplication() {
     let counted_twice = |weakened: bool| {
         let mut fixture = Fixture::new();
         let writer = open(&mut fixture);
         if weakened {
             let mut applied = fixture.machine.applied.lock();
-            let held = applied.held.get_mut(&SHARD).unwrap();
-            held.writers.weaken(Weaken::EveryMutationIsFresh);
+            let state = applied.states.get_mut(&SHARD).unwrap();
+            state.writers.weaken(Weaken::NoDeduplication);
         }
-        let original = named(writer, 1, 1, &incr("n", 1));
+        let original = with_id(writer, 1, 1, &incr("n", 1));
         fixture.one(original.clone());
         fixture.one(original);
         fixture.read("n").value.unwrap().value

@@ -1,16 +1,15 @@
-//! Requests of operators: what they have in common.
+//! Generic access to the header of `Admin` requests.
 
 use crate::v1;
 
-/// A request with a header.
+/// An `Admin` request that has a header.
 pub trait Headed: Clone + Send + Sync + 'static {
-    /// What it says of its sender.
     fn header(&self) -> Option<&v1::RequestHeader>;
-    /// Says it anew, for another attempt.
+    /// Replaces the header, for example before a retry.
     fn set_header(&mut self, header: v1::RequestHeader);
 }
 
-macro_rules! headed {
+macro_rules! admin_requests {
     ($($message:ident),+ $(,)?) => {
         $(impl Headed for v1::$message {
             fn header(&self) -> Option<&v1::RequestHeader> {
@@ -24,7 +23,7 @@ macro_rules! headed {
     };
 }
 
-headed!(
+admin_requests!(
     ApplyRebalanceRequest,
     BalanceLeadersRequest,
     CancelMoveRequest,

@@ -1,0 +1,105 @@
+//! Tracks unreferenced shard data until it can be deleted (E3, E6).
+//!
+//! A prefix is queued once no record refers to it, and is deleted after its last reader has finished. It cannot gain
+//! new readers, because its shard is no longer in the lookup table and prefixes are never reused. After a crash, the
+//! queue is rebuilt by scanning for data without a record, before any group starts.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Weak;
+
+use annulus_engine::key::{self, Prefix};
+use annulus_engine::{Engine, EngineError};
+use annulus_types::GroupId;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::records::{HEAD, RecordKey, parse_key};
+use super::{Shard, unreadable};
+use crate::stored::Head;
+
+struct PendingDeletion {
+    prefix: Prefix,
+    reader: Weak<Shard>,
+}
+
+/// The prefixes that are waiting to be deleted.
+pub(super) struct PendingDeletions(Mutex<Vec<PendingDeletion>>);
+
+impl PendingDeletions {
+    /// Queues prefixes that have no readers.
+    pub(super) fn new(prefixes: Vec<Prefix>) -> Self {
+        let deletions =
+            prefixes.into_iter().map(|prefix| PendingDeletion { prefix, reader: Weak::new() });
+        Self(Mutex::new(deletions.collect()))
+    }
+
+    pub(super) fn add(&self, prefix: Prefix, reader: Weak<Shard>) {
+        self.0.lock().push(PendingDeletion { prefix, reader });
+    }
+
+    /// Removes and returns the prefixes that have no readers left.
+    pub(super) fn take_unpinned(&self) -> Vec<Prefix> {
+        let mut free = Vec::new();
+        self.0.lock().retain(|deletion| {
+            let is_pinned = deletion.reader.strong_count() > 0;
+            if !is_pinned {
+                free.push(deletion.prefix);
+            }
+            is_pinned
+        });
+        free
+    }
+}
+
+/// The result of scanning the engine's prefixes at startup.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PrefixScan {
+    /// Prefixes that have data but no record.
+    pub(super) orphans: Vec<Prefix>,
+    /// Higher than every prefix that has a record or data.
+    pub(super) next: u64,
+}
+
+/// Finds the prefixes that have data but no record. Costs one seek per shard and one per gap between referenced
+/// prefixes, and reads no shard data.
+pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineError> {
+    let mut referenced = BTreeSet::new();
+    // Skip the manager, which is the first group and has no shards.
+    let mut records = key::records_range(GroupId(GroupId::MANAGER.0 + 1)).start
+        ..key::records_range(GroupId(u64::MAX)).end;
+    while let Some((record, stored)) = engine.rows(records.clone(), 1)?.into_iter().next() {
+        // The head is the first row of a record.
+        let Some(RecordKey { group, shard, part: HEAD, rest: [] }) = parse_key(&record) else {
+            return Err(unreadable("shard record has no head row"));
+        };
+        referenced.insert(Head::decode(stored).map_err(unreadable)?.prefix);
+        records.start = key::record_range(group, shard).end;
+    }
+    let mut orphans = Vec::new();
+    let mut from = key::data_range(Prefix(0)).start;
+    for prefix in &referenced {
+        let own = key::data_range(*prefix);
+        orphans.extend(prefixes_in(engine, from..own.start)?);
+        from = own.end;
+    }
+    orphans.extend(prefixes_in(engine, from..key::data_range(Prefix(u64::MAX)).end)?);
+    let next = referenced.last().max(orphans.last()).map_or(1, |last| last.0.saturating_add(1));
+    Ok(PrefixScan { orphans, next })
+}
+
+/// The prefixes that have data in a range, in order.
+fn prefixes_in(engine: &dyn Engine, mut rest: Range<Bytes>) -> Result<Vec<Prefix>, EngineError> {
+    let mut found = Vec::new();
+    while !rest.is_empty()
+        && let Some((row, _)) = engine.rows(rest.clone(), 1)?.into_iter().next()
+    {
+        let number = row.get(1..9).and_then(|number| <[u8; 8]>::try_from(number).ok());
+        let Some(prefix) = number.map(u64::from_be_bytes).map(Prefix) else {
+            return Err(unreadable("truncated data key"));
+        };
+        found.push(prefix);
+        rest.start = key::data_range(prefix).end;
+    }
+    Ok(found)
+}
