@@ -1,10 +1,4 @@
-//! The calls of operators to the manager, and to a group about its replicas. Their meaning is
-//! explained where the messages are defined; whom to ask, and when again, is decided in
-//! `client::operate`.
-//!
-//! Failure: a question is repeated within the deadline after everything that another node or moment may
-//! answer better. A change is repeated only while every attempt said that nothing was changed; after an
-//! unknown outcome the error says so, and the state tells ([`Admin::overview`], [`Admin::moves`]).
+//! Administrative calls. The protobuf definitions document the messages, and `client::admin` routes and retries them.
 
 use std::time::Duration;
 
@@ -15,35 +9,43 @@ use annulus_types::{MayHaveApplied, limits};
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::channels::{Limits, Sending, timed};
+use crate::channels::{Limits, ReplyFuture, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::retry::Access;
 
-/// The calls of an operator. Made by [`Client::admin`]; cheap to clone. With `dry_run` a change only tells
-/// what it would decide.
+/// Cluster administration, created by [`Client::admin`]. Cheap to clone.
+///
+/// Methods that change the cluster take a `dry_run` flag, which reports the decision without applying it.
+///
+/// # Errors
+/// Every method fails if the responsible leader cannot be reached before the deadline. An invalid change fails with
+/// `BadRequest`.
+///
+/// Queries and dry runs are retried until the deadline. A change is retried only while no attempt can have been
+/// applied. If an error reports an unknown outcome, check [`Admin::overview`] or [`Admin::moves`].
 #[derive(Clone, Debug)]
 pub struct Admin {
     client: Client,
     deadline: Option<Duration>,
 }
 
-type There<Q, R> = fn(AdminClient<Channel>, Request<Q>) -> Sending<R>;
+type Rpc<Q, R> = fn(AdminClient<Channel>, Request<Q>) -> ReplyFuture<R>;
 
-/// Sends a request as the method `$call` of the service.
-macro_rules! to {
+/// Builds a closure that sends a request to the RPC method `$call`.
+macro_rules! rpc {
     ($call:ident) => {
-        |mut admin, asked| Box::pin(async move { admin.$call(asked).await })
+        |mut admin, request| Box::pin(async move { admin.$call(request).await })
     };
 }
 
-/// A dry run changes nothing, so it is a question.
+/// A dry run changes nothing, so it is retried like a read.
 fn access(dry_run: bool) -> Access {
     if dry_run { Access::Read } else { Access::Write }
 }
 
 impl Client {
-    /// The calls of an operator.
+    /// Returns a handle for cluster administration.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin { client: self.clone(), deadline: None }
@@ -51,131 +53,106 @@ impl Client {
 }
 
 impl Admin {
-    /// The deadline of each call, all attempts included; at most 60 s. Default: the client's.
+    /// Sets the deadline of each call, including retries. Defaults to the client's deadline and is capped at 60 s.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    async fn ask<Q: Headed, R>(
+    async fn call<Q: Headed, R>(
         &self,
         access: Access,
         message: Q,
-        there: There<Q, R>,
+        rpc: Rpc<Q, R>,
     ) -> Result<R, Error> {
         let send = move |channel: Channel, header: v1::RequestHeader, limit: Limits| {
             let mut message = message.clone();
             message.set_header(header);
             let admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
-            there(admin, timed(message, limit))
+            rpc(admin, timed(message, limit))
         };
-        Box::pin(self.client.operate(access, self.deadline, send)).await
+        Box::pin(self.client.run_admin(access, self.deadline, send)).await
     }
 
-    /// What the manager thinks of the nodes, and what is under way.
-    ///
-    /// # Errors
-    /// When the manager's leader cannot be asked in time; so for all questions.
+    /// Returns the manager's view of the nodes and of the work in progress.
     pub async fn overview(&self) -> Result<v1::OverviewReply, Error> {
         let message = v1::OverviewRequest::default();
-        self.ask(Access::Read, message, to!(overview)).await
+        self.call(Access::Read, message, rpc!(overview)).await
     }
 
-    /// Drains a node or ends that, removes it, changes its weight or zone.
-    ///
-    /// # Errors
-    /// `BadRequest` when that cannot be; else as every call, and the outcome may be unknown. So for all
-    /// changes.
+    /// Drains a node, stops a drain, removes a node, or changes its weight or zone.
     pub async fn change_node(
         &self,
         change: v1::NodeChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::ChangeNodeRequest { header: None, change: Some(change), dry_run };
-        self.ask(access(dry_run), message, to!(change_node)).await
+        self.call(access(dry_run), message, rpc!(change_node)).await
     }
 
-    /// The settings of the cluster.
-    ///
-    /// # Errors
-    /// See [`Admin::overview`].
+    /// Returns the cluster settings.
     pub async fn settings(&self) -> Result<v1::ClusterSettings, Error> {
         let message = v1::GetSettingsRequest::default();
-        self.ask(Access::Read, message, to!(get_settings)).await
+        self.call(Access::Read, message, rpc!(get_settings)).await
     }
 
-    /// Changes some settings.
-    ///
-    /// # Errors
-    /// See [`Admin::change_node`].
+    /// Changes the given cluster settings.
     pub async fn change_settings(
         &self,
         settings: v1::SettingsChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::ChangeSettingsRequest { header: None, settings: Some(settings), dry_run };
-        self.ask(access(dry_run), message, to!(change_settings)).await
+        self.call(access(dry_run), message, rpc!(change_settings)).await
     }
 
-    /// What a rebalance would do now, around what has a move under way already.
+    /// Computes a rebalance plan without starting it. The plan skips groups that already have a move in progress.
     ///
     /// # Errors
-    /// See [`Admin::overview`]; `NotReady` while everything has.
+    /// `NotReady` if moves in progress leave nothing to plan.
     pub async fn plan_rebalance(&self) -> Result<v1::RebalancePlan, Error> {
         let message = v1::PlanRebalanceRequest::default();
-        self.ask(Access::Read, message, to!(plan_rebalance)).await
+        self.call(Access::Read, message, rpc!(plan_rebalance)).await
     }
 
-    /// Starts a plan that [`Admin::plan_rebalance`] showed.
+    /// Starts a plan returned by [`Admin::plan_rebalance`].
     ///
     /// # Errors
-    /// See [`Admin::change_node`]; `BadRequest` when another plan would be shown now.
+    /// `BadRequest` if the plan is out of date.
     pub async fn apply_rebalance(
         &self,
         plan: u64,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::ApplyRebalanceRequest { header: None, plan, dry_run };
-        self.ask(access(dry_run), message, to!(apply_rebalance)).await
+        self.call(access(dry_run), message, rpc!(apply_rebalance)).await
     }
 
-    /// Pauses all moves, or lets them go on.
-    ///
-    /// # Errors
-    /// See [`Admin::change_node`].
+    /// Pauses or resumes all moves.
     pub async fn pause_rebalance(
         &self,
         paused: bool,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::PauseRebalanceRequest { header: None, paused, dry_run };
-        self.ask(access(dry_run), message, to!(pause_rebalance)).await
+        self.call(access(dry_run), message, rpc!(pause_rebalance)).await
     }
 
-    /// The moves by id; with `ended`, those that have ended too.
-    ///
-    /// # Errors
-    /// See [`Admin::overview`].
+    /// Lists the moves, ordered by id. Includes finished moves if `ended` is set.
     pub async fn moves(&self, ended: bool) -> Result<Vec<v1::Move>, Error> {
         let message = v1::ListMovesRequest { header: None, ended };
-        let listed = self.ask(Access::Read, message, to!(list_moves));
+        let listed = self.call(Access::Read, message, rpc!(list_moves));
         listed.await.map(|reply: v1::ListMovesReply| reply.moves)
     }
 
-    /// Undoes a move that has not begun to change the membership.
-    ///
-    /// # Errors
-    /// See [`Admin::change_node`].
+    /// Rolls back a move that has not started to change the membership.
     pub async fn cancel_move(&self, id: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let message = v1::CancelMoveRequest { header: None, id, dry_run };
-        self.ask(access(dry_run), message, to!(cancel_move)).await
+        self.call(access(dry_run), message, rpc!(cancel_move)).await
     }
 
-    /// Hands the leadership of a group to a member, which keeps it until [`Admin::balance_leaders`].
-    ///
-    /// # Errors
-    /// See [`Admin::change_node`].
+    /// Transfers a group's leadership to the member on `node` and pins it there until [`Admin::balance_leaders`].
     pub async fn move_leader(
         &self,
         group: u64,
@@ -183,49 +160,43 @@ impl Admin {
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::MoveLeaderRequest { header: None, group, node, dry_run };
-        self.ask(access(dry_run), message, to!(move_leader)).await
+        self.call(access(dry_run), message, rpc!(move_leader)).await
     }
 
-    /// Lets every group be led by its home again.
-    ///
-    /// # Errors
-    /// See [`Admin::change_node`].
+    /// Returns the leadership of every group to its home node.
     pub async fn balance_leaders(&self, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let message = v1::BalanceLeadersRequest { header: None, dry_run };
-        self.ask(access(dry_run), message, to!(balance_leaders)).await
+        self.call(access(dry_run), message, rpc!(balance_leaders)).await
     }
 
-    /// Everything that the manager keeps: a `ManagerState`, encoded.
-    ///
-    /// # Errors
-    /// See [`Admin::overview`].
+    /// Exports the manager's entire state as an encoded `ManagerState`.
     pub async fn export_manager(&self) -> Result<v1::ExportManagerReply, Error> {
         let message = v1::ExportManagerRequest::default();
-        self.ask(Access::Read, message, to!(export_manager)).await
+        self.call(Access::Read, message, rpc!(export_manager)).await
     }
 
-    /// The decisions and moves that concern one thing; `None`: all of them.
+    /// Lists the decisions and moves that concern `about`, or all of them for `None`.
     ///
     /// # Errors
-    /// See [`Admin::overview`]; `BadRequest` for what does not exist.
+    /// `BadRequest` if the subject does not exist.
     pub async fn explain(&self, about: Option<About>) -> Result<v1::ExplainReply, Error> {
         let message = v1::ExplainRequest { header: None, about };
-        self.ask(Access::Read, message, to!(explain)).await
+        self.call(Access::Read, message, rpc!(explain)).await
     }
 
-    /// Compares the voters of a group, by digests of what their engines hold at one entry. Reads all data of
-    /// the group on each of them; takes the whole deadline when one of them does not answer, and then says so
-    /// in the reply. Changes no key. Dropping the future gives up.
+    /// Checks that a group's voters hold the same data, by comparing digests taken at one log entry.
+    ///
+    /// Each voter reads all of the group's data and changes nothing. If a voter does not respond, the call takes the
+    /// whole deadline and the reply reports that voter. Dropping the future cancels the call.
     ///
     /// # Errors
-    /// `BadRequest` for a group that does not exist; `NoQuorum`, `NotReady` when the group has no leader, or
-    /// that one's digest is not there in time.
+    /// `BadRequest` if the group does not exist. `NoQuorum` or `NotReady` if the group has no leader, or the leader's
+    /// digest is not ready in time.
     pub async fn verify(&self, group: u64) -> Result<v1::VerifyReply, Error> {
         let message = v1::VerifyRequest { header: None, group };
-        // As a question it would get too little time for one attempt, and be repeated while the first one
-        // still reads.
-        let asked = self.ask(Access::Write, message, to!(verify));
+        // `Access::Read` would time out each attempt too early, and retry while the first scan is still running.
+        let request = self.call(Access::Write, message, rpc!(verify));
         let nothing = MayHaveApplied::No;
-        asked.await.map_err(|error| Error { may_have_applied: nothing, op: None, ..error })
+        request.await.map_err(|error| Error { may_have_applied: nothing, op: None, ..error })
     }
 }

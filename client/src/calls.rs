@@ -1,10 +1,7 @@
-//! The calls: builders that are sent when they are awaited, and what each of them puts on the wire
-//! and reads from it. Which node gets it, and when again, is not decided here.
+//! Request builders and their wire encoding, one module per kind of call. Routing and retries are in `client`.
 //!
-//! Failure: a call whose key or value cannot be sent at all is refused before the first attempt.
-//! An answer that cannot be used (no receipt, a value that does not match its checksum) is an
-//! `Internal` error that says so; it is not asked for again, because damage wants to be
-//! seen.
+//! A call with an invalid key or value is rejected before the first attempt. A malformed reply, such as a missing
+//! receipt or a checksum mismatch, is an `Internal` error. It is not retried, because that would hide corruption.
 
 use std::time::Duration;
 
@@ -16,13 +13,13 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Receipt, limits};
 
 use crate::retry::Access;
-use crate::routes::Want;
+use crate::routes::Selector;
 
-/// Makes the builder `$call`, which has the fields `client` and `deadline`, a future of `$output`.
+/// Implements `IntoFuture` and `deadline` for the builder `$call`, which needs the fields `client` and `deadline`.
 macro_rules! awaitable {
     ($($call:ident => $output:ident),* $(,)?) => {$(
         impl $call {
-            /// The deadline of this call, all attempts included; at most 60 s.
+            /// Sets the deadline of this call, including retries. Capped at 60 s.
             pub fn deadline(mut self, deadline: std::time::Duration) -> Self {
                 self.deadline = Some(deadline);
                 self
@@ -34,7 +31,7 @@ macro_rules! awaitable {
             type IntoFuture =
                 futures_util::future::BoxFuture<'static, Result<$output, crate::Error>>;
 
-            /// Dropping the future gives the call up; whether it is applied is then not known.
+            /// Dropping the future cancels the call. A cancelled mutation may still be applied.
             fn into_future(self) -> Self::IntoFuture {
                 Box::pin(async move { self.client.run(&self, self.deadline).await })
             }
@@ -58,13 +55,14 @@ pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
 pub use write::{Cas, Delete, Put, Written};
 
-pub(crate) use status::Question;
+pub(crate) use status::StatusQuery;
 pub(crate) use writer::{CloseWriter, OpenWriter};
 
-/// Room that a message needs besides key and value: header, lengths, receipt.
-const MESSAGE_REST_BYTES: usize = 128 * 1024;
+/// Space reserved in a message for everything but the value: key, header, lengths and receipt.
+const MESSAGE_OVERHEAD_BYTES: usize = 128 * 1024;
 
-/// A call as the retry loop in `client` sees it. Its shard and whether it is a mutation follow from its message.
+/// The interface between a call and the retry loop in `client`. The message determines the shard and whether the call
+/// is a mutation.
 pub(crate) trait Call: Sync {
     type Output: Send;
 
@@ -72,9 +70,9 @@ pub(crate) trait Call: Sync {
     fn check(&self) -> Result<(), Error> {
         Ok(())
     }
-    /// Which replica to ask, if the table of calls allows a choice. `turn` counts the client's calls.
-    fn want(&self, _turn: usize) -> Want {
-        Want::Leader
+    /// Chooses the replica, if the call table allows a choice. `turn` is the client's round-robin counter.
+    fn selector(&self, _turn: usize) -> Selector {
+        Selector::Leader
     }
     /// Adds the call's own fields to the client's header.
     fn header(&self, header: Header) -> Header {
@@ -87,7 +85,7 @@ pub(crate) trait Call: Sync {
     /// The wire message, without a header.
     fn message(&self) -> Message;
     /// Decodes the answer.
-    fn open(&self, answer: Answer, attempts: u32) -> Result<Self::Output, ConvertError>;
+    fn decode(&self, answer: Answer, attempts: u32) -> Result<Self::Output, ConvertError>;
     fn receipt(output: &Self::Output) -> &Receipt;
 }
 
@@ -103,21 +101,21 @@ impl<'a, C: Call> Prepared<'a, C> {
         let message = call.message();
         let access = match message.spec().effect {
             Effect::Read | Effect::Control => Access::Read,
-            _ if call.op().is_some() => Access::Named,
+            _ if call.op().is_some() => Access::WriteWithId,
             _ => Access::Write,
         };
         Self { call, message, access }
     }
 
-    pub(crate) fn want(&self, turn: usize) -> Want {
+    pub(crate) fn selector(&self, turn: usize) -> Selector {
         match self.message.spec().routing {
-            Routing::Consistency => self.call.want(turn),
-            _ => Want::Leader,
+            Routing::Consistency => self.call.selector(turn),
+            _ => Selector::Leader,
         }
     }
 
-    /// Reconstructs the lost answer of an applied mutation from its status. The receipt is that of the status
-    /// request, at the revision of the mutation.
+    /// Reconstructs the lost reply of an applied mutation from its status. The result carries the status request's
+    /// receipt, with the mutation's revision.
     pub(crate) fn recover(&self, status: &OpReport, attempts: u32) -> Option<C::Output> {
         let receipt = Receipt { revision: status.revision, ..status.receipt.clone() };
         let (receipt, version) = (Some((&receipt).into()), status.version.0);
@@ -140,13 +138,13 @@ impl<'a, C: Call> Prepared<'a, C> {
             | Message::CloseWriter(_)
             | Message::OpStatus(_) => return None,
         };
-        self.call.open(answer, attempts).ok()
+        self.call.decode(answer, attempts).ok()
     }
 }
 
-/// What says something to another kind of call.
-fn unfitting(answer: &Answer) -> ConvertError {
-    ConvertError { field: "answer", problem: format!("of another kind: {answer:?}") }
+/// The error for a reply that belongs to a different kind of call.
+fn unexpected_answer(answer: &Answer) -> ConvertError {
+    ConvertError { field: "answer", problem: format!("unexpected reply type: {answer:?}") }
 }
 
 fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
@@ -154,22 +152,22 @@ fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
     Receipt::try_from(wire.ok_or_else(missing)?)
 }
 
-/// A time to live in the wire's unit. Rounded up: nothing ends before its time.
+/// Converts a TTL to milliseconds, rounding up so that a key never expires early.
 fn ttl_ms(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 fn check_ttl(field: &str, ttl: Option<Duration>) -> Result<(), Error> {
-    let most = limits::TTL_MS_MOST;
+    let max = limits::TTL_MS_MOST;
     match ttl.map(ttl_ms) {
-        Some(told) if told == 0 || told > most => {
-            Err(Error::bad_request(field, format!("1 to {most} ms, got {told}")))
+        Some(millis) if millis == 0 || millis > max => {
+            Err(Error::bad_request(field, format!("must be 1 to {max} ms, got {millis}")))
         }
         _ => Ok(()),
     }
 }
 
-/// What is left until a deadline, at the state that a receipt tells of; 0 on the wire is none.
+/// The remaining TTL at the receipt's shard time. A `deadline_ms` of 0 means that the key does not expire.
 pub(crate) fn expires_in(deadline_ms: u64, receipt: &Receipt) -> Option<Duration> {
     let left_ms = deadline_ms.saturating_sub(receipt.shard_time_ms);
     (deadline_ms != 0).then(|| Duration::from_millis(left_ms))
@@ -177,20 +175,20 @@ pub(crate) fn expires_in(deadline_ms: u64, receipt: &Receipt) -> Option<Duration
 
 fn check_key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() || key.len() > limits::KEY_BYTES {
-        let message = format!("1 to {} bytes, got {}", limits::KEY_BYTES, key.len());
+        let message = format!("must be 1 to {} bytes, got {}", limits::KEY_BYTES, key.len());
         return Err(Error::bad_request("key", message));
     }
     Ok(())
 }
 
-/// The limit of a value is the cluster's to judge. But a message beyond the decode limit would
-/// break the call without an answer, and that would leave the outcome unknown.
+/// The cluster enforces the value size limit. This only rejects values above the decode limit, which would abort the
+/// call without a reply and leave its outcome unknown.
 fn check_value(value: &[u8]) -> Result<(), Error> {
-    let most = limits::DECODE_BYTES - MESSAGE_REST_BYTES;
-    if value.len() > most {
+    let max = limits::DECODE_BYTES - MESSAGE_OVERHEAD_BYTES;
+    if value.len() > max {
         return Err(Error::bad_request(
             "value",
-            format!("at most {most} bytes, got {}", value.len()),
+            format!("must be at most {max} bytes, got {}", value.len()),
         ));
     }
     Ok(())
@@ -205,10 +203,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_to_live_is_rounded_up_and_has_limits() {
+    fn ttl_is_rounded_up_and_range_checked() {
         let ms = Duration::from_millis;
-        for (ttl, told) in [(Duration::from_nanos(1), 1), (ms(30_000), 30_000)] {
-            assert_eq!(ttl_ms(ttl), told);
+        for (ttl, millis) in [(Duration::from_nanos(1), 1), (ms(30_000), 30_000)] {
+            assert_eq!(ttl_ms(ttl), millis);
         }
         assert_eq!(ttl_ms(ms(7) + Duration::from_nanos(1)), 8);
         for good in [None, Some(ms(1)), Some(ms(limits::TTL_MS_MOST))] {
@@ -223,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told_at_the_time_of_the_receipt_and_never_below_nothing() {
+    fn remaining_ttl_uses_receipt_time_and_saturates_at_zero() {
         let receipt = Receipt {
             mode: Mode::Any,
             shard: ShardId(1),
@@ -241,6 +239,6 @@ mod tests {
         let ms = |left| Some(Duration::from_millis(left));
         assert_eq!(expires_in(0, &receipt), None);
         assert_eq!(expires_in(730, &receipt), ms(230));
-        assert_eq!(expires_in(400, &receipt), ms(0), "its time is over and it is there");
+        assert_eq!(expires_in(400, &receipt), ms(0), "the key is overdue but not yet deleted");
     }
 }

@@ -1,20 +1,17 @@
-//! Connections: one per address, shared by all calls, made on first use.
+//! The connection pool: one connection per address, opened on first use and shared by all calls.
 //!
-//! Invariant (W4): connecting is a step of its own, finished before a request is handed to the
-//! transport. A channel holds exactly one connection and never makes a second: when it breaks,
-//! requests that had not left yet are refused by `OneConnection`, which can be told from every
-//! other end, and the next call connects anew. So [`Failure::Unreachable`] is certain: not a byte
-//! of the request left this process. Every other end without an answer is [`Failure::Silent`].
+//! Invariant (W4): the connection is established before a request reaches the transport, and a channel never
+//! reconnects. After a connection breaks, `OneConnection` rejects unsent requests with a distinct error, and the next
+//! call opens a new one. [`Failure::Unreachable`] therefore guarantees that no byte of the request was sent. A request
+//! that may have been sent and gets no reply is [`Failure::NoReply`] or [`Failure::Stalled`].
 //!
 //! An advertised address may lead anywhere, so a call to one also waits for a handshake that identifies the node.
 //!
-//! Calls of keys share one stream ([`Courier`]), made when the first of them comes. Large ones go by
-//! themselves, so that nobody waits behind them, and so do all calls to a node that does not know such
-//! streams.
+//! Key-value calls share one stream ([`Pipeline`]). Large calls use unary RPCs so that they do not block others, as do
+//! all calls to a node that does not support pipelining.
 //!
-//! A connection on which a call ended without an answer is not used for further calls; calls that are
-//! under way on it go on. A call on a stream that is merely late says nothing about the connection: the stream
-//! has signs of life of its own.
+//! After a unary call gets no reply, its connection takes no new calls, but calls in flight continue. A late pipelined
+//! call does not discard the connection, because the stream has its own keepalives.
 
 mod connect;
 mod connection;
@@ -38,24 +35,24 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, TimeoutExpired};
 
-use self::connect::{Dialer, REDIAL, never_left};
+use self::connect::{Dialer, REDIAL_INTERVAL, was_not_sent};
 pub(crate) use self::connection::Connection;
 pub(crate) use self::limits::{Deadline, Limits, timed};
 use self::probe::{Identity, probe};
-use crate::courier::{Courier, Ending};
+use crate::pipeline::{Outcome, Pipeline};
 use crate::retry::Failure;
 use crate::wire;
 
-/// How many other nodes are probed when one is silent.
+/// How many other nodes are probed when one is unresponsive.
 const WITNESSES: usize = 4;
 
-/// A larger call goes by itself.
-const SHARED_BYTES_MOST: usize = 256 * 1024;
+/// Larger calls are sent as unary RPCs.
+const MAX_PIPELINED_BYTES: usize = 256 * 1024;
 
-/// An answer under way.
-pub(crate) type Sending<T> = BoxFuture<'static, Result<Response<T>, Status>>;
+/// A pending reply.
+pub(crate) type ReplyFuture<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// An address, and who must be behind it. Without a cluster nothing is checked.
+/// An address and the identity expected there. Nothing is verified if `cluster` is `None`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Destination<'a> {
     pub(crate) addr: &'a str,
@@ -70,13 +67,13 @@ impl<'a> Destination<'a> {
 
     fn check(&self, found: &Result<Identity, String>) -> Result<(), String> {
         let addr = self.addr;
-        let found = found.as_ref().map_err(|why| format!("no node serves at {addr}: {why}"))?;
+        let found = found.as_ref().map_err(|why| format!("handshake with {addr} failed: {why}"))?;
         if self.cluster != Some(found.cluster) {
-            return Err(format!("{addr} leads to another cluster, {}", found.cluster));
+            return Err(format!("{addr} belongs to a different cluster, {}", found.cluster));
         }
         match self.node.zip(found.node) {
             Some((wanted, found)) if wanted != found => {
-                Err(format!("{addr} leads to node {found}, not to node {wanted}"))
+                Err(format!("expected node {wanted} at {addr}, found node {found}"))
             }
             _ => Ok(()),
         }
@@ -89,7 +86,7 @@ pub(crate) struct Channels {
     clock: Clock,
     dialer: Dialer,
     tasks: Tasks,
-    /// Addresses at which nodes may be found.
+    /// Addresses to probe when a node is unresponsive.
     witnesses: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
 }
@@ -107,26 +104,24 @@ type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<str>>>>;
 struct ChannelSlot {
     id: u64,
     connecting: Connecting,
-    courier: Arc<OnceLock<Courier>>,
+    pipeline: Arc<OnceLock<Pipeline>>,
 }
 
 struct Link {
     id: u64,
     connection: Arc<Connection>,
-    courier: Arc<OnceLock<Courier>>,
+    pipeline: Arc<OnceLock<Pipeline>>,
 }
 
-/// A call of keys.
+/// One attempt of a key-value call.
 #[derive(Clone, Debug)]
-pub(crate) struct Letter {
-    /// With the cluster, without an operation.
+pub(crate) struct CallRequest {
+    /// Excludes the operation id, so that pipelined calls can share a header.
     pub(crate) header: v1::RequestHeader,
-    /// Names a mutation.
     pub(crate) op: Option<v1::OpId>,
-    /// The call.
     pub(crate) call: Call,
-    /// Whether it may be sent again after an unknown outcome.
-    pub(crate) repeatable: bool,
+    /// Whether the call may be retried after an unknown outcome.
+    pub(crate) retryable: bool,
 }
 
 impl Channels {
@@ -141,14 +136,14 @@ impl Channels {
         })
     }
 
-    /// Sends one request of about `bytes` and waits for its answer, connecting first when needed. `send` gets the time
-    /// that is left; it may be called twice, when the first request certainly did not leave.
+    /// Sends a unary request of about `bytes` and waits for the reply, connecting first if needed. `send` receives the
+    /// remaining time. It is called a second time only if the first request was definitely not sent.
     pub(crate) async fn call<T>(
         self: &Arc<Self>,
         to: Destination<'_>,
         bytes: usize,
         limits: Limits,
-        send: impl Fn(Channel, Limits) -> Sending<T>,
+        send: impl Fn(Channel, Limits) -> ReplyFuture<T>,
     ) -> Result<T, Failure> {
         let (addr, deadline) = (to.addr, Deadline::after(&self.clock, limits.total));
         for _ in 0..2 {
@@ -164,46 +159,46 @@ impl Channels {
                 }
             };
             if !status.details().is_empty() {
-                return Err(Failure::Said(error_of(&status)));
+                return Err(Failure::Reported(error_of(&status)));
             }
             self.forget(addr, id);
-            if !never_left(&status) {
-                tracing::debug!(addr, %status, "a call ended without an answer");
-                return Err(Failure::Silent(lost(addr, &status)));
+            if !was_not_sent(&status) {
+                tracing::debug!(addr, %status, "call ended without a reply");
+                return Err(Failure::NoReply(lost(addr, &status)));
             }
         }
         Err(Failure::Unreachable(broken(addr)))
     }
 
-    /// Sends a call of keys and waits for its answer.
-    pub(crate) async fn carry(
+    /// Sends a key-value call, pipelined if possible, and waits for the reply.
+    pub(crate) async fn send(
         self: &Arc<Self>,
         to: Destination<'_>,
-        letter: &Letter,
+        request: &CallRequest,
         limits: Limits,
     ) -> Result<Answer, Failure> {
-        let bytes = letter.call.encoded_len();
-        if bytes > SHARED_BYTES_MOST {
-            return self.carry_alone(to, letter, limits).await;
+        let bytes = request.call.encoded_len();
+        if bytes > MAX_PIPELINED_BYTES {
+            return self.send_unary(to, request, limits).await;
         }
         let (addr, deadline) = (to.addr, Deadline::after(&self.clock, limits.total));
         for _ in 0..2 {
             let (link, limits) = self.link_within(to, limits, &deadline).await?;
-            let courier = link
-                .courier
-                .get_or_init(|| Courier::new(&self.clock, &self.tasks, &link.connection));
-            match courier.call(letter, bytes, limits).await {
-                Ok(Ending::Answered(Answer::Error(detail))) => {
-                    return Err(Failure::Said(Error::from(detail)));
+            let pipeline = link
+                .pipeline
+                .get_or_init(|| Pipeline::new(&self.clock, &self.tasks, &link.connection));
+            match pipeline.call(request, bytes, limits).await {
+                Ok(Outcome::Answered(Answer::Error(detail))) => {
+                    return Err(Failure::Reported(Error::from(detail)));
                 }
-                Ok(Ending::Answered(answer)) => return Ok(answer),
-                Ok(Ending::Unspoken) => {
-                    return self.carry_alone(to, letter, deadline.limits(limits.work)).await;
+                Ok(Outcome::Answered(answer)) => return Ok(answer),
+                Ok(Outcome::Unsupported) => {
+                    return self.send_unary(to, request, deadline.limits(limits.work)).await;
                 }
-                Ok(Ending::Waited) => {
-                    let stage = format!("waiting for other calls to {addr}");
+                Ok(Outcome::QueueTimeout) => {
+                    let stage = format!("queued behind other calls to {addr}");
                     let refused = Error::refused(ErrorKind::DeadlineExceeded { stage });
-                    return Err(Failure::Said(refused));
+                    return Err(Failure::Reported(refused));
                 }
                 Err(failure) => {
                     if link.connection.is_suspected() {
@@ -211,36 +206,36 @@ impl Channels {
                     }
                     return Err(failure);
                 }
-                Ok(Ending::Silent) => {
+                Ok(Outcome::Stalled) => {
                     self.forget(addr, link.id);
                     return Err(Failure::Stalled(late(addr)));
                 }
-                Ok(Ending::Broken) => {
+                Ok(Outcome::Broken) => {
                     self.forget(addr, link.id);
-                    return Err(Failure::Silent(Error::unknown(ErrorKind::OutcomeUnknown)));
+                    return Err(Failure::NoReply(Error::unknown(ErrorKind::OutcomeUnknown)));
                 }
-                Ok(Ending::NeverLeft) => self.forget(addr, link.id),
+                Ok(Outcome::NotSent) => self.forget(addr, link.id),
             }
         }
-        Err(Failure::Unreachable(format!("no connection to {addr} in time")))
+        Err(Failure::Unreachable(format!("timed out connecting to {addr}")))
     }
 
-    /// The same, with a request of its own: other calls do not travel with it.
-    pub(crate) async fn carry_alone(
+    /// Sends a key-value call as a unary RPC.
+    pub(crate) async fn send_unary(
         self: &Arc<Self>,
         to: Destination<'_>,
-        letter: &Letter,
+        request: &CallRequest,
         limits: Limits,
     ) -> Result<Answer, Failure> {
-        let header = v1::RequestHeader { op: letter.op, ..letter.header.clone() };
+        let header = v1::RequestHeader { op: request.op, ..request.header.clone() };
         let send =
-            |channel, limits| wire::alone(channel, header.clone(), letter.call.clone(), limits);
-        Box::pin(self.call(to, letter.call.encoded_len(), limits, send)).await
+            |channel, limits| wire::unary(channel, header.clone(), request.call.clone(), limits);
+        Box::pin(self.call(to, request.call.encoded_len(), limits, send)).await
     }
 
     /// Whether a connection to the destination exists or can be made soon.
     pub(crate) async fn reaches(self: &Arc<Self>, to: Destination<'_>) -> bool {
-        self.link(to, REDIAL).await.is_ok()
+        self.link(to, REDIAL_INTERVAL).await.is_ok()
     }
 
     /// Drops an identified connection to `addr`, so that the address is resolved again.
@@ -285,7 +280,7 @@ impl Channels {
         *self.witnesses.lock() = addrs;
     }
 
-    /// The first reply to probes of `cluster` at other addresses than `silent`. Stays pending if there is none.
+    /// Probes addresses other than `silent` and returns the first reply from `cluster`. Stays pending if there is none.
     async fn witness(self: &Arc<Self>, silent: &str, cluster: ClusterId) -> Identity {
         let (mut addrs, connected) =
             (self.witnesses.lock().clone(), self.connected(Some(cluster), None));
@@ -305,7 +300,7 @@ impl Channels {
         std::future::pending().await
     }
 
-    /// A connection, and the limits that remain for the request.
+    /// Returns a connection and the time limits that remain for the request.
     async fn link_within(
         self: &Arc<Self>,
         to: Destination<'_>,
@@ -322,7 +317,7 @@ impl Channels {
         to: Destination<'_>,
         patience: Duration,
     ) -> Result<Link, Failure> {
-        let ChannelSlot { id, connecting, courier } = self.slot(to);
+        let ChannelSlot { id, connecting, pipeline } = self.slot(to);
         let ready = async {
             let connection =
                 connecting.await.map_err(|why| format!("cannot connect to {}: {why}", to.addr))?;
@@ -332,7 +327,7 @@ impl Channels {
                     None => to.check(&connection.identity.clone().await)?,
                 }
             }
-            Ok(Link { id, connection, courier })
+            Ok(Link { id, connection, pipeline })
         };
         let ready = tokio::time::timeout(patience, ready).await;
         ready.map_err(|_| unconnected(to.addr))?.map_err(Failure::Unreachable)
@@ -362,12 +357,12 @@ impl Channels {
         slots.made += 1;
         let connecting = connecting.boxed().shared();
         self.tasks.spawn("connecting", OnEnd::Ignore, connecting.clone().map(drop));
-        let slot = ChannelSlot { id: slots.made, connecting, courier: Arc::default() };
+        let slot = ChannelSlot { id: slots.made, connecting, pipeline: Arc::default() };
         slots.by_addr.insert(to.addr.to_owned(), slot.clone());
         slot
     }
 
-    /// Lets go of a connection, unless another one has taken its place.
+    /// Removes a connection from the pool, unless it has already been replaced.
     fn forget(&self, addr: &str, id: u64) {
         let mut slots = self.slots.lock();
         if slots.by_addr.get(addr).is_some_and(|slot| slot.id == id) {
@@ -376,7 +371,7 @@ impl Channels {
     }
 }
 
-/// The message about an address that takes connections and breaks them.
+/// The error message for an address that accepts connections and then drops them.
 pub(crate) fn broken(addr: &str) -> String {
     format!(
         "{addr} broke the connection: perhaps it is not a client port, but the HTTP port of a node"
@@ -384,21 +379,21 @@ pub(crate) fn broken(addr: &str) -> String {
 }
 
 fn unconnected(addr: &str) -> Failure {
-    Failure::Delayed(format!("no connection to {addr} in time"))
+    Failure::Delayed(format!("timed out connecting to {addr}"))
 }
 
 pub(crate) fn late(addr: &str) -> Error {
     Error::unknown(ErrorKind::DeadlineExceeded { stage: format!("waiting for {addr}") })
 }
 
-/// The error of a call that a node did not answer.
+/// The error for a call that got no reply from the node.
 fn lost(addr: &str, status: &Status) -> Error {
-    // What tonic says on either side when the deadline that a request carries has come.
+    // tonic returns this status, on either side, when the request's timeout expires.
     if status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string() {
         return late(addr);
     }
     let mut error = error_of(status);
-    // Nobody here cancelled anything: that is how the transport calls a connection that broke.
+    // The transport reports a broken connection as `Cancelled`, although the caller did not cancel.
     if error.kind == ErrorKind::Cancelled {
         error.kind = ErrorKind::OutcomeUnknown;
     }

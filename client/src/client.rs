@@ -1,16 +1,16 @@
-//! The client: its construction, its calls, and those that concern the cluster as a whole.
+//! [`Client`], its builder, and the cluster-wide calls.
 //!
-//! The decisions are made elsewhere: `routes` says whom to ask, `retry` whether to ask again, `writers`
-//! which number a mutation gets, `channels` what became of a request, `session` what a session has seen.
-//! `drive`, `named` and `many` only carry them out: the loops that take a call from attempt to attempt,
-//! without an operation id, with one, and for several keys at once.
+//! Other modules make the decisions: `routes` picks the node, `retry` decides whether to retry, `writers` assigns
+//! sequence numbers, `channels` classifies failures, and `session` tracks revisions. The submodules run the retry
+//! loops: `drive` for a single call, `exactly_once` for mutations with an operation id, `multi_get` for several keys,
+//! and `admin` for administrative calls.
 
-mod anyone;
+mod admin;
 mod discovery;
 mod drive;
-mod many;
-mod named;
-mod operate;
+mod exactly_once;
+mod hedge;
+mod multi_get;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,30 +30,29 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use self::named::Desk;
+use self::exactly_once::WriterPool;
 use crate::calls::{
     Batch, Call, Cas, CloseWriter, Delete, Get, Incr, MultiGet, OpStatus, Prepared, Put,
 };
-use crate::channels::{Channels, Deadline, Destination, Limits, Sending, timed};
+use crate::channels::{Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
 use crate::op_id::OpIdText;
 use crate::retry::{Access, Failure};
-use crate::routes::{RouteCache, Want};
-use crate::session::{Memory, Session};
+use crate::routes::{RouteCache, Selector};
+use crate::session::{Session, SessionState};
 use crate::stats::{Counters, Stats};
 
-/// The birth of a cluster waits for every node of it to sync its disk.
+/// Bootstrapping a cluster waits for every node to sync its disk.
 const INIT_DEADLINE: Duration = Duration::from_secs(30);
-/// Writers that are closed at once: enough to hide the round trips of a client that has written to all
-/// shards, few enough to be no burst.
-const CLOSES_AT_ONCE: usize = 64;
+/// Writers closed concurrently: enough to hide the round trips when every shard has one, without causing a burst.
+const MAX_CONCURRENT_CLOSES: usize = 64;
 
-/// A client of one cluster. Cheap to clone; clones share routes, connections and writers.
+/// A client for one cluster. Cheap to clone; clones share routes, connections and writers.
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
-    /// What the session of this handle has seen; `None`: it is of no session.
-    memory: Option<Memory>,
+    /// `Some` if this handle belongs to a session.
+    session: Option<SessionState>,
 }
 
 #[derive(Debug)]
@@ -62,19 +61,19 @@ struct Inner {
     deadline: Duration,
     channels: Arc<Channels>,
     cache: Arc<Mutex<RouteCache>>,
-    /// Rung when the leader of a group answers for the first time since its election.
+    /// Notified on the first reply from a newly elected leader.
     elected: Notify,
-    /// Held by the one task that fetches routes. Held across an await, hence tokio's.
+    /// Ensures that only one task fetches routes. A tokio mutex, because it is held across an await.
     refreshing: Arc<tokio::sync::Mutex<()>>,
-    /// Counts calls, from a random start, so that clients do not begin at the same member.
+    /// Round-robin counter. It starts at a random value, so that clients do not all begin with the same replica.
     turn: AtomicUsize,
     /// Whether mutations get operation ids.
     exactly_once: bool,
-    desk: Desk,
+    writer_pool: WriterPool,
     counters: Counters,
 }
 
-/// Builds a [`Client`].
+/// Configures a [`Client`]. Created by [`Client::builder`].
 #[derive(Clone, Debug)]
 pub struct Builder {
     endpoints: Vec<String>,
@@ -86,7 +85,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Client addresses (`host:port`) of some nodes of the cluster; others are learned from them.
+    /// Sets the client addresses (`host:port`) of one or more nodes. The client discovers the other nodes from them.
     #[must_use]
     pub fn endpoints<I, S>(mut self, endpoints: I) -> Self
     where
@@ -97,38 +96,40 @@ impl Builder {
         self
     }
 
-    /// The deadline of calls that name none, and of [`Builder::connect`]. Default: 5 s; at most
-    /// 60 s.
+    /// Sets the default deadline for calls and for [`Builder::connect`]. Defaults to 5 s and is capped at 60 s.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Connects through this network. Default: the environment's.
+    /// Overrides the environment's network.
     #[must_use]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.network = Some(network);
         self
     }
 
-    /// Takes clock, randomness and network from here. Default: the operating system's.
+    /// Sets the source of time, randomness and networking, for example in a simulation. Defaults to the operating
+    /// system.
     #[must_use]
     pub fn env(mut self, env: Env) -> Self {
         self.env = Some(env);
         self
     }
 
-    /// Whether mutations get operation ids, so that they are repeated after an unknown outcome and take
-    /// effect once all the same. Default: they do. Without ids the first mutation of each shard is spared
-    /// the opening of a writer, and a mutation whose outcome is unknown is handed back at once.
+    /// Sets whether mutations get operation ids, which make them safe to retry after an unknown outcome. Defaults to
+    /// `true`.
+    ///
+    /// Without ids, the first mutation in each shard saves the round trip that opens a writer, but an unknown outcome
+    /// is returned to the caller immediately.
     #[must_use]
     pub fn exactly_once(mut self, exactly_once: bool) -> Self {
         self.exactly_once = exactly_once;
         self
     }
 
-    /// For the client with which a node forwards calls; not part of the stable interface. It connects to
+    /// Configures the client that a node uses to forward calls. Not part of the stable API. It connects to
     /// `address_of(node)` instead of the advertised address, and never asks another node to forward.
     #[doc(hidden)]
     #[must_use]
@@ -137,18 +138,19 @@ impl Builder {
         self
     }
 
-    /// Fetches the routing table from the first endpoint that has one. When all that answer belong
-    /// to no cluster yet, the client is returned all the same and fetches the table with its first
-    /// call.
+    /// Connects and fetches the routing table from the first endpoint that has one. If the cluster is not initialized
+    /// yet, this still succeeds, and the first call fetches the table.
     ///
     /// # Errors
-    /// When the endpoints cannot be addresses, or none of them answers before the deadline.
+    /// Fails if an endpoint is not a valid `host:port`, or if none responds before the deadline.
     pub async fn connect(self) -> Result<Client, Error> {
         let endpoints = addresses(&self.endpoints)?;
         let mut env = match self.env {
             Some(env) => env,
             None => Env::real().map_err(|error| {
-                Error::refused(ErrorKind::Internal { id: format!("no randomness: {error}") })
+                Error::refused(ErrorKind::Internal {
+                    id: format!("cannot get random numbers: {error}"),
+                })
             })?,
         };
         if let Some(network) = self.network {
@@ -163,16 +165,16 @@ impl Builder {
             refreshing: Arc::default(),
             turn: AtomicUsize::new(usize::try_from(start).unwrap_or(0)),
             exactly_once: self.exactly_once,
-            desk: Desk::default(),
+            writer_pool: WriterPool::default(),
             counters: Counters::default(),
             env,
         };
         inner.first_contact().await?;
-        Ok(Client { inner: Arc::new(inner), memory: None })
+        Ok(Client { inner: Arc::new(inner), session: None })
     }
 }
 
-/// The endpoints as `host:port`.
+/// Validates the endpoints and normalizes them to `host:port`.
 fn addresses(endpoints: &[String]) -> Result<Vec<String>, Error> {
     let refused = |message: String| Error::bad_request("endpoints", message);
     let mut addresses = Vec::new();
@@ -184,19 +186,19 @@ fn addresses(endpoints: &[String]) -> Result<Vec<String>, Error> {
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         if !is_address {
             return Err(refused(format!(
-                "host:port expected, as 127.0.0.1:7400, got {endpoint:?}"
+                "expected host:port, such as 127.0.0.1:7400, got {endpoint:?}"
             )));
         }
         addresses.push(bare.to_owned());
     }
     if addresses.is_empty() {
-        return Err(refused("at least one is needed".to_owned()));
+        return Err(refused("at least one endpoint is required".to_owned()));
     }
     Ok(addresses)
 }
 
 impl Client {
-    /// A client with default settings for the cluster that these nodes belong to.
+    /// Connects with default settings. Each endpoint is the client address (`host:port`) of a node.
     ///
     /// # Errors
     /// See [`Builder::connect`].
@@ -208,7 +210,7 @@ impl Client {
         Self::builder().endpoints(endpoints).connect().await
     }
 
-    /// Settings, with their defaults.
+    /// Returns a builder with default settings.
     #[must_use]
     pub fn builder() -> Builder {
         Builder {
@@ -221,20 +223,20 @@ impl Client {
         }
     }
 
-    /// Sets a key.
+    /// Sets `key` to `value`.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
         Put::new(self.clone(), key.into(), value.into())
     }
 
-    /// Reads a key. An absent key is an answer, not an error.
+    /// Reads a key. If the key does not exist, [`Found::value`] is `None`.
     pub fn get(&self, key: impl Into<Bytes>) -> Get {
         Get::new(self.clone(), key.into())
     }
 
-    /// Reads several keys, with one message to each node that answers for some of them. The answers come in
-    /// the order of the keys; each has the receipt of its shard, which was read at one point as far as one
-    /// message goes. Two shards have no common point. A key that cannot be read in time fails the call, and
-    /// the error names it.
+    /// Reads several keys, with one request per node, and returns the results in the order of `keys`.
+    ///
+    /// Keys of one shard that fit in one reply are read from the same state. There is no snapshot across shards. If any
+    /// key cannot be read before the deadline, the call fails with a [`KeyError`] that names it.
     pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
     where
         I: IntoIterator<Item = K>,
@@ -243,20 +245,23 @@ impl Client {
         MultiGet::new(self.clone(), keys.into_iter().map(Into::into).collect())
     }
 
-    /// Begins a session: its reads see all of its writes and never go back, shard by shard, on whatever
-    /// replica. It shares everything else with this client.
+    /// Starts a session, which guarantees read-your-writes and monotonic reads within each shard, on any replica. The
+    /// session shares this client's connections, routes and writers.
     #[must_use]
     pub fn session(&self) -> Session {
         Session::new(self)
     }
 
-    /// Removes a key. Removing an absent key changes nothing and is no error.
+    /// Deletes a key. Deleting a missing key is not an error.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
         Delete::new(self.clone(), key.into())
     }
 
-    /// Sets a key if it is at the version `expected`; `None`: if it does not exist. Otherwise the
-    /// call fails as [`ErrorKind::PreconditionFailed`], which names the version found.
+    /// Compare-and-swap: sets `key` to `value` only if the key is at version `expected`. Pass `None` to require that
+    /// the key does not exist.
+    ///
+    /// On a mismatch the call fails with [`ErrorKind::PreconditionFailed`](crate::ErrorKind::PreconditionFailed), which
+    /// carries the current version.
     pub fn cas(
         &self,
         key: impl Into<Bytes>,
@@ -266,68 +271,70 @@ impl Client {
         Cas::new(self.clone(), key.into(), expected, value.into())
     }
 
-    /// Adds `delta` to the number that a key holds, in decimal digits; an absent key counts as 0. A sum out
-    /// of the limits, or of 64 bits, and a value that is no number are answers, with nothing changed. A key
-    /// that is to end ([`Put::ttl`]) still ends at that time.
+    /// Atomically adds `delta` to the decimal integer stored at `key`. A missing key counts as 0, and an existing key
+    /// keeps its TTL.
+    ///
+    /// Nothing changes if the value is not a number, or if the sum overflows an `i64` or violates [`Incr::min`] or
+    /// [`Incr::max`]. [`Counted::result`] reports these cases; they are not errors.
     pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
         Incr::new(self.clone(), key.into(), delta)
     }
 
-    /// Changes several keys, all or none, with one revision. All keys, those of the conditions too, must have
-    /// one routing key, that is a common `{tag}`: at most 1,000 changes, 1,000 conditions, and 8 MiB of keys
-    /// and values.
+    /// Starts a batch, which changes several keys atomically in one revision.
+    ///
+    /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
+    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values.
     pub fn batch(&self) -> Batch {
         Batch::new(self.clone())
     }
 
-    /// Asks what became of a mutation, by the id that its error bears. The answer is final: one that was
-    /// not applied is refused from then on.
+    /// Looks up the outcome of a mutation by the id in [`Error::op`](crate::Error::op). The result is final: if the
+    /// mutation has not been applied, the shard rejects it from then on.
     pub fn op_status(&self, id: OpIdText) -> OpStatus {
         OpStatus::new(self.clone(), id)
     }
 
-    /// Closes the writers of this client and its clones, within the default deadline of calls. It may be
-    /// left out: writers that are not used end by themselves, ten minutes later. So do those that are not
-    /// closed here: writers with a mutation under way, those with a mutation of unknown outcome, which
-    /// [`Client::op_status`] can then still be asked about, and those that cannot be closed in time. The
-    /// client remains usable.
+    /// Closes the idle writers of this client and its clones, within the default deadline. The client remains usable.
+    ///
+    /// Calling this is optional, because writers expire ten minutes after their last use. A writer stays open if it has
+    /// a mutation in flight, or one with an unknown outcome that [`Client::op_status`] may still need.
     pub async fn close(&self) {
         let inner = &*self.inner;
         let deadline = Deadline::after(&inner.env.clock, inner.deadline);
-        let idle = inner.desk.take_idle();
-        for some in idle.chunks(CLOSES_AT_ONCE) {
+        let idle = inner.writer_pool.take_idle();
+        for some in idle.chunks(MAX_CONCURRENT_CLOSES) {
             let closing = some.iter().map(|&(token, writer)| inner.close(token, writer, &deadline));
             join_all(closing).await;
         }
     }
 
-    /// What the calls of this client and its clones have taken so far.
+    /// Returns the call counters of this client and its clones.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.inner.counters.read()
     }
 
-    /// The routing table, fetched anew from any node that has one.
+    /// Fetches the current routing table from any node.
     ///
     /// # Errors
-    /// When no node has one to give.
+    /// Fails if no node provides a table before the deadline.
     pub async fn routes(&self) -> Result<Arc<RoutingTable>, Error> {
         Ok(self.inner.refresh(self.inner.deadline).await.map_err(Failure::into_error)?)
     }
 
-    /// The state of the cluster as the first endpoint that answers gathers it; with `local`, of
-    /// that endpoint's node alone.
+    /// Returns the cluster status as collected by the first endpoint that responds. With `local`, returns only that
+    /// node's status.
     ///
     /// # Errors
-    /// When no endpoint answers: what one of them said, or why each cannot be asked.
+    /// If every endpoint fails, returns a node's error, or else the reason why each was unreachable.
     pub async fn status(&self, local: bool) -> Result<v1::StatusReply, Error> {
         let inner = &*self.inner;
         let deadline = Deadline::after(&inner.env.clock, inner.deadline);
         let header = v1::RequestHeader::from(&inner.header());
         let mut endpoints = inner.cache.lock().endpoints().to_vec();
-        // Stable, and the others keep their order. The one that answered last will most likely do so again.
-        endpoints.sort_by_key(|addr| !inner.cache.lock().is_speaker(addr));
-        let asked = anyone::first_answer(&endpoints, |addr| {
+        // Try the endpoint that last responded first. The sort is stable, so the others keep their order.
+        endpoints.sort_by_key(|addr| !inner.cache.lock().is_last_source(addr));
+        let asked = hedge::first_reply(&endpoints, |addr| {
             let limit = deadline.limits(inner.deadline).patient();
             let header = header.clone();
             inner.channels.call(Destination::unchecked(addr), 0, limit, move |channel, limit| {
@@ -337,12 +344,14 @@ impl Client {
         Ok(asked.await.map_err(Failure::into_error)?.1)
     }
 
-    /// Creates the cluster, through the first endpoint. Returns its id and whether this call
-    /// created it: a second one changes nothing. Zeros stand for the defaults (128 shards, 4 lanes,
-    /// 3 replicas). Takes up to 30 s.
+    /// Initializes the cluster through the first endpoint, which can take up to 30 s. Pass 0 for a default: 128 shards,
+    /// 4 lanes (groups per node) and 3 replicas.
+    ///
+    /// Returns the cluster id and whether this call created the cluster. The call is idempotent, so it is always safe
+    /// to retry.
     ///
     /// # Errors
-    /// What the node says, or that it cannot be reached. Repeating the call is always safe.
+    /// Fails if the node is unreachable or rejects the request.
     pub async fn init(
         &self,
         shards: u32,
@@ -352,7 +361,7 @@ impl Client {
         let inner = &*self.inner;
         let first = inner.cache.lock().endpoints().first().cloned();
         let Some(addr) = first else {
-            return Err(Error::bad_request("endpoints", "at least one is needed"));
+            return Err(Error::bad_request("endpoints", "at least one endpoint is required"));
         };
         let limits = Limits::new(INIT_DEADLINE, INIT_DEADLINE).patient();
         let request = v1::InitRequest { shards, lanes, replication };
@@ -362,14 +371,14 @@ impl Client {
             });
         let reply = asked.await.map_err(Failure::into_error)?;
         let cluster = cluster_of(&reply.cluster_id).map_err(|problem| {
-            let id = format!("the answer of {addr}: {problem}");
+            let id = format!("invalid reply from {addr}: {problem}");
             let unusable = Error::refused(ErrorKind::Internal { id });
             Error { may_have_applied: MayHaveApplied::Yes, ..unusable }
         })?;
         Ok((cluster, reply.created))
     }
 
-    /// Carries a call out.
+    /// Validates and executes a call, with retries.
     pub(crate) async fn run<C: Call>(
         &self,
         call: &C,
@@ -382,67 +391,66 @@ impl Client {
         inner.counters.begin(1);
         let call = &Prepared::new(call);
         let done = if inner.exactly_once && call.access == Access::Write {
-            inner.run_named(call, span).await
+            inner.run_exactly_once(call, span).await
         } else {
             let deadline = Deadline::after(&inner.env.clock, span);
-            let want = call.want(inner.turn.fetch_add(1, Ordering::Relaxed));
-            let driven = inner.drive(call, want, &deadline, true).await;
+            let selector = call.selector(inner.turn.fetch_add(1, Ordering::Relaxed));
+            let driven = inner.drive(call, selector, &deadline, true).await;
             driven.map_err(Error::from)
         };
         let output = done.inspect_err(|error| inner.counters.failed(error))?;
-        self.remember(C::receipt(&output))
+        self.observe(C::receipt(&output))
             .map_err(|error| Error { may_have_applied: call.access.after_answer(), ..error })?;
         Ok(output)
     }
 
-    /// The same client for a session.
-    pub(crate) fn with_memory(&self, memory: Memory) -> Self {
-        Self { inner: Arc::clone(&self.inner), memory: Some(memory) }
+    /// Returns a handle to the same client that belongs to a session.
+    pub(crate) fn with_session(&self, session: SessionState) -> Self {
+        Self { inner: Arc::clone(&self.inner), session: Some(session) }
     }
 
-    /// What the session of this handle has seen.
-    pub(crate) fn seen(&self) -> Option<SessionToken> {
-        self.memory.as_ref().and_then(Memory::token)
+    /// The session's token, if this handle has one.
+    pub(crate) fn session_token(&self) -> Option<SessionToken> {
+        self.session.as_ref().and_then(SessionState::token)
     }
 
-    /// The token for a read of this consistency: with others it would be refused.
+    /// The token to send with a read. Nodes reject a token at any consistency other than `Session`.
     pub(crate) fn session_for(&self, consistency: &Consistency) -> Option<SessionToken> {
-        if *consistency == Consistency::Session { self.seen() } else { None }
+        if *consistency == Consistency::Session { self.session_token() } else { None }
     }
 
-    /// That of reads which name none.
     pub(crate) fn default_consistency(&self) -> Consistency {
-        match self.memory {
+        match self.session {
             Some(_) => Consistency::Session,
             None => Consistency::default(),
         }
     }
 
-    /// Refuses a session of another cluster, as far as the cluster is known yet.
+    /// Rejects a session from another cluster, once the cluster id is known.
     pub(crate) fn check_session(&self) -> Result<(), Error> {
         let cluster = self.inner.cache.lock().cluster();
-        match (&self.memory, cluster) {
-            (Some(memory), Some(cluster)) => memory.check(cluster),
+        match (&self.session, cluster) {
+            (Some(session), Some(cluster)) => session.check(cluster),
             _ => Ok(()),
         }
     }
 
-    /// Takes an answer into the session, if there is one.
-    fn remember(&self, receipt: &Receipt) -> Result<(), Error> {
-        let Some(memory) = &self.memory else { return Ok(()) };
+    /// Merges a receipt into the session, if there is one.
+    fn observe(&self, receipt: &Receipt) -> Result<(), Error> {
+        let Some(session) = &self.session else { return Ok(()) };
         let cluster = self.inner.cache.lock().cluster().unwrap_or_default();
-        memory.observe(cluster, receipt)
+        session.observe(cluster, receipt)
     }
 }
 
 impl Inner {
-    /// Ends a writer, if that can be done in time.
+    /// Closes a writer on a best-effort basis.
     async fn close(&self, token: Token, writer: Revision, deadline: &Deadline) {
         let closing = CloseWriter { token, writer };
         if let Err(error) =
-            self.drive(&Prepared::new(&closing), Want::Leader, deadline, false).await
+            self.drive(&Prepared::new(&closing), Selector::Leader, deadline, false).await
         {
-            tracing::debug!(%writer, %error, "a writer was not closed and ends by itself");
+            tracing::debug!(%writer, %error, "failed to close writer; it will expire");
         }
     }
 }
@@ -452,13 +460,17 @@ fn send_status(
     header: v1::RequestHeader,
     local: bool,
     limit: Limits,
-) -> Sending<v1::StatusReply> {
+) -> ReplyFuture<v1::StatusReply> {
     let message = v1::StatusRequest { header: Some(header), local };
     let mut admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
     Box::pin(async move { admin.status(timed(message, limit)).await })
 }
 
-fn send_init(channel: Channel, message: v1::InitRequest, limit: Limits) -> Sending<v1::InitReply> {
+fn send_init(
+    channel: Channel,
+    message: v1::InitRequest,
+    limit: Limits,
+) -> ReplyFuture<v1::InitReply> {
     let mut admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
     Box::pin(async move { admin.init(timed(message, limit)).await })
 }

@@ -1,5 +1,4 @@
-//! How a call failed, over all of its attempts. Errors of the nodes speak of one attempt each
-//! ([`annulus_types::Error`]); this one is their sum (W4).
+//! The error of a whole call, which combines the per-attempt errors ([`annulus_types::Error`]) according to W4.
 
 use std::fmt;
 
@@ -7,29 +6,28 @@ use annulus_types::{ErrorKind, MayHaveApplied};
 
 use crate::op_id::OpIdText;
 
-/// A failed call.
+/// The error of a call, after any retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What went wrong, at the last attempt that tells something.
+    /// The cause, taken from the last informative attempt.
     pub kind: ErrorKind,
-    /// Whether the call may have changed anything. No is a promise: every attempt said so, or the shard
-    /// that the operation was for.
+    /// Whether the call may have changed anything. [`MayHaveApplied::No`] is a guarantee that covers all attempts.
     pub may_have_applied: MayHaveApplied,
-    /// Milliseconds to wait before another call makes sense; 0 means at once.
+    /// How long to wait before retrying, in milliseconds. 0 means no delay.
     pub retry_after_ms: u32,
-    /// The operation whose outcome is not known, if it has an id: what
-    /// [`Client::op_status`](crate::Client::op_status) can be asked about. Absent when nothing was applied.
+    /// The id of a mutation that may have been applied, for [`Client::op_status`](crate::Client::op_status). `None` if
+    /// the call was definitely not applied or had no operation id.
     pub op: Option<OpIdText>,
 }
 
 impl Error {
-    /// A failure that changed nothing.
+    /// Creates an error for a call that changed nothing.
     #[must_use]
     pub fn refused(kind: ErrorKind) -> Self {
         annulus_types::Error::refused(kind).into()
     }
 
-    /// A failure after which nobody can tell yet whether something was changed.
+    /// Creates an error for a call whose outcome is unknown.
     #[must_use]
     pub fn unknown(kind: ErrorKind) -> Self {
         annulus_types::Error::unknown(kind).into()
@@ -41,8 +39,8 @@ impl Error {
         annulus_types::Error::bad_request(field, message).into()
     }
 
-    /// Whether another call may succeed. Whether a mutation *may* be sent again is another question: see
-    /// [`Error::may_have_applied`].
+    /// Whether a retry may succeed. Before retrying a mutation, also check [`Error::may_have_applied`] to see whether
+    /// that is safe.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         annulus_types::Error::refused(self.kind.clone()).is_retryable()

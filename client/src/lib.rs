@@ -1,4 +1,4 @@
-//! The client library of Annulus.
+//! The Rust client for Annulus, a sharded, replicated key-value store.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), annulus_client::Error> {
@@ -19,88 +19,78 @@
 //! # }
 //! ```
 //!
-//! A [`Client`] is cheap to clone and is meant to be shared. Each call is a small builder that is
-//! sent when it is awaited.
+//! Each call is a builder that is sent when you await it. Create one [`Client`] and clone it. Concurrent calls to a
+//! node share a stream and are batched, so one busy client is much cheaper than many separate ones.
 //!
-//! # How a call finds its node
+//! # Routing
 //!
-//! A key hashes to a token, the token lies in a shard, the shard is hosted by a group of replicas
-//! on several nodes. The client keeps a routing table, asked of any node, and sends linearizable
-//! reads and all mutations to the group's leader, other reads to its members by turns. The table
-//! decides nothing (H7): a wrong route is answered with a better one and costs a round trip. When
-//! an answer tells of a newer table, the next call fetches it first.
+//! Each key hashes to a shard, and each shard is hosted by a Raft group with replicas on several nodes. The client
+//! caches a routing table. It sends mutations and linearizable reads to the group's leader, and spreads other reads
+//! across the replicas. A stale route only costs a redirect, and the client refreshes the table when a reply announces
+//! a newer one.
 //!
-//! Calls to one node share a stream, and those that are waiting when the connection is free share a message. So
-//! one client with many calls under way is much cheaper, for itself and for the nodes, than many clients.
+//! One reachable endpoint is enough. The client verifies the identity of the node at an advertised address before using
+//! it. If the address is unreachable or leads elsewhere, another node forwards the call.
 //!
-//! One reachable endpoint is enough. The client verifies who is behind an advertised address before it sends a call
-//! there. If that is not the right node, a node that it does reach forwards the call.
+//! A slow link does not abort an attempt before the call's deadline. The client abandons an unresponsive node only when
+//! probes show that the node or the connection is dead, which takes about 300 ms on a fast network.
 //!
-//! A slow link does not end an attempt before the deadline of the call. The client leaves a silent node only when
-//! probes show that the node or the connection is gone: on a fast network, after about 300 ms.
+//! # Read consistency
 //!
-//! # Reads that need no leader
+//! | [`Consistency`] | served by | guarantee |
+//! | --- | --- | --- |
+//! | `Linearizable` (default) | the leader | includes every write acknowledged before the read |
+//! | `Session` | any replica | includes everything that the [`Session`] has written or read in the shard |
+//! | `Bounded(limit)` | any replica | includes every write acknowledged more than `limit` ago |
+//! | `Any` | any replica | returns a state that the shard had at some point |
 //!
-//! A [`Session`] remembers what its answers have told and shows it to every replica that it reads from; one
-//! that is behind does not answer. A [`Consistency::Bounded`] read is answered by whoever can vouch that its
-//! state is not older. In both cases the next replica is asked after a refusal, the leader last, until the
-//! deadline of the call. [`Client::multi_get`] reads keys of many shards, with one message per node.
+//! If a replica is too stale for a session or bounded read, the client tries the other replicas, the leader last, until
+//! the deadline. Every result includes a [`Receipt`] that shows which replica served it and at which revision.
 //!
-//! # Exactly once
+//! # Exactly-once mutations
 //!
-//! A mutation (put, delete, cas, incr, batch) takes effect at most once, however often it is sent. The
-//! client opens a *writer* in each shard that it writes to, with a request of its own before its first
-//! mutation there, and gives each mutation a number. The shard remembers by writer and number what it
-//! answered, and answers a repetition with the first result. Clones share their writers; at most 1,024
-//! mutations per shard are under way, further ones wait.
+//! A mutation (put, delete, cas, incr or batch) takes effect at most once, no matter how often the client retries it.
+//! Before its first mutation in a shard, the client opens a *writer* there, which takes one extra request. The writer
+//! and a sequence number form each mutation's *operation id*. The shard stores results by id and answers a retry with
+//! the original result. Clones share their writers. At most 1,024 mutations per shard are in flight, and further ones
+//! wait.
 //!
-//! A writer ends ten minutes after its last use. The next mutation then opens another one, unless an
-//! earlier attempt of it is in doubt: under a new writer it would be a new mutation.
-//! [`Client::close`] ends writers at once. [`Builder::exactly_once`] turns all of this off.
+//! A writer expires ten minutes after its last use, or ends when you call [`Client::close`]. The next mutation opens a
+//! new one. A mutation that may already have been applied is never resent under a new writer, because it could then be
+//! applied twice. [`Builder::exactly_once`] disables operation ids.
 //!
-//! # Keys that end by themselves
+//! # Time to live
 //!
-//! A key that is set with a time to live ([`Put::ttl`]) ends by an entry of its shard's log, on all replicas
-//! with the same entry, as if it were deleted. Reads judge no time: whoever finds the key has found it, and
-//! [`Found::expires_in`] is information. Setting a key without a time to live takes a former one away.
+//! A key written with [`Put::ttl`] stays readable until its shard deletes it, which can happen late but never early.
+//! See "Time to live" in `docs/protocol.md`.
 //!
-//! # What happens when an attempt fails
+//! # Errors and retries
 //!
-//! Every error says whether *its* attempt may have changed something (W4). The client adds these
-//! verdicts up over the attempts of a call and repeats only where that is safe:
+//! [`Error::may_have_applied`] reports whether any attempt of a failed call may have changed data. The client retries
+//! only when that is safe:
 //!
-//! - a *mutation* is repeated within its deadline after every refusal that another node or moment may
-//!   answer better, and after an unknown outcome too, under the same number, through whatever node leads
-//!   by then. A node that is gone is left, see above. If the outcome is still unknown near the deadline, the
-//!   client asks the shard what became of the operation; a quarter of the call's time, 500 ms at most, is
-//!   kept for that. The answer is then the result of the call. One that was not applied is refused from
-//!   then on: the verdict is no;
-//! - a mutation *without a number* (see [`Builder::exactly_once`]) is repeated only while every attempt
-//!   said no. After an unknown outcome nobody may repeat it (W3): the error is handed out at once, and the
-//!   caller decides with knowledge that the client does not have;
-//! - a *read* changes nothing and is repeated after everything that another node or moment may
-//!   answer better. Its verdict is always no.
+//! - **Reads** are retried after any transient error.
+//! - **Mutations** are also retried after an unknown outcome, under the same operation id. The last quarter of the
+//!   deadline, at most 500 ms, is reserved for asking the shard about the outcome. If the mutation was applied, the
+//!   call succeeds. If not, the shard rejects it from then on, and the error reports [`MayHaveApplied::No`].
+//! - **Mutations without an operation id** are retried only while no attempt can have been applied, for example after a
+//!   refused connection. An unknown outcome is returned immediately.
 //!
-//! An error after which something may have changed has the id of the operation ([`Error::op`]):
-//! [`Client::op_status`] asks what became of it, now or from another process, for ten minutes at least.
+//! If the outcome remains unknown, [`Error::op`] holds the operation id. Any process can pass it to
+//! [`Client::op_status`] for at least ten minutes.
 //!
-//! To be certain that an attempt did not leave this process, connecting is a step of its own:
-//! nothing is written before the connection stands, and a connection that breaks is never replaced
-//! under a waiting request. So a node that refuses connections costs a mutation nothing but time.
+//! The backoff between attempts starts at 20 ms and doubles up to 200 ms, with jitter. Up to three consecutive
+//! redirects are followed without a backoff. Once one call finds a newly elected leader, all calls for that group stop
+//! waiting.
 //!
-//! Between attempts the client waits 20 ms, doubling to 200 ms, with jitter, and asks the next
-//! member; a redirect to a named node is followed at once, three times in a row at most. After an election the
-//! wait is over for all calls of the group as soon as one of them has found the new leader. All of it
-//! ends at the deadline of the call (default 5 s, at most 60 s), which travels with each attempt; a
-//! mutation with a number makes no attempt in the reserve above, which is for the question alone.
-//! A call that until then met only nodes without a leader, or none at all, ends as
-//! [`ErrorKind::NoQuorum`] with [`MayHaveApplied::No`].
+//! Retries stop at the call's deadline, which defaults to 5 s and is capped at 60 s. A call that reached no leader by
+//! then fails with [`ErrorKind::NoQuorum`] and [`MayHaveApplied::No`].
 //!
-//! # What it does not do
+//! # Caching and background work
 //!
-//! Routes are refreshed and writers opened only when calls need them. One task per connection reads answers, and one
-//! per unreachable node probes it. The client does not cache values. It does not judge answers, with one exception: a
-//! value must match the checksum that was made when it was written.
+//! The client does not cache values, and it verifies the checksum of every value that it reads. It refreshes routes and
+//! opens writers only on demand. One background task per connection reads replies, and one per unreachable node probes
+//! that node.
 
 #![deny(missing_docs)]
 
@@ -108,9 +98,9 @@ mod admin;
 mod calls;
 mod channels;
 mod client;
-mod courier;
 mod error;
 mod op_id;
+mod pipeline;
 mod retry;
 mod routes;
 mod session;
@@ -120,11 +110,11 @@ mod writers;
 
 pub use admin::Admin;
 pub use annulus_proto::convert::{IncrResult, OpState};
-/// The state of the cluster as [`Client::status`] returns it.
+/// The cluster status returned by [`Client::status`].
 pub use annulus_proto::v1::StatusReply;
-/// What [`NodeChange`] may change.
+/// The kinds of [`NodeChange`].
 pub use annulus_proto::v1::node_change::Change as NodeChangeKind;
-/// What [`Admin`] is asked and answers, as far as callers name it.
+/// A message type used by [`Admin`].
 pub use annulus_proto::v1::{
     Move, MoveKind, MoveState, NodeChange, NodeOverview, NodeState, OverviewReply, SettingsChange,
 };

@@ -1,16 +1,14 @@
-//! Names of mutations as people pass them on: the one text form, printed with every outcome that is not
-//! known and read back by `op status`.
+//! The text form of operation ids, printed with unknown outcomes and parsed by `kvctl op status`.
 //!
 //! ```text
 //! op1-<cluster>-<shard>-<writer>-<seq>-<token>-<crc>
 //! ```
 //!
-//! Cluster: 32 hexadecimal digits. Shard, writer and seq: decimal. Token of the key, and the CRC-32
-//! (IEEE) of everything before its dash: 8 hexadecimal digits each. Another form takes another number
-//! behind `op`.
+//! The cluster has 32 hex digits. Shard, writer and seq are decimal. The key's token and the CRC-32 (IEEE) have 8 hex
+//! digits each, and the CRC covers everything before the last dash. A new format must use a new number after `op`.
 //!
-//! Invariant: an id has one text, and a text with one wrong character names no id. `op status` refuses
-//! for good what it does not find (W3), so a mistyped id must not reach another operation.
+//! Invariant: each id has exactly one text form, and any single wrong character makes it invalid. A status request
+//! permanently rejects an operation that it does not find (W3), so a typo must not hit a different operation.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,20 +17,19 @@ use annulus_types::{ClusterId, Revision, ShardId, Token};
 
 const PREFIX: &str = "op1";
 
-/// The id of a mutation: what [`Client::op_status`](crate::Client::op_status) can be asked about. Its
-/// text form is the one above, for example
-/// `op1-000102030405060708090a0b0c0d0e0f-5-4-17-0000abcd-bd8941ab`.
+/// The id of a mutation, for [`Client::op_status`](crate::Client::op_status). Use `to_string` and `parse` to pass it
+/// between processes. It looks like `op1-000102030405060708090a0b0c0d0e0f-5-4-17-0000abcd-bd8941ab`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct OpIdText {
-    /// The cluster.
+    /// The cluster that the mutation was sent to.
     pub cluster: ClusterId,
     /// The shard that the writer was opened in.
     pub shard: ShardId,
-    /// The writer, by the revision that its opening took.
+    /// The writer's id, which is the revision at which it was opened.
     pub writer: Revision,
-    /// Number of the mutation within the writer.
+    /// The mutation's sequence number within the writer.
     pub seq: u64,
-    /// Of the mutation's key: after a shard was divided, the half that owns it is asked.
+    /// The token of the mutation's key, which routes the status request even after a shard split.
     pub token: Token,
 }
 
@@ -44,7 +41,7 @@ impl fmt::Display for OpIdText {
     }
 }
 
-/// A text was not the id of a mutation.
+/// The error returned when a string is not a valid operation id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseOpIdError(&'static str);
@@ -55,17 +52,19 @@ impl FromStr for OpIdText {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut parts = text.split('-');
         if parts.next() != Some(PREFIX) {
-            return Err(ParseOpIdError("an operation id begins with op1-"));
+            return Err(ParseOpIdError("an operation id must start with op1-"));
         }
         let parts: Vec<&str> = parts.collect();
-        let mistyped = ParseOpIdError("mistyped: the checksum at its end does not fit");
+        let mistyped = ParseOpIdError("checksum mismatch; the id is probably mistyped");
         let id = match parts.as_slice() {
             [cluster, shard, writer, seq, token, _] => parsed(cluster, shard, writer, seq, token),
             _ => {
-                return Err(ParseOpIdError("an operation id has seven parts, with dashes between"));
+                return Err(ParseOpIdError(
+                    "an operation id must have seven parts separated by dashes",
+                ));
             }
         };
-        // One comparison for the checksum, and for digits that could also be written otherwise.
+        // Re-encoding verifies the checksum and rejects non-canonical digits.
         id.filter(|id| id.to_string() == text).ok_or(mistyped)
     }
 }
@@ -97,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_is_the_one_that_was_written_down() {
+    fn text_format_is_stable() {
         assert_eq!(id().to_string(), TEXT);
         assert_eq!(TEXT.parse(), Ok(id()));
         let widest = OpIdText {
@@ -111,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_character_names_nothing() {
+    fn any_single_wrong_character_is_rejected() {
         for at in 0..TEXT.len() {
             for wrong in ["0", "1", "9", "a", "f", "-", "+", " ", ""] {
                 let text = format!("{}{wrong}{}", &TEXT[..at], &TEXT[at + 1..]);
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_of_the_same_id_are_refused() {
+    fn non_canonical_text_is_rejected() {
         let long = {
             let named = "op1-000102030405060708090a0b0c0d0e0f-05-4-17-0000abcd";
             format!("{named}-{:08x}", crc32fast::hash(named.as_bytes()))

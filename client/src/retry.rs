@@ -1,198 +1,198 @@
-//! The decision after a failed attempt: repeat, ask, wait or give up. Pure: no clock and no network.
+//! The retry policy. Pure: it uses neither the clock nor the network.
 //!
 //! Invariants:
-//! - W3: a mutation without an operation id is repeated only while *every* attempt of it said no: a
-//!   repetition after anything else could apply it twice. With an id it is repeated after an unknown
-//!   outcome too, always under the same id. Another id is taken only when nothing is in doubt.
-//! - W4: the verdict of a call is the sum of the verdicts of its attempts. Two answers are about the
-//!   operation, not about the attempt, and need no sum: a result, which the shard gives to every repetition,
-//!   and what `op status` says. A read changes nothing: its verdict is no, whatever became of the attempt.
-//! - Attempts without a pause between them are bounded, however nodes point at each other.
+//! - W3: a mutation without an operation id is retried only while *every* attempt was definitely not applied. A
+//!   mutation with an id is also retried after an unknown outcome, under the same id. It gets a new id only if no
+//!   attempt can have been applied.
+//! - W4: a call's `may_have_applied` combines those of all its attempts. Two replies override that, because they
+//!   describe the whole operation: a stored result, and the reply to a status request. A read always reports "no".
+//! - The number of consecutive attempts without a backoff is bounded, even in a redirect loop.
 
 use std::time::Duration;
 
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
-const BACKOFF_MOST: Duration = Duration::from_millis(200);
-/// How long a node may work on a read: longer than an election takes (1 s), so that a leader
-/// that is about to be confirmed is not left just before.
-const READ_ATTEMPT_MOST: Duration = Duration::from_millis(1_500);
-/// The same of a mutation with an operation id. More, because each repetition costs the log another entry,
-/// and a node that is silent for long is more often slow than gone: a broken connection is noticed at once.
-const NAMED_ATTEMPT_MOST: Duration = Duration::from_secs(2);
-/// Of the time of a call with an operation id, what is kept for asking what became of it. A group with a
-/// leader answers in milliseconds, through a wrong route in a few more; without a leader no reserve that
-/// leaves room for the call itself would do.
-pub(crate) const RESERVE_MOST: Duration = Duration::from_millis(500);
-/// Redirects followed without a pause. Two nodes that both know better are old news from one of
-/// them; the pause lets it arrive.
-const HOPS_MOST: u32 = 3;
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
+/// The work timeout of a read. It exceeds the duration of an election (1 s), so that the client does not abandon a
+/// leader that is about to be confirmed.
+const READ_WORK_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The work timeout of a mutation with an operation id. It is longer because each retry costs a log entry, and because
+/// a silent node is more often slow than dead: a broken connection is detected immediately.
+const WRITE_WORK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum time reserved for the status request. A group with a leader replies within milliseconds, even after a
+/// redirect. Without a leader, no reasonable reserve would be enough.
+pub(crate) const MAX_STATUS_RESERVE: Duration = Duration::from_millis(500);
+/// Maximum consecutive redirects without a backoff. A redirect loop means that a node has stale information, and the
+/// backoff gives it time to catch up.
+const MAX_REDIRECTS: u32 = 3;
 
-/// Whether a call may change something.
+/// The kind of call, which determines when a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// It changes no key, and may be repeated after anything.
+    /// Changes no key and is always safe to retry.
     Read,
-    /// It may change something.
+    /// A mutation without an operation id.
     Write,
-    /// It may change something, and has an operation id.
-    Named,
+    /// A mutation with an operation id.
+    WriteWithId,
 }
 
 impl Access {
-    /// How long a node may work on one attempt when `left` remains for attempts. A mutation without an operation id
-    /// cannot be repeated once it was sent, so leaving early would win nothing.
+    /// The work timeout of one attempt, given the time `left`. A mutation without an operation id cannot be retried
+    /// once sent, so it gets all of that time.
     pub(crate) fn attempt_limit(self, left: Duration) -> Duration {
         match self {
-            Self::Read => left.min(READ_ATTEMPT_MOST),
+            Self::Read => left.min(READ_WORK_TIMEOUT),
             Self::Write => left,
-            Self::Named => left.min(NAMED_ATTEMPT_MOST),
+            Self::WriteWithId => left.min(WRITE_WORK_TIMEOUT),
         }
     }
 
-    /// The verdict on an attempt whose answer came, but cannot be used.
+    /// Whether an attempt was applied, given that its reply reported success but is unusable.
     pub(crate) fn after_answer(self) -> MayHaveApplied {
         match self {
             Self::Read => MayHaveApplied::No,
-            Self::Write | Self::Named => MayHaveApplied::Yes,
+            Self::Write | Self::WriteWithId => MayHaveApplied::Yes,
         }
     }
 }
 
-/// How the time of a call with an operation id is divided: attempts first, then, if it is in doubt, the
-/// question what became of it. The reserve for that is a quarter of the call's time, 500 ms at most.
+/// Splits the deadline of a mutation with an operation id between its attempts and a final status request. The status
+/// request gets a quarter, at most 500 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shares {
+pub(crate) struct TimeBudget {
     reserve: Duration,
 }
 
-impl Shares {
-    /// For a call that has `span` in all.
+impl TimeBudget {
+    /// `span` is the call's total time.
     pub(crate) fn of(span: Duration) -> Self {
-        Self { reserve: (span / 4).min(RESERVE_MOST) }
+        Self { reserve: (span / 4).min(MAX_STATUS_RESERVE) }
     }
 
-    /// How long an attempt that begins now may take when `left` remains for the call; it leaves the reserve,
-    /// or half of what remains if that is less. `None` once only the reserve is left, also when nothing is in
-    /// doubt: what is sent so late would more likely raise a doubt than be answered.
+    /// The work timeout of an attempt that starts with `left` remaining. It leaves the reserve, or half of `left` if
+    /// that is less.
+    ///
+    /// Returns `None` once only the reserve remains, even if no outcome is unknown, because such a late attempt would
+    /// probably end with an unknown outcome.
     pub(crate) fn attempt(self, left: Duration) -> Option<Duration> {
         let usable = left.saturating_sub(self.reserve).max(left / 2);
-        (left > self.reserve).then(|| Access::Named.attempt_limit(usable))
+        (left > self.reserve).then(|| Access::WriteWithId.attempt_limit(usable))
     }
 }
 
 /// How an attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// There was no connection: nothing left this process.
+    /// There was no connection, so nothing was sent.
     Unreachable(String),
-    /// The attempt only cost time: nothing is in doubt, and the node may be healthy.
+    /// The attempt timed out without applying the call. The node may be healthy.
     Delayed(String),
-    /// There was a connection, but no answer of a node of ours.
-    Silent(Error),
-    /// The same, and the node gives no sign of life at all, although it must.
+    /// The request may have been sent, but no Annulus node replied.
+    NoReply(Error),
+    /// Like [`Self::NoReply`], and the failure detector found the node or connection dead.
     Stalled(Error),
-    /// The node said so.
-    Said(Error),
+    /// The node returned an error.
+    Reported(Error),
 }
 
 impl Failure {
-    /// As the error of a call that is not repeated.
+    /// Converts the failure to an error, for a call that is not retried.
     pub(crate) fn into_error(self) -> Error {
         match self {
             Self::Unreachable(reason) | Self::Delayed(reason) => Error::not_ready(reason),
-            Self::Silent(error) | Self::Stalled(error) | Self::Said(error) => error,
+            Self::NoReply(error) | Self::Stalled(error) | Self::Reported(error) => error,
         }
     }
 
-    /// The same about a question that changes nothing: its outcome is never unknown.
-    pub(crate) fn of_question(self) -> Self {
+    /// Reclassifies the failure for a read-only request, whose outcome is never unknown.
+    pub(crate) fn for_read(self) -> Self {
         match self {
             Self::Unreachable(why) | Self::Delayed(why) => Self::Unreachable(why),
-            Self::Silent(error) | Self::Stalled(error) => Self::Unreachable(error.to_string()),
-            Self::Said(error) => {
-                Self::Said(Error { may_have_applied: MayHaveApplied::No, ..error })
+            Self::NoReply(error) | Self::Stalled(error) => Self::Unreachable(error.to_string()),
+            Self::Reported(error) => {
+                Self::Reported(Error { may_have_applied: MayHaveApplied::No, ..error })
             }
         }
     }
 
-    /// The same about the opening of a writer, which may also be repeated after anything.
-    pub(crate) fn of_opening(self) -> Self {
+    /// Reclassifies the failure for a request that opens a writer, which is always safe to retry.
+    pub(crate) fn for_writer_open(self) -> Self {
         match self {
-            Self::Said(error) if error.may_have_applied != MayHaveApplied::No => {
+            Self::Reported(error) if error.may_have_applied != MayHaveApplied::No => {
                 Self::Unreachable(error.to_string())
             }
             Self::Delayed(stage)
-            | Self::Silent(Error { kind: ErrorKind::DeadlineExceeded { stage }, .. }) => {
+            | Self::NoReply(Error { kind: ErrorKind::DeadlineExceeded { stage }, .. }) => {
                 Self::Delayed(stage)
             }
-            other => other.of_question(),
+            other => other.for_read(),
         }
     }
 
-    /// The failures of one question at different nodes as one: what a node said tells more than that others
-    /// cannot be reached; if none can, each is told.
-    pub(crate) fn of_all(failures: Vec<Self>) -> Self {
+    /// Combines the failures of one read-only request at several nodes. An error reply takes precedence. Otherwise the
+    /// result lists each distinct reason.
+    pub(crate) fn combine(failures: Vec<Self>) -> Self {
         let mut reasons: Vec<String> = Vec::new();
         for failure in failures {
-            match failure.of_question() {
+            match failure.for_read() {
                 Self::Unreachable(why) if reasons.contains(&why) => {}
                 Self::Unreachable(why) => reasons.push(why),
-                said => return said,
+                reported => return reported,
             }
         }
         if reasons.is_empty() {
-            return Self::Unreachable("no time left".to_owned());
+            return Self::Unreachable("deadline exceeded".to_owned());
         }
         Self::Unreachable(reasons.join("; "))
     }
 }
 
-/// Pauses that double, with jitter, so that callers who failed together do not return together.
+/// Exponential backoff with jitter, so that callers that failed together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff(Duration);
 
 impl Backoff {
     pub(crate) fn new() -> Self {
-        Self(BACKOFF_FIRST)
+        Self(MIN_BACKOFF)
     }
 
-    /// The next pause: between half and all of the present step, by the random number `roll`.
+    /// The next pause: between 50% and 100% of the current step, chosen by the random number `roll`.
     pub(crate) fn pause(&mut self, roll: u64) -> Duration {
         let half_us = u64::try_from(self.0.as_micros() / 2).unwrap_or(u64::MAX - 1);
-        self.0 = (self.0 * 2).min(BACKOFF_MOST);
+        self.0 = (self.0 * 2).min(MAX_BACKOFF);
         Duration::from_micros(half_us + roll % (half_us + 1))
     }
 }
 
-/// What to do next.
+/// The action after a failed attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// End the call with this error; if it leaves a doubt, `op status` may know better.
+    /// Fail with this error. A status request may still resolve an unknown outcome.
     Fail(Error),
-    /// Try again: it is known now whom to ask.
+    /// Retry immediately, because a better target is known.
     AtOnce,
     /// Try the next node after this pause.
     After(Duration),
-    /// The writer has ended, and nothing is in doubt: try again after this pause, with another one.
-    Renamed(Duration),
+    /// The writer expired and no attempt can have been applied. Retry with a new writer after this pause.
+    NewWriter(Duration),
 }
 
-/// The attempts of one call so far.
+/// The retry state of one call.
 #[derive(Debug)]
 pub(crate) struct Retry {
     access: Access,
-    /// The caller named the node: other nodes are no help.
+    /// The caller chose the node, so redirects are not followed.
     pinned: bool,
     applied: MayHaveApplied,
     attempts: u32,
     hops: u32,
     backoff: Backoff,
     last: Option<Error>,
-    /// The node that failed last said when to come back.
-    is_told_to_wait: bool,
-    /// A node was gone or had no quorum. That explains a timeout better than the last, shortened attempt.
+    /// The last error had a `retry_after_ms`.
+    has_retry_after: bool,
+    /// A node was down or had no quorum. That explains a timeout better than the last, shortened attempt.
     saw_outage: bool,
     /// One redirect is normal and does not suggest a missing leader.
     was_redirected: bool,
@@ -208,18 +208,18 @@ impl Retry {
             hops: 0,
             backoff: Backoff::new(),
             last: None,
-            is_told_to_wait: false,
+            has_retry_after: false,
             saw_outage: false,
             was_redirected: false,
         }
     }
 
-    /// Whether the present pause is one that a node asked for.
-    pub(crate) fn is_told_to_wait(&self) -> bool {
-        self.is_told_to_wait
+    /// Whether a node requested the current pause.
+    pub(crate) fn has_retry_after(&self) -> bool {
+        self.has_retry_after
     }
 
-    /// Attempts that failed.
+    /// The number of failed attempts.
     pub(crate) fn attempts(&self) -> u32 {
         self.attempts
     }
@@ -229,7 +229,7 @@ impl Retry {
         self.applied != MayHaveApplied::No
     }
 
-    /// The call waits for something in this process: what to say if its time ends there.
+    /// Records the stage to report if the call times out while it waits locally.
     pub(crate) fn waits(&mut self, stage: &str) {
         let stage = stage.to_owned();
         self.last = Some(Error::refused(ErrorKind::DeadlineExceeded { stage }));
@@ -241,7 +241,7 @@ impl Retry {
         self.waits("opening a writer");
     }
 
-    /// Records a timeout that leaves nothing in doubt, unless earlier attempts explain more.
+    /// Records a timeout that applied nothing, unless an earlier failure is more informative.
     fn timed_out(&mut self, error: Error) {
         if !matches!(self.last, Some(Error { kind: ErrorKind::TooStale { .. }, .. })) {
             self.last =
@@ -249,16 +249,17 @@ impl Retry {
         }
     }
 
-    /// Takes note of a failed attempt. `repaired`: the failure told whom to ask instead, and that
-    /// node is not known to be down.
+    /// Records a failed attempt and decides what to do next. `repaired` means that the failure pointed to another node,
+    /// which is not known to be down.
     pub(crate) fn after(&mut self, failure: Failure, repaired: bool, roll: u64) -> Step {
         self.attempts += 1;
-        self.is_told_to_wait = matches!(&failure, Failure::Said(error) if error.retry_after_ms > 0);
+        self.has_retry_after =
+            matches!(&failure, Failure::Reported(error) if error.retry_after_ms > 0);
         self.saw_outage |= matches!(
             failure,
             Failure::Unreachable(_)
                 | Failure::Stalled(_)
-                | Failure::Said(Error { kind: ErrorKind::NoQuorum, .. })
+                | Failure::Reported(Error { kind: ErrorKind::NoQuorum, .. })
         );
         let error = match failure {
             Failure::Unreachable(stage) | Failure::Delayed(stage) => {
@@ -266,27 +267,27 @@ impl Retry {
                 self.hops = 0;
                 return Step::After(self.backoff.pause(roll));
             }
-            Failure::Silent(error) | Failure::Stalled(error) | Failure::Said(error) => error,
+            Failure::NoReply(error) | Failure::Stalled(error) | Failure::Reported(error) => error,
         };
-        if self.access == Access::Named && error.may_have_applied == MayHaveApplied::No {
+        if self.access == Access::WriteWithId && error.may_have_applied == MayHaveApplied::No {
             match error.kind {
-                // The result of the operation, which every attempt has: the first one is settled too.
+                // Every attempt gets the operation's stored result, so this also resolves earlier unknown outcomes.
                 ErrorKind::PreconditionFailed { .. } => return Step::Fail(error),
                 ErrorKind::WriterExpired if !self.in_doubt() => {
                     self.last = Some(error);
-                    return Step::Renamed(self.hop(true, roll).unwrap_or_default());
+                    return Step::NewWriter(self.hop(true, roll).unwrap_or_default());
                 }
                 _ => {}
             }
         }
-        let repeat = self.may_repeat(&error);
+        let should_retry = self.may_retry(&error);
         self.applied = self.applied.and_then(match self.access {
             Access::Read => MayHaveApplied::No,
-            Access::Write | Access::Named => error.may_have_applied,
+            Access::Write | Access::WriteWithId => error.may_have_applied,
         });
-        if !repeat {
+        if !should_retry {
             return Step::Fail(match self.access {
-                Access::Named => concluded(error, self.applied),
+                Access::WriteWithId => final_error(error, self.applied),
                 Access::Read | Access::Write => Error { may_have_applied: self.applied, ..error },
             });
         }
@@ -307,18 +308,18 @@ impl Retry {
         }
     }
 
-    /// The error of a call whose time is over.
+    /// The error to return at the deadline.
     pub(crate) fn give_up(&self) -> Error {
         let Some(error) = self.last.clone() else {
             let stage = "looking for a node".to_owned();
             return Error::refused(ErrorKind::DeadlineExceeded { stage });
         };
-        concluded(error, self.applied)
+        final_error(error, self.applied)
     }
 
-    /// The pause before the next attempt, if there must be one.
+    /// The backoff before the next attempt, or `None` to follow a redirect immediately.
     fn hop(&mut self, repaired: bool, roll: u64) -> Option<Duration> {
-        if repaired && self.hops < HOPS_MOST {
+        if repaired && self.hops < MAX_REDIRECTS {
             self.hops += 1;
             return None;
         }
@@ -326,7 +327,7 @@ impl Retry {
         Some(self.backoff.pause(roll))
     }
 
-    fn may_repeat(&self, error: &Error) -> bool {
+    fn may_retry(&self, error: &Error) -> bool {
         let elsewhere = matches!(
             error.kind,
             ErrorKind::NotLeader { .. } | ErrorKind::StaleRoute { .. } | ErrorKind::Moving { .. }
@@ -334,31 +335,32 @@ impl Retry {
         if self.pinned && elsewhere {
             return false;
         }
-        // The node's time for an attempt is shorter than the call's.
+        // The attempt's work timeout is shorter than the call's deadline.
         let is_late = matches!(error.kind, ErrorKind::DeadlineExceeded { .. });
-        // Another replica may be newer, and so may this one in a moment.
+        // Another replica may be fresher, and this one may catch up soon.
         let is_too_old = matches!(error.kind, ErrorKind::TooStale { .. }) && !self.pinned;
         match (self.access, error.may_have_applied) {
             (Access::Write, applied) => applied == MayHaveApplied::No && error.is_retryable(),
-            (Access::Named, MayHaveApplied::No) => error.is_retryable() || is_late,
-            (Access::Read | Access::Named, MayHaveApplied::Unknown) => true,
-            (Access::Named, MayHaveApplied::Yes) => false,
+            (Access::WriteWithId, MayHaveApplied::No) => error.is_retryable() || is_late,
+            (Access::Read | Access::WriteWithId, MayHaveApplied::Unknown) => true,
+            (Access::WriteWithId, MayHaveApplied::Yes) => false,
             (Access::Read, _) => error.is_retryable() || is_late || is_too_old,
         }
     }
 }
 
-/// `error`, the last one, as the end of a call with this verdict. In doubt, that there is a doubt says more
-/// than why the last attempt was put off. Without one, a node that knows no leader says as much as one that
-/// cannot be asked, and so does the lost answer to a read.
-pub(crate) fn concluded(error: Error, applied: MayHaveApplied) -> Error {
-    let is_passing = error.is_retryable()
+/// Builds a call's final error from its last `error` and its overall outcome.
+///
+/// If the outcome is unknown, `OutcomeUnknown` replaces a transient error. If nothing was applied, a missing leader or
+/// a lost reply becomes `NoQuorum`.
+pub(crate) fn final_error(error: Error, applied: MayHaveApplied) -> Error {
+    let is_transient = error.is_retryable()
         || matches!(
             error.kind,
             ErrorKind::OutcomeUnknown | ErrorKind::Cancelled | ErrorKind::WriterExpired
         );
     let kind = match (error.kind, applied) {
-        (_, MayHaveApplied::Unknown) if is_passing => ErrorKind::OutcomeUnknown,
+        (_, MayHaveApplied::Unknown) if is_transient => ErrorKind::OutcomeUnknown,
         (
             ErrorKind::NotLeader { .. } | ErrorKind::OutcomeUnknown | ErrorKind::Cancelled,
             MayHaveApplied::No,

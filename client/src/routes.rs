@@ -1,18 +1,16 @@
-//! The route cache: which node to ask next. Pure; times are readings of the monotonic clock that
-//! the caller passes in.
+//! The route cache, which picks the node for each attempt. Pure: the caller fetches tables and passes in the monotonic
+//! time.
 //!
-//! Owns the newest routing table seen, what answers taught about leaders since, and which nodes
-//! were lately found gone. Does not fetch anything.
+//! It holds the newest routing table, the leaders learned from replies since then, and the nodes recently found down.
 //!
 //! Invariants:
-//! - H7: nothing here decides; a wrong entry costs a redirect. Of two routes for a shard the higher
-//!   epoch wins, of two for a group the higher (membership index, term).
-//! - A table of another cluster never replaces the one held.
-//! - A node that is gone is asked last, for a second or until it gives a sign of life; if all are, all are
-//!   asked. A connection that broke does not make a node gone, unless the next one does, too. A late answer
-//!   alone does not either: under load, or with short deadlines, that would drive every caller away from a
-//!   leader that is merely busy.
-//! - Calls for a node whose advertised address does not lead to it go through another node (`fallback`).
+//! - H7: routes are hints, and a wrong one only costs a redirect. The shard route with the higher epoch wins, as does
+//!   the group route with the higher (membership index, term).
+//! - A table from another cluster never replaces the cached one.
+//! - A node that is down is tried last, for one second or until it replies. If all nodes are down, all are tried.
+//! - One broken connection or one late reply does not mark a node down. Under load or with short deadlines, that would
+//!   drive every caller away from a leader that is merely busy.
+//! - Calls for a node that is unreachable at its advertised address go through another node (`fallback`).
 
 mod fallback;
 
@@ -26,92 +24,83 @@ use annulus_types::{
     TableVersion, Token,
 };
 
-/// A node that is gone is asked last for so long. Long enough that the calls of a fail-over (1 s)
-/// do not each pay for it, short enough that a restarted node is found again.
+/// How long a down node is tried last: long enough to cover a failover (1 s), and short enough to find a restarted node
+/// quickly.
 const AVOID_US: u64 = 1_000_000;
-/// A node is gone when it answered nothing at all for so long although it was asked.
-const QUIET_US: u64 = 1_000_000;
-/// What breaks within this breaks at once: many calls share a connection.
+/// A node is marked down after it leaves all requests unanswered for this long.
+const MAX_SILENCE_US: u64 = 1_000_000;
+/// Failures within this window count as one broken connection, because many calls share it.
 const SAME_BREAK_US: u64 = 10_000;
-/// Tables are asked for at most this often while answers go on telling of newer ones.
-const REFRESH_PAUSE_US: u64 = 200_000;
+/// Minimum interval between routing table refreshes.
+const MIN_REFRESH_INTERVAL_US: u64 = 200_000;
 
-/// Whom a call wants to ask.
+/// The nodes that may serve a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Want {
+pub(crate) enum Selector {
     /// The leader of the key's group.
     Leader,
-    /// Any member of it; `turn` spreads the calls.
-    Anyone {
-        /// Counts calls.
-        turn: usize,
-    },
-    /// Any member of it whose state is new enough; `turn` spreads the calls. Of those that are asked after
-    /// the first one, the leader is the last: it has what everybody else lacks, and more to do.
-    Replica {
-        /// Counts calls.
-        turn: usize,
-    },
-    /// This node and no other.
+    /// Any member, chosen round-robin by `turn`.
+    Any { turn: usize },
+    /// Any member that is fresh enough, starting round-robin by `turn`. Retries try the leader last, because it is the
+    /// busiest member and the most likely to succeed.
+    Replica { turn: usize },
+    /// Only this node.
     Node(NodeId),
 }
 
-/// A node to ask.
+/// The destination of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// The shard of the key.
     pub(crate) shard: ShardId,
-    /// Its group.
     pub(crate) group: GroupId,
-    /// The node.
     pub(crate) node: NodeId,
-    /// Its client address, or that of an endpoint.
+    /// The node's client address, or the forwarding node's if `is_detour` is set.
     pub(crate) addr: String,
-    /// Any node may be at the address; it is asked to forward the call.
+    /// Whether the node at `addr` should forward the call.
     pub(crate) is_detour: bool,
-    /// The latest term in which a leader of the group had answered before.
+    /// The latest term in which a leader of the group had replied when this target was chosen.
     pub(crate) term: u64,
 }
 
-/// The signs of life of a node.
+/// The observed health of a node.
 #[derive(Debug, Default)]
-struct Pulse {
-    /// When it last answered anything.
-    heard_us: u64,
-    /// When the first question was asked that it left unanswered since then.
-    quiet_us: Option<u64>,
-    /// When a connection to it broke under a question, since it answered last.
+struct Health {
+    /// The time of the last reply.
+    last_reply_us: u64,
+    /// When the first unanswered request since the last reply was sent.
+    silent_since_us: Option<u64>,
+    /// When a connection first broke during a request since the last reply.
     broken_us: Option<u64>,
-    /// Until then it is asked last.
+    /// The node is tried last until this time.
     avoided_until_us: u64,
 }
 
-/// See the module.
+/// The cached routing table, leader hints and node health.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
-    /// The addresses that the client was given.
+    /// The addresses that the client was configured with.
     endpoints: Vec<String>,
     table: Option<Arc<RoutingTable>>,
-    /// What answers taught about a group's leader since its route last changed; `None`: the one
-    /// that the table names does not answer.
+    /// Leaders learned from replies since each group's route last changed. `None` means that the table's leader is
+    /// wrong or unresponsive.
     leaders: BTreeMap<GroupId, Option<NodeId>>,
-    /// The latest term in which a leader of the group has answered.
+    /// The latest term in which a leader of each group has replied.
     terms: BTreeMap<GroupId, u64>,
-    pulses: BTreeMap<NodeId, Pulse>,
+    health: BTreeMap<NodeId, Health>,
     /// Nodes that have answered at their advertised addresses.
     reached: BTreeSet<NodeId>,
-    /// Since when the advertised address of a node has been failing.
+    /// When each node's advertised address started failing.
     outages: BTreeMap<NodeId, u64>,
     /// Replaces the advertised addresses.
     address_of: Option<fn(NodeId) -> String>,
-    /// The newest table that any answer told of, and who told.
+    /// The newest table version seen in any reply, and the node that reported it.
     newest: TableVersion,
-    teller: Option<NodeId>,
-    /// The address that gave a table last.
-    speaker: Option<String>,
-    /// A node said that the table is wrong without having a better one.
+    newest_from: Option<NodeId>,
+    /// The address that most recently provided a table.
+    last_source: Option<String>,
+    /// The table may be out of date, although no newer version is known.
     stale: bool,
-    asked_us: Option<u64>,
+    requested_us: Option<u64>,
 }
 
 impl RouteCache {
@@ -123,7 +112,6 @@ impl RouteCache {
         Self { address_of, ..self }
     }
 
-    /// The addresses that the client was given.
     pub(crate) fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
@@ -132,21 +120,21 @@ impl RouteCache {
         self.table.as_ref()
     }
 
-    /// The cluster, once it is known.
+    /// The cluster id, once it is known.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.table.as_ref().map(|table| table.cluster).filter(|cluster| !cluster.is_unborn())
     }
 
-    /// The version held; 0 without a table.
+    /// The cached table's version, or 0 without a table.
     pub(crate) fn version(&self) -> TableVersion {
         self.table.as_ref().map(|table| table.version).unwrap_or_default()
     }
 
-    /// Where to ask about `token` after `last` did not serve. `None` while the table names nobody.
+    /// Picks the target for `token` after `last` failed. Returns `None` if the table has no suitable node.
     pub(crate) fn target(
         &self,
         token: Token,
-        want: Want,
+        selector: Selector,
         last: Option<NodeId>,
         now_us: u64,
     ) -> Option<Target> {
@@ -158,10 +146,10 @@ impl RouteCache {
             let term = self.term(group.id);
             Some(Target { shard: shard.id, group: group.id, node, addr, is_detour: false, term })
         };
-        let votes_only = match want {
-            Want::Node(node) => return at(node),
-            Want::Leader => true,
-            Want::Anyone { .. } | Want::Replica { .. } => false,
+        let votes_only = match selector {
+            Selector::Node(node) => return at(node),
+            Selector::Leader => true,
+            Selector::Any { .. } | Selector::Replica { .. } => false,
         };
         let members: Vec<NodeId> = group
             .members
@@ -170,11 +158,11 @@ impl RouteCache {
             .map(|member| member.node)
             .filter(|node| table.node(*node).is_some())
             .collect();
-        if let Want::Replica { turn } = want {
+        if let Selector::Replica { turn } = selector {
             let order = leader_last(members, turn, self.leader_of(group.id));
             let tried = last.and_then(|last| order.iter().position(|node| *node == last));
             let start = tried.map_or(0, |place| place + 1);
-            // After a refusal, a bypassed replica may be the only one that is new enough.
+            // After a rejection, a bypassed replica may be the only one that is fresh enough.
             let is_skipped = |node| {
                 if last.is_some() {
                     !self.is_usable(node, now_us)
@@ -188,11 +176,11 @@ impl RouteCache {
             .leader_of(group.id)
             .filter(|node| votes_only && self.is_usable(*node, now_us))
             .filter(|node| Some(*node) != last || self.is_bypassed(*node, now_us));
-        let start = match (last, want) {
+        let start = match (last, selector) {
             (Some(last), _) => {
                 members.iter().position(|node| *node == last).map_or(0, |place| place + 1)
             }
-            (None, Want::Anyone { turn }) => turn,
+            (None, Selector::Any { turn }) => turn,
             (None, _) => 0,
         };
         let node = known.or_else(|| in_turn(&members, start, |node| self.avoids(node, now_us)))?;
@@ -203,25 +191,24 @@ impl RouteCache {
         at(node)
     }
 
-    /// The address gave a table.
-    pub(crate) fn spoke(&mut self, addr: &str) {
-        self.speaker = Some(addr.to_owned());
+    /// Records that `addr` provided a table.
+    pub(crate) fn set_last_source(&mut self, addr: &str) {
+        self.last_source = Some(addr.to_owned());
     }
 
-    /// Whether the address was the last one to give a table.
-    pub(crate) fn is_speaker(&self, addr: &str) -> bool {
-        self.speaker.as_deref() == Some(addr)
+    pub(crate) fn is_last_source(&self, addr: &str) -> bool {
+        self.last_source.as_deref() == Some(addr)
     }
 
-    /// Addresses to ask for a table, best first: who told of a newer one, who gave the last one, the
-    /// endpoints, the other nodes; those that are gone last.
+    /// Addresses to fetch a table from, best first: the node that reported a newer version, the previous source, the
+    /// endpoints, then the other nodes. Down nodes come last.
     pub(crate) fn sources(&self, now_us: u64) -> Vec<String> {
         let nodes = self.table.as_ref().map(|table| table.nodes.as_slice()).unwrap_or_default();
-        let teller = nodes.iter().filter(|node| Some(node.id) == self.teller);
+        let newest_from = nodes.iter().filter(|node| Some(node.id) == self.newest_from);
         let mut sources: Vec<&String> = Vec::new();
-        for addr in teller
+        for addr in newest_from
             .map(|node| &node.addr)
-            .chain(&self.speaker)
+            .chain(&self.last_source)
             .chain(&self.endpoints)
             .chain(nodes.iter().map(|node| &node.addr))
         {
@@ -229,7 +216,7 @@ impl RouteCache {
                 sources.push(addr);
             }
         }
-        // Stable: the order above holds among those that answer, and among those that do not.
+        // The sort is stable, so it otherwise keeps the order above.
         sources.sort_by_key(|addr| {
             nodes.iter().any(|node| node.addr == **addr && self.avoids(node.id, now_us))
         });
@@ -240,17 +227,18 @@ impl RouteCache {
     pub(crate) fn refresh_due(&self, now_us: u64) -> bool {
         let Some(table) = &self.table else { return true };
         let wanted = self.stale || self.newest > table.version;
-        let rested =
-            self.asked_us.is_none_or(|asked| now_us.saturating_sub(asked) >= REFRESH_PAUSE_US);
+        let rested = self
+            .requested_us
+            .is_none_or(|asked| now_us.saturating_sub(asked) >= MIN_REFRESH_INTERVAL_US);
         wanted && rested
     }
 
-    /// A fetch begins.
-    pub(crate) fn asking(&mut self, now_us: u64) {
-        self.asked_us = Some(now_us);
+    /// Records the start of a fetch.
+    pub(crate) fn start_refresh(&mut self, now_us: u64) {
+        self.requested_us = Some(now_us);
     }
 
-    /// Takes what is newer from a table. Returns whether anything was.
+    /// Merges a table into the cache and returns whether anything changed.
     pub(crate) fn adopt(&mut self, mut offered: RoutingTable) -> bool {
         if self.cluster().is_some_and(|cluster| cluster != offered.cluster) {
             return false;
@@ -270,25 +258,25 @@ impl RouteCache {
         }
         self.leaders.retain(|group, _| held.group(*group) == merged.group(*group));
         let addr = |table: &RoutingTable, node| table.node(node).map(|info| info.addr.clone());
-        self.pulses.retain(|node, _| addr(held, *node) == addr(&merged, *node));
+        self.health.retain(|node, _| addr(held, *node) == addr(&merged, *node));
         self.table = Some(Arc::new(merged));
         true
     }
 
-    /// The latest term in which a leader of the group has answered; 0: none has.
+    /// The latest term in which a leader of the group has replied, or 0 if none has.
     pub(crate) fn term(&self, group: GroupId) -> u64 {
         self.terms.get(&group).copied().unwrap_or_default()
     }
 
-    /// The node answered as hoped. Returns whether it is the first answer of a leader since its election.
+    /// Records a successful reply. Returns whether it is the first from a newly elected leader.
     pub(crate) fn answered(&mut self, target: &Target, receipt: &Receipt, now_us: u64) -> bool {
         if !target.is_detour {
-            self.alive(target.node, now_us);
+            self.mark_alive(target.node, now_us);
         }
         let mut is_elected = false;
-        // A node that was deposed unawares still answers as leader what nobody else must vouch for.
-        let is_vouched = matches!(receipt.mode, Mode::Write | Mode::Linearizable);
-        if receipt.role == Role::Leader && is_vouched {
+        // A deposed leader may still claim the role in weaker reads, so trust only writes and linearizable reads.
+        let is_confirmed = matches!(receipt.mode, Mode::Write | Mode::Linearizable);
+        if receipt.role == Role::Leader && is_confirmed {
             self.leaders.insert(target.group, Some(receipt.node));
             let term = self.terms.entry(target.group).or_default();
             is_elected = receipt.term > *term;
@@ -296,56 +284,56 @@ impl RouteCache {
         }
         if receipt.table_version > self.newest {
             self.newest = receipt.table_version;
-            self.teller = (!target.is_detour).then_some(receipt.node);
+            self.newest_from = (!target.is_detour).then_some(receipt.node);
         }
         is_elected
     }
 
-    /// The node answered, with whatever.
-    pub(crate) fn alive(&mut self, node: NodeId, now_us: u64) {
+    /// Records any reply from the node, including an error.
+    pub(crate) fn mark_alive(&mut self, node: NodeId, now_us: u64) {
         self.reached.insert(node);
-        let pulse = Pulse { heard_us: now_us, ..Pulse::default() };
-        self.pulses.insert(node, pulse);
+        let health = Health { last_reply_us: now_us, ..Health::default() };
+        self.health.insert(node, health);
     }
 
-    /// A connection to the node broke under a question. The node may live: it is gone when it cannot be
-    /// reached then, or when that happens again before it answers anything.
+    /// Records that a connection broke during a request. The node is marked down only if another connection breaks
+    /// before it replies.
     pub(crate) fn broken(&mut self, target: &Target, now_us: u64) {
-        // It may have come back on another address.
+        // The node may have restarted at another address.
         self.stale = true;
-        let pulse = self.pulses.entry(target.node).or_default();
-        let since_us = now_us.saturating_sub(*pulse.broken_us.get_or_insert(now_us));
+        let health = self.health.entry(target.node).or_default();
+        let since_us = now_us.saturating_sub(*health.broken_us.get_or_insert(now_us));
         if since_us > SAME_BREAK_US {
-            self.gone(target, now_us);
+            self.mark_down(target, now_us);
         }
     }
 
-    /// The node gives no sign of life.
-    pub(crate) fn gone(&mut self, target: &Target, now_us: u64) {
-        self.pulses.entry(target.node).or_default().avoided_until_us =
+    /// Marks the node down.
+    pub(crate) fn mark_down(&mut self, target: &Target, now_us: u64) {
+        self.health.entry(target.node).or_default().avoided_until_us =
             now_us.saturating_add(AVOID_US);
         self.not_leading(target);
-        // It may have come back on another address, which the table's version does not tell.
+        // The node may have restarted at another address, which does not change the table version.
         self.stale = true;
-        if self.teller == Some(target.node) {
-            self.teller = None;
+        if self.newest_from == Some(target.node) {
+            self.newest_from = None;
         }
     }
 
-    /// The node left a question unanswered for `waited_us`, until now.
-    pub(crate) fn late(&mut self, target: &Target, waited_us: u64, now_us: u64) {
-        let asked_us = now_us.saturating_sub(waited_us);
-        let pulse = self.pulses.entry(target.node).or_default();
-        if pulse.heard_us > asked_us {
+    /// Records that a request timed out after `waited_us`.
+    pub(crate) fn timed_out(&mut self, target: &Target, waited_us: u64, now_us: u64) {
+        let requested_us = now_us.saturating_sub(waited_us);
+        let health = self.health.entry(target.node).or_default();
+        if health.last_reply_us > requested_us {
             return;
         }
-        let quiet_us = *pulse.quiet_us.get_or_insert(asked_us);
-        if now_us.saturating_sub(quiet_us) >= QUIET_US {
-            self.gone(target, now_us);
+        let silent_since_us = *health.silent_since_us.get_or_insert(requested_us);
+        if now_us.saturating_sub(silent_since_us) >= MAX_SILENCE_US {
+            self.mark_down(target, now_us);
         }
     }
 
-    /// The node does not lead and perhaps named who does. Returns whether that one can be asked.
+    /// Records a `NotLeader` reply. Returns whether it named a usable leader.
     pub(crate) fn redirected(
         &mut self,
         target: &Target,
@@ -364,8 +352,7 @@ impl RouteCache {
         }
     }
 
-    /// The node does not serve the shard and perhaps knows a table that says who does. Returns
-    /// whether that table taught something.
+    /// Records that the node does not serve the shard. Returns whether the `offered` table changed the cached routes.
     pub(crate) fn rerouted(&mut self, offered: Option<&RoutingTable>) -> bool {
         let learned = offered.is_some_and(|table| self.adopt(table.clone()));
         self.stale |= !learned;
@@ -385,9 +372,9 @@ impl RouteCache {
         }
     }
 
-    /// Whether the node is asked last.
+    /// Whether the node is tried last.
     pub(crate) fn avoids(&self, node: NodeId, now_us: u64) -> bool {
-        self.pulses.get(&node).is_some_and(|pulse| now_us < pulse.avoided_until_us)
+        self.health.get(&node).is_some_and(|health| now_us < health.avoided_until_us)
             || self.is_bypassed(node, now_us)
     }
 
@@ -397,8 +384,7 @@ impl RouteCache {
     }
 }
 
-/// The first member from place `start` on, round and round, that is not avoided; the one at
-/// `start` when all are.
+/// The first member at or after `start`, wrapping around, that is not avoided. Falls back to the member at `start`.
 fn in_turn(members: &[NodeId], start: usize, avoided: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     if members.is_empty() {
         return None;
@@ -409,7 +395,7 @@ fn in_turn(members: &[NodeId], start: usize, avoided: impl Fn(NodeId) -> bool) -
     turn.find(|node| !avoided(*node)).or(first)
 }
 
-/// The members from the one whose turn it is, with the leader behind them unless it is that one.
+/// Rotates the members by `turn` and moves the leader to the end, unless it comes first.
 fn leader_last(mut members: Vec<NodeId>, turn: usize, leader: Option<NodeId>) -> Vec<NodeId> {
     if members.is_empty() {
         return members;
@@ -423,8 +409,7 @@ fn leader_last(mut members: Vec<NodeId>, turn: usize, leader: Option<NodeId>) ->
     members
 }
 
-/// The table with the higher version (the offered one when equal), with those routes of the other
-/// that are newer by their own measure.
+/// Takes the table with the higher version, or `offered` on a tie, and keeps any newer routes from the other.
 fn merge(held: &RoutingTable, offered: RoutingTable) -> RoutingTable {
     let (mut newer, older) = if offered.version >= held.version {
         (offered, held.clone())
@@ -444,23 +429,24 @@ fn merge(held: &RoutingTable, offered: RoutingTable) -> RoutingTable {
         if age(other) > age(route) {
             *route = other.clone();
         } else if age(other) == age(route) && route.leader.is_none() {
-            // One term has one leader; not to have heard of it is not news.
+            // A term has at most one leader, so keep the known one.
             route.leader = other.leader;
         }
     }
     newer
 }
 
-/// The storage nodes of `table` in the order in which the ring meets them from `token` on. The walk
-/// from the first token of a shard is what the placement of a new cluster prefers for it; where
-/// the shard lives is what the table says.
+/// Returns the storage nodes of `table` in ring order, starting at `token`.
+///
+/// Starting at a shard's first token, this is the order of preference for its initial placement. The routing table
+/// shows where the shard actually is.
 #[must_use]
 pub fn ring_walk(table: &RoutingTable, token: Token) -> Vec<NodeId> {
     let nodes: Vec<RingNode> = table
         .nodes
         .iter()
         .filter(|node| node.storage)
-        // A weight that no cluster can have must not cost memory in proportion.
+        // The ring's memory grows with the weight, so clamp invalid weights.
         .map(|node| RingNode { id: node.id, weight: node.weight.min(WEIGHT_LIMIT) })
         .collect();
     Ring::new(&nodes).walk(token).collect()

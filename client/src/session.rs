@@ -1,17 +1,13 @@
-//! Sessions: reads that see the session's own writes and never go back, whichever replica answers (R5).
+//! Sessions: read-your-writes and monotonic reads on any replica (R5).
 //!
-//! A session is a client with a memory: the highest revision of each shard that any answer told. The memory
-//! goes with every read of the consistency `session`; a replica that is behind it does not answer.
-//! `annulus_types::session` decides what the memory holds, the client whom to ask and when to ask again.
+//! A session is a client with a token that holds the highest revision seen for each shard (`annulus_types::session`).
+//! The token accompanies every session read, and a replica that is behind it does not serve the read.
 //!
 //! # Invariants
 //!
-//! - Every receipt is taken in before its answer is handed out. One that cannot be (no room, another
-//!   cluster) is an error in place of the answer, for what the session promises would not hold any more.
-//! - A memory is of one cluster: it is not sent to another one, and takes nothing in from it (W2).
-//!
-//! Failure: [`ErrorKind::HistoryLost`] says that what the session has seen does not exist any more. It is
-//! handed out; the session goes on saying so, and whoever can live with the present state begins a new one.
+//! - Every receipt is merged into the token before its result is returned. If that fails, because the token is full or
+//!   from another cluster, the call fails, since the guarantees would no longer hold.
+//! - A token belongs to one cluster and is never used with another (W2).
 
 use std::sync::Arc;
 
@@ -23,23 +19,26 @@ use crate::calls::{Batch, Cas, Delete, Get, Incr, MultiGet, Put};
 use crate::client::Client;
 use crate::error::Error;
 
-/// A session. Clones are the same session. See [`Client::session`].
+/// A handle whose reads see its own writes and never go back in time, within each shard. Created by
+/// [`Client::session`]. Clones belong to the same session.
+///
+/// A read fails with [`ErrorKind::HistoryLost`] if the state that the session has seen no longer exists. The error
+/// persists, so start a new session if the current state is acceptable.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// It has a memory.
     client: Client,
 }
 
-/// What a session has seen; nothing before its first answer.
+/// The session's shared token. Empty before the first reply.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory(Arc<Mutex<Option<SessionToken>>>);
+pub(crate) struct SessionState(Arc<Mutex<Option<SessionToken>>>);
 
-impl Memory {
+impl SessionState {
     pub(crate) fn token(&self) -> Option<SessionToken> {
         self.0.lock().clone()
     }
 
-    /// Whether it can be used with this cluster.
+    /// Fails if the token belongs to another cluster.
     pub(crate) fn check(&self, cluster: ClusterId) -> Result<(), Error> {
         match &*self.0.lock() {
             Some(token) if token.cluster() != cluster => {
@@ -49,11 +48,11 @@ impl Memory {
         }
     }
 
-    /// Takes in an answer of this cluster.
+    /// Merges a receipt from `cluster` into the token.
     pub(crate) fn observe(&self, cluster: ClusterId, receipt: &Receipt) -> Result<(), Error> {
         self.check(cluster)?;
-        let mut seen = self.0.lock();
-        let token = seen.get_or_insert_with(|| SessionToken::new(cluster));
+        let mut session_token = self.0.lock();
+        let token = session_token.get_or_insert_with(|| SessionToken::new(cluster));
         token
             .observe(receipt)
             .map_err(|problem| Error::bad_request("session_token", problem.to_string()))
@@ -62,39 +61,39 @@ impl Memory {
 
 impl Session {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { client: client.with_memory(Memory::default()) }
+        Self { client: client.with_session(SessionState::default()) }
     }
 
-    /// Goes on with a session of this or another process, by its [`Session::token`]. Of two sessions with one
-    /// token, neither learns what the other sees from then on.
+    /// Resumes a session from its [`Session::token`], which may come from another process. Sessions resumed from the
+    /// same token are independent from then on.
     ///
     /// # Errors
-    /// [`ErrorKind::BadRequest`] when these bytes are no token, [`ErrorKind::WrongCluster`] when they are one
-    /// of another cluster.
+    /// [`ErrorKind::BadRequest`] if the token is malformed, or [`ErrorKind::WrongCluster`] if it is from another
+    /// cluster.
     pub fn from_token(client: &Client, token: &[u8]) -> Result<Self, Error> {
         if token.is_empty() {
             return Ok(Self::new(client));
         }
         let token = SessionToken::decode(token)
             .map_err(|problem| Error::bad_request("session_token", problem.to_string()))?;
-        let client = client.with_memory(Memory(Arc::new(Mutex::new(Some(token)))));
+        let client = client.with_session(SessionState(Arc::new(Mutex::new(Some(token)))));
         client.check_session()?;
         Ok(Self { client })
     }
 
-    /// What the session has seen so far, as bytes to be kept or passed on; none when it has seen nothing.
+    /// Returns the session's token for [`Session::from_token`]. It is empty before the first reply.
     #[must_use]
     pub fn token(&self) -> Bytes {
-        self.client.seen().map(|token| token.encode()).unwrap_or_default()
+        self.client.session_token().map(|token| token.encode()).unwrap_or_default()
     }
 
-    /// See [`Client::get`]. Unless another consistency is asked for, any replica answers that holds what the
-    /// session has seen. Reads of every other consistency are remembered too.
+    /// Like [`Client::get`], but defaults to session consistency. Reads at any other consistency also advance the
+    /// session.
     pub fn get(&self, key: impl Into<Bytes>) -> Get {
         self.client.get(key)
     }
 
-    /// See [`Client::multi_get`], and [`Session::get`] for the consistency.
+    /// Like [`Client::multi_get`], but defaults to session consistency.
     pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
     where
         I: IntoIterator<Item = K>,

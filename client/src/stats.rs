@@ -1,9 +1,7 @@
-//! Counts of a client's calls and attempts. They decide nothing.
+//! Counters of a client's calls and attempts.
 //!
-//! Invariants: a call's first attempt is never counted as a retry, and every further one is. Other requests
-//! of a call (for a routing table, a writer that is opened at once, the outcome of an operation) are not
-//! counted. Counts only grow and never fail; they are read one by one, so that a reading while calls are
-//! under way may be of slightly different moments.
+//! Internal requests (route fetches, successful writer opens and automatic status requests) are not counted. The
+//! counters are read one at a time, so a snapshot taken under load may be slightly inconsistent.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,20 +9,18 @@ use annulus_types::MayHaveApplied;
 
 use crate::error::Error;
 
-/// Counts since the client connected, over all of its clones and sessions. See
+/// Cumulative counters for a client, including its clones and sessions. Returned by
 /// [`Client::stats`](crate::Client::stats).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Calls for keys that began: gets, mutations, questions by
-    /// [`Client::op_status`](crate::Client::op_status). A multi-get counts once for each of its keys.
+    /// Calls started: reads, mutations and [`Client::op_status`](crate::Client::op_status). A multi-get counts once per
+    /// key.
     pub calls: u64,
-    /// How often a node was asked for one of them. A writer that could not be opened counts too: the
-    /// mutation that needed it was refused in that place.
+    /// Attempts made for these calls. A failure to open a writer counts as an attempt of the mutation that needed it.
     pub attempts: u64,
-    /// Attempts beyond the first of their call: redirects that were followed, and repetitions after a
-    /// refusal, a broken connection, silence or an unknown outcome.
+    /// Attempts after the first of each call, including followed redirects.
     pub retries: u64,
-    /// Calls that ended without anybody knowing whether something was changed.
+    /// Calls that failed with an unknown outcome.
     pub unknown: u64,
 }
 
@@ -38,12 +34,11 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// So many calls begin.
     pub(crate) fn begin(&self, calls: usize) {
         self.calls.fetch_add(calls as u64, Ordering::Relaxed);
     }
 
-    /// A node is asked for a call; `asked` counts how often that was so for it.
+    /// Counts an attempt. `asked` is the call's own attempt counter.
     pub(crate) fn attempt(&self, asked: &mut u32) {
         self.attempts.fetch_add(1, Ordering::Relaxed);
         if *asked > 0 {
@@ -52,7 +47,6 @@ impl Counters {
         *asked = asked.saturating_add(1);
     }
 
-    /// A call ends like this.
     pub(crate) fn failed(&self, error: &Error) {
         if error.may_have_applied == MayHaveApplied::Unknown {
             self.unknown.fetch_add(1, Ordering::Relaxed);

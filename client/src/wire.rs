@@ -1,5 +1,4 @@
-//! The messages of calls, in the one form that both ways to a node take: many over one stream, or one by
-//! itself.
+//! Sends pipeline messages as unary RPCs, so that both transports use the same request and reply types.
 
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
@@ -8,22 +7,22 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits;
 use tonic::transport::Channel;
 
-use crate::channels::{Limits, Sending, timed};
+use crate::channels::{Limits, ReplyFuture, timed};
 
-/// The service, with room for the largest messages.
+/// A `Kv` client that accepts the largest allowed messages.
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel)
         .max_decoding_message_size(limits::DECODE_BYTES)
         .max_encoding_message_size(limits::DECODE_BYTES)
 }
 
-/// Sends a call by itself.
-pub(crate) fn alone(
+/// Sends a call as a unary RPC.
+pub(crate) fn unary(
     channel: Channel,
     header: v1::RequestHeader,
     call: Call,
     limit: Limits,
-) -> Sending<Answer> {
+) -> ReplyFuture<Answer> {
     let mut kv = kv(channel);
     macro_rules! send {
         ($($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {

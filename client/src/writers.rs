@@ -1,72 +1,65 @@
-//! The writers of a client: which number a mutation gets, and below which number the client has all
-//! answers. Pure; opening and closing are somebody else's work.
+//! Assigns sequence numbers to mutations and tracks which are acknowledged. Pure: the caller opens and closes the
+//! writers.
 //!
-//! # Why it is made like this
+//! A shard deduplicates mutations by writer and sequence number (W3). A client has one open writer per shard. Each
+//! mutation carries `lowest_unacked`, which lets the shard discard the results of lower numbers. A number therefore
+//! stays *open* until its call has a result.
 //!
-//! A shard recognises a repeated mutation by writer and number (W3). A client has one open *writer* per
-//! shard, shared by all of its calls there. It tells the shard `lowest_unacked` with every mutation, and
-//! the shard forgets what it answered to lower numbers. So a number stays *open* here until the call that
-//! bears it was given its result.
+//! If a call ends with an unknown outcome, the caller gets its id and may look it up later, so the shard must keep the
+//! result. The writer is then *retired*: it takes no new mutations, those in flight keep their `lowest_unacked`, and
+//! the next call opens a new writer. The old one expires ten minutes after its last use. This is cheap as long as
+//! unknown outcomes are rare.
 //!
-//! Some calls end without one. Then the caller gets the id, to ask about it later, and a shard that has
-//! forgotten the number could only say "settled". Therefore such a number is never passed: the writer is
-//! *retired*. It takes no further mutations, those under way keep the `lowest_unacked` that they began
-//! with, the next call opens another writer, and the shard ends the old one ten minutes after its last
-//! use. This is dearer than going on with the writer only if outcomes are often unknown.
+//! A dropped call has no result either, but nobody holds its id. Its number is acknowledged as usual, and the shard
+//! rejects the mutation if it arrives after that.
 //!
-//! A call that is dropped was given nothing either, but nobody holds its id. Its number is passed like one
-//! with a result; if it still arrives later, the shard refuses it.
-//!
-//! A full window ([`WRITER_WINDOW`] numbers from the lowest open one on) makes further calls wait. A second
-//! writer would let them go on, but whoever has so many mutations under way in one shard waits for the
-//! shard in any case, and every writer takes a place in its table.
+//! Calls wait when the window ([`WRITER_WINDOW`] numbers from the lowest open one) is full. A second writer would not
+//! help: the shard is the bottleneck by then, and each writer takes space in its table.
 //!
 //! # Invariants
 //!
-//! - A number is given once. Numbers of a writer are given in order, from 1.
-//! - `lowest_unacked` of a ticket is at most its number, and less than the window below it.
-//! - No ticket has a `lowest_unacked` above a number that is open, or whose outcome is not known.
-//! - One call opens a writer for a shard; the others wait until it has, has failed, or takes too long. A
-//!   second opening costs an idle writer and breaks no promise: the later one is used from then on.
+//! - A writer assigns each number once, in order, starting at 1.
+//! - Every ticket satisfies `lowest_unacked <= seq < lowest_unacked + window`.
+//! - `lowest_unacked` never passes a number that is open or has an unknown outcome.
+//! - One call opens a shard's writer while the others wait for it to succeed, fail or time out. A duplicate open only
+//!   costs an idle writer, and the later writer is used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_types::limits::WRITER_WINDOW;
 use annulus_types::{Revision, ShardId, Token};
 
-/// The right to send one mutation, under one number.
+/// A sequence number reserved for one mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticket {
     /// The shard that the writer was opened in.
     pub(crate) shard: ShardId,
-    /// The writer.
     pub(crate) writer: Revision,
-    /// The number.
     pub(crate) seq: u64,
-    /// All lower numbers have their results. It is not renewed between the attempts of a call: an older
-    /// one is still true, and holds the window of the number.
+    /// All lower numbers have their results. Retries reuse this value, which stays true and keeps `seq` within the
+    /// window.
     pub(crate) lowest_unacked: u64,
 }
 
-/// What a call that wants to send a mutation does next.
+/// The next step for a call that wants to send a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Send it.
+    /// Send the mutation with this ticket.
     Go(Ticket),
-    /// Wait for a change: somebody is opening a writer, or the window is full.
+    /// Wait, because another call is opening a writer or the window is full.
     Wait,
-    /// Open a writer, then report [`Writers::opened`] or [`Writers::not_opened`].
+    /// Open a writer, then call [`Writers::opened`] or [`Writers::not_opened`].
     Open,
 }
 
-/// What became of a number.
+/// How the call that held a ticket ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Its call has a result, or nobody waits for one.
+    /// The call has a result or was dropped.
     Settled,
-    /// Its call ended without a result, and somebody may ask for it.
+    /// The outcome is unknown, and the caller may look it up later.
     InDoubt,
-    /// The shard does not know the writer any more.
+    /// The shard no longer knows the writer.
     Expired,
 }
 
@@ -79,7 +72,7 @@ enum Slot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Writer {
     id: Revision,
-    /// One that the shard owned when the writer was opened: names the shard when it is closed.
+    /// A token in the writer's shard, used to route the close request.
     token: Token,
     next_seq: u64,
     open: BTreeSet<u64>,
@@ -91,7 +84,7 @@ impl Writer {
     }
 }
 
-/// See the module.
+/// The current writer of each shard.
 #[derive(Debug)]
 pub(crate) struct Writers {
     slots: BTreeMap<ShardId, Slot>,
@@ -105,7 +98,7 @@ impl Default for Writers {
 }
 
 impl Writers {
-    /// Asks for the right to send a mutation to `shard`.
+    /// Requests a ticket for a mutation in `shard`.
     pub(crate) fn admit(&mut self, shard: ShardId) -> Admission {
         match self.slots.get_mut(&shard) {
             None => {
@@ -125,9 +118,11 @@ impl Writers {
         }
     }
 
-    /// The writer that was to be opened for `asked` is there, in the shard `opened`. They differ when the
-    /// routes are old: then later calls for `asked` open again until newer routes come, which costs idle
-    /// writers and nothing else. Returns the first ticket, so that whoever opened it goes first.
+    /// Registers a writer that was requested for shard `asked` and opened in shard `opened`. Returns the first ticket,
+    /// so that the call that opened the writer goes first.
+    ///
+    /// The shards differ if the routes are stale. Later calls for `asked` then open more writers until the routes are
+    /// refreshed, which only costs idle writers.
     pub(crate) fn opened(
         &mut self,
         asked: ShardId,
@@ -137,19 +132,19 @@ impl Writers {
     ) -> Ticket {
         self.not_opened(asked);
         let writer = Writer { id, token, next_seq: 2, open: BTreeSet::from([1]) };
-        // What was in its place is retired.
+        // This retires any previous writer.
         self.slots.insert(opened, Slot::Open(writer));
         Ticket { shard: opened, writer: id, seq: 1, lowest_unacked: 1 }
     }
 
-    /// No writer was opened for `shard`, or nobody knows of one: somebody else may try.
+    /// Abandons the attempt to open a writer for `shard`, so that another call can try.
     pub(crate) fn not_opened(&mut self, shard: ShardId) {
         if self.slots.get(&shard) == Some(&Slot::Opening) {
             self.slots.remove(&shard);
         }
     }
 
-    /// Ends a number. Returns whether calls that wait may now go on. Of a retired writer nothing is kept.
+    /// Releases a ticket and returns whether waiting calls may proceed. Tickets of retired writers are ignored.
     pub(crate) fn finish(&mut self, ticket: &Ticket, fate: Fate) -> bool {
         let Some(Slot::Open(writer)) = self.slots.get_mut(&ticket.shard) else { return false };
         if writer.id != ticket.writer {
@@ -168,8 +163,7 @@ impl Writers {
         }
     }
 
-    /// Takes out the writers without a mutation under way, to be closed: a token of the shard and the id of
-    /// each. The others stay.
+    /// Removes the writers with no mutation in flight, and returns each one's token and id for closing.
     pub(crate) fn take_idle(&mut self) -> Vec<(Token, Revision)> {
         let mut idle = Vec::new();
         self.slots.retain(|_, slot| match slot {

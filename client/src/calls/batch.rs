@@ -1,7 +1,7 @@
-//! Batch: several keys of one routing key, all or none.
+//! Atomic batches over keys that share a routing key.
 //!
-//! Invariant (W6): a batch whose keys have different routing keys is refused here, at once, also when they
-//! share a shard today: after the shard was divided it could never be applied again.
+//! Invariant (W6): a batch with different routing keys is rejected even if its keys currently share a shard, because it
+//! could not be applied after a shard split.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,27 +14,26 @@ use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, KEY_BYTES};
 use annulus_types::{Error, Receipt, Revision, routing_key};
 use bytes::Bytes;
 
-use super::{Call, check_ttl, receipt, ttl_ms, unfitting};
+use super::{Call, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 
-/// Characters of a key that an error shows: enough to know it by.
-const SHOWN: usize = 64;
+/// Maximum number of characters of a key to include in an error.
+const MAX_DISPLAYED_CHARS: usize = 64;
 
-/// The answer to a batch that was applied.
+/// The result of a successful [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchWritten {
-    /// Of each change, in the order in which they were given, the key's version now; 0 when the key does not
-    /// exist now.
+    /// The new version of each changed key, in the order of the changes. 0 for a deleted key.
     pub versions: Vec<Revision>,
-    /// Where, when and on whose word. Its revision is the shard's after the batch.
+    /// Where and how the call was served. Includes the shard's revision after the batch.
     pub receipt: Receipt,
-    /// Attempts that it took, the successful one included.
+    /// The number of attempts, including the successful one.
     pub attempts: u32,
 }
 
-/// Changes several keys, all or none. See [`Client::batch`].
+/// An atomic write of several keys, created by [`Client::batch`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Batch {
     client: Client,
     deadline: Option<Duration>,
@@ -45,9 +44,8 @@ pub struct Batch {
 #[derive(Clone, Debug)]
 struct Change {
     key: Bytes,
-    /// `None` removes the key.
+    /// `None` deletes the key.
     value: Option<Bytes>,
-    /// Of a value.
     ttl: Option<Duration>,
 }
 
@@ -65,13 +63,13 @@ impl Batch {
         Self { client, deadline: None, changes: Vec::new(), guards: Vec::new() }
     }
 
-    /// Sets a key. A key is changed once in a batch.
+    /// Sets a key. A batch may change each key only once.
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.changes.push(Change { key: key.into(), value: Some(value.into()), ttl: None });
         self
     }
 
-    /// Sets a key that ends after some time. See [`Put::ttl`](super::Put::ttl).
+    /// Sets a key that expires after `ttl`. See [`Put::ttl`](super::Put::ttl).
     pub fn put_with_ttl(
         mut self,
         key: impl Into<Bytes>,
@@ -83,24 +81,24 @@ impl Batch {
         self
     }
 
-    /// Removes a key. Removing an absent key changes nothing and is no error.
+    /// Deletes a key. Deleting a missing key is not an error.
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.changes.push(Change { key: key.into(), value: None, ttl: None });
         self
     }
 
-    /// Only if this key does not exist; otherwise nothing is changed, and the call fails as
-    /// `PreconditionFailed`. So it is with the other conditions.
+    /// Requires that `key` does not exist. If any condition fails, the batch changes nothing and returns
+    /// `PreconditionFailed`.
     pub fn expect_absent(self, key: impl Into<Bytes>) -> Self {
         self.expect(key.into(), v1::GuardKind::Absent, Revision(0))
     }
 
-    /// Only if this key exists.
+    /// Requires that `key` exists.
     pub fn expect_present(self, key: impl Into<Bytes>) -> Self {
         self.expect(key.into(), v1::GuardKind::Present, Revision(0))
     }
 
-    /// Only if this key is at this version.
+    /// Requires that `key` is at `version`.
     pub fn expect_version(self, key: impl Into<Bytes>, version: Revision) -> Self {
         self.expect(key.into(), v1::GuardKind::Version, version)
     }
@@ -110,7 +108,7 @@ impl Batch {
         self
     }
 
-    /// All keys: those that are changed, then those of the conditions.
+    /// The changed keys, followed by the keys of the conditions.
     fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let changed = self.changes.iter().map(|change| &change.key);
         changed.chain(self.guards.iter().map(|guard| &guard.key))
@@ -119,17 +117,18 @@ impl Batch {
     fn check_amounts(&self) -> Result<(), Error> {
         let (changes, guards) = (self.changes.len(), self.guards.len());
         if changes == 0 || changes > BATCH_ITEMS {
-            let message = format!("1 to {BATCH_ITEMS} changes, got {changes}");
+            let message = format!("must have 1 to {BATCH_ITEMS} changes, got {changes}");
             return Err(Error::bad_request("keys", message));
         }
         if guards > BATCH_ITEMS {
-            let message = format!("at most {BATCH_ITEMS} conditions, got {guards}");
+            let message = format!("must have at most {BATCH_ITEMS} conditions, got {guards}");
             return Err(Error::bad_request("guard_keys", message));
         }
         let values = self.changes.iter().filter_map(|change| change.value.as_ref());
         let bytes: usize = self.keys().chain(values).map(Bytes::len).sum();
         if bytes > BATCH_BYTES {
-            let message = format!("at most {BATCH_BYTES} bytes of keys and values, got {bytes}");
+            let message =
+                format!("keys and values must total at most {BATCH_BYTES} bytes, got {bytes}");
             return Err(Error::bad_request("values", message));
         }
         self.changes.iter().try_for_each(|change| check_ttl("ttls_ms", change.ttl))
@@ -139,16 +138,15 @@ impl Batch {
         let mut first: Option<&Bytes> = None;
         for key in self.keys() {
             if key.is_empty() || key.len() > KEY_BYTES {
-                let message = format!("1 to {KEY_BYTES} bytes each, got {}", key.len());
+                let message = format!("each key must be 1 to {KEY_BYTES} bytes, got {}", key.len());
                 return Err(Error::bad_request("keys", message));
             }
             let first = *first.get_or_insert(key);
             if routing_key(first) != routing_key(key) {
                 let message = format!(
-                    "all keys of a batch must have one routing key, so that they stay together; {} \
-                     and {} have not: give them a common {{tag}}",
-                    shown(first),
-                    shown(key)
+                    "all keys of a batch must share one routing key, but {} and {} do not; give them a common {{tag}}",
+                    display_key(first),
+                    display_key(key)
                 );
                 return Err(Error::bad_request("keys", message));
             }
@@ -156,7 +154,10 @@ impl Batch {
         let mut seen = BTreeSet::new();
         for change in &self.changes {
             if !seen.insert(&change.key) {
-                let message = format!("each key once, got {} twice", shown(&change.key));
+                let message = format!(
+                    "a batch may change each key only once, got {} twice",
+                    display_key(&change.key)
+                );
                 return Err(Error::bad_request("keys", message));
             }
         }
@@ -164,10 +165,10 @@ impl Batch {
     }
 }
 
-/// A key for a person: quoted, and cut when it is long.
-pub(super) fn shown(key: &[u8]) -> String {
+/// Formats a key for an error message: quoted, and truncated if long.
+pub(super) fn display_key(key: &[u8]) -> String {
     let text = String::from_utf8_lossy(key);
-    let cut: String = text.chars().take(SHOWN).collect();
+    let cut: String = text.chars().take(MAX_DISPLAYED_CHARS).collect();
     let rest = if cut.len() < text.len() { "…" } else { "" };
     format!("{cut:?}{rest}")
 }
@@ -192,7 +193,7 @@ impl Call for Batch {
             message.kinds.push(kind.into());
             message.value_crc32s.push(crc32fast::hash(&value));
             message.values.push(value);
-            // 0 is none.
+            // 0 means no TTL.
             message.ttls_ms.push(ttl.map_or(0, ttl_ms));
         }
         for Guard { key, kind, version } in &self.guards {
@@ -203,11 +204,11 @@ impl Call for Batch {
         Message::Batch(message)
     }
 
-    fn open(&self, answer: Answer, attempts: u32) -> Result<BatchWritten, ConvertError> {
-        let Answer::BatchWritten(reply) = answer else { return Err(unfitting(&answer)) };
-        let (told, asked) = (reply.versions.len(), self.changes.len());
-        if told != asked {
-            let problem = format!("{asked} expected, got {told}");
+    fn decode(&self, answer: Answer, attempts: u32) -> Result<BatchWritten, ConvertError> {
+        let Answer::BatchWritten(reply) = answer else { return Err(unexpected_answer(&answer)) };
+        let (actual, expected) = (reply.versions.len(), self.changes.len());
+        if actual != expected {
+            let problem = format!("expected {expected}, got {actual}");
             return Err(ConvertError { field: "versions", problem });
         }
         Ok(BatchWritten {

@@ -1,4 +1,4 @@
-//! Another caller's request in wire form. A gateway or node can forward it without knowing what it means.
+//! Forwarding of another caller's request in wire form, for gateways and nodes.
 
 use std::time::Duration;
 
@@ -9,18 +9,17 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::Receipt;
 
-use super::read::want_of;
-use super::{Call, receipt, unfitting};
+use super::read::selector_for;
+use super::{Call, receipt, unexpected_answer};
 use crate::client::Client;
-use crate::routes::Want;
+use crate::routes::Selector;
 
 impl Client {
-    /// Forwards another caller's request to the node that can execute it, and retries until `deadline`. This is for
-    /// gateways. The request keeps its own header, except for the cluster id and routing table version. A mutation
-    /// without an operation id gets one, like this client's own mutations.
+    /// Forwards another caller's request to the node that can execute it, and retries until `deadline`. Intended for
+    /// gateways.
     ///
-    /// # Errors
-    /// Those of the forwarded call.
+    /// The request keeps its header, except for the cluster id and routing table version. A mutation without an
+    /// operation id gets one, like this client's own mutations.
     pub async fn forward(
         &self,
         mut call: Message,
@@ -43,8 +42,8 @@ struct Forwarded {
 impl Call for Forwarded {
     type Output = (Answer, Receipt);
 
-    fn want(&self, turn: usize) -> Want {
-        want_of(&self.header.consistency, turn)
+    fn selector(&self, turn: usize) -> Selector {
+        selector_for(&self.header.consistency, turn)
     }
 
     fn header(&self, own: Header) -> Header {
@@ -59,8 +58,8 @@ impl Call for Forwarded {
         self.message.clone()
     }
 
-    fn open(&self, answer: Answer, _attempts: u32) -> Result<Self::Output, ConvertError> {
-        let wire = answer.receipt().cloned().ok_or_else(|| unfitting(&answer))?;
+    fn decode(&self, answer: Answer, _attempts: u32) -> Result<Self::Output, ConvertError> {
+        let wire = answer.receipt().cloned().ok_or_else(|| unexpected_answer(&answer))?;
         Ok((answer, receipt(Some(wire))?))
     }
 

@@ -1,4 +1,4 @@
-//! Incr: adding to a number.
+//! Atomic counter increments.
 
 use std::time::Duration;
 
@@ -9,36 +9,36 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, receipt, unfitting};
+use super::{Call, check_key, receipt, unexpected_answer};
 use crate::client::Client;
 
-/// The answer to an addition. A refusal is an answer: see `result`.
+/// The result of an [`Incr`]. Check `result`, because a rejected increment is not an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counted {
-    /// What became of it.
+    /// Whether the increment was applied, and if not, why.
     pub result: IncrResult,
-    /// The number now: the sum when it was done, the number as it is when the sum would be out of its
-    /// limits, 0 when the key holds no number.
+    /// The key's value: the sum if the increment was applied, the unchanged number if the sum was out of bounds, or 0
+    /// if the key does not hold a number.
     pub value: i64,
-    /// The key's version now; 0 when nothing was changed.
+    /// The key's new version, or 0 if nothing changed.
     pub version: Revision,
-    /// Where, when and on whose word. Its revision is the shard's after the addition.
+    /// Where and how the call was served. Includes the shard's revision after the increment.
     pub receipt: Receipt,
-    /// Attempts that it took, the successful one included.
+    /// The number of attempts, including the successful one.
     pub attempts: u32,
 }
 
 impl Counted {
-    /// The sum, if the addition was done.
+    /// Returns the new value if the increment was applied.
     #[must_use]
     pub fn sum(&self) -> Option<i64> {
         (self.result == IncrResult::Done).then_some(self.value)
     }
 }
 
-/// Adds to the number that a key holds. See [`Client::incr`].
+/// An atomic increment, created by [`Client::incr`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Incr {
     client: Client,
     deadline: Option<Duration>,
@@ -55,13 +55,13 @@ impl Incr {
         Self { client, deadline: None, key, delta, min: None, max: None }
     }
 
-    /// The sum must not be below this; otherwise nothing is changed.
+    /// Applies the increment only if the sum is at least `min`.
     pub fn min(mut self, min: i64) -> Self {
         self.min = Some(min);
         self
     }
 
-    /// The sum must not be above this; otherwise nothing is changed.
+    /// Applies the increment only if the sum is at most `max`.
     pub fn max(mut self, max: i64) -> Self {
         self.max = Some(max);
         self
@@ -75,7 +75,7 @@ impl Call for Incr {
         check_key(&self.key)?;
         match (self.min, self.max) {
             (Some(min), Some(max)) if min > max => {
-                let message = format!("must not be below min, which is {min}; is {max}");
+                let message = format!("must be at least min ({min}), got {max}");
                 Err(Error::bad_request("max", message))
             }
             _ => Ok(()),
@@ -93,8 +93,8 @@ impl Call for Incr {
         Message::Incr(message)
     }
 
-    fn open(&self, answer: Answer, attempts: u32) -> Result<Counted, ConvertError> {
-        let Answer::Counted(reply) = answer else { return Err(unfitting(&answer)) };
+    fn decode(&self, answer: Answer, attempts: u32) -> Result<Counted, ConvertError> {
+        let Answer::Counted(reply) = answer else { return Err(unexpected_answer(&answer)) };
         Ok(Counted {
             result: incr_result_of(reply.result)?,
             value: reply.value,

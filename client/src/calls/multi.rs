@@ -1,4 +1,4 @@
-//! Multi-get: several keys, of any shards.
+//! Reads of several keys, which may be in different shards.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,27 +10,27 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 
-use super::batch::shown;
+use super::batch::display_key;
 use super::check_key;
-use super::read::{Found, want_of};
-use crate::channels::{Limits, Sending, timed};
+use super::read::{Found, selector_for};
+use crate::channels::{Limits, ReplyFuture, timed};
 use crate::client::Client;
 use crate::error::Error;
-use crate::routes::Want;
+use crate::routes::Selector;
 use crate::wire::kv;
 
-/// Why several keys could not be read: what became of one of them.
+/// The error of a [`MultiGet`], which identifies one key that could not be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyError {
-    /// The key.
+    /// The key that could not be read.
     pub key: Bytes,
-    /// What went wrong with it. Nothing was changed.
+    /// The reason.
     pub error: Box<Error>,
 }
 
 impl fmt::Display for KeyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key {}: {}", shown(&self.key), self.error)
+        write!(f, "key {}: {}", display_key(&self.key), self.error)
     }
 }
 
@@ -42,9 +42,9 @@ impl From<KeyError> for Error {
     }
 }
 
-/// Reads several keys. See [`Client::multi_get`].
+/// A read of several keys, created by [`Client::multi_get`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct MultiGet {
     client: Client,
     deadline: Option<Duration>,
@@ -58,13 +58,14 @@ impl MultiGet {
         Self { client, deadline: None, keys, consistency }
     }
 
-    /// The deadline of this call, all attempts included; at most 60 s.
+    /// Sets the deadline of this call, including retries. Capped at 60 s.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// The consistency asked for, of each shard by itself. Default: linearizable, in a session `session`.
+    /// Sets the read consistency, which applies to each shard separately. Defaults to [`Consistency::Linearizable`], or
+    /// to [`Consistency::Session`] in a session.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
@@ -74,7 +75,7 @@ impl MultiGet {
         &self.keys
     }
 
-    /// Refuses what cannot be sent.
+    /// Rejects invalid keys.
     pub(crate) fn check(&self) -> Result<(), KeyError> {
         for key in &self.keys {
             check_key(key)
@@ -83,8 +84,8 @@ impl MultiGet {
         Ok(())
     }
 
-    pub(crate) fn want(&self, turn: usize) -> Want {
-        want_of(&self.consistency, turn)
+    pub(crate) fn selector(&self, turn: usize) -> Selector {
+        selector_for(&self.consistency, turn)
     }
 
     pub(crate) fn header(&self, header: Header) -> Header {
@@ -92,13 +93,13 @@ impl MultiGet {
         Header { consistency: self.consistency.clone(), session, ..header }
     }
 
-    /// Asks for some of the keys.
+    /// Sends one request for a subset of the keys.
     pub(crate) fn send(
         channel: Channel,
         header: v1::RequestHeader,
         keys: Vec<Bytes>,
         limit: Limits,
-    ) -> Sending<v1::MultiGetReply> {
+    ) -> ReplyFuture<v1::MultiGetReply> {
         let message = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 0 };
         let mut kv = kv(channel);
         Box::pin(async move { kv.multi_get(timed(message, limit)).await })
@@ -110,6 +111,6 @@ impl IntoFuture for MultiGet {
     type IntoFuture = BoxFuture<'static, Result<Vec<Found>, KeyError>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.client.read_many(&self, self.deadline).await })
+        Box::pin(async move { self.client.run_multi_get(&self, self.deadline).await })
     }
 }

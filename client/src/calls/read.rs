@@ -1,4 +1,4 @@
-//! Get.
+//! Single-key reads.
 
 use std::time::Duration;
 
@@ -9,30 +9,29 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Consistency, Error, NodeId, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, expires_in, receipt, unfitting};
+use super::{Call, check_key, expires_in, receipt, unexpected_answer};
 use crate::client::Client;
-use crate::routes::Want;
+use crate::routes::Selector;
 
-/// The answer to a read. An absent key is an answer.
+/// The result of reading a key, whether or not the key exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The value; `None` when the key is absent.
+    /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// The key's version; 0 when the key is absent.
+    /// The key's version, or 0 if the key does not exist.
     pub version: Revision,
-    /// How long the key still lives, at the shard time of the receipt, which in a shard without traffic may be
-    /// 10 s old; `None` when it does not end by time. For information: at zero it is there until the shard has
-    /// ended it, and whoever finds it may rely on it.
+    /// The remaining TTL, or `None` if the key does not expire. It is measured at the receipt's shard time, which can
+    /// be 10 s old in an idle shard. At zero, the key remains valid until the shard deletes it.
     pub expires_in: Option<Duration>,
-    /// Where, when and on whose word.
+    /// Where and how the read was served.
     pub receipt: Receipt,
-    /// Attempts that it took, the successful one included.
+    /// The number of attempts, including the successful one.
     pub attempts: u32,
 }
 
-/// Reads a key. See [`Client::get`].
+/// A read of one key, created by [`Client::get`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Get {
     client: Client,
     deadline: Option<Duration>,
@@ -50,34 +49,36 @@ impl Get {
         Self { client, deadline: None, key, consistency, strict: false, node: None }
     }
 
-    /// The consistency asked for. Default: linearizable, in a session `session`.
+    /// Sets the read consistency. Defaults to [`Consistency::Linearizable`], or to [`Consistency::Session`] in a
+    /// session.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Linearizable reads: demands a confirmation round that begins after the request arrived, in
-    /// place of the leader's gate.
+    /// Makes a linearizable read confirm leadership with a new round of heartbeats instead of relying on the leader
+    /// lease.
     pub fn strict(mut self, strict: bool) -> Self {
         self.strict = strict;
         self
     }
 
-    /// Asks this node and no other. It answers `any` reads if it holds the key's shard, `session` and
-    /// `bounded` ones if its state is new enough, linearizable ones only if it leads or can be vouched for
-    /// by the leader; its refusal is handed out.
+    /// Sends the read only to `node`. If the node cannot serve it, the call fails instead of trying another replica.
+    ///
+    /// The node must host the key's shard. Session and bounded reads also need its state to be recent enough.
+    /// Linearizable reads need it to be the leader, unless they are [`strict`](Self::strict).
     pub fn from_node(mut self, node: NodeId) -> Self {
         self.node = Some(node);
         self
     }
 }
 
-/// Who can answer a read.
-pub(super) fn want_of(consistency: &Consistency, turn: usize) -> Want {
+/// The replicas that can serve a read at this consistency.
+pub(super) fn selector_for(consistency: &Consistency, turn: usize) -> Selector {
     match consistency {
-        Consistency::Linearizable => Want::Leader,
-        Consistency::Session | Consistency::Bounded(_) => Want::Replica { turn },
-        Consistency::Any => Want::Anyone { turn },
+        Consistency::Linearizable => Selector::Leader,
+        Consistency::Session | Consistency::Bounded(_) => Selector::Replica { turn },
+        Consistency::Any => Selector::Any { turn },
     }
 }
 
@@ -88,8 +89,8 @@ impl Call for Get {
         check_key(&self.key)
     }
 
-    fn want(&self, turn: usize) -> Want {
-        self.node.map_or_else(|| want_of(&self.consistency, turn), Want::Node)
+    fn selector(&self, turn: usize) -> Selector {
+        self.node.map_or_else(|| selector_for(&self.consistency, turn), Selector::Node)
     }
 
     fn header(&self, header: Header) -> Header {
@@ -103,8 +104,8 @@ impl Call for Get {
         Message::Get(message)
     }
 
-    fn open(&self, answer: Answer, attempts: u32) -> Result<Found, ConvertError> {
-        let Answer::Found(reply) = answer else { return Err(unfitting(&answer)) };
+    fn decode(&self, answer: Answer, attempts: u32) -> Result<Found, ConvertError> {
+        let Answer::Found(reply) = answer else { return Err(unexpected_answer(&answer)) };
         let receipt = receipt(reply.receipt)?;
         if !reply.found {
             let version = Revision(0);
@@ -112,7 +113,10 @@ impl Call for Get {
         }
         let crc32 = crc32fast::hash(&reply.value);
         if crc32 != reply.value_crc32 {
-            let problem = format!("{:08x} was written, {crc32:08x} arrived", reply.value_crc32);
+            let problem = format!(
+                "checksum mismatch: stored {:08x}, computed {crc32:08x}",
+                reply.value_crc32
+            );
             return Err(ConvertError { field: "value_crc32", problem });
         }
         let version = Revision(reply.version);

@@ -1,4 +1,4 @@
-//! The question what became of a mutation.
+//! Looks up the outcome of a mutation by its operation id.
 
 use std::time::Duration;
 
@@ -9,44 +9,43 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Receipt, Revision};
 use futures_util::future::BoxFuture;
 
-use super::{Call, receipt, unfitting};
+use super::{Call, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::op_id::OpIdText;
 
-/// What is known of a mutation. Whatever it is, it stays true, but for one thing: a writer that has ended
-/// makes [`OpState::Ended`] of everything else.
+/// The outcome of a mutation. It is final, except that the shard forgets results: after the writer is closed or
+/// expires, it reports [`OpState::Ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpReport {
-    /// What became of it.
+    /// Whether the mutation was applied.
     pub state: OpState,
-    /// If it was applied: the key's version after it, 0 if it was removed. Of a batch: the version of every
-    /// key that it has set.
+    /// If applied, the key's resulting version, or 0 for a delete. For a batch, the version of every key that it set.
     pub version: Revision,
-    /// If it was applied: the shard's revision after it.
+    /// If applied, the shard's revision after the mutation.
     pub revision: Revision,
-    /// If it was applied and was an addition: the sum.
+    /// For an applied increment, the sum.
     pub value: Option<i64>,
-    /// Where, when and on whose word this is said. Its revision is that of now.
+    /// Where and how the status request was served. Includes the shard's current revision.
     pub receipt: Receipt,
-    /// Attempts that the question took, the successful one included.
+    /// The number of attempts of the status request, including the successful one.
     pub attempts: u32,
 }
 
-/// Asks what became of a mutation. See [`Client::op_status`].
+/// A request for the outcome of a mutation, created by [`Client::op_status`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct OpStatus {
     client: Client,
     deadline: Option<Duration>,
-    question: Question,
+    query: StatusQuery,
 }
 
 impl OpStatus {
     pub(crate) fn new(client: Client, id: OpIdText) -> Self {
-        Self { client, deadline: None, question: Question { id } }
+        Self { client, deadline: None, query: StatusQuery { id } }
     }
 
-    /// The deadline of this call, all attempts included; at most 60 s.
+    /// Sets the deadline of this call, including retries. Capped at 60 s.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -58,22 +57,22 @@ impl IntoFuture for OpStatus {
     type IntoFuture = BoxFuture<'static, Result<OpReport, crate::Error>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.client.run(&self.question, self.deadline).await })
+        Box::pin(async move { self.client.run(&self.query, self.deadline).await })
     }
 }
 
-/// The question itself. It may be repeated after anything: it changes no key, and what it changes (an
-/// operation that is not known is refused from then on) is the same each time.
+/// The status request. It is always safe to retry, because its only effect is idempotent: the shard permanently rejects
+/// an operation that it has not seen yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Question {
+pub(crate) struct StatusQuery {
     pub(crate) id: OpIdText,
 }
 
-impl Call for Question {
+impl Call for StatusQuery {
     type Output = OpReport;
 
     fn header(&self, header: Header) -> Header {
-        // Of the id, not of the client: another cluster knows nothing of the operation.
+        // Use the operation's cluster id, so that a different cluster rejects the request.
         Header { cluster: Some(self.id.cluster), ..header }
     }
 
@@ -88,8 +87,8 @@ impl Call for Question {
         Message::OpStatus(message)
     }
 
-    fn open(&self, answer: Answer, attempts: u32) -> Result<OpReport, ConvertError> {
-        let Answer::OpStatus(reply) = answer else { return Err(unfitting(&answer)) };
+    fn decode(&self, answer: Answer, attempts: u32) -> Result<OpReport, ConvertError> {
+        let Answer::OpStatus(reply) = answer else { return Err(unexpected_answer(&answer)) };
         Ok(OpReport {
             state: op_state_of(reply.state)?,
             version: Revision(reply.version),

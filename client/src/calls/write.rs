@@ -1,4 +1,4 @@
-//! Put, cas, delete.
+//! Single-key writes: put, compare-and-swap and delete.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unfitting};
+use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 
-/// The answer to a mutation.
+/// The result of a successful [`Put`], [`Cas`] or [`Delete`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// The key's version now; 0 when the key does not exist now.
+    /// The key's new version, or 0 after a delete.
     pub version: Revision,
-    /// Where, when and on whose word. Its revision is the shard's after the mutation.
+    /// Where and how the call was served. Includes the shard's revision after the mutation.
     pub receipt: Receipt,
-    /// Attempts that it took, the successful one included.
+    /// The number of attempts, including the successful one.
     pub attempts: u32,
 }
 
-/// Sets a key. See [`Client::put`].
+/// A write of one key, created by [`Client::put`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Put {
     client: Client,
     deadline: Option<Duration>,
@@ -35,9 +35,9 @@ pub struct Put {
     ttl: Option<Duration>,
 }
 
-/// Sets a key if it is at an expected version. See [`Client::cas`].
+/// A compare-and-swap, created by [`Client::cas`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Cas {
     client: Client,
     deadline: Option<Duration>,
@@ -48,9 +48,9 @@ pub struct Cas {
     ttl: Option<Duration>,
 }
 
-/// Removes a key. See [`Client::delete`].
+/// A deletion of one key, created by [`Client::delete`].
 #[derive(Clone, Debug)]
-#[must_use = "a call is sent when it is awaited"]
+#[must_use = "a call does nothing until it is awaited"]
 pub struct Delete {
     client: Client,
     deadline: Option<Duration>,
@@ -66,10 +66,10 @@ impl Put {
         Self { client, deadline: None, key, value, crc32, ttl: None }
     }
 
-    /// The key ends after this time: not earlier, and later by at most 10 s, and the time without a leader,
-    /// for each change of its shard's leader. When more than 1,000 keys of a group are due at once it takes
-    /// some entries to end them all. 1 ms to 100 years; without it the key does not end, also if it would
-    /// have before.
+    /// Makes the key expire after `ttl`, which must be between 1 ms and 100 years. A put without a TTL clears the key's
+    /// previous TTL.
+    ///
+    /// A key never expires early, but can expire late. See "Time to live" in `docs/protocol.md`.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
@@ -87,7 +87,7 @@ impl Cas {
         Self { client, deadline: None, key, value, crc32, expected, ttl: None }
     }
 
-    /// As [`Put::ttl`].
+    /// Makes the key expire after `ttl`. See [`Put::ttl`].
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
@@ -99,20 +99,20 @@ impl Delete {
         Self { client, deadline: None, key, expected: None }
     }
 
-    /// Only if the key is at this version; otherwise the call fails as `PreconditionFailed`.
+    /// Deletes the key only if it is at `version`. Otherwise the call fails with `PreconditionFailed`.
     pub fn if_version(mut self, version: Revision) -> Self {
         self.expected = Some(version);
         self
     }
 }
 
-/// The part of `Call` that `Put`, `Cas` and `Delete` share: the key decides where they go, and a version is the answer.
-macro_rules! answered_as_written {
+/// The reply handling that `Put`, `Cas` and `Delete` share.
+macro_rules! decode_written {
     () => {
         type Output = Written;
 
-        fn open(&self, answer: Answer, attempts: u32) -> Result<Written, ConvertError> {
-            let Answer::Written(reply) = answer else { return Err(unfitting(&answer)) };
+        fn decode(&self, answer: Answer, attempts: u32) -> Result<Written, ConvertError> {
+            let Answer::Written(reply) = answer else { return Err(unexpected_answer(&answer)) };
             let receipt = receipt(reply.receipt)?;
             Ok(Written { version: Revision(reply.version), receipt, attempts })
         }
@@ -124,7 +124,7 @@ macro_rules! answered_as_written {
 }
 
 impl Call for Put {
-    answered_as_written!();
+    decode_written!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
@@ -145,7 +145,7 @@ impl Call for Put {
 }
 
 impl Call for Cas {
-    answered_as_written!();
+    decode_written!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
@@ -167,7 +167,7 @@ impl Call for Cas {
 }
 
 impl Call for Delete {
-    answered_as_written!();
+    decode_written!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)

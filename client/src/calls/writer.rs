@@ -1,5 +1,5 @@
-//! The beginning and the end of a writer. Both may be repeated after anything: a writer that was opened
-//! twice idles, and one that is not there is closed.
+//! Opens and closes writers. Both calls are always safe to retry: a duplicate open leaves an idle writer, and closing a
+//! missing writer succeeds.
 
 use annulus_proto::convert::{ConvertError, writer_of};
 use annulus_proto::v1;
@@ -7,7 +7,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Receipt, Revision, Token};
 
-use super::{Call, receipt, unfitting};
+use super::{Call, receipt, unexpected_answer};
 
 /// Opens a writer in the shard that owns a token.
 #[derive(Clone, Copy, Debug)]
@@ -15,14 +15,13 @@ pub(crate) struct OpenWriter {
     pub(crate) token: Token,
 }
 
-/// A writer that was opened, in the receipt's shard.
+/// A new writer in the receipt's shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Opened {
     pub(crate) writer: Revision,
     pub(crate) receipt: Receipt,
 }
 
-/// Ends a writer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CloseWriter {
     pub(crate) token: Token,
@@ -37,8 +36,8 @@ impl Call for OpenWriter {
         Message::OpenWriter(message)
     }
 
-    fn open(&self, answer: Answer, _attempts: u32) -> Result<Opened, ConvertError> {
-        let Answer::WriterOpened(reply) = answer else { return Err(unfitting(&answer)) };
+    fn decode(&self, answer: Answer, _attempts: u32) -> Result<Opened, ConvertError> {
+        let Answer::WriterOpened(reply) = answer else { return Err(unexpected_answer(&answer)) };
         let writer = writer_of("writer", reply.writer)?;
         Ok(Opened { writer, receipt: receipt(reply.receipt)? })
     }
@@ -57,8 +56,8 @@ impl Call for CloseWriter {
         Message::CloseWriter(message)
     }
 
-    fn open(&self, answer: Answer, _attempts: u32) -> Result<Receipt, ConvertError> {
-        let Answer::WriterClosed(reply) = answer else { return Err(unfitting(&answer)) };
+    fn decode(&self, answer: Answer, _attempts: u32) -> Result<Receipt, ConvertError> {
+        let Answer::WriterClosed(reply) = answer else { return Err(unexpected_answer(&answer)) };
         receipt(reply.receipt)
     }
 

@@ -1,4 +1,4 @@
-//! Makes a channel that holds exactly one connection.
+//! Creates a channel that holds exactly one connection.
 
 use std::error::Error as StdError;
 use std::future::{Ready, ready};
@@ -18,10 +18,11 @@ use tower_service::Service;
 
 use super::traffic::{Metered, Traffic};
 
-/// Half of the longest deadline: after a slower connect, no call would have time for its own round trip.
+/// Half of the maximum deadline. After a slower connect, no call would have time for its own round trip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// While the first dial is pending, a fresh one starts this often: TCP backs off too far to notice a healed network.
-pub(super) const REDIAL: Duration = Duration::from_millis(1_500);
+/// Interval between extra dials while the first is pending. TCP backs off too far to notice a recovered network
+/// quickly.
+pub(super) const REDIAL_INTERVAL: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
@@ -33,7 +34,7 @@ impl Dialer {
     pub(super) async fn connect(&self, addr: &str) -> Result<(Channel, Arc<Traffic>), Arc<str>> {
         match timeout(CONNECT_TIMEOUT, Box::pin(self.channel(addr))).await {
             Ok(made) => made.map_err(|error| explain(&*error)),
-            Err(_) => Err(format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()).into()),
+            Err(_) => Err(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()).into()),
         }
     }
 
@@ -41,7 +42,7 @@ impl Dialer {
         &self,
         addr: &str,
     ) -> Result<(Channel, Arc<Traffic>), Box<dyn StdError + Send + Sync>> {
-        // A fixed window: the adaptive one costs pings and wins nothing for messages of 1 MiB at most.
+        // The adaptive window costs pings and gains nothing for messages of up to 1 MiB.
         let mut endpoint = Endpoint::from_shared(format!("http://{addr}"))?
             .http2_adaptive_window(false)
             .initial_stream_window_size(CLIENT_WINDOW_BYTES)
@@ -50,9 +51,9 @@ impl Dialer {
             endpoint = endpoint.user_agent(NODE_AGENT)?;
         }
         let redial = async {
-            sleep(REDIAL).await;
+            sleep(REDIAL_INTERVAL).await;
             loop {
-                if let Ok(dialed) = timeout(REDIAL, self.network.connect(addr)).await {
+                if let Ok(dialed) = timeout(REDIAL_INTERVAL, self.network.connect(addr)).await {
                     return dialed;
                 }
             }
@@ -68,7 +69,7 @@ impl Dialer {
     }
 }
 
-/// Hands out one stream, once. A second request for one fails, so a channel never reconnects.
+/// A connector that yields its stream once and then fails, so that the channel never reconnects.
 struct OneConnection(Option<Stream>);
 
 impl Service<Uri> for OneConnection {
@@ -88,19 +89,19 @@ impl Service<Uri> for OneConnection {
     }
 }
 
-/// An error and all that caused it, outermost first.
+/// Iterates over an error and its causes, outermost first.
 fn chain<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// The text of an error with its causes: tonic's own says no more than "transport error".
+/// Formats an error with its causes, because tonic's own message is only "transport error".
 fn explain(error: &(dyn StdError + 'static)) -> Arc<str> {
     chain(error).map(ToString::to_string).collect::<Vec<_>>().join(": ").into()
 }
 
-/// Whether the request was refused by [`OneConnection`], before it left.
-pub(super) fn never_left(status: &Status) -> bool {
+/// Whether [`OneConnection`] rejected the request before it was sent.
+pub(super) fn was_not_sent(status: &Status) -> bool {
     chain(status).any(|cause| cause.is::<ConnectError>())
 }

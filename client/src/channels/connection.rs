@@ -1,16 +1,16 @@
-//! One connection: who is behind it, and whether it is slow or dead.
+//! The identity and failure detection of one connection.
 //!
-//! Silence alone cannot tell a dead node from a slow link, so it only starts a check. The check probes the same
-//! address over a new connection, and a few other nodes:
+//! Silence cannot distinguish a dead node from a slow link, so it only starts a check. The check probes the same
+//! address over a new connection, and also probes a few other nodes:
 //!
 //! | result | conclusion |
 //! | --- | --- |
 //! | a byte arrives on this connection | the link is slow |
 //! | no probe is answered | the network is slow or down; a retry would not help |
-//! | another node answers, and does not hear this one either | the node is gone |
-//! | the node answers, or another one hears it | the connection is dead, after [`LIVE_NODE_PATIENCE`] plus upload time |
+//! | another node replies and cannot reach this node either | the node is down |
+//! | the node replies, or a peer reaches it | the connection is dead, after [`LIVE_NODE_TIMEOUT`] plus upload time |
 //!
-//! Every wait grows with the measured round trip. A wrong conclusion costs a retry, never correctness.
+//! Every wait grows with the measured round trip. A wrong conclusion costs a retry but does not affect correctness.
 
 use std::future::pending;
 use std::pin::pin;
@@ -29,18 +29,18 @@ use super::traffic::Traffic;
 use super::{Channels, Limits, late};
 use crate::retry::Failure;
 
-/// Silence is counted in ticks, not in time: a process that had no time to read must not blame the node.
+/// Silence is counted in ticks instead of elapsed time, so that a stalled client process does not blame the node.
 const TICK: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Unanswered probes are sent again after this; doubles each time.
+/// Initial timeout of a probe. It doubles with each retry.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the connection to a live node may be silent: enough for TCP to retransmit.
-const LIVE_NODE_PATIENCE: Duration = Duration::from_millis(1_500);
-/// Buffers along the path hide the progress of an upload, so it gets the time that it needs at this rate.
+const LIVE_NODE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Network buffers hide the progress of an upload, so an upload is allowed the time it would take at this rate.
 const MIN_UPLOAD_BYTES_PER_SECOND: u32 = 8 * 1024;
-/// With a longer round trip, the link may be the reason why a reply is late.
+/// Above this round trip, a late reply may be the link's fault.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// So it may after this much traffic, which is more than heartbeats and probes cause.
+/// Above this much traffic, a late reply may be the link's fault. Keepalives and probes alone stay below it.
 const BUSY_BYTES: usize = 8 * 1024;
 
 /// An established connection, shared by all calls to its address.
@@ -49,16 +49,16 @@ pub(crate) struct Connection {
     pub(crate) channel: Channel,
     pub(super) addr: String,
     pub(super) traffic: Arc<Traffic>,
-    /// The handshake, which outlasts the calls that wait for it.
+    /// The handshake, which continues even if the calls that wait for it are cancelled.
     pub(super) identity: Shared<BoxFuture<'static, Result<Identity, String>>>,
     pool: Weak<Channels>,
     /// Set by the handshake, raised by every false alarm, lowered by every faster call.
     round_trip_us: Arc<AtomicU64>,
     /// The size of all unanswered requests.
     request_bytes: AtomicUsize,
-    /// Whether a check found it dead. Locked during a check, so that concurrent calls share one.
+    /// Whether a check found the connection dead. Locked during a check, so that concurrent calls share one.
     is_dead: Mutex<bool>,
-    /// When the last ping returned, and how long it took. Shared in the same way.
+    /// When the last ping returned, and how long it took. Locked during a ping, so that concurrent calls share one.
     last_ping: Mutex<Option<(Instant, Duration)>>,
 }
 
@@ -123,12 +123,12 @@ impl Connection {
         self.round_trip() > SLOW_ROUND_TRIP
     }
 
-    /// Whether it is being checked, or was found dead.
+    /// Whether the connection is being checked or was found dead.
     pub(super) fn is_suspected(&self) -> bool {
         !self.is_dead.try_lock().is_ok_and(|is_dead| !*is_dead)
     }
 
-    /// Waits for the reply to a request of `bytes`. Waits beyond the work timeout if the link may be the reason.
+    /// Waits for the reply to a request of `bytes`. Waits beyond the work timeout if the link may be causing the delay.
     pub(crate) async fn wait<T>(
         &self,
         bytes: usize,
@@ -143,7 +143,7 @@ impl Connection {
                 sleep_until(began + limits.total).await;
                 return None;
             }
-            // A dead node is then found by the time the work timeout expires.
+            // Start checking early, so that a dead node is detected by the time the work timeout expires.
             sleep_until(began + limits.work * 4 / 5).await;
             let overdue = Box::pin(self.overdue(began + limits.work, limits.work, traffic));
             tokio::time::timeout_at(began + limits.total, overdue).await.ok()
@@ -154,7 +154,7 @@ impl Connection {
                 self.round_trip_us.fetch_min(micros(began.elapsed()), Relaxed);
                 Ok(reply)
             }
-            failure = overdue => Err(failure.unwrap_or_else(|| Failure::Silent(late(&self.addr)))),
+            failure = overdue => Err(failure.unwrap_or_else(|| Failure::NoReply(late(&self.addr)))),
         }
     }
 
@@ -169,7 +169,7 @@ impl Connection {
             sleep_until(due).await;
             let before = std::mem::replace(&mut traffic, self.traffic.total());
             if took <= SLOW_ROUND_TRIP && traffic.wrapping_sub(before) < BUSY_BYTES {
-                return Failure::Silent(late(&self.addr));
+                return Failure::NoReply(late(&self.addr));
             }
             due = Instant::now() + period;
             sleep_until(due).await;
@@ -185,12 +185,12 @@ impl Connection {
         {
             return took;
         }
-        // An error is a reply too, and a broken connection fails its calls by itself.
+        // An error counts as a reply. A broken connection fails its calls anyway.
         drop(probe(self.channel.clone()).await);
         last.insert((Instant::now(), wanted.elapsed())).1
     }
 
-    /// Resolves when the connection is found dead. Poll it only while the node owes a reply or a heartbeat.
+    /// Resolves when the connection is found dead. Poll it only while the node owes a reply or a keepalive.
     pub(crate) async fn stalled(&self) {
         'silence: loop {
             let received = self.traffic.received();
@@ -230,7 +230,7 @@ impl Connection {
     async fn check(&self, upload_bytes: usize) {
         let since = Instant::now();
         let upload = Duration::from_secs(upload_bytes as u64) / MIN_UPLOAD_BYTES_PER_SECOND;
-        let end = since + LIVE_NODE_PATIENCE + upload;
+        let end = since + LIVE_NODE_TIMEOUT + upload;
         let Some(pool) = self.pool.upgrade() else { return };
         let others: Vec<_> =
             pool.working().into_iter().map(|it| (it.traffic.received(), it)).collect();
@@ -257,7 +257,7 @@ impl Connection {
         }
     }
 
-    /// How much longer this node gets after a probe that was sent at `began` is answered.
+    /// The extra time this node gets once a probe sent at `began` is answered.
     fn grace(&self, began: Instant) -> Duration {
         TICK + (began.elapsed() + self.round_trip()) * 2
     }
@@ -274,7 +274,7 @@ impl Connection {
             }
         });
         let is_heard = async {
-            // Before the handshake its round trip is unknown: it may just be farther away than the others.
+            // The round trip is unknown before the handshake, so the node may just be farther away than the others.
             let Some(own) = self.identified() else { return pending().await };
             let witness = pool.witness(&self.addr, own.cluster).await;
             own.node

@@ -7,9 +7,9 @@ use annulus_runtime::Clock;
 use tonic::Request;
 
 /// How long an attempt waits for a connection before the call tries another node. Connecting continues meanwhile.
-const PATIENCE: Duration = Duration::from_millis(300);
+const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
-/// `message` as a request that tells the node its limits.
+/// Wraps `message` in a request that carries its time limits.
 pub(crate) fn timed<T>(message: T, limits: Limits) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limits.total);
@@ -24,26 +24,26 @@ pub(crate) fn timed<T>(message: T, limits: Limits) -> Request<T> {
 /// The time limits of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// For the connection and its handshake.
+    /// Limit for connecting, including the handshake.
     pub(super) connect: Duration,
-    /// For the node's work. Time on the network does not count.
+    /// Limit for the node's processing, excluding time on the network.
     pub(crate) work: Duration,
-    /// For everything: the rest of the call's deadline.
+    /// Overall limit: the time left until the call's deadline.
     pub(crate) total: Duration,
 }
 
 impl Limits {
     pub(crate) fn new(work: Duration, total: Duration) -> Self {
-        Self { connect: PATIENCE.min(total), work: work.min(total), total }
+        Self { connect: CONNECT_WAIT.min(total), work: work.min(total), total }
     }
 
-    /// For an attempt that holds up no other, and so may spend all its time connecting.
+    /// Lets the attempt spend all its time connecting. Use this when it does not delay other attempts.
     pub(crate) fn patient(self) -> Self {
         Self { connect: self.total, ..self }
     }
 }
 
-/// A moment after which a call is over.
+/// The time at which a call times out.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadline {
     clock: Clock,
@@ -61,7 +61,7 @@ impl Deadline {
         Limits::new(work, self.left().unwrap_or_default())
     }
 
-    /// The time left; `None` when there is none.
+    /// The remaining time, or `None` if the deadline has passed.
     pub(crate) fn left(&self) -> Option<Duration> {
         match self.end_us.saturating_sub(self.clock.monotonic_us()) {
             0 => None,

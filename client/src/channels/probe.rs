@@ -1,4 +1,4 @@
-//! Probes: small calls that ask who is behind a connection.
+//! Probes: small requests that identify the node behind a connection.
 
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1::admin_client::AdminClient;
@@ -14,15 +14,15 @@ use tonic::transport::Channel;
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     pub(super) cluster: ClusterId,
-    /// `None` from an older release.
+    /// `None` if the node runs an older release.
     pub(super) node: Option<NodeId>,
-    /// The node is of a release that knows neither probes nor work timeouts.
+    /// The node's release supports neither probes nor work timeouts.
     pub(super) is_legacy: bool,
-    /// The peers that answered the node's pings at that moment.
+    /// The peers that were responding to the node's pings.
     pub(super) live_peers: Vec<NodeId>,
 }
 
-/// Takes one round trip.
+/// Identifies the node in one round trip.
 pub(super) async fn probe(channel: Channel) -> Result<Identity, Error> {
     let mut request = Request::new(v1::GetRoutesRequest::default());
     request.metadata_mut().insert(metadata::PROBE, MetadataValue::from_static("1"));
@@ -41,7 +41,7 @@ pub(super) async fn probe(channel: Channel) -> Result<Identity, Error> {
     })
 }
 
-/// The id of a node that does not put it into its reply to a probe.
+/// Fetches the id of an older node, whose probe reply does not include it.
 pub(super) async fn id_from_status(channel: Channel) -> Option<NodeId> {
     let mut admin = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
     let status = admin.status(v1::StatusRequest { header: None, local: true }).await.ok()?;

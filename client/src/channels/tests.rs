@@ -1,5 +1,4 @@
-//! The conclusions from a failed call. The "nodes" are byte pipes that nobody serves: they accept and stay
-//! silent, or break.
+//! Tests how failed calls are classified. The nodes are unserved in-memory pipes, which stay silent or break.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,17 +12,17 @@ use tokio::io::DuplexStream;
 use super::*;
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Manner {
+enum Behavior {
     #[default]
     Accept,
     Refuse,
     Hang,
 }
 
-/// Keeps the far ends of all connections.
+/// A fake network that keeps the server end of every connection open.
 #[derive(Debug, Default)]
 struct Pipes {
-    manner: Mutex<Manner>,
+    behavior: Mutex<Behavior>,
     made: Mutex<usize>,
     far_ends: Mutex<Vec<DuplexStream>>,
 }
@@ -35,16 +34,16 @@ impl Network for Pipes {
 
     fn connect<'a>(&'a self, _: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let manner = *self.manner.lock();
-            match manner {
-                Manner::Accept => {
+            let behavior = *self.behavior.lock();
+            match behavior {
+                Behavior::Accept => {
                     let (near, far) = tokio::io::duplex(64 * 1024);
                     *self.made.lock() += 1;
                     self.far_ends.lock().push(far);
                     Ok(Box::new(near) as Stream)
                 }
-                Manner::Refuse => Err(io::ErrorKind::ConnectionRefused.into()),
-                Manner::Hang => std::future::pending().await,
+                Behavior::Refuse => Err(io::ErrorKind::ConnectionRefused.into()),
+                Behavior::Hang => std::future::pending().await,
             }
         })
     }
@@ -64,7 +63,7 @@ fn channels() -> (Arc<Pipes>, Arc<Channels>) {
     (pipes, channels)
 }
 
-fn get(channel: Channel, limit: Limits) -> Sending<v1::GetReply> {
+fn get(channel: Channel, limit: Limits) -> ReplyFuture<v1::GetReply> {
     let mut kv = KvClient::new(channel);
     Box::pin(async move { kv.get(timed(v1::GetRequest::default(), limit)).await })
 }
@@ -88,45 +87,51 @@ async fn calls_share_a_connection_until_it_is_forgotten() {
     assert_ne!(third.id, first.id);
     channels.forget("a:1", first.id);
     let fourth = channels.link(A, SECOND).await.unwrap();
-    assert_eq!((fourth.id, *pipes.made.lock()), (third.id, 2), "only the named one is forgotten");
+    assert_eq!(
+        (fourth.id, *pipes.made.lock()),
+        (third.id, 2),
+        "a stale id must not remove the new connection"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_of_a_node_that_hangs_wait_for_one_connection_together() {
+async fn concurrent_calls_share_one_connection_attempt() {
     let (pipes, channels) = channels();
-    *pipes.manner.lock() = Manner::Hang;
+    *pipes.behavior.lock() = Behavior::Hang;
     let start = tokio::time::Instant::now();
     let (one, two) = tokio::join!(channels.link(A, SECOND), channels.link(A, SECOND));
     assert!(one.is_err() && two.is_err());
-    assert!(start.elapsed() < 2 * REDIAL, "{:?}", start.elapsed());
+    assert!(start.elapsed() < 2 * REDIAL_INTERVAL, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_never_sent_is_unreachable() {
+async fn connect_failure_is_unreachable_or_delayed() {
     let (pipes, channels) = channels();
-    for manner in [Manner::Refuse, Manner::Hang] {
-        *pipes.manner.lock() = manner;
+    for behavior in [Behavior::Refuse, Behavior::Hang] {
+        *pipes.behavior.lock() = behavior;
         let failure = channels
-            .call(A, 0, limits(), |_, _| -> Sending<()> {
-                panic!("there is no channel to send on")
+            .call(A, 0, limits(), |_, _| -> ReplyFuture<()> {
+                panic!("nothing may be sent without a connection")
             })
             .await
             .unwrap_err();
-        match manner {
-            Manner::Hang => assert!(matches!(failure, Failure::Delayed(_)), "{failure:?}"),
+        match behavior {
+            Behavior::Hang => assert!(matches!(failure, Failure::Delayed(_)), "{failure:?}"),
             _ => assert!(matches!(failure, Failure::Unreachable(_)), "{failure:?}"),
         }
     }
-    *pipes.manner.lock() = Manner::Accept;
+    *pipes.behavior.lock() = Behavior::Accept;
     let linked = async { while channels.link(A, SECOND).await.is_err() {} };
-    tokio::time::timeout(2 * REDIAL, linked).await.expect("a failure is not remembered");
+    tokio::time::timeout(2 * REDIAL_INTERVAL, linked)
+        .await
+        .expect("connect failures must not be cached");
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_proves_nothing_and_ends_the_channel() {
+async fn timeout_is_unknown_outcome_and_discards_the_connection() {
     let (pipes, channels) = channels();
     let failure = channels.call(A, 0, limits(), get).await.unwrap_err();
-    let Failure::Silent(error) = failure else { panic!("{failure:?}") };
+    let Failure::NoReply(error) = failure else { panic!("{failure:?}") };
     assert_eq!(error.may_have_applied, MayHaveApplied::Unknown);
     assert!(matches!(error.kind, ErrorKind::DeadlineExceeded { .. }), "{error:?}");
 
@@ -135,27 +140,27 @@ async fn silence_proves_nothing_and_ends_the_channel() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_connection_is_not_replaced_under_a_request() {
+async fn broken_channel_never_reconnects() {
     let (pipes, channels) = channels();
     let link = channels.link(A, SECOND).await.unwrap();
     pipes.far_ends.lock().clear();
-    // The transport may take a request or two before it notices; their fate is not known.
+    // The transport may accept a few requests before it notices the break. Their outcome is unknown.
     let mut refused = false;
     for _ in 0..100 {
         let status = get(link.connection.channel.clone(), limits()).await.unwrap_err();
-        refused = never_left(&status);
+        refused = was_not_sent(&status);
         if refused {
             break;
         }
         let lost = lost("a:1", &status);
         assert_eq!(lost.may_have_applied, MayHaveApplied::Unknown);
-        assert_ne!(lost.kind, ErrorKind::Cancelled, "nobody cancelled it");
+        assert_ne!(lost.kind, ErrorKind::Cancelled, "the caller did not cancel");
     }
     assert!(refused);
     assert_eq!(*pipes.made.lock(), 1);
 
-    // A call that meets this channel connects anew and is heard there.
+    // The next call finds the channel broken and is sent on a new connection.
     let failure = channels.call(A, 0, limits(), get).await.unwrap_err();
-    assert!(matches!(failure, Failure::Silent(_)), "{failure:?}");
+    assert!(matches!(failure, Failure::NoReply(_)), "{failure:?}");
     assert_eq!(*pipes.made.lock(), 2);
 }

@@ -1,4 +1,4 @@
-//! Byte counters of a connection, which show progress inside a message.
+//! Per-connection byte counters, which show progress while a message is still incomplete.
 
 use std::io;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ impl Traffic {
         self.received().wrapping_add(self.sent.load(Relaxed))
     }
 
-    /// New calls get another connection.
+    /// Marks the connection closed, so that new calls open another one.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Fetches routing tables, and finds out when an unreachable node is back. Both may outlast the call that started them.
+//! Fetches routing tables and probes unreachable nodes. Both can continue in the background after the call that started
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +12,19 @@ use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 
 use super::Inner;
-use super::anyone::first_answer;
-use crate::channels::{Deadline, Destination, Limits, Sending, timed};
+use super::hedge::first_reply;
+use crate::channels::{Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::retry::{Backoff, Failure};
 use crate::routes::RouteCache;
 
-/// A node that is asked for its table answers from memory.
+/// Short, because a node serves its routing table from memory.
 const ROUTES_WORK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a call waits for newer routes while it has some that may still do.
+/// How long a call waits for newer routes when the cached ones may still work.
 const MAX_REFRESH_WAIT: Duration = Duration::from_millis(500);
-/// The deadline of work in the background.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Inner {
-    /// Waits for the first endpoint that answers at all.
+    /// Waits until any endpoint responds.
     pub(super) async fn first_contact(&self) -> Result<(), Error> {
         let deadline = Deadline::after(&self.env.clock, self.deadline);
         let mut backoff = Backoff::new();
@@ -32,32 +32,34 @@ impl Inner {
         while let Some(left) = deadline.left() {
             match self.refresh(left).await {
                 Ok(_) => return Ok(()),
-                Err(Failure::Said(Error { kind: ErrorKind::NotReady { .. }, .. })) => return Ok(()),
-                Err(Failure::Said(error)) if !error.is_retryable() => return Err(error),
-                // One that was cut short says less than the one before it.
+                Err(Failure::Reported(Error { kind: ErrorKind::NotReady { .. }, .. })) => {
+                    return Ok(());
+                }
+                Err(Failure::Reported(error)) if !error.is_retryable() => return Err(error),
+                // An attempt that the deadline cut short is less informative than the previous one.
                 Err(_) if failure.is_some() && deadline.left().is_none() => break,
                 Err(next) => failure = Some(next),
             }
             let pause = backoff.pause(self.env.random.u64());
             tokio::time::sleep(pause.min(deadline.left().unwrap_or_default())).await;
         }
-        Err(failure.unwrap_or_else(|| Failure::of_all(Vec::new())).into_error())
+        Err(failure.unwrap_or_else(|| Failure::combine(Vec::new())).into_error())
     }
 
-    /// Makes sure that there is a table, and fetches a newer one when answers have announced it.
+    /// Fetches a routing table if none is cached, or refreshes it if it is known to be stale.
     pub(super) async fn ensure_routes(&self, left: Duration) -> Result<(), Failure> {
         let (held, due) = {
             let cache = self.cache.lock();
             (cache.table().is_some(), cache.refresh_due(self.now_us()))
         };
         if held {
-            if due && let Ok(alone) = Arc::clone(&self.refreshing).try_lock_owned() {
+            if due && let Ok(guard) = Arc::clone(&self.refreshing).try_lock_owned() {
                 let refresh = self.refresh(BACKGROUND_TIMEOUT);
                 self.env.tasks.spawn("refresh routes", OnEnd::Ignore, async move {
                     if let Err(failure) = refresh.await {
-                        tracing::debug!(?failure, "the routes could not be refreshed");
+                        tracing::debug!(?failure, "failed to refresh routes");
                     }
-                    drop(alone);
+                    drop(guard);
                 });
                 // On a slow link the wait costs as much as the redirect that it might save.
                 if self.channels.has_fast_connection() {
@@ -67,7 +69,7 @@ impl Inner {
             }
             return Ok(());
         }
-        let Ok(_alone) = tokio::time::timeout(left, self.refreshing.lock()).await else {
+        let Ok(_guard) = tokio::time::timeout(left, self.refreshing.lock()).await else {
             return Err(Failure::Unreachable("waiting for routes".to_owned()));
         };
         let held = self.cache.lock().table().is_some();
@@ -89,8 +91,7 @@ impl Inner {
         sources
     }
 
-    /// Fetches a table from the first node that has one, and returns the routes that are known then. Nothing is in
-    /// doubt after a failure.
+    /// Fetches a table from the first node that has one and returns the merged routes.
     pub(super) fn refresh(
         &self,
         limit: Duration,
@@ -99,20 +100,20 @@ impl Inner {
         let header = v1::RequestHeader::from(&self.header());
         let (channels, cache) = (Arc::clone(&self.channels), Arc::clone(&self.cache));
         let now_us = self.now_us();
-        cache.lock().asking(now_us);
+        cache.lock().start_refresh(now_us);
         let sources = self.sources();
         Box::pin(async move {
             let (deadline, header, channels, cache) = (&deadline, &header, &channels, &cache);
-            let asked = first_answer(&sources, |addr| async move {
+            let asked = first_reply(&sources, |addr| async move {
                 let limits = deadline.limits(ROUTES_WORK_TIMEOUT).patient();
                 let to = cache.lock().any_node_at(addr);
                 let send = |channel, limits| send_routes(channel, header.clone(), limits);
                 let table = channels.call(to, 0, limits, send).await?;
-                adopt(&mut cache.lock(), addr, table).map_err(Failure::Said)
+                adopt(&mut cache.lock(), addr, table).map_err(Failure::Reported)
             });
             let (addr, table) = asked.await?;
             let mut cache = cache.lock();
-            cache.spoke(addr);
+            cache.set_last_source(addr);
             channels.set_witnesses(cache.sources(now_us));
             Ok(table)
         })
@@ -134,7 +135,8 @@ impl Inner {
                 if channels.reaches(to).await {
                     break;
                 }
-                // It may lead to the wrong node only for now. A user's endpoint stays: it carries the forwarded calls.
+                // The address may resolve to the right node later. Keep connections to the user's endpoints, which
+                // carry forwarded calls.
                 let is_endpoint = cache.lock().endpoints().contains(&addr);
                 if !is_endpoint || cache.lock().is_forwarder() {
                     channels.disconnect(&addr);
@@ -154,7 +156,9 @@ fn adopt(
     table: v1::RoutingTable,
 ) -> Result<Arc<RoutingTable>, Error> {
     let table = RoutingTable::try_from(table).map_err(|problem| {
-        Error::refused(ErrorKind::Internal { id: format!("the table of {addr}: {problem}") })
+        Error::refused(ErrorKind::Internal {
+            id: format!("invalid routing table from {addr}: {problem}"),
+        })
     })?;
     let offered = table.cluster;
     cache.adopt(table);
@@ -168,7 +172,7 @@ fn send_routes(
     channel: Channel,
     header: v1::RequestHeader,
     limit: Limits,
-) -> Sending<v1::RoutingTable> {
+) -> ReplyFuture<v1::RoutingTable> {
     let message = v1::GetRoutesRequest { header: Some(header) };
     let mut routes = RoutesClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
     Box::pin(async move { routes.get(timed(message, limit)).await })

@@ -1,8 +1,7 @@
-//! The loop that takes a call from attempt to attempt.
+//! The retry loop of a single call.
 //!
-//! Routes are fetched by the calls that need them, at most one at a time: who holds a table goes on
-//! with it while another call fetches a newer one (H7: old routes only cost redirects); who holds
-//! none waits. A fetch that fails is an attempt that changed nothing.
+//! Calls fetch routes on demand, one fetch at a time. Meanwhile other calls use the cached table, because stale routes
+//! only cost redirects (H7), or wait if there is none. A failed fetch counts as an attempt that changed nothing.
 
 use std::time::Duration;
 
@@ -11,140 +10,144 @@ use annulus_proto::v1;
 use annulus_types::{Error, ErrorKind, TableVersion, Token};
 
 use super::Inner;
-use super::named::Name;
+use super::exactly_once::OpIdGuard;
 use crate::calls::{Call, Prepared};
-use crate::channels::{Deadline, Letter, Limits, late};
-use crate::retry::{Access, Failure, Retry, Shares, Step};
-use crate::routes::{Target, Want};
+use crate::channels::{CallRequest, Deadline, Limits, late};
+use crate::retry::{Access, Failure, Retry, Step, TimeBudget};
+use crate::routes::{Selector, Target};
 
-const DETOUR_RECHECK: Duration = Duration::from_secs(1);
+const DETOUR_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far a call has come.
-pub(super) struct Course {
+/// The state of a call across its attempts.
+pub(super) struct CallState {
     pub(super) token: Token,
-    pub(super) want: Want,
+    pub(super) selector: Selector,
     pub(super) deadline: Deadline,
-    /// How the time of a call with an operation id is divided.
-    pub(super) shares: Option<Shares>,
+    /// Set for mutations with an operation id.
+    pub(super) budget: Option<TimeBudget>,
     pub(super) retry: Retry,
-    /// The node that was asked last, and did not serve.
+    /// The target of the last failed attempt.
     pub(super) last: Option<Target>,
-    /// How often a node was asked.
-    pub(super) asked: u32,
+    /// The number of requests sent, for statistics.
+    pub(super) sent: u32,
     pub(super) is_counted: bool,
 }
 
-impl Course {
-    /// How long an attempt may take that begins now; `None` when it is too late for one.
+impl CallState {
+    /// The limits of an attempt that starts now, or `None` if it is too late for one.
     pub(super) fn limit(&self, access: Access) -> Option<Limits> {
         let left = self.deadline.left()?;
         let work = self
-            .shares
-            .map_or_else(|| Some(access.attempt_limit(left)), |shares| shares.attempt(left))?;
+            .budget
+            .map_or_else(|| Some(access.attempt_limit(left)), |budget| budget.attempt(left))?;
         Some(Limits::new(work, left))
     }
 }
 
-/// Why the attempts of a call ended without an answer.
-pub(super) enum End {
-    /// Its writer is gone and nothing is in doubt: another name may be taken.
-    Renamed,
-    /// The call ends, unless it is in doubt and the question helps.
+/// Why the retry loop stopped without a result.
+pub(super) enum Stop {
+    /// The writer expired and no attempt can have been applied, so the call may restart with a new operation id.
+    NewWriter,
+    /// The call failed. If the outcome is unknown, a status request may still resolve it.
     Failed(Error),
 }
 
 impl Inner {
-    /// Takes a call that has no operation id from attempt to attempt. `is_counted`: it is a caller's call.
+    /// Runs a call without assigning it an operation id. `is_counted` is false for internal calls, which the statistics
+    /// omit.
     pub(super) async fn drive<C: Call>(
         &self,
         call: &Prepared<'_, C>,
-        want: Want,
+        selector: Selector,
         deadline: &Deadline,
         is_counted: bool,
     ) -> Result<C::Output, Error> {
-        let mut course = Course {
+        let mut state = CallState {
             token: call.message.token(),
-            want,
+            selector,
             deadline: deadline.clone(),
-            shares: None,
-            retry: Retry::new(call.access, matches!(want, Want::Node(_))),
+            budget: None,
+            retry: Retry::new(call.access, matches!(selector, Selector::Node(_))),
             last: None,
-            asked: 0,
+            sent: 0,
             is_counted,
         };
-        self.attempt(call, None, &mut course).await.map_err(|end| match end {
-            End::Failed(error) => error,
-            End::Renamed => course.retry.give_up(),
+        self.attempt(call, None, &mut state).await.map_err(|end| match end {
+            Stop::Failed(error) => error,
+            Stop::NewWriter => state.retry.give_up(),
         })
     }
 
-    /// Sends a call, under its name if it has one, until it is judged.
+    /// Sends a call, with its operation id if it has one, until it succeeds, fails permanently or times out.
     pub(super) async fn attempt<C: Call>(
         &self,
         call: &Prepared<'_, C>,
-        mut name: Option<&mut Name<'_>>,
-        course: &mut Course,
-    ) -> Result<C::Output, End> {
-        while course.limit(call.access).is_some() {
-            let (failure, repaired) = match self.aim_on(course).await {
-                // The rest of the time is for the question whether the call was applied.
-                Err(_) if course.shares.is_some() && course.limit(call.access).is_none() => break,
+        mut guard: Option<&mut OpIdGuard<'_>>,
+        state: &mut CallState,
+    ) -> Result<C::Output, Stop> {
+        while state.limit(call.access).is_some() {
+            let (failure, repaired) = match self.next_target(state).await {
+                // The remaining time is reserved for the status request.
+                Err(_) if state.budget.is_some() && state.limit(call.access).is_none() => break,
                 Err(failure) => (failure, false),
                 Ok(target) => {
-                    let Some(limit) = course.limit(call.access) else { break };
-                    let attempts = course.retry.attempts() + 1;
-                    if course.is_counted {
-                        self.counters.attempt(&mut course.asked);
+                    let Some(limit) = state.limit(call.access) else { break };
+                    let attempts = state.retry.attempts() + 1;
+                    if state.is_counted {
+                        self.counters.attempt(&mut state.sent);
                     }
-                    let name = name.as_mut().map(|name| name.op_id());
-                    match self.ask(call, name, &target, limit, attempts).await {
+                    let op = guard.as_mut().map(|guard| guard.op_id());
+                    match self.send_attempt(call, op, &target, limit, attempts).await {
                         Ok(output) => return Ok(output),
                         Err(failure) => {
                             let (failure, repaired) =
-                                self.learn(&target, course.want, failure, limit.work);
-                            let repaired = repaired || moves_on(course.want, &failure);
-                            course.last = Some(target);
+                                self.update_routes(&target, state.selector, failure, limit.work);
+                            let repaired =
+                                repaired || should_try_next_replica(state.selector, &failure);
+                            state.last = Some(target);
                             (failure, repaired)
                         }
                     }
                 }
             };
-            self.go_on(failure, repaired, course).await?;
+            self.handle_failure(failure, repaired, state).await?;
         }
-        Err(End::Failed(course.retry.give_up()))
+        Err(Stop::Failed(state.retry.give_up()))
     }
 
-    /// The node to ask next.
-    pub(super) async fn aim_on(&self, course: &Course) -> Result<Target, Failure> {
-        self.aim(course.token, course.want, course.last.as_ref(), &course.deadline).await
+    /// Picks the target of the next attempt.
+    pub(super) async fn next_target(&self, state: &CallState) -> Result<Target, Failure> {
+        self.resolve_target(state.token, state.selector, state.last.as_ref(), &state.deadline).await
     }
 
-    /// Judges a failed attempt: pauses if need be, or ends all attempts under this name.
-    pub(super) async fn go_on(
+    /// Handles a failed attempt: backs off if needed, or stops the retry loop.
+    pub(super) async fn handle_failure(
         &self,
         failure: Failure,
         repaired: bool,
-        course: &mut Course,
-    ) -> Result<(), End> {
-        let (pause, is_renamed) = match course.retry.after(failure, repaired, self.env.random.u64())
-        {
-            Step::Fail(error) => return Err(End::Failed(error)),
-            Step::AtOnce => return Ok(()),
-            Step::After(pause) => (pause, false),
-            Step::Renamed(pause) => (pause, true),
-        };
-        self.pause(pause, &course.retry, course.last.as_mut(), &course.deadline).await;
-        if is_renamed {
-            // The node was right to refuse, and is asked again.
-            course.last = None;
-            return Err(End::Renamed);
+        state: &mut CallState,
+    ) -> Result<(), Stop> {
+        let (pause, needs_new_writer) =
+            match state.retry.after(failure, repaired, self.env.random.u64()) {
+                Step::Fail(error) => return Err(Stop::Failed(error)),
+                Step::AtOnce => return Ok(()),
+                Step::After(pause) => (pause, false),
+                Step::NewWriter(pause) => (pause, true),
+            };
+        self.pause(pause, &state.retry, state.last.as_mut(), &state.deadline).await;
+        if needs_new_writer {
+            // The writer was at fault, so try the same node again.
+            state.last = None;
+            return Err(Stop::NewWriter);
         }
         Ok(())
     }
 
-    /// Waits before the attempt that follows the one at `last`. The pause ends early when a newly elected leader
-    /// of the group answers any call: those that wait for an election need not each find out that it is over.
-    /// Each election ends one pause of a call, and none that a node asked for.
+    /// Backs off after a failed attempt at `last`.
+    ///
+    /// The pause ends early when a newly elected leader of the group replies to any call, so that waiting calls need
+    /// not each discover the new leader. An election shortens at most one pause per call, and never a pause that a node
+    /// requested.
     pub(super) async fn pause(
         &self,
         pause: Duration,
@@ -153,11 +156,11 @@ impl Inner {
         deadline: &Deadline,
     ) {
         let elected = async {
-            let Some(last) = last.filter(|_| !retry.is_told_to_wait()) else {
+            let Some(last) = last.filter(|_| !retry.has_retry_after()) else {
                 return std::future::pending().await;
             };
             loop {
-                // Before the look, so that no election after it is missed.
+                // Subscribe before reading the term, so that no election is missed.
                 let elected = self.elected.notified();
                 let term = self.cache.lock().term(last.group);
                 if term > last.term {
@@ -168,7 +171,7 @@ impl Inner {
             }
         };
         let pause = pause.min(deadline.left().unwrap_or_default());
-        // Either will do.
+        // Continue on either the timeout or an election.
         let _ = tokio::time::timeout(pause, elected).await;
     }
 
@@ -181,7 +184,7 @@ impl Inner {
         Header { cluster: cache.cluster(), table_version: cache.version(), ..Header::default() }
     }
 
-    /// The header of a call that goes to `target`. Nodes pass on only what comes without a table.
+    /// The header for a request to `target`. Nodes forward a request only if its table version is 0.
     pub(super) fn header_for(&self, target: &Target) -> Header {
         let header = self.header();
         if target.is_detour {
@@ -190,20 +193,25 @@ impl Inner {
         Header { table_version: header.table_version.max(TableVersion(1)), ..header }
     }
 
-    /// Where to send the next attempt, by the routes that are known now.
-    pub(super) fn target(&self, token: Token, want: Want, last: Option<&Target>) -> Option<Target> {
+    /// Picks the next target from the cached routes.
+    pub(super) fn target(
+        &self,
+        token: Token,
+        selector: Selector,
+        last: Option<&Target>,
+    ) -> Option<Target> {
         let (cache, now_us) = (self.cache.lock(), self.now_us());
-        let target = cache.target(token, want, last.map(|last| last.node), now_us)?;
+        let target = cache.target(token, selector, last.map(|last| last.node), now_us)?;
         if !cache.is_bypassed(target.node, now_us) {
             return Some(target);
         }
-        if let Want::Node(node) = want {
+        if let Selector::Node(node) = selector {
             // No other node may answer, but an endpoint may lead to this one.
             let addr = self.channels.connected(cache.cluster(), Some(node)).pop();
             return Some(Target { addr: addr.unwrap_or(target.addr), ..target });
         }
         let failed = last.filter(|last| last.is_detour).map(|last| last.addr.as_str());
-        // An older release would forward to the same advertised address, so it is the last choice.
+        // An older release would forward to the same advertised address, so it is the last resort.
         let mut connected = self.channels.connected(cache.cluster(), None);
         let is_current = |addr: &String| !self.channels.is_legacy(addr);
         if connected.iter().any(is_current) {
@@ -212,66 +220,66 @@ impl Inner {
         Some(cache.detour(target, &connected, failed, now_us))
     }
 
-    /// The node to ask after `last` did not serve, with routes fetched if they must be.
-    pub(super) async fn aim(
+    /// Picks the next target after `last` failed, fetching routes if necessary.
+    pub(super) async fn resolve_target(
         &self,
         token: Token,
-        want: Want,
+        selector: Selector,
         last: Option<&Target>,
         deadline: &Deadline,
     ) -> Result<Target, Failure> {
         self.ensure_routes(deadline.left().unwrap_or_default()).await?;
-        let target = self.target(token, want, last);
+        let target = self.target(token, selector, last);
         if let Some(target) = target {
             return Ok(target);
         }
-        // The table names nobody: it is too old, or no table will.
+        // The cached table has no suitable node and may be stale.
         self.refresh(deadline.left().unwrap_or_default()).await?;
-        let target = self.target(token, want, last);
+        let target = self.target(token, selector, last);
         target.ok_or_else(|| {
-            Failure::Said(match want {
-                Want::Node(node) => {
+            Failure::Reported(match selector {
+                Selector::Node(node) => {
                     Error::bad_request("node", format!("node {node} is not in the routing table"))
                 }
-                Want::Leader | Want::Anyone { .. } | Want::Replica { .. } => {
+                Selector::Leader | Selector::Any { .. } | Selector::Replica { .. } => {
                     Error::refused(ErrorKind::NotReady {
-                        reason: "the routing table names no node for this key".to_owned(),
+                        reason: "the routing table has no node for this key".to_owned(),
                     })
                 }
             })
         })
     }
 
-    /// One attempt of a call, under a name if it has one.
-    pub(super) async fn ask<C: Call>(
+    /// Sends one attempt and decodes its reply.
+    pub(super) async fn send_attempt<C: Call>(
         &self,
         call: &Prepared<'_, C>,
-        name: Option<v1::OpId>,
+        op: Option<v1::OpId>,
         target: &Target,
         limit: Limits,
         attempt: u32,
     ) -> Result<C::Output, Failure> {
-        let letter = Letter {
+        let request = CallRequest {
             header: v1::RequestHeader::from(&call.call.header(self.header_for(target))),
-            op: name.or_else(|| call.call.op()),
+            op: op.or_else(|| call.call.op()),
             call: call.message.clone(),
-            repeatable: call.access != Access::Write || name.is_some(),
+            retryable: call.access != Access::Write || op.is_some(),
         };
         let to = self.cache.lock().destination(target);
         let answer = if target.is_detour {
             tokio::select! {
                 biased;
-                answer = self.channels.carry_alone(to, &letter, limit) => answer?,
-                () = self.detour_obsolete(target), if letter.repeatable => {
-                    return Err(Failure::Silent(late(&target.addr)));
+                answer = self.channels.send_unary(to, &request, limit) => answer?,
+                () = self.detour_obsolete(target), if request.retryable => {
+                    return Err(Failure::NoReply(late(&target.addr)));
                 }
             }
         } else {
-            self.channels.carry(to, &letter, limit).await?
+            self.channels.send(to, &request, limit).await?
         };
-        let output = call.call.open(answer, attempt).map_err(|problem| {
-            let id = format!("the answer of node {}: {problem}", target.node);
-            Failure::Said(Error {
+        let output = call.call.decode(answer, attempt).map_err(|problem| {
+            let id = format!("invalid reply from node {}: {problem}", target.node);
+            Failure::Reported(Error {
                 kind: ErrorKind::Internal { id },
                 may_have_applied: call.access.after_answer(),
                 retry_after_ms: 0,
@@ -288,7 +296,7 @@ impl Inner {
     /// client addresses, and may spend the whole deadline failing to.
     async fn detour_obsolete(&self, target: &Target) {
         loop {
-            tokio::time::sleep(DETOUR_RECHECK).await;
+            tokio::time::sleep(DETOUR_RECHECK_INTERVAL).await;
             let is_bypassed = self.cache.lock().is_bypassed(target.node, self.now_us());
             if !is_bypassed && self.channels.is_legacy(&target.addr) {
                 return;
@@ -296,37 +304,37 @@ impl Inner {
         }
     }
 
-    /// Repairs the routes by what a failure tells. Returns whether it told whom to ask instead.
-    pub(super) fn learn(
+    /// Updates the route cache after a failure. Also returns whether the failure pointed to a better target.
+    pub(super) fn update_routes(
         &self,
         target: &Target,
-        want: Want,
+        selector: Selector,
         failure: Failure,
         limit: Duration,
     ) -> (Failure, bool) {
         let now_us = self.now_us();
         let mut cache = self.cache.lock();
         if target.is_detour {
-            // A member that the client does reach may know better.
+            // A directly reachable member may know the current leader.
             cache.not_leading(target);
             return (failure, false);
         }
         let repaired = match &failure {
             Failure::Unreachable(_) | Failure::Delayed(_) | Failure::Stalled(_) => {
                 drop(cache);
-                return (self.unreachable(target, want, failure), false);
+                return (self.unreachable(target, selector, failure), false);
             }
-            Failure::Silent(error) => {
+            Failure::NoReply(error) => {
                 if matches!(error.kind, ErrorKind::DeadlineExceeded { .. }) {
                     let waited_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-                    cache.late(target, waited_us, now_us);
+                    cache.timed_out(target, waited_us, now_us);
                 } else {
                     cache.broken(target, now_us);
                 }
                 false
             }
-            Failure::Said(error) => {
-                cache.alive(target.node, now_us);
+            Failure::Reported(error) => {
+                cache.mark_alive(target.node, now_us);
                 match &error.kind {
                     ErrorKind::NotLeader { leader } => cache.redirected(target, *leader, now_us),
                     ErrorKind::StaleRoute { routes } => cache.rerouted(routes.as_deref()),
@@ -338,20 +346,21 @@ impl Inner {
         (failure, repaired)
     }
 
-    /// The address of `target` did not lead to its node in time. Returns what that means for the call.
-    fn unreachable(&self, target: &Target, want: Want, failure: Failure) -> Failure {
+    /// Records that `target` was not reachable at its address, and reclassifies the failure for the retry policy.
+    fn unreachable(&self, target: &Target, selector: Selector, failure: Failure) -> Failure {
         let (mut cache, now_us) = (self.cache.lock(), self.now_us());
         let unprobed = cache.unreachable(target.node, now_us);
-        let has_detour = cache.is_bypassed(target.node, now_us) && !matches!(want, Want::Node(_));
+        let has_detour =
+            cache.is_bypassed(target.node, now_us) && !matches!(selector, Selector::Node(_));
         // A node that is only slow to connect probably still leads.
         if !(has_detour && matches!(failure, Failure::Delayed(_))) {
-            cache.gone(target, now_us);
+            cache.mark_down(target, now_us);
         }
         let is_forwarder = cache.is_forwarder();
         drop(cache);
         unprobed.into_iter().for_each(|node| self.await_node(node));
         match failure {
-            // The forwarding node will tell whether the group has a quorum.
+            // The forwarding node will report whether the group has a quorum.
             Failure::Unreachable(why) if has_detour => Failure::Delayed(why),
             Failure::Delayed(why) if is_forwarder => Failure::Unreachable(why),
             other => other,
@@ -359,13 +368,12 @@ impl Inner {
     }
 }
 
-/// Whether the next replica is asked at once: this one has no state that is new enough, or cannot tell, and
-/// another one may have.
-pub(super) fn moves_on(want: Want, failure: &Failure) -> bool {
-    let Failure::Said(error) = failure else { return false };
+/// Whether to try the next replica without a backoff, because this one is too stale or cannot tell.
+pub(super) fn should_try_next_replica(selector: Selector, failure: &Failure) -> bool {
+    let Failure::Reported(error) = failure else { return false };
     let is_behind = matches!(
         error.kind,
         ErrorKind::TooStale { .. } | ErrorKind::NotReady { .. } | ErrorKind::NotLeader { .. }
     );
-    is_behind && matches!(want, Want::Replica { .. })
+    is_behind && matches!(selector, Selector::Replica { .. })
 }

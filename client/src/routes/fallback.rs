@@ -1,8 +1,8 @@
-//! Which nodes the client cannot reach at their advertised addresses, and where their calls go instead.
+//! Fallback routing for nodes that the client cannot reach at their advertised addresses.
 //!
-//! A node is *bypassed* when its address has never worked, or has failed for longer than a failover takes. A call that
-//! needs it goes to an endpoint or another connected node, which forwards it. One background task for each such node
-//! keeps trying the address, and only that task ends the outage.
+//! A node is *bypassed* when its address has never worked, or has been failing for longer than a failover takes. Its
+//! calls go to an endpoint or another connected node, which forwards them. One background task per node keeps probing
+//! the address, and only that task ends the outage.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use super::{AVOID_US, RouteCache, Target};
 use crate::channels::Destination;
 
 const MIN_PROBE_PAUSE_US: u64 = 100_000;
-/// For an address that has worked before: the node is probably restarting.
+/// Applies to an address that has worked before, where the node is probably restarting.
 const MAX_PROBE_PAUSE_US: u64 = 1_000_000;
-/// For an address that has never worked.
+/// Applies to an address that has never worked.
 const MAX_UNPROVEN_PROBE_PAUSE_US: u64 = 10_000_000;
 
 impl RouteCache {
@@ -23,14 +23,14 @@ impl RouteCache {
         self.address_of.is_some()
     }
 
-    /// The address of `node` failed. Returns the nodes that now need a task to probe them.
+    /// Records that the address of `node` failed. Returns the nodes that now need a probe task.
     pub(crate) fn unreachable(&mut self, node: NodeId, now_us: u64) -> Vec<NodeId> {
         let mut nodes = vec![node];
         if let Some(table) = &self.table
             && !self.reached.contains(&node)
             && !self.is_forwarder()
         {
-            // The other untried addresses probably fail too. Probes find that out, so that calls need not.
+            // The other untried addresses probably fail too. Probe them now, so that calls do not have to find out.
             nodes = table
                 .nodes
                 .iter()
@@ -46,7 +46,7 @@ impl RouteCache {
     /// Ends the outage of `node`.
     pub(crate) fn reachable(&mut self, node: NodeId, now_us: u64) {
         self.outages.remove(&node);
-        self.alive(node, now_us);
+        self.mark_alive(node, now_us);
     }
 
     /// The address to probe and the pause after a failure; `None` if the node has left the cluster.
@@ -91,13 +91,13 @@ impl RouteCache {
         }
     }
 
-    /// Any node of the cluster at `addr`. An endpoint is the caller's choice and needs no handshake.
+    /// A destination that accepts any node of the cluster. An endpoint is the caller's choice and needs no handshake.
     pub(crate) fn any_node_at<'a>(&self, addr: &'a str) -> Destination<'a> {
         let cluster = self.cluster().filter(|_| self.endpoints.iter().all(|it| it != addr));
         Destination { addr, cluster, node: None }
     }
 
-    /// Who must be behind the address of `target`.
+    /// The address of `target` and the identity expected there.
     pub(crate) fn destination<'a>(&self, target: &'a Target) -> Destination<'a> {
         if target.is_detour {
             return self.any_node_at(&target.addr);

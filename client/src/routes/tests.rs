@@ -1,4 +1,4 @@
-//! Stories of the route cache: three nodes, one group, one shard.
+//! Tests the route cache with three nodes, one group and one shard.
 
 use annulus_types::{Epoch, MemberRoute, NodeInfo, ReplicaId, Revision, ServedBy, ShardRoute};
 
@@ -68,167 +68,177 @@ fn receipt(role: Role, mode: Mode, table_version: u64) -> Receipt {
     }
 }
 
-/// Whom the cache names after `last`, now being time 0.
-fn next(cache: &RouteCache, want: Want, last: Option<u32>) -> u32 {
-    next_at(cache, want, last, 0)
+/// The node that the cache picks after `last`, at time 0.
+fn next(cache: &RouteCache, selector: Selector, last: Option<u32>) -> u32 {
+    next_at(cache, selector, last, 0)
 }
 
-fn next_at(cache: &RouteCache, want: Want, last: Option<u32>, now_us: u64) -> u32 {
-    cache.target(KEY, want, last.map(NodeId), now_us).expect("the table names members").node.0
+fn next_at(cache: &RouteCache, selector: Selector, last: Option<u32>, now_us: u64) -> u32 {
+    cache.target(KEY, selector, last.map(NodeId), now_us).expect("the table has members").node.0
 }
 
 #[test]
-fn the_leader_is_asked_first_then_home_then_the_others() {
-    assert_eq!(next(&cache(Some(1)), Want::Leader, None), 1);
+fn leader_is_tried_first_then_home_then_others() {
+    assert_eq!(next(&cache(Some(1)), Selector::Leader, None), 1);
     let cache = cache(None);
-    assert_eq!(next(&cache, Want::Leader, None), 2);
-    assert_eq!(next(&cache, Want::Leader, Some(2)), 3);
-    assert_eq!(next(&cache, Want::Leader, Some(3)), 1);
-    assert_eq!(next(&cache, Want::Leader, Some(1)), 2);
+    assert_eq!(next(&cache, Selector::Leader, None), 2);
+    assert_eq!(next(&cache, Selector::Leader, Some(2)), 3);
+    assert_eq!(next(&cache, Selector::Leader, Some(3)), 1);
+    assert_eq!(next(&cache, Selector::Leader, Some(1)), 2);
 }
 
 #[test]
-fn of_the_replicas_the_leader_is_asked_last_unless_it_is_its_turn() {
+fn replica_reads_try_the_leader_last_unless_it_is_its_turn() {
     let cache = cache(Some(3));
     let order = |turn| {
-        let want = Want::Replica { turn };
-        let first = next(&cache, want, None);
-        let second = next(&cache, want, Some(first));
-        [first, second, next(&cache, want, Some(second))]
+        let selector = Selector::Replica { turn };
+        let first = next(&cache, selector, None);
+        let second = next(&cache, selector, Some(first));
+        [first, second, next(&cache, selector, Some(second))]
     };
     assert_eq!((order(0), order(1), order(2)), ([2, 1, 3], [3, 1, 2], [1, 2, 3]));
     let turn = usize::MAX - 2;
     assert_eq!(order(turn)[0], order(turn % 3)[0]);
-    // After the last one, the first one again.
-    assert_eq!(next(&cache, Want::Replica { turn: 0 }, Some(3)), 2);
+    // The order wraps around.
+    assert_eq!(next(&cache, Selector::Replica { turn: 0 }, Some(3)), 2);
 }
 
 #[test]
-fn an_answer_that_nobody_vouched_for_names_no_leader() {
+fn weak_reads_do_not_update_the_leader() {
     for (mode, leader) in
         [(Mode::Any, 1), (Mode::Session, 1), (Mode::Bounded, 1), (Mode::Linearizable, 3)]
     {
         let mut cache = cache(Some(1));
         cache.answered(&target(3), &receipt(Role::Leader, mode, 1), 0);
-        assert_eq!(next(&cache, Want::Leader, None), leader, "{mode}");
+        assert_eq!(next(&cache, Selector::Leader, None), leader, "{mode}");
     }
 }
 
 #[test]
-fn without_a_table_nobody_is_named() {
+fn empty_cache_has_no_target() {
     let cache = RouteCache::new(vec!["a:1".to_owned()]);
-    assert_eq!(cache.target(KEY, Want::Leader, None, 0), None);
+    assert_eq!(cache.target(KEY, Selector::Leader, None, 0), None);
     assert!(cache.refresh_due(0));
     assert_eq!(cache.sources(0), ["a:1"]);
 }
 
 #[test]
-fn a_redirect_names_the_next_node() {
+fn redirect_selects_the_next_node() {
     let mut cache = cache(Some(1));
     assert!(cache.redirected(&target(1), Some(NodeId(3)), 0));
-    assert_eq!(next(&cache, Want::Leader, Some(1)), 3);
-    assert_eq!(next(&cache, Want::Leader, None), 3, "the next call begins there");
+    assert_eq!(next(&cache, Selector::Leader, Some(1)), 3);
+    assert_eq!(next(&cache, Selector::Leader, None), 3, "the next call starts at the new leader");
 
     assert!(!cache.redirected(&target(3), None, 0));
-    assert_eq!(next(&cache, Want::Leader, Some(3)), 1);
+    assert_eq!(next(&cache, Selector::Leader, Some(3)), 1);
 }
 
 #[test]
-fn a_redirect_to_a_lost_or_unknown_node_is_no_help() {
+fn redirect_to_a_down_or_unknown_node_is_not_followed() {
     let mut cache = cache(Some(2));
-    cache.gone(&target(2), 0);
+    cache.mark_down(&target(2), 0);
     assert!(!cache.redirected(&target(3), Some(NodeId(2)), 0));
-    assert_eq!(next(&cache, Want::Leader, Some(3)), 1);
-    assert!(cache.redirected(&target(3), Some(NodeId(2)), AVOID_US), "it has had its second");
+    assert_eq!(next(&cache, Selector::Leader, Some(3)), 1);
+    assert!(
+        cache.redirected(&target(3), Some(NodeId(2)), AVOID_US),
+        "the node is no longer avoided"
+    );
     assert!(!cache.redirected(&target(3), Some(NodeId(77)), 0));
-    assert!(!cache.redirected(&target(3), Some(NodeId(3)), 0), "a node that names itself");
+    assert!(
+        !cache.redirected(&target(3), Some(NodeId(3)), 0),
+        "a redirect to the same node is ignored"
+    );
 }
 
 #[test]
-fn nodes_that_are_gone_are_asked_last_and_only_for_a_while() {
+fn down_nodes_are_tried_last_for_a_limited_time() {
     let mut cache = cache(Some(2));
-    cache.gone(&target(2), 0);
-    assert_eq!(next(&cache, Want::Leader, None), 3);
-    assert_eq!(next(&cache, Want::Leader, Some(1)), 3, "the turn skips node 2");
-    assert_eq!(next_at(&cache, Want::Leader, Some(1), AVOID_US), 2);
+    cache.mark_down(&target(2), 0);
+    assert_eq!(next(&cache, Selector::Leader, None), 3);
+    assert_eq!(next(&cache, Selector::Leader, Some(1)), 3, "the rotation skips node 2");
+    assert_eq!(next_at(&cache, Selector::Leader, Some(1), AVOID_US), 2);
 
-    cache.gone(&target(1), 0);
-    cache.gone(&target(3), 0);
-    assert_eq!(next(&cache, Want::Leader, Some(2)), 3, "if all are gone all are asked");
+    cache.mark_down(&target(1), 0);
+    cache.mark_down(&target(3), 0);
+    assert_eq!(next(&cache, Selector::Leader, Some(2)), 3, "if all nodes are down, all are tried");
 
-    cache.alive(NodeId(1), 0);
-    assert_eq!(next(&cache, Want::Leader, Some(2)), 1);
+    cache.mark_alive(NodeId(1), 0);
+    assert_eq!(next(&cache, Selector::Leader, Some(2)), 1);
 }
 
 #[test]
-fn a_late_answer_is_no_reason_to_leave_a_node() {
+fn timeouts_mark_a_node_down_only_after_sustained_silence() {
     let mut cache = cache(Some(2));
     let ms = |ms: u64| ms * 1_000;
-    // Short deadlines: silence adds up until something is heard.
-    cache.late(&target(2), ms(50), ms(500));
-    cache.late(&target(2), ms(50), ms(1_400));
-    assert_eq!(next_at(&cache, Want::Leader, None, ms(1_400)), 2, "since 450 ms");
-    cache.late(&target(2), ms(50), ms(1_450));
-    assert_eq!(next_at(&cache, Want::Leader, None, ms(1_450)), 3);
+    // With short deadlines, silence accumulates until the node replies.
+    cache.timed_out(&target(2), ms(50), ms(500));
+    cache.timed_out(&target(2), ms(50), ms(1_400));
+    assert_eq!(next_at(&cache, Selector::Leader, None, ms(1_400)), 2, "since 450 ms");
+    cache.timed_out(&target(2), ms(50), ms(1_450));
+    assert_eq!(next_at(&cache, Selector::Leader, None, ms(1_450)), 3);
 
-    cache.alive(NodeId(2), ms(1_500));
+    cache.mark_alive(NodeId(2), ms(1_500));
     cache.redirected(&target(3), Some(NodeId(2)), ms(1_500));
-    cache.late(&target(2), ms(50), ms(1_600));
-    assert_eq!(next_at(&cache, Want::Leader, None, ms(1_600)), 2, "it begins anew");
+    cache.timed_out(&target(2), ms(50), ms(1_600));
+    assert_eq!(next_at(&cache, Selector::Leader, None, ms(1_600)), 2, "a reply resets the silence");
 
-    // A long wait for one answer, during which others came.
-    cache.alive(NodeId(2), ms(8_000));
-    cache.late(&target(2), ms(5_000), ms(9_000));
-    assert_eq!(next_at(&cache, Want::Leader, None, ms(9_000)), 2);
-    // And one during which none came.
-    cache.late(&target(2), ms(1_500), ms(11_000));
-    assert_eq!(next_at(&cache, Want::Leader, None, ms(11_000)), 3);
+    // One long timeout, during which other replies arrived.
+    cache.mark_alive(NodeId(2), ms(8_000));
+    cache.timed_out(&target(2), ms(5_000), ms(9_000));
+    assert_eq!(next_at(&cache, Selector::Leader, None, ms(9_000)), 2);
+    // One long timeout without any other reply.
+    cache.timed_out(&target(2), ms(1_500), ms(11_000));
+    assert_eq!(next_at(&cache, Selector::Leader, None, ms(11_000)), 3);
 }
 
 #[test]
-fn any_reads_go_round() {
+fn any_reads_rotate_across_members() {
     let mut cache = cache(Some(1));
     let turns = |cache: &RouteCache| {
-        (0..4).map(|turn| next(cache, Want::Anyone { turn }, None)).collect::<Vec<_>>()
+        (0..4).map(|turn| next(cache, Selector::Any { turn }, None)).collect::<Vec<_>>()
     };
     assert_eq!(turns(&cache), [2, 3, 1, 2]);
-    cache.gone(&target(3), 0);
+    cache.mark_down(&target(3), 0);
     assert_eq!(turns(&cache), [2, 1, 1, 2]);
-    assert_eq!(next(&cache, Want::Anyone { turn: usize::MAX }, Some(2)), 1);
+    assert_eq!(next(&cache, Selector::Any { turn: usize::MAX }, Some(2)), 1);
 }
 
 #[test]
-fn learners_answer_any_reads_but_are_not_asked_to_lead() {
+fn learners_serve_any_reads_but_not_leader_calls() {
     let mut offered = table(1, None, 1);
     offered.groups[0].members[0].role = MemberRole::Learner;
     let mut cache = RouteCache::default();
     cache.adopt(offered);
-    assert_eq!(next(&cache, Want::Leader, None), 3);
-    assert_eq!(next(&cache, Want::Anyone { turn: 0 }, None), 2);
+    assert_eq!(next(&cache, Selector::Leader, None), 3);
+    assert_eq!(next(&cache, Selector::Any { turn: 0 }, None), 2);
 }
 
 #[test]
-fn a_named_node_is_the_only_one() {
+fn pinned_node_is_the_only_target() {
     let mut cache = cache(Some(1));
-    cache.gone(&target(3), 0);
-    assert_eq!(next(&cache, Want::Node(NodeId(3)), Some(3)), 3);
-    assert_eq!(cache.target(KEY, Want::Node(NodeId(77)), None, 0), None);
+    cache.mark_down(&target(3), 0);
+    assert_eq!(next(&cache, Selector::Node(NodeId(3)), Some(3)), 3);
+    assert_eq!(cache.target(KEY, Selector::Node(NodeId(77)), None, 0), None);
 }
 
 #[test]
-fn answers_teach_who_leads() {
+fn replies_update_the_leader() {
     let mut cache = cache(Some(1));
     cache.answered(&target(3), &receipt(Role::Leader, Mode::Any, 1), 0);
-    assert_eq!(next(&cache, Want::Leader, None), 1, "an any answer proves nothing");
+    assert_eq!(next(&cache, Selector::Leader, None), 1, "an `any` read does not prove leadership");
     cache.answered(&target(3), &receipt(Role::Leader, Mode::Write, 1), 0);
-    assert_eq!(next(&cache, Want::Leader, None), 3);
+    assert_eq!(next(&cache, Selector::Leader, None), 3);
 
     assert!(cache.adopt(table(2, Some(2), 2)));
-    assert_eq!(next(&cache, Want::Leader, None), 2, "a newer route beats what was learned");
+    assert_eq!(
+        next(&cache, Selector::Leader, None),
+        2,
+        "a newer route overrides the learned leader"
+    );
 }
 
 #[test]
-fn a_newer_version_in_an_answer_asks_for_a_refresh_from_that_node() {
+fn newer_table_version_triggers_a_refresh_from_that_node() {
     let mut cache = cache(Some(1));
     assert!(!cache.refresh_due(0));
     cache.answered(&target(3), &receipt(Role::Leader, Mode::Write, 2), 0);
@@ -236,31 +246,31 @@ fn a_newer_version_in_an_answer_asks_for_a_refresh_from_that_node() {
     cache.endpoints = vec!["node2:7400".to_owned(), "elsewhere:1".to_owned()];
     assert_eq!(cache.sources(0), ["node3:7400", "node2:7400", "elsewhere:1", "node1:7400"]);
 
-    cache.asking(0);
-    assert!(!cache.refresh_due(REFRESH_PAUSE_US - 1), "not on every call");
-    assert!(cache.refresh_due(REFRESH_PAUSE_US));
+    cache.start_refresh(0);
+    assert!(!cache.refresh_due(MIN_REFRESH_INTERVAL_US - 1), "refreshes are rate-limited");
+    assert!(cache.refresh_due(MIN_REFRESH_INTERVAL_US));
 
-    cache.gone(&target(2), 0);
-    cache.gone(&target(3), 0);
+    cache.mark_down(&target(2), 0);
+    cache.mark_down(&target(3), 0);
     assert_eq!(cache.sources(0), ["elsewhere:1", "node1:7400", "node2:7400", "node3:7400"]);
 
     assert!(cache.adopt(table(2, Some(1), 1)));
-    assert!(!cache.refresh_due(REFRESH_PAUSE_US));
+    assert!(!cache.refresh_due(MIN_REFRESH_INTERVAL_US));
 }
 
 #[test]
-fn a_stale_route_without_a_better_one_asks_for_a_refresh() {
+fn stale_route_without_a_newer_table_triggers_a_refresh() {
     let mut cache = cache(Some(1));
     assert!(!cache.rerouted(None));
     assert!(cache.refresh_due(0));
     assert!(cache.rerouted(Some(&table(2, Some(2), 2))));
     assert!(!cache.refresh_due(0));
-    assert!(!cache.rerouted(Some(&table(2, Some(2), 2))), "nothing new");
+    assert!(!cache.rerouted(Some(&table(2, Some(2), 2))), "the table is unchanged");
     assert!(cache.refresh_due(0));
 }
 
 #[test]
-fn an_older_table_still_brings_newer_routes() {
+fn older_table_can_contribute_newer_routes() {
     let mut cache = RouteCache::default();
     assert!(cache.adopt(table(5, Some(1), 1)));
 
@@ -268,20 +278,20 @@ fn an_older_table_still_brings_newer_routes() {
     late.shards[0].epoch = Epoch(7);
     late.nodes.clear();
     assert!(cache.adopt(late));
-    let held = cache.table().expect("just adopted");
+    let held = cache.table().expect("a table is cached");
     assert_eq!(held.version, TableVersion(5));
     assert_eq!(held.shards[0].epoch, Epoch(7));
     assert_eq!((held.groups[0].leader, held.groups[0].term), (Some(NodeId(3)), 2));
-    assert_eq!(held.nodes.len(), 3, "the address book is the newer table's");
+    assert_eq!(held.nodes.len(), 3, "the node list comes from the newer table");
 
-    assert!(!cache.adopt(table(4, Some(1), 1)), "older in everything");
-    assert!(cache.adopt(table(6, None, 2)), "a newer version");
-    let held = cache.table().expect("adopted before");
+    assert!(!cache.adopt(table(4, Some(1), 1)), "nothing in this table is newer");
+    assert!(cache.adopt(table(6, None, 2)), "the version is newer");
+    let held = cache.table().expect("a table is cached");
     assert_eq!(held.groups[0].leader, Some(NodeId(3)), "the same term has the same leader");
 }
 
 #[test]
-fn a_table_of_another_cluster_is_refused() {
+fn table_from_another_cluster_is_rejected() {
     let mut cache = cache(Some(1));
     let mut foreign = table(9, Some(2), 9);
     foreign.cluster = ClusterId([2; 16]);
@@ -291,7 +301,7 @@ fn a_table_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn the_ring_walk_names_every_storage_node_once() {
+fn ring_walk_lists_every_storage_node_once() {
     let mut table = table(1, None, 1);
     for node in &mut table.nodes {
         node.storage = node.id != NodeId(2);
@@ -303,39 +313,39 @@ fn the_ring_walk_names_every_storage_node_once() {
 }
 
 #[test]
-fn a_node_is_gone_when_a_second_connection_to_it_breaks_too() {
+fn second_broken_connection_marks_a_node_down() {
     let mut cache = cache(Some(2));
-    let leader = |cache: &RouteCache, now_us| next_at(cache, Want::Leader, None, now_us);
+    let leader = |cache: &RouteCache, now_us| next_at(cache, Selector::Leader, None, now_us);
     cache.broken(&target(2), 0);
     // Other calls on the same connection.
     cache.broken(&target(2), SAME_BREAK_US);
-    assert_eq!(leader(&cache, SAME_BREAK_US), 2, "it may live");
-    assert!(cache.refresh_due(REFRESH_PAUSE_US), "perhaps at another address");
-    cache.alive(NodeId(2), 30_000);
+    assert_eq!(leader(&cache, SAME_BREAK_US), 2, "the node may still be alive");
+    assert!(cache.refresh_due(MIN_REFRESH_INTERVAL_US), "the node may have a new address");
+    cache.mark_alive(NodeId(2), 30_000);
     cache.broken(&target(2), 60_000);
-    assert_eq!(leader(&cache, 60_000), 2, "it has answered in between");
+    assert_eq!(leader(&cache, 60_000), 2, "the node replied in between");
     cache.broken(&target(2), 90_000);
     assert_ne!(leader(&cache, 90_000), 2);
 }
 
 #[test]
-fn a_node_that_is_gone_asks_for_a_refresh_and_is_tried_at_its_new_address() {
+fn down_node_triggers_a_refresh_and_is_tried_at_its_new_address() {
     let mut cache = cache(Some(2));
-    cache.asking(0);
-    assert!(!cache.refresh_due(REFRESH_PAUSE_US));
-    cache.gone(&target(2), 0);
-    assert!(cache.refresh_due(REFRESH_PAUSE_US));
-    assert_ne!(next_at(&cache, Want::Leader, None, 1), 2);
+    cache.start_refresh(0);
+    assert!(!cache.refresh_due(MIN_REFRESH_INTERVAL_US));
+    cache.mark_down(&target(2), 0);
+    assert!(cache.refresh_due(MIN_REFRESH_INTERVAL_US));
+    assert_ne!(next_at(&cache, Selector::Leader, None, 1), 2);
     let mut moved = table(1, Some(2), 2);
     moved.nodes[1].addr = "node2:7500".to_owned();
     assert!(cache.adopt(moved));
-    assert!(!cache.refresh_due(REFRESH_PAUSE_US));
-    let found = cache.target(KEY, Want::Leader, None, 1).unwrap();
+    assert!(!cache.refresh_due(MIN_REFRESH_INTERVAL_US));
+    let found = cache.target(KEY, Selector::Leader, None, 1).unwrap();
     assert_eq!((found.node, found.addr.as_str()), (NodeId(2), "node2:7500"));
 }
 
 #[test]
-fn the_first_answer_of_each_leader_is_told() {
+fn first_reply_of_each_term_signals_an_election() {
     let mut cache = cache(Some(2));
     let mut answered = |role, mode, term| {
         let receipt = Receipt { term, ..receipt(role, mode, 1) };
@@ -345,16 +355,20 @@ fn the_first_answer_of_each_leader_is_told() {
     assert_eq!(answered(Role::Leader, Mode::Write, 4), (true, 4));
     assert_eq!(answered(Role::Leader, Mode::Linearizable, 4), (false, 4));
     assert_eq!(answered(Role::Leader, Mode::Linearizable, 6), (true, 6));
-    assert_eq!(answered(Role::Leader, Mode::Write, 4), (false, 6), "a late answer");
-    assert_eq!(cache.target(KEY, Want::Leader, None, 0).unwrap().term, 6);
+    assert_eq!(
+        answered(Role::Leader, Mode::Write, 4),
+        (false, 6),
+        "a late reply from an older term"
+    );
+    assert_eq!(cache.target(KEY, Selector::Leader, None, 0).unwrap().term, 6);
 }
 
 #[test]
-fn an_address_that_has_worked_is_bypassed_only_after_a_failover_would_be_over() {
+fn previously_working_address_is_bypassed_only_after_the_failover_time() {
     let mut cache = cache(Some(1));
-    cache.alive(NodeId(1), 0);
+    cache.mark_alive(NodeId(1), 0);
     assert_eq!(cache.unreachable(NodeId(1), 0), [NodeId(1)]);
-    assert_eq!(cache.unreachable(NodeId(1), 5), [], "it is being probed already");
+    assert_eq!(cache.unreachable(NodeId(1), 5), [], "the node is already being probed");
     assert!(!cache.is_bypassed(NodeId(1), AVOID_US - 1) && cache.is_bypassed(NodeId(1), AVOID_US));
     cache.reachable(NodeId(1), AVOID_US);
     assert!(!cache.is_bypassed(NodeId(1), AVOID_US));
@@ -364,7 +378,7 @@ fn an_address_that_has_worked_is_bypassed_only_after_a_failover_would_be_over() 
 }
 
 #[test]
-fn a_failing_endpoint_takes_turns_with_the_advertised_address() {
+fn failing_endpoint_alternates_with_the_advertised_address() {
     let mut cache = cache(Some(1));
     cache.endpoints = vec!["tunnel:1".to_owned()];
     assert_eq!(cache.detour(target(1), &[], None, 0).addr, "tunnel:1");

@@ -1,5 +1,4 @@
-//! A small cluster: three nodes that follow scripts, over byte pipes, in simulated time. Behind all of them
-//! lies one [`Shard`].
+//! A fake cluster of three scripted nodes that share one [`Shard`], connected by in-memory pipes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,14 +17,14 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
 use super::super::*;
-use super::fake::{Node, NodeState, Play};
+use super::fake::{Action, Node, NodeState};
 use super::shard::Shard;
 
-/// Connects to the nodes that are up; the others refuse.
+/// A fake network. Addresses that are not in the map refuse connections.
 #[derive(Debug, Default)]
-struct Wires(Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>);
+struct FakeNetwork(Mutex<BTreeMap<String, mpsc::Sender<DuplexStream>>>);
 
-impl Network for Wires {
+impl Network for FakeNetwork {
     fn listen(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
@@ -41,17 +40,17 @@ impl Network for Wires {
     }
 }
 
-/// The way to a node that refuses connections.
+/// The saved listener of a node that refuses connections.
 pub(super) struct Refused(Option<mpsc::Sender<DuplexStream>>);
 
-/// The ways to nodes that can be reached only as something else.
-pub(super) struct Inside(BTreeMap<String, mpsc::Sender<DuplexStream>>);
+/// The saved listeners of nodes whose advertised addresses are unreachable.
+pub(super) struct HiddenListeners(BTreeMap<String, mpsc::Sender<DuplexStream>>);
 
-/// Nodes 1, 2 and 3; one group, whose home is node 1.
+/// Nodes 1, 2 and 3, with one group whose home is node 1.
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     pub(super) env: Env,
-    wires: Arc<Wires>,
+    network: Arc<FakeNetwork>,
     shard: Arc<Mutex<Shard>>,
 }
 
@@ -61,7 +60,7 @@ pub(super) fn addr(id: u32) -> String {
 
 pub(super) const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-/// Two shards: 0, which node 1 leads, and 1, which node 2 leads.
+/// A table in which node 1 leads shard 0 and node 2 leads shard 1.
 pub(super) fn two_shards() -> RoutingTable {
     let mut two = table(1, Some(1));
     if let (Some(shard), Some(group)) = (two.shards.first().cloned(), two.groups.first().cloned()) {
@@ -105,12 +104,12 @@ pub(super) fn table(version: u64, leader: Option<u32>) -> RoutingTable {
 
 impl Cluster {
     pub(super) fn start(table: Option<RoutingTable>) -> Self {
-        let wires = Arc::new(Wires::default());
+        let network = Arc::new(FakeNetwork::default());
         let shard = Arc::new(Mutex::new(Shard::new()));
         let env = Env {
             clock: Clock::simulated(1000, 0),
             random: Random::seeded(1),
-            network: Arc::clone(&wires) as Arc<dyn Network>,
+            network: Arc::clone(&network) as Arc<dyn Network>,
             disk: Arc::new(RealDisk),
             tasks: Tasks::new(),
             blocking: Blocking::Inline,
@@ -135,9 +134,9 @@ impl Cluster {
             env.tasks.spawn("node", OnEnd::Ignore, async move {
                 drop(served.await);
             });
-            wires.0.lock().insert(addr(node.id.0), sender);
+            network.0.lock().insert(addr(node.id.0), sender);
         }
-        Self { nodes, env, wires, shard }
+        Self { nodes, env, network, shard }
     }
 
     pub(super) fn builder(&self) -> Builder {
@@ -148,61 +147,61 @@ impl Cluster {
         self.builder().connect().await.expect("the nodes are up")
     }
 
-    /// Node `id` refuses new connections from now on. Connections that stand are left alone.
+    /// Makes node `id` refuse new connections. Existing connections stay open.
     pub(super) fn refuse_at(&self, id: u32) -> Refused {
-        Refused(self.wires.0.lock().remove(&addr(id)))
+        Refused(self.network.0.lock().remove(&addr(id)))
     }
 
-    /// It accepts them again.
+    /// Makes node `id` accept connections again.
     pub(super) fn accept_at(&self, id: u32, refused: Refused) {
-        self.wires.0.lock().extend(refused.0.map(|node| (addr(id), node)));
+        self.network.0.lock().extend(refused.0.map(|node| (addr(id), node)));
     }
 
-    /// Only node `id` can be reached now, and only as `way`.
-    pub(super) fn take_in(&self, id: u32, way: &str) -> Inside {
-        let mut wires = self.wires.0.lock();
-        let nodes = std::mem::take(&mut *wires);
-        wires.extend(nodes.get(&addr(id)).map(|node| (way.to_owned(), node.clone())));
-        Inside(nodes)
+    /// Makes all advertised addresses unreachable, and exposes node `id` at `endpoint`.
+    pub(super) fn expose_only(&self, id: u32, endpoint: &str) -> HiddenListeners {
+        let mut network = self.network.0.lock();
+        let nodes = std::mem::take(&mut *network);
+        network.extend(nodes.get(&addr(id)).map(|node| (endpoint.to_owned(), node.clone())));
+        HiddenListeners(nodes)
     }
 
-    /// Nobody can be reached.
-    pub(super) fn close_ways(&self) {
-        self.wires.0.lock().clear();
+    /// Makes every address refuse new connections.
+    pub(super) fn refuse_all(&self) {
+        self.network.0.lock().clear();
     }
 
-    /// All nodes can be reached again as they tell.
-    pub(super) fn let_out(&self, inside: Inside) {
-        self.wires.0.lock().extend(inside.0);
+    /// Makes the advertised addresses reachable again.
+    pub(super) fn restore_addresses(&self, inside: HiddenListeners) {
+        self.network.0.lock().extend(inside.0);
     }
 
     pub(super) fn node(&self, id: u32) -> &Node {
-        self.nodes.iter().find(|node| node.id == NodeId(id)).expect("a node of the cluster")
+        self.nodes.iter().find(|node| node.id == NodeId(id)).expect("the node exists")
     }
 
-    /// What node `id` does with the next requests for keys.
-    pub(super) fn play(&self, id: u32, plays: impl IntoIterator<Item = Play>) {
-        self.node(id).state.lock().script.extend(plays);
+    /// Scripts how node `id` handles its next key-value requests.
+    pub(super) fn script(&self, id: u32, actions: impl IntoIterator<Item = Action>) {
+        self.node(id).state.lock().script.extend(actions);
     }
 
-    /// What node `id` does with the next requests about writers.
-    pub(super) fn play_aside(&self, id: u32, plays: impl IntoIterator<Item = Play>) {
-        self.node(id).state.lock().asides.extend(plays);
+    /// Scripts how node `id` handles its next writer and status requests.
+    pub(super) fn script_writer_calls(&self, id: u32, actions: impl IntoIterator<Item = Action>) {
+        self.node(id).state.lock().writer_script.extend(actions);
     }
 
-    /// All nodes do this with all requests for keys.
-    pub(super) fn play_everywhere(&self, play: &Play) {
+    /// Makes every node handle its next 1,000 key-value requests this way.
+    pub(super) fn script_all(&self, action: &Action) {
         for id in 1..=3 {
-            self.play(id, std::iter::repeat_n(play.clone(), 1_000));
+            self.script(id, std::iter::repeat_n(action.clone(), 1_000));
         }
     }
 
-    /// All nodes serve again.
-    pub(super) fn calm_down(&self) {
+    /// Clears all scripts, so that the nodes serve normally.
+    pub(super) fn clear_scripts(&self) {
         for node in &self.nodes {
             let mut state = node.state.lock();
             state.script.clear();
-            state.asides.clear();
+            state.writer_script.clear();
         }
     }
 
@@ -210,12 +209,12 @@ impl Cluster {
         self.shard.lock()
     }
 
-    /// How many requests for keys each node heard.
-    pub(super) fn heard(&self) -> [usize; 3] {
-        [1, 2, 3].map(|id| self.node(id).state.lock().heard.len())
+    /// The number of key-value requests that each node received.
+    pub(super) fn received(&self) -> [usize; 3] {
+        [1, 2, 3].map(|id| self.node(id).state.lock().received.len())
     }
 
-    pub(super) fn table_asked(&self) -> [usize; 3] {
-        [1, 2, 3].map(|id| self.node(id).state.lock().table_asked)
+    pub(super) fn table_fetches(&self) -> [usize; 3] {
+        [1, 2, 3].map(|id| self.node(id).state.lock().table_fetches)
     }
 }

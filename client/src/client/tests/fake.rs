@@ -1,4 +1,4 @@
-//! A node that follows a script. Behind all of a cluster lies one [`Shard`].
+//! A scripted fake node. All nodes of a cluster share one [`Shard`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,41 +6,41 @@ use annulus_proto::convert::{Item, Items, header_of, status_of};
 use annulus_proto::v1::kv_server::Kv;
 use annulus_proto::v1::routes_server::Routes;
 use annulus_types::{
-    Epoch, Error as Said, Mode, NodeId, Receipt, ReplicaId, Role, ServedBy, ShardId, token_of,
+    Epoch, Error as NodeError, Mode, NodeId, Receipt, ReplicaId, Role, ServedBy, ShardId, token_of,
 };
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::*;
 use super::cluster::CLUSTER;
-use super::piped::{Replies, serve};
-use super::shard::{Judged, Shard};
+use super::fake_pipeline::{Replies, serve};
+use super::shard::{OpResult, Shard};
 
-/// What a node does with the next request; without a script it serves.
+/// How a node handles its next request. Without a script it serves normally.
 #[derive(Clone, Debug)]
-pub(super) enum Play {
-    /// Refuses it, and does nothing else.
-    Refuse(Said),
-    /// Answers a read with a value that does not fit its checksum.
-    Damage,
-    /// Keeps it, and never says a word.
+pub(super) enum Action {
+    /// Rejects the request without executing it.
+    Reject(NodeError),
+    /// Returns a value that does not match its checksum.
+    Corrupt,
+    /// Neither executes the request nor replies.
     Hang,
-    /// Serves it, and says that the outcome is not known.
+    /// Executes the request and reports an unknown outcome.
     LoseReply,
-    /// Serves it, and never says a word.
-    Swallow,
-    /// Serves it, then answers nothing at all, not even probes.
+    /// Executes the request and never replies.
+    ExecuteAndHang,
+    /// Executes the request, then stops responding entirely, even to probes.
     Freeze,
-    /// Serves it after something else has happened.
-    Meanwhile(fn(&mut Shard)),
+    /// Runs this function on the shard, then serves the request.
+    RunFirst(fn(&mut Shard)),
 }
 
-pub(super) fn not_leader(leader: Option<u32>) -> Play {
-    Play::Refuse(Said::refused(ErrorKind::NotLeader { leader: leader.map(NodeId) }))
+pub(super) fn not_leader(leader: Option<u32>) -> Action {
+    Action::Reject(NodeError::refused(ErrorKind::NotLeader { leader: leader.map(NodeId) }))
 }
 
-pub(super) fn unknown() -> Play {
-    Play::Refuse(Said::unknown(ErrorKind::OutcomeUnknown))
+pub(super) fn unknown() -> Action {
+    Action::Reject(NodeError::unknown(ErrorKind::OutcomeUnknown))
 }
 
 #[derive(Clone, Debug)]
@@ -52,48 +52,48 @@ pub(super) struct Node {
 
 #[derive(Debug, Default)]
 pub(super) struct NodeState {
-    /// For requests for keys.
-    pub(super) script: VecDeque<Play>,
-    /// For requests about writers.
-    pub(super) asides: VecDeque<Play>,
-    /// Of requests for keys.
-    pub(super) heard: Vec<v1::RequestHeader>,
+    /// The script for key-value requests.
+    pub(super) script: VecDeque<Action>,
+    /// The script for writer and status requests.
+    pub(super) writer_script: VecDeque<Action>,
+    /// The headers of the key-value requests received.
+    pub(super) received: Vec<v1::RequestHeader>,
     pub(super) table: Option<RoutingTable>,
-    pub(super) table_asked: usize,
-    /// In which it says that it leads.
+    pub(super) table_fetches: usize,
+    /// The term reported in receipts.
     pub(super) term: u64,
-    /// What the node holds, if it is cut off from the others.
-    pub(super) past: Option<Shard>,
-    /// What it says instead of an answer, by shard, to whom asks for many keys.
-    pub(super) refused: BTreeMap<ShardId, Said>,
-    /// Keys that it answers for in one message.
-    pub(super) room: Option<usize>,
-    pub(super) pipes: Pipes,
-    /// Whether it stands still, and everybody who asks waits.
-    pub(super) is_still: watch::Sender<bool>,
+    /// The node's stale copy of the shard, if it is partitioned from the others.
+    pub(super) stale: Option<Shard>,
+    /// The errors that a multi-get returns, by shard.
+    pub(super) refused: BTreeMap<ShardId, NodeError>,
+    /// The maximum number of keys in one multi-get reply.
+    pub(super) max_reply_keys: Option<usize>,
+    pub(super) pipeline_mode: PipelineMode,
+    /// While true, the node is frozen and all requests wait.
+    pub(super) is_frozen: watch::Sender<bool>,
 }
 
-/// A request for what a node may show.
+/// The context of one read.
 struct View {
     mode: Mode,
-    /// What the session has seen.
+    /// The revision in the session token.
     seen: u64,
-    pub(super) past: Option<Shard>,
+    pub(super) stale: Option<Shard>,
 }
 
 impl View {
-    /// The state that may be shown, by the promises of the mode.
-    fn of<'a>(&'a self, present: &'a Shard) -> Result<&'a Shard, Said> {
-        let shown = self.past.as_ref().unwrap_or(present);
+    /// The state that the read's consistency mode allows the node to serve.
+    fn of<'a>(&'a self, present: &'a Shard) -> Result<&'a Shard, NodeError> {
+        let shown = self.stale.as_ref().unwrap_or(present);
         match self.mode {
             Mode::Session if shown.revision >= self.seen => Ok(shown),
-            // Only a leader could tell whether there is more, and it cannot be asked.
-            Mode::Session if self.past.is_some() => {
-                Err(Said::refused(ErrorKind::NotLeader { leader: None }))
+            // Only the leader could say whether newer state exists, and it is unreachable.
+            Mode::Session if self.stale.is_some() => {
+                Err(NodeError::refused(ErrorKind::NotLeader { leader: None }))
             }
-            Mode::Session => Err(Said::refused(ErrorKind::HistoryLost)),
-            Mode::Bounded if self.past.is_some() => {
-                Err(Said::refused(ErrorKind::TooStale { limit_us: 1, actual_us: None }))
+            Mode::Session => Err(NodeError::refused(ErrorKind::HistoryLost)),
+            Mode::Bounded if self.stale.is_some() => {
+                Err(NodeError::refused(ErrorKind::TooStale { limit_us: 1, actual_us: None }))
             }
             Mode::Any => Ok(shown),
             Mode::Bounded | Mode::Linearizable | Mode::Write => Ok(present),
@@ -101,83 +101,84 @@ impl View {
     }
 }
 
-/// How a node takes calls over one stream.
+/// How a node handles pipeline streams.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Pipes {
-    /// As it should.
+pub(super) enum PipelineMode {
     #[default]
     Served,
-    /// It is too old to know them.
+    /// The node's release does not support pipelining.
     Unknown,
-    /// Without signs of life.
-    Mute,
+    /// The node sends no keepalives.
+    NoKeepalives,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Node {
-    /// A request for keys, by the script.
+    /// Handles a key-value request according to the script.
     async fn serve<T: Send>(
         &self,
         header: Option<v1::RequestHeader>,
-        work: impl FnOnce(&mut Shard) -> Result<T, Said> + Send,
+        work: impl FnOnce(&mut Shard) -> Result<T, NodeError> + Send,
     ) -> Result<T, Status> {
         let header = header.unwrap_or_default();
-        self.shard.lock().names.extend(header.op);
-        let play = {
+        self.shard.lock().op_ids.extend(header.op);
+        let action = {
             let mut state = self.state.lock();
-            state.heard.push(header);
+            state.received.push(header);
             state.script.pop_front()
         };
-        self.play(play, work).await
+        self.perform(action, work).await
     }
 
-    /// A request about writers.
-    async fn serve_aside<T: Send>(
+    /// Handles a writer or status request according to the script.
+    async fn serve_writer_call<T: Send>(
         &self,
-        work: impl FnOnce(&mut Shard) -> Result<T, Said> + Send,
+        work: impl FnOnce(&mut Shard) -> Result<T, NodeError> + Send,
     ) -> Result<T, Status> {
-        let play = self.state.lock().asides.pop_front();
-        self.play(play, work).await
+        let action = self.state.lock().writer_script.pop_front();
+        self.perform(action, work).await
     }
 
-    async fn wait_while_still(&self) {
-        let mut is_still = self.state.lock().is_still.subscribe();
-        // A node that is gone does not go on.
-        drop(is_still.wait_for(|is_still| !is_still).await);
+    async fn wait_while_frozen(&self) {
+        let mut is_frozen = self.state.lock().is_frozen.subscribe();
+        // The sender lives as long as the node, so this cannot fail.
+        drop(is_frozen.wait_for(|is_frozen| !is_frozen).await);
     }
 
-    async fn play<T: Send>(
+    async fn perform<T: Send>(
         &self,
-        play: Option<Play>,
-        work: impl FnOnce(&mut Shard) -> Result<T, Said> + Send,
+        action: Option<Action>,
+        work: impl FnOnce(&mut Shard) -> Result<T, NodeError> + Send,
     ) -> Result<T, Status> {
-        self.wait_while_still().await;
-        match &play {
-            Some(Play::Refuse(error)) => return Err(status_of(error)),
-            Some(Play::Hang) => return std::future::pending().await,
+        self.wait_while_frozen().await;
+        match &action {
+            Some(Action::Reject(error)) => return Err(status_of(error)),
+            Some(Action::Hang) => return std::future::pending().await,
             _ => {}
         }
         let done = {
             let mut shard = self.shard.lock();
-            if let Some(Play::Meanwhile(happens)) = &play {
+            if let Some(Action::RunFirst(happens)) = &action {
                 happens(&mut shard);
             }
             work(&mut shard)
         };
-        match play {
-            Some(Play::LoseReply) => Err(status_of(&Said::unknown(ErrorKind::OutcomeUnknown))),
-            Some(Play::Swallow) => std::future::pending().await,
-            Some(Play::Freeze) => {
-                self.state.lock().is_still.send_replace(true);
+        match action {
+            Some(Action::LoseReply) => {
+                Err(status_of(&NodeError::unknown(ErrorKind::OutcomeUnknown)))
+            }
+            Some(Action::ExecuteAndHang) => std::future::pending().await,
+            Some(Action::Freeze) => {
+                self.state.lock().is_frozen.send_replace(true);
                 std::future::pending().await
             }
             _ => done.map_err(|error| status_of(&error)),
         }
     }
 
-    /// What a read asks for.
-    fn view(&self, header: Option<&v1::RequestHeader>) -> Result<View, Said> {
+    /// Parses the header of a read.
+    fn view(&self, header: Option<&v1::RequestHeader>) -> Result<View, NodeError> {
         let header = header_of(header)?;
         let mode = match header.consistency {
             Consistency::Linearizable => Mode::Linearizable,
@@ -187,18 +188,18 @@ impl Node {
         };
         let seen = match header.session {
             Some(token) if token.cluster() != CLUSTER => {
-                return Err(Said::refused(ErrorKind::WrongCluster { actual: CLUSTER }));
+                return Err(NodeError::refused(ErrorKind::WrongCluster { actual: CLUSTER }));
             }
             Some(token) => token.get(ShardId(0)).0,
             None => 0,
         };
-        Ok(View { mode, seen, past: self.state.lock().past.clone() })
+        Ok(View { mode, seen, stale: self.state.lock().stale.clone() })
     }
 
-    /// From now on the node hears nothing new.
+    /// Partitions the node, so that it sees no further writes.
     pub(super) fn cut_off(&self) {
-        let past = self.shard.lock().clone();
-        self.state.lock().past = Some(past);
+        let stale = self.shard.lock().clone();
+        self.state.lock().stale = Some(stale);
     }
 
     fn receipt(&self, mode: Mode, revision: u64) -> Option<v1::Receipt> {
@@ -226,21 +227,21 @@ impl Node {
         }
     }
 
-    /// A mutation. `request` tells it from others under the same name.
+    /// Handles a mutation. `request` distinguishes a retry from a different request with the same operation id.
     async fn mutate(
         &self,
         header: Option<v1::RequestHeader>,
         request: String,
-        change: impl FnOnce(&mut Shard) -> Judged + Send,
-    ) -> Result<Judged, Status> {
+        change: impl FnOnce(&mut Shard) -> OpResult + Send,
+    ) -> Result<OpResult, Status> {
         let op = header.as_ref().and_then(|header| header.op);
-        let judged = self.serve(header, move |shard| shard.once(op, request, change)).await?;
-        match judged {
-            Judged::Failed { current } => {
+        let outcome = self.serve(header, move |shard| shard.once(op, request, change)).await?;
+        match outcome {
+            OpResult::Failed { current } => {
                 let current = current.map(Revision);
-                Err(status_of(&Said::refused(ErrorKind::PreconditionFailed { current })))
+                Err(status_of(&NodeError::refused(ErrorKind::PreconditionFailed { current })))
             }
-            judged => Ok(judged),
+            outcome => Ok(outcome),
         }
     }
 
@@ -248,10 +249,10 @@ impl Node {
         &self,
         header: Option<v1::RequestHeader>,
         request: String,
-        change: impl FnOnce(&mut Shard) -> Judged + Send,
+        change: impl FnOnce(&mut Shard) -> OpResult + Send,
     ) -> Answer<v1::WriteReply> {
         match self.mutate(header, request, change).await? {
-            Judged::Written { version, revision } => {
+            OpResult::Written { version, revision } => {
                 let receipt = self.receipt(Mode::Write, revision);
                 Ok(Response::new(v1::WriteReply { receipt, version }))
             }
@@ -265,11 +266,15 @@ impl Kv for Node {
     type PipelineStream = Replies;
 
     async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> Answer<Replies> {
-        let pipes = self.state.lock().pipes;
-        match pipes {
-            Pipes::Unknown => Err(Status::unimplemented("an older node")),
-            Pipes::Served => Ok(Response::new(serve(self.clone(), request.into_inner(), true))),
-            Pipes::Mute => Ok(Response::new(serve(self.clone(), request.into_inner(), false))),
+        let pipeline_mode = self.state.lock().pipeline_mode;
+        match pipeline_mode {
+            PipelineMode::Unknown => Err(Status::unimplemented("pipelining is not supported")),
+            PipelineMode::Served => {
+                Ok(Response::new(serve(self.clone(), request.into_inner(), true)))
+            }
+            PipelineMode::NoKeepalives => {
+                Ok(Response::new(serve(self.clone(), request.into_inner(), false)))
+            }
         }
     }
 
@@ -286,7 +291,7 @@ impl Kv for Node {
         let mode = view.mode;
         let damage = {
             let state = self.state.lock();
-            u32::from(matches!(state.script.front(), Some(Play::Damage)))
+            u32::from(matches!(state.script.front(), Some(Action::Corrupt)))
         };
         let seen = self.serve(header, move |shard| {
             let shown = view.of(shard)?;
@@ -335,7 +340,7 @@ impl Kv for Node {
         let header = request.header.take();
         let text = format!("{request:?}");
         match self.mutate(header, text, move |shard| shard.count(request)).await? {
-            Judged::Counted { result, value, version, revision } => {
+            OpResult::Counted { result, value, version, revision } => {
                 let receipt = self.receipt(Mode::Write, revision);
                 let result = result.into();
                 Ok(Response::new(v1::IncrReply { receipt, result, value, version }))
@@ -348,10 +353,10 @@ impl Kv for Node {
         let v1::MultiGetRequest { header, keys, .. } = request.into_inner();
         let view = self.view(header.as_ref()).map_err(|error| status_of(&error))?;
         let mode = view.mode;
-        let (table, refused, room) = {
+        let (table, refused, max_reply_keys) = {
             let state = self.state.lock();
             let table = state.table.clone().unwrap_or_default();
-            (table, state.refused.clone(), state.room.unwrap_or(usize::MAX))
+            (table, state.refused.clone(), state.max_reply_keys.unwrap_or(usize::MAX))
         };
         let asked = keys.clone();
         let seen = self.serve(header, move |shard| {
@@ -363,7 +368,7 @@ impl Kv for Node {
         let mut answer = Items::default();
         for (number, (key, held)) in keys.iter().zip(held).enumerate() {
             let home = table.shard_of(token_of(key)).map_or(ShardId(0), |route| route.id);
-            if number >= room {
+            if number >= max_reply_keys {
                 answer.items.push(Item::LeftOut);
                 continue;
             }
@@ -398,7 +403,7 @@ impl Kv for Node {
         let put = i32::from(v1::BatchKind::Put);
         let puts: Vec<bool> = request.kinds.iter().map(|kind| *kind == put).collect();
         match self.mutate(header, text, move |shard| shard.batch(request)).await? {
-            Judged::Written { version, revision } => {
+            OpResult::Written { version, revision } => {
                 let receipt = self.receipt(Mode::Write, revision);
                 let versions = puts.into_iter().map(|put| if put { version } else { 0 }).collect();
                 Ok(Response::new(v1::BatchReply { receipt, versions }))
@@ -408,7 +413,7 @@ impl Kv for Node {
     }
 
     async fn open_writer(&self, _: Request<v1::OpenWriterRequest>) -> Answer<v1::OpenWriterReply> {
-        let writer = self.serve_aside(|shard| Ok(shard.open_writer())).await?;
+        let writer = self.serve_writer_call(|shard| Ok(shard.open_writer())).await?;
         let receipt = self.receipt(Mode::Write, writer);
         Ok(Response::new(v1::OpenWriterReply { receipt, writer }))
     }
@@ -418,7 +423,7 @@ impl Kv for Node {
         request: Request<v1::CloseWriterRequest>,
     ) -> Answer<v1::CloseWriterReply> {
         let writer = request.into_inner().writer;
-        let closed = self.serve_aside(move |shard| {
+        let closed = self.serve_writer_call(move |shard| {
             shard.writers.remove(&writer);
             Ok(shard.revision)
         });
@@ -428,7 +433,8 @@ impl Kv for Node {
 
     async fn op_status(&self, request: Request<v1::OpStatusRequest>) -> Answer<v1::OpStatusReply> {
         let v1::OpStatusRequest { writer, seq, .. } = request.into_inner();
-        let asked = self.serve_aside(move |shard| Ok((shard.status(writer, seq), shard.revision)));
+        let asked =
+            self.serve_writer_call(move |shard| Ok((shard.status(writer, seq), shard.revision)));
         let ((state, version, revision, value), now) = asked.await?;
         let receipt = self.receipt(Mode::Write, now);
         let state = state.into();
@@ -439,18 +445,18 @@ impl Kv for Node {
 #[tonic::async_trait]
 impl Routes for Node {
     async fn get(&self, request: Request<v1::GetRoutesRequest>) -> Answer<v1::RoutingTable> {
-        self.wait_while_still().await;
+        self.wait_while_frozen().await;
         if request.metadata().contains_key(annulus_proto::metadata::PROBE) {
             let cluster_id = annulus_proto::convert::cluster_bytes(CLUSTER);
             return Ok(Response::new(v1::RoutingTable { cluster_id, ..Default::default() }));
         }
         let mut state = self.state.lock();
-        state.table_asked += 1;
+        state.table_fetches += 1;
         match &state.table {
             Some(table) => Ok(Response::new(v1::RoutingTable::from(table))),
             None => {
                 let reason = "no cluster yet".to_owned();
-                Err(status_of(&Said::not_ready(reason)))
+                Err(status_of(&NodeError::not_ready(reason)))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Sessions, bounds and reads of several keys, against nodes that keep the promises of each mode.
+//! Tests session reads, bounded reads and multi-gets.
 
 use annulus_types::{Mode, ShardId, token_of};
 
@@ -6,7 +6,7 @@ use super::cluster::{Cluster, table, two_shards};
 use super::fake::not_leader;
 use super::*;
 
-/// The session has seen a write, and nodes 1 and 3 have not.
+/// Returns a session that has written a value that nodes 1 and 3 have not seen.
 async fn written(cluster: &Cluster) -> (Client, Session) {
     let client = cluster.client().await;
     let session = client.session();
@@ -17,11 +17,15 @@ async fn written(cluster: &Cluster) -> (Client, Session) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_reads_its_writes_whoever_is_asked_first() {
+async fn session_reads_its_writes_from_any_starting_replica() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let (client, session) = written(&cluster).await;
     let old = client.get("k").consistency(Consistency::Any).from_node(NodeId(1)).await.unwrap();
-    assert_eq!(old.value.as_deref(), Some(&b"value"[..]), "the node does answer others");
+    assert_eq!(
+        old.value.as_deref(),
+        Some(&b"value"[..]),
+        "the stale node still serves `any` reads"
+    );
 
     let clone = session.clone();
     let mut attempts = 0;
@@ -33,13 +37,13 @@ async fn a_session_reads_its_writes_whoever_is_asked_first() {
             attempts += found.attempts;
         }
     }
-    assert!(attempts > 6, "{attempts}: the others were asked too");
-    let [first, second, third] = cluster.heard();
+    assert!(attempts > 6, "the stale replicas must be tried too, got {attempts} attempts");
+    let [first, second, third] = cluster.received();
     assert!(first >= 2 && third >= 2, "{first} {second} {third}");
-    let header = |id| cluster.node(id).state.lock().heard.last().cloned().unwrap();
+    let header = |id| cluster.node(id).state.lock().received.last().cloned().unwrap();
     assert_eq!(header(3).session_token, session.token());
-    let of_put = cluster.node(2).state.lock().heard[0].clone();
-    assert!(of_put.session_token.is_empty(), "a mutation with a token would be refused");
+    let of_put = cluster.node(2).state.lock().received[0].clone();
+    assert!(of_put.session_token.is_empty(), "mutations must not carry a session token");
 
     let many = session.multi_get(["k", "none"]).await.unwrap();
     let values: Vec<_> = many.iter().map(|found| found.value.as_deref()).collect();
@@ -47,7 +51,7 @@ async fn a_session_reads_its_writes_whoever_is_asked_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_read_has_shown_is_not_taken_back() {
+async fn session_reads_are_monotonic() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let (client, _) = written(&cluster).await;
     let session = client.session();
@@ -61,7 +65,7 @@ async fn what_a_read_has_shown_is_not_taken_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_goes_on_from_its_token() {
+async fn session_resumes_from_its_token() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let (client, session) = written(&cluster).await;
     let resumed = Session::from_token(&client, &session.token()).unwrap();
@@ -76,20 +80,20 @@ async fn a_session_goes_on_from_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_history_is_told_at_once() {
+async fn history_lost_is_not_retried() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
     let session = client.session();
     session.put("k", "new").await.unwrap();
     cluster.shard().revision = 1;
-    let before: usize = cluster.heard().iter().sum();
+    let before: usize = cluster.received().iter().sum();
     let error = session.get("k").await.unwrap_err();
     assert_eq!(error, Error::refused(ErrorKind::HistoryLost));
-    assert_eq!(cluster.heard().iter().sum::<usize>(), before + 1);
+    assert_eq!(cluster.received().iter().sum::<usize>(), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bound_is_kept_by_whoever_can() {
+async fn bounded_read_finds_a_fresh_enough_replica() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let (client, _) = written(&cluster).await;
     let limit = Consistency::Bounded(Duration::from_millis(500));
@@ -99,9 +103,12 @@ async fn a_bound_is_kept_by_whoever_can() {
         assert_eq!((found.receipt.mode, found.receipt.node), (Mode::Bounded, NodeId(2)));
         assert_eq!(found.value.as_deref(), Some(&b"new"[..]));
     }
-    assert!(start.elapsed() < Duration::from_millis(10), "the next one is asked at once");
-    assert!(cluster.heard()[0] > 0 && cluster.heard()[2] > 0, "{:?}", cluster.heard());
-    let header = cluster.node(1).state.lock().heard.last().cloned().unwrap();
+    assert!(
+        start.elapsed() < Duration::from_millis(10),
+        "the next replica is tried without a backoff"
+    );
+    assert!(cluster.received()[0] > 0 && cluster.received()[2] > 0, "{:?}", cluster.received());
+    let header = cluster.node(1).state.lock().received.last().cloned().unwrap();
     assert_eq!(header.bound_us, 500_000);
 
     cluster.node(2).cut_off();
@@ -109,25 +116,25 @@ async fn a_bound_is_kept_by_whoever_can() {
     let call = client.get("k").consistency(limit).deadline(Duration::from_secs(1));
     let error = call.await.unwrap_err();
     assert_eq!(error, Error::refused(ErrorKind::TooStale { limit_us: 1, actual_us: None }));
-    assert!(start.elapsed() >= Duration::from_secs(1), "another answer may come until then");
-    assert!(cluster.heard().iter().all(|heard| *heard < 30), "{:?}", cluster.heard());
+    assert!(start.elapsed() >= Duration::from_secs(1), "the read is retried until the deadline");
+    assert!(cluster.received().iter().all(|received| *received < 30), "{:?}", cluster.received());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_not_ready_is_passed_over() {
+async fn node_that_is_not_ready_is_skipped() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
     let reason = "catching up".to_owned();
-    let not_ready = Play::Refuse(Said::not_ready(reason));
-    cluster.play(1, std::iter::repeat_n(not_ready.clone(), 10));
-    cluster.play(3, std::iter::repeat_n(not_ready, 10));
+    let not_ready = Action::Reject(NodeError::not_ready(reason));
+    cluster.script(1, std::iter::repeat_n(not_ready.clone(), 10));
+    cluster.script(3, std::iter::repeat_n(not_ready, 10));
     for _ in 0..3 {
         let found = client.get("k").consistency(Consistency::Session).await.unwrap();
         assert_eq!(found.receipt.node, NodeId(2));
     }
 }
 
-/// Two keys of each of the two shards, with values of their own.
+/// Writes two keys to each of the two shards, with each key as its own value.
 fn keys_of_two_shards(cluster: &Cluster) -> [Bytes; 4] {
     let table = two_shards();
     let home = |key: &Bytes| table.shard_of(token_of(key)).map(|route| route.id);
@@ -143,59 +150,63 @@ fn keys_of_two_shards(cluster: &Cluster) -> [Bytes; 4] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_keys_are_asked_of_their_nodes_and_a_redirect_is_followed() {
+async fn multi_get_splits_by_node_and_follows_redirects() {
     let cluster = Cluster::start(Some(two_shards()));
     let keys = keys_of_two_shards(&cluster);
     let client = cluster.client().await;
-    let elsewhere = Said::refused(ErrorKind::NotLeader { leader: Some(NodeId(3)) });
+    let elsewhere = NodeError::refused(ErrorKind::NotLeader { leader: Some(NodeId(3)) });
     cluster.node(2).state.lock().refused.insert(ShardId(1), elsewhere);
     let start = tokio::time::Instant::now();
     let found = client.multi_get(keys.clone()).await.unwrap();
-    assert!(start.elapsed() < Duration::from_millis(10), "a redirect is followed at once");
-    assert_eq!(cluster.heard(), [1, 1, 1]);
+    assert!(start.elapsed() < Duration::from_millis(10), "a redirect needs no backoff");
+    assert_eq!(cluster.received(), [1, 1, 1]);
     for (key, found) in keys.iter().zip(&found) {
         assert_eq!(found.value.as_ref(), Some(key));
     }
-    let told: Vec<_> = found
+    let expected: Vec<_> = found
         .iter()
         .map(|found| (found.receipt.shard.0, found.receipt.node.0, found.attempts))
         .collect();
-    assert_eq!(told, [(1, 3, 2), (0, 1, 1), (1, 3, 2), (0, 1, 1)]);
+    assert_eq!(expected, [(1, 3, 2), (0, 1, 1), (1, 3, 2), (0, 1, 1)]);
 
     let again = client.multi_get([keys[0].clone(), Bytes::from_static(b"none")]).await.unwrap();
-    assert_eq!((again[0].attempts, again[0].receipt.node), (1, NodeId(3)), "it is remembered");
+    assert_eq!(
+        (again[0].attempts, again[0].receipt.node),
+        (1, NodeId(3)),
+        "the new leader is cached"
+    );
     assert_eq!((again[1].value.as_ref(), again[1].version), (None, Revision(0)));
     assert!(client.multi_get(Vec::<Bytes>::new()).await.unwrap().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_that_were_left_out_are_asked_for_again() {
+async fn multi_get_requests_omitted_keys_again() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
-    cluster.node(1).state.lock().room = Some(1);
+    cluster.node(1).state.lock().max_reply_keys = Some(1);
     let found = client.multi_get(["k", "none", "k"]).await.unwrap();
     let values: Vec<_> = found.iter().map(|found| found.value.as_deref()).collect();
     assert_eq!(values, [Some(&b"value"[..]), None, Some(&b"value"[..])]);
-    assert_eq!(cluster.heard(), [3, 0, 0]);
+    assert_eq!(cluster.received(), [3, 0, 0]);
 
-    cluster.node(1).state.lock().room = Some(0);
+    cluster.node(1).state.lock().max_reply_keys = Some(0);
     let error = client.multi_get(["k"]).await.unwrap_err();
     assert!(matches!(error.error.kind, ErrorKind::Internal { .. }), "{error}");
-    assert_eq!(cluster.heard(), [4, 0, 0]);
+    assert_eq!(cluster.received(), [4, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_keys_fail_by_the_name_of_one() {
+async fn multi_get_error_names_the_failed_key() {
     let cluster = Cluster::start(Some(two_shards()));
     let keys = keys_of_two_shards(&cluster);
     let client = cluster.client().await;
     let damaged = ErrorKind::ShardHalted { file: "f".to_owned(), offset: 1 };
-    cluster.node(2).state.lock().refused.insert(ShardId(1), Said::refused(damaged.clone()));
+    cluster.node(2).state.lock().refused.insert(ShardId(1), NodeError::refused(damaged.clone()));
     let error = client.multi_get(keys.clone()).await.unwrap_err();
     assert_eq!((&error.key, &error.error.kind), (&keys[0], &damaged));
     assert!(error.to_string().contains("key"), "{error}");
 
-    let no_leader = Said::refused(ErrorKind::NotLeader { leader: None });
+    let no_leader = NodeError::refused(ErrorKind::NotLeader { leader: None });
     for node in &cluster.nodes {
         node.state.lock().refused.insert(ShardId(0), no_leader.clone());
     }
@@ -205,15 +216,15 @@ async fn many_keys_fail_by_the_name_of_one() {
 
     let error = client.multi_get([keys[1].clone(), Bytes::new()]).await.unwrap_err();
     assert!(error.key.is_empty());
-    assert_eq!(*error.error, Error::bad_request("key", "1 to 4096 bytes, got 0"));
+    assert_eq!(*error.error, Error::bad_request("key", "must be 1 to 4096 bytes, got 0"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_down_costs_its_keys_an_attempt() {
+async fn multi_get_counts_a_down_node_as_an_attempt() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
     cluster.refuse_at(2);
-    cluster.play(3, [not_leader(Some(1))]);
+    cluster.script(3, [not_leader(Some(1))]);
     let found = client.multi_get(["k"]).await.unwrap();
     assert_eq!((found[0].receipt.node, found[0].attempts), (NodeId(1), 3));
 }

@@ -1,63 +1,62 @@
-//! One shard, honest where it matters here: it holds values, and a writer table that repeats what it has
-//! answered (W3).
+//! A fake shard with values and a writer table that deduplicates retries (W3).
 
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
-use annulus_types::{Error as Said, ErrorKind};
+use annulus_types::{Error as NodeError, ErrorKind};
 use bytes::Bytes;
 
 #[derive(Clone, Debug)]
-struct Held {
+struct StoredValue {
     value: Bytes,
     version: u64,
 }
 
 /// The result of an operation.
 #[derive(Clone, Debug)]
-pub(super) enum Judged {
+pub(super) enum OpResult {
     Written { version: u64, revision: u64 },
     Counted { result: v1::IncrResult, value: i64, version: u64, revision: u64 },
     Failed { current: Option<u64> },
 }
 
 #[derive(Clone, Debug)]
-enum Kept {
-    Judged { request: String, judged: Judged },
+enum StoredResult {
+    OpResult { request: String, outcome: OpResult },
     Refused,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Writer {
     lowest_unacked: u64,
-    kept: BTreeMap<u64, Kept>,
+    kept: BTreeMap<u64, StoredResult>,
 }
 
-/// The shard behind all nodes.
+/// The state shared by all fake nodes.
 #[derive(Clone, Debug)]
 pub(super) struct Shard {
     pub(super) revision: u64,
-    values: BTreeMap<Bytes, Held>,
+    values: BTreeMap<Bytes, StoredValue>,
     pub(super) writers: BTreeMap<u64, Writer>,
-    /// Writers that were ever opened.
+    /// The total number of writers opened.
     pub(super) opened: usize,
-    /// The keys that were changed, each time that they were.
+    /// The key of every change, in order.
     pub(super) changes: Vec<String>,
-    /// The names of mutations, as they came to any node.
-    pub(super) names: Vec<v1::OpId>,
+    /// The operation id of every mutation that any node received.
+    pub(super) op_ids: Vec<v1::OpId>,
 }
 
 impl Shard {
-    /// Holds `k` = `value` at version 3: a writer that is opened is number 4.
+    /// Starts with `k` = `value` at version 3, so the first writer gets id 4.
     pub(super) fn new() -> Self {
-        let held = Held { value: Bytes::from_static(b"value"), version: 3 };
+        let held = StoredValue { value: Bytes::from_static(b"value"), version: 3 };
         Self {
             revision: 3,
             values: BTreeMap::from([(Bytes::from_static(b"k"), held)]),
             writers: BTreeMap::new(),
             opened: 0,
             changes: Vec::new(),
-            names: Vec::new(),
+            op_ids: Vec::new(),
         }
     }
 
@@ -69,35 +68,37 @@ impl Shard {
         self.revision
     }
 
-    /// Executes a mutation, once if it has a name.
+    /// Executes a mutation, at most once if it has an operation id.
     pub(super) fn once(
         &mut self,
         op: Option<v1::OpId>,
         request: String,
-        change: impl FnOnce(&mut Self) -> Judged,
-    ) -> Result<Judged, Said> {
+        change: impl FnOnce(&mut Self) -> OpResult,
+    ) -> Result<OpResult, NodeError> {
         let Some(op) = op else { return Ok(change(self)) };
         let Some(writer) = self.writers.get(&op.writer) else {
-            return Err(Said::refused(ErrorKind::WriterExpired));
+            return Err(NodeError::refused(ErrorKind::WriterExpired));
         };
-        let reused = Said::refused(ErrorKind::OpIdReused);
+        let reused = NodeError::refused(ErrorKind::OpIdReused);
         if op.seq < writer.lowest_unacked {
             return Err(reused);
         }
         match writer.kept.get(&op.seq) {
-            Some(Kept::Judged { request: first, judged }) if *first == request => {
-                return Ok(judged.clone());
+            Some(StoredResult::OpResult { request: first, outcome }) if *first == request => {
+                return Ok(outcome.clone());
             }
             Some(_) => return Err(reused),
             None => {}
         }
-        let judged = change(self);
+        let outcome = change(self);
         if let Some(writer) = self.writers.get_mut(&op.writer) {
             writer.lowest_unacked = writer.lowest_unacked.max(op.lowest_unacked);
             writer.kept = writer.kept.split_off(&writer.lowest_unacked);
-            writer.kept.insert(op.seq, Kept::Judged { request, judged: judged.clone() });
+            writer
+                .kept
+                .insert(op.seq, StoredResult::OpResult { request, outcome: outcome.clone() });
         }
-        Ok(judged)
+        Ok(outcome)
     }
 
     /// The state of an operation, with version, revision and value if it was applied.
@@ -108,18 +109,18 @@ impl Shard {
         if seq < writer.lowest_unacked {
             return (v1::OpState::Settled, 0, 0, None);
         }
-        let judged = match writer.kept.entry(seq).or_insert(Kept::Refused) {
-            Kept::Refused => return (v1::OpState::NotApplied, 0, 0, None),
-            Kept::Judged { judged, .. } => judged.clone(),
+        let outcome = match writer.kept.entry(seq).or_insert(StoredResult::Refused) {
+            StoredResult::Refused => return (v1::OpState::NotApplied, 0, 0, None),
+            StoredResult::OpResult { outcome, .. } => outcome.clone(),
         };
-        match judged {
-            Judged::Written { version, revision } => {
+        match outcome {
+            OpResult::Written { version, revision } => {
                 (v1::OpState::Applied, version, revision, None)
             }
-            Judged::Counted { result: v1::IncrResult::Done, value, version, revision } => {
+            OpResult::Counted { result: v1::IncrResult::Done, value, version, revision } => {
                 (v1::OpState::Applied, version, revision, Some(value))
             }
-            Judged::Counted { .. } | Judged::Failed { .. } => (v1::OpState::Failed, 0, 0, None),
+            OpResult::Counted { .. } | OpResult::Failed { .. } => (v1::OpState::Failed, 0, 0, None),
         }
     }
 
@@ -136,12 +137,12 @@ impl Shard {
         self.values.clear();
     }
 
-    pub(super) fn end_writers(&mut self) {
+    pub(super) fn expire_writers(&mut self) {
         self.writers.clear();
     }
 
-    /// Changes keys, all with one revision; `None` removes.
-    pub(super) fn change(&mut self, changes: Vec<(Bytes, Option<Bytes>)>) -> Judged {
+    /// Changes the keys in one revision. `None` deletes a key.
+    pub(super) fn change(&mut self, changes: Vec<(Bytes, Option<Bytes>)>) -> OpResult {
         self.revision += 1;
         let mut version = 0;
         for (key, value) in changes {
@@ -149,14 +150,14 @@ impl Shard {
             match value {
                 Some(value) => {
                     version = self.revision;
-                    self.values.insert(key, Held { value, version });
+                    self.values.insert(key, StoredValue { value, version });
                 }
                 None => {
                     self.values.remove(&key);
                 }
             }
         }
-        Judged::Written { version, revision: self.revision }
+        OpResult::Written { version, revision: self.revision }
     }
 
     pub(super) fn change_if(
@@ -164,17 +165,21 @@ impl Shard {
         holds: bool,
         current: Option<u64>,
         changes: Vec<(Bytes, Option<Bytes>)>,
-    ) -> Judged {
-        if holds { self.change(changes) } else { Judged::Failed { current } }
+    ) -> OpResult {
+        if holds { self.change(changes) } else { OpResult::Failed { current } }
     }
 
-    pub(super) fn count(&mut self, request: v1::IncrRequest) -> Judged {
+    pub(super) fn count(&mut self, request: v1::IncrRequest) -> OpResult {
         let number: Option<i64> = match self.values.get(&request.key) {
             None => Some(0),
             Some(held) => std::str::from_utf8(&held.value).ok().and_then(|text| text.parse().ok()),
         };
-        let counted =
-            |result, value, version, revision| Judged::Counted { result, value, version, revision };
+        let counted = |result, value, version, revision| OpResult::Counted {
+            result,
+            value,
+            version,
+            revision,
+        };
         let Some(number) = number else {
             return counted(v1::IncrResult::NotANumber, 0, 0, self.revision);
         };
@@ -186,7 +191,7 @@ impl Shard {
         counted(v1::IncrResult::Done, sum, self.revision, self.revision)
     }
 
-    pub(super) fn batch(&mut self, request: v1::BatchRequest) -> Judged {
+    pub(super) fn batch(&mut self, request: v1::BatchRequest) -> OpResult {
         let kinds = request.guard_kinds.iter().zip(&request.guard_versions);
         for (key, (kind, version)) in request.guard_keys.iter().zip(kinds) {
             let current = self.version(key);
@@ -196,7 +201,7 @@ impl Shard {
                 _ => current == Some(*version),
             };
             if !holds {
-                return Judged::Failed { current };
+                return OpResult::Failed { current };
             }
         }
         let put = i32::from(v1::BatchKind::Put);

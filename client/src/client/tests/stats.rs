@@ -1,12 +1,12 @@
-//! The counters of a client.
+//! Tests the client's counters.
 
-use annulus_types::Error as Said;
+use annulus_types::Error as NodeError;
 
 use super::super::*;
 use super::cluster::{Cluster, table};
-use super::fake::{Play, not_leader};
+use super::fake::{Action, not_leader};
 
-/// A cluster whose second node leads, and a client of it.
+/// Starts a cluster led by node 2 and connects a client.
 async fn started() -> (Cluster, Client) {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
@@ -21,46 +21,46 @@ async fn attempts_beyond_the_first_are_retries() {
     let quiet = Stats { calls: 2, attempts: 2, ..Stats::default() };
     assert_eq!(client.stats(), quiet);
 
-    cluster.play(2, [Play::LoseReply]);
+    cluster.script(2, [Action::LoseReply]);
     let written = client.put("k", "w").await.unwrap();
     let leader = written.receipt.node.0;
     let other = leader % 3 + 1;
-    cluster.play(leader, [not_leader(Some(other))]);
+    cluster.script(leader, [not_leader(Some(other))]);
     let found = client.clone().get("k").await.unwrap();
     assert_eq!((written.attempts, found.attempts), (2, 2));
     assert_eq!(client.stats(), Stats { calls: 4, attempts: 6, retries: 2, unknown: 0 });
-    assert_eq!(cluster.client().await.stats(), Stats::default(), "another client's");
+    assert_eq!(cluster.client().await.stats(), Stats::default(), "clients have separate counters");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_is_not_opened_is_an_attempt() {
+async fn failed_writer_open_counts_as_an_attempt() {
     let (cluster, client) = started().await;
-    cluster.play_aside(2, [not_leader(Some(3))]);
+    cluster.script_writer_calls(2, [not_leader(Some(3))]);
     let written = client.put("k", "v").await.unwrap();
     assert_eq!((written.attempts, written.receipt.node.0), (2, 3));
     assert_eq!(client.stats(), Stats { calls: 1, attempts: 2, retries: 1, unknown: 0 });
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_outcome_is_counted_and_a_refusal_is_not() {
+async fn unknown_outcome_is_counted_but_rejection_is_not() {
     let (cluster, _) = started().await;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
-    cluster.play(2, [Play::Refuse(Said::unknown(ErrorKind::OutcomeUnknown))]);
+    cluster.script(2, [Action::Reject(NodeError::unknown(ErrorKind::OutcomeUnknown))]);
     client.put("k", "v").await.unwrap_err();
-    cluster.play(2, [Play::Refuse(Said::bad_request("value", "too long"))]);
+    cluster.script(2, [Action::Reject(NodeError::bad_request("value", "too long"))]);
     client.put("k", "v").await.unwrap_err();
     assert_eq!(client.stats(), Stats { calls: 2, attempts: 2, retries: 0, unknown: 1 });
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_keys_of_a_multi_get_count_one_by_one() {
+async fn multi_get_counts_each_key() {
     let (cluster, client) = started().await;
-    cluster.node(2).state.lock().room = Some(2);
+    cluster.node(2).state.lock().max_reply_keys = Some(2);
     client.multi_get(["a", "b", "c"]).await.unwrap();
     let left_out = Stats { calls: 3, attempts: 3, ..Stats::default() };
-    assert_eq!(client.stats(), left_out, "a full reply refuses nothing");
+    assert_eq!(client.stats(), left_out, "an omitted key is not a retry");
 
-    cluster.play(2, [not_leader(Some(3))]);
+    cluster.script(2, [not_leader(Some(3))]);
     client.multi_get(["a", "b"]).await.unwrap();
     assert_eq!(client.stats(), Stats { calls: 5, attempts: 7, retries: 2, unknown: 0 });
 }

@@ -1,14 +1,14 @@
-//! A client's reaction to a stream that the node does not know, and to one that falls silent.
+//! Tests pipelines to nodes that do not support them or stop responding.
 
 use super::cluster::{Cluster, table};
-use super::fake::{Pipes, Play, not_leader};
+use super::fake::{Action, PipelineMode, not_leader};
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_knows_no_streams_is_asked_call_by_call() {
+async fn node_without_pipelining_gets_unary_calls() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     for node in &cluster.nodes {
-        node.state.lock().pipes = Pipes::Unknown;
+        node.state.lock().pipeline_mode = PipelineMode::Unknown;
     }
     let client = cluster.client().await;
     let calls =
@@ -16,16 +16,16 @@ async fn a_node_that_knows_no_streams_is_asked_call_by_call() {
     let attempts = futures_util::future::join_all(calls).await;
     assert!(attempts.iter().all(|attempts| attempts == &Ok(1)), "{attempts:?}");
     assert_eq!(client.get("n").await.unwrap().value.as_deref(), Some(&b"20"[..]));
-    assert_eq!(cluster.heard(), [0, 21, 0]);
+    assert_eq!(cluster.received(), [0, 21, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_falls_silent_is_left_and_nothing_is_done_twice() {
+async fn failover_from_a_frozen_node_applies_once() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
-    cluster.node(2).state.lock().pipes = Pipes::Mute;
+    cluster.node(2).state.lock().pipeline_mode = PipelineMode::NoKeepalives;
     let client = cluster.client().await;
     client.incr("n", 1).await.unwrap();
-    cluster.play(2, [Play::Freeze]);
+    cluster.script(2, [Action::Freeze]);
     let start = tokio::time::Instant::now();
     let counted = client.incr("n", 1).await.unwrap();
     assert_eq!((counted.value, counted.attempts), (2, 2));
@@ -34,41 +34,41 @@ async fn a_node_that_falls_silent_is_left_and_nothing_is_done_twice() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_silent_for_a_moment_is_asked_as_soon_as_it_answers() {
+async fn briefly_frozen_leader_is_used_as_soon_as_it_recovers() {
     for is_cut_off in [false, true] {
         let cluster = Cluster::start(Some(table(1, Some(2))));
-        cluster.node(2).state.lock().pipes = Pipes::Mute;
+        cluster.node(2).state.lock().pipeline_mode = PipelineMode::NoKeepalives;
         let client = cluster.client().await;
         client.put("k", "v").await.unwrap();
         for id in [1, 3] {
-            cluster.play(id, std::iter::repeat_n(not_leader(Some(2)), 1_000));
+            cluster.script(id, std::iter::repeat_n(not_leader(Some(2)), 1_000));
         }
-        cluster.node(2).state.lock().is_still.send_replace(true);
+        cluster.node(2).state.lock().is_frozen.send_replace(true);
         let refused = is_cut_off.then(|| cluster.refuse_at(2));
         let start = tokio::time::Instant::now();
         let going_on = async {
             tokio::time::sleep(Duration::from_millis(400)).await;
-            cluster.node(2).state.lock().is_still.send_replace(false);
+            cluster.node(2).state.lock().is_frozen.send_replace(false);
             if let Some(refused) = refused {
                 cluster.accept_at(2, refused);
             }
         };
         let (written, ()) = tokio::join!(client.put("k", "w"), going_on);
         assert_eq!(written.unwrap().receipt.node, NodeId(2));
-        // The longest pauses, between two questions to the node and between two attempts.
-        let most = Duration::from_millis(400 + 100 + 210);
-        assert!(start.elapsed() < most, "{:?}", start.elapsed());
+        // The freeze, plus the longest probe interval and the longest backoff.
+        let bound = Duration::from_millis(400 + 100 + 210);
+        assert!(start.elapsed() < bound, "{:?}", start.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_says_nothing_about_a_mutation_that_cannot_be_repeated() {
+async fn mutation_without_op_id_times_out_with_unknown_outcome() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
-    cluster.node(2).state.lock().pipes = Pipes::Mute;
+    cluster.node(2).state.lock().pipeline_mode = PipelineMode::NoKeepalives;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
     // On an established connection the put arrives first.
     client.get("k").await.unwrap();
-    cluster.play(2, [Play::Hang]);
+    cluster.script(2, [Action::Hang]);
     let (put, found) = tokio::join!(
         client.put("k", "v").deadline(Duration::from_secs(2)),
         client.get("other").deadline(Duration::from_secs(2)),
@@ -80,21 +80,21 @@ async fn silence_says_nothing_about_a_mutation_that_cannot_be_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_left_of_a_stream_to_a_node_that_never_answers() {
+async fn stream_to_an_unresponsive_node_is_not_leaked() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
-    // Each connection to the node, and each call under way there, holds it.
+    // Each connection to the node and each call in flight holds a reference.
     let node = Arc::clone(&cluster.node(2).state);
     let unused = Arc::strong_count(&node);
-    node.lock().pipes = Pipes::Mute;
+    node.lock().pipeline_mode = PipelineMode::NoKeepalives;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
-    cluster.play(2, [Play::Hang]);
+    cluster.script(2, [Action::Hang]);
     client.put("k", "v").deadline(Duration::from_secs(2)).await.unwrap_err();
     assert!(Arc::strong_count(&node) > unused);
     drop(client);
-    let mut looks = tokio::time::interval(Duration::from_millis(10));
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
     let released = async {
         while Arc::strong_count(&node) > unused {
-            looks.tick().await;
+            ticks.tick().await;
         }
     };
     tokio::time::timeout(Duration::from_secs(5), released).await.unwrap();

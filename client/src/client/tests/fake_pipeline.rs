@@ -1,4 +1,4 @@
-//! Calls that come over one stream: each is answered as if it had come by itself.
+//! The fake node's pipeline, which dispatches each call to its unary handler.
 
 use annulus_proto::convert::error_of;
 use annulus_proto::v1::kv_server::Kv;
@@ -12,10 +12,9 @@ use tonic::{Request, Response, Status, Streaming};
 use super::super::*;
 use super::fake::Node;
 
-/// What a node says on a stream.
 pub(super) type Replies = BoxStream<'static, Result<v1::PipelineReply, Status>>;
 
-/// Answers the calls of `requests`, each when it can be, and gives signs of life if `beats`.
+/// Serves the calls in `requests` concurrently, and sends keepalives if `beats` is set.
 pub(super) fn serve(node: Node, requests: Streaming<v1::PipelineRequest>, beats: bool) -> Replies {
     let calls = requests.take_while(|message| ready(message.is_ok())).flat_map(|message| {
         let sections = message.map(|message| message.sections).unwrap_or_default();
@@ -48,7 +47,7 @@ async fn answered(
             node.$method(Request::new(message)).await.map(Response::into_inner).map(Answer::$answer)
         }};
     }
-    let done = match call.call.expect("a call") {
+    let done = match call.call.expect("the call is set") {
         Message::Put(message) => served!(put, message, Written),
         Message::Get(message) => served!(get, message, Found),
         Message::Delete(message) => served!(delete, message, Written),

@@ -1,10 +1,9 @@
-//! The calls of one stream: which the transport has taken, and who waits for which answer. Pure.
+//! Tracks the queued and in-flight calls of one pipeline. Performs no I/O.
 //!
 //! # Invariants
 //!
-//! - A call ends once: with its answer, or with the verdict that is true at that moment. One that the
-//!   transport has not taken did not leave the process (W4).
-//! - Ids are not used again while anybody may still answer them: they carry a count.
+//! - Each call completes once, with its reply or a failure. A call that the transport has not taken was not sent (W4).
+//! - Ids include a counter, so a late reply cannot match a newer call in the same slab slot.
 
 use std::collections::VecDeque;
 
@@ -14,94 +13,92 @@ use annulus_types::limits::{PIPELINE_CALLS, PIPELINE_MESSAGE_BYTES};
 use slab::Slab;
 use tokio::sync::oneshot;
 
-use crate::channels::Letter;
+use crate::channels::CallRequest;
 
-/// Calls of one message: few enough that the node begins with the first while the next are written.
-const MESSAGE_CALLS: usize = 512;
+/// Small enough that the node can start on one message while the next is being written.
+const MAX_MESSAGE_CALLS: usize = 512;
 
-/// What became of a call.
+/// The outcome of a pipelined call.
 #[derive(Debug)]
-pub(crate) enum Ending {
-    /// The node has answered, perhaps with a refusal.
+pub(crate) enum Outcome {
+    /// The node replied, possibly with an error.
     Answered(Answer),
-    /// The connection is over, and it did not leave this process.
-    NeverLeft,
-    /// Its time is over, and it did not leave this process.
-    Waited,
+    /// The pipeline closed before the call was sent.
+    NotSent,
+    /// The call timed out before it was sent.
+    QueueTimeout,
     /// The stream broke.
     Broken,
-    /// The node says nothing any more, and must.
-    Silent,
-    /// The node does not know pipelines, and has not looked at the call.
-    Unspoken,
+    /// The node stopped sending replies and keepalives.
+    Stalled,
+    /// The node does not support pipelining and did not process the call.
+    Unsupported,
 }
 
-/// A call that is to be sent.
+/// A queued call.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
-    /// The call.
-    pub(crate) letter: Letter,
-    /// When the node must have answered, microseconds of the monotonic clock.
+    pub(crate) request: CallRequest,
+    /// The deadline for the node's reply, on the monotonic clock.
     pub(crate) end_us: u64,
-    /// The most time that the node may spend on it.
+    /// The node's work timeout.
     pub(crate) work_us: u64,
-    /// Its size.
     pub(crate) bytes: usize,
 }
 
 struct Waiting {
     id: u64,
     taken: bool,
-    repeatable: bool,
-    end: oneshot::Sender<Ending>,
+    retryable: bool,
+    end: oneshot::Sender<Outcome>,
 }
 
-/// See the module.
+/// The send queue and the calls that await a reply.
 #[derive(Default)]
 pub(crate) struct Calls {
     queue: VecDeque<(u64, Outgoing)>,
     waiting: Slab<Waiting>,
     count: u32,
-    /// Calls that the transport has taken and nobody has answered.
+    /// The number of calls that the transport has taken and the node has not answered.
     unanswered: usize,
 }
 
-fn place_of(id: u64) -> usize {
-    // The lower half was a place of the slab.
+fn index_of(id: u64) -> usize {
+    // The lower 32 bits are the slab index.
     usize::try_from(id & u64::from(u32::MAX)).unwrap_or(usize::MAX)
 }
 
 impl Calls {
     /// Queues a call and returns its id.
-    pub(crate) fn add(&mut self, outgoing: Outgoing, end: oneshot::Sender<Ending>) -> u64 {
+    pub(crate) fn add(&mut self, outgoing: Outgoing, end: oneshot::Sender<Outcome>) -> u64 {
         self.count = self.count.wrapping_add(1);
         let vacant = self.waiting.vacant_entry();
         let id = u64::from(self.count) << 32 | vacant.key() as u64;
-        vacant.insert(Waiting { id, taken: false, repeatable: outgoing.letter.repeatable, end });
+        vacant.insert(Waiting { id, taken: false, retryable: outgoing.request.retryable, end });
         self.queue.push_back((id, outgoing));
         id
     }
 
     fn remove(&mut self, id: u64) -> Option<Waiting> {
-        self.waiting.get(place_of(id)).filter(|waiting| waiting.id == id)?;
-        let waiting = self.waiting.remove(place_of(id));
+        self.waiting.get(index_of(id)).filter(|waiting| waiting.id == id)?;
+        let waiting = self.waiting.remove(index_of(id));
         self.unanswered -= usize::from(waiting.taken);
         Some(waiting)
     }
 
-    /// Nobody waits for the call any more. Returns whether it may have left the process.
-    pub(crate) fn forget(&mut self, id: u64) -> bool {
+    /// Cancels a call and returns whether it may have been sent.
+    pub(crate) fn cancel(&mut self, id: u64) -> bool {
         self.remove(id).is_none_or(|waiting| waiting.taken)
     }
 
-    /// The next message; `None` when nothing is queued.
+    /// Builds the next message, or returns `None` if the queue is empty.
     pub(crate) fn take(&mut self, now_us: u64) -> Option<v1::PipelineRequest> {
         let mut sections: Vec<v1::PipelineSection> = Vec::new();
         let (mut calls, mut bytes) = (0, 0);
-        while calls < MESSAGE_CALLS && bytes < PIPELINE_MESSAGE_BYTES {
+        while calls < MAX_MESSAGE_CALLS && bytes < PIPELINE_MESSAGE_BYTES {
             let Some((id, next)) = self.queue.pop_front() else { break };
-            // One that was given up meanwhile stays here for certain.
-            let Some(waiting) = self.waiting.get_mut(place_of(id)).filter(|it| it.id == id) else {
+            // Never send a call that was cancelled while queued.
+            let Some(waiting) = self.waiting.get_mut(index_of(id)).filter(|it| it.id == id) else {
                 continue;
             };
             waiting.taken = true;
@@ -111,7 +108,7 @@ impl Calls {
             let left_ms =
                 next.end_us.saturating_sub(now_us).min(next.work_us).div_ceil(1_000).max(1);
             let limit_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
-            let Letter { header, op, call, .. } = next.letter;
+            let CallRequest { header, op, call, .. } = next.request;
             let call = v1::PipelineCall { id, limit_ms, op, call: Some(call) };
             let like = sections.iter_mut().find(|other| other.header.as_ref() == Some(&header));
             match like {
@@ -125,39 +122,38 @@ impl Calls {
         (calls > 0).then(|| v1::PipelineRequest { sections })
     }
 
-    /// The node has said something.
-    pub(crate) fn heard(&mut self, reply: v1::PipelineReply) {
+    /// Delivers the answers in a reply to their callers.
+    pub(crate) fn on_reply(&mut self, reply: v1::PipelineReply) {
         for v1::PipelineAnswer { id, answer } in reply.answers {
             let Some(waiting) = self.remove(id) else { continue };
-            // An answer of a kind that is not known here says nothing.
-            let end = answer.map_or(Ending::Broken, Ending::Answered);
-            // A caller that has gone away needs none.
+            // An unrecognized kind of answer leaves the outcome unknown.
+            let end = answer.map_or(Outcome::Broken, Outcome::Answered);
+            // The caller may have been dropped.
             let _ = waiting.end.send(end);
         }
     }
 
-    /// Whether the transport has calls that are not answered.
-    pub(crate) fn is_asking(&self) -> bool {
+    pub(crate) fn has_in_flight(&self) -> bool {
         self.unanswered > 0
     }
 
-    /// Ends every call that can be repeated elsewhere. The others wait on: their answer may still come.
-    pub(crate) fn give_up_silent(&mut self) {
+    /// Fails every call that can be retried elsewhere. The others keep waiting, because their replies may still arrive.
+    pub(crate) fn fail_retryable(&mut self) {
         let places: Vec<u64> = self
             .waiting
             .iter()
-            .filter(|(_, waiting)| waiting.repeatable || !waiting.taken)
+            .filter(|(_, waiting)| waiting.retryable || !waiting.taken)
             .map(|(_, waiting)| waiting.id)
             .collect();
         for waiting in places.into_iter().filter_map(|id| self.remove(id)) {
             let _ =
-                waiting.end.send(if waiting.taken { Ending::Silent } else { Ending::NeverLeft });
+                waiting.end.send(if waiting.taken { Outcome::Stalled } else { Outcome::NotSent });
         }
         self.queue.clear();
     }
 
-    /// Ends every call, by whether the transport has taken it.
-    pub(crate) fn end(&mut self, end_of: impl Fn(bool) -> Ending) {
+    /// Completes every call. `end_of` receives whether the transport has taken it.
+    pub(crate) fn end(&mut self, end_of: impl Fn(bool) -> Outcome) {
         self.unanswered = 0;
         self.queue.clear();
         for waiting in self.waiting.drain() {
@@ -166,15 +162,15 @@ impl Calls {
     }
 }
 
-/// Permits that a call of this size takes of [`ROOM`].
-pub(crate) fn room_of(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(ROOM_BYTES).clamp(1, ROOM)).unwrap_or(u32::MAX)
+/// The number of permits that a call of this size needs.
+pub(crate) fn permits_for(bytes: usize) -> u32 {
+    u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, MAX_PERMITS)).unwrap_or(u32::MAX)
 }
 
-/// What the unanswered calls of a stream may take: a permit for each begun [`ROOM_BYTES`], and at least one.
-pub(crate) const ROOM: usize = PIPELINE_CALLS;
-/// So many calls of this size are as much as a node takes in bytes.
-const ROOM_BYTES: usize = annulus_types::limits::PIPELINE_BYTES / PIPELINE_CALLS;
+/// The permits of one pipeline. A call in flight holds one per [`BYTES_PER_PERMIT`], rounded up.
+pub(crate) const MAX_PERMITS: usize = PIPELINE_CALLS;
+/// Chosen so that all permits together equal the node's byte limit for a stream.
+const BYTES_PER_PERMIT: usize = annulus_types::limits::PIPELINE_BYTES / PIPELINE_CALLS;
 
 #[cfg(test)]
 mod tests {
@@ -182,13 +178,14 @@ mod tests {
 
     use super::*;
 
-    fn outgoing(key: &'static str, repeatable: bool) -> Outgoing {
+    fn outgoing(key: &'static str, retryable: bool) -> Outgoing {
         let call = Call::Get(v1::GetRequest { key: key.into(), ..Default::default() });
-        let letter = Letter { header: v1::RequestHeader::default(), op: None, call, repeatable };
-        Outgoing { letter, end_us: 2_500, work_us: 2_500, bytes: key.len() }
+        let request =
+            CallRequest { header: v1::RequestHeader::default(), op: None, call, retryable };
+        Outgoing { request, end_us: 2_500, work_us: 2_500, bytes: key.len() }
     }
 
-    fn add(calls: &mut Calls, key: &'static str) -> (u64, oneshot::Receiver<Ending>) {
+    fn add(calls: &mut Calls, key: &'static str) -> (u64, oneshot::Receiver<Outcome>) {
         let (end, ended) = oneshot::channel();
         (calls.add(outgoing(key, true), end), ended)
     }
@@ -199,10 +196,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_takes_all_that_waits_and_tells_what_time_is_left() {
+    fn message_takes_all_queued_calls_with_their_remaining_time() {
         let mut calls = Calls::default();
         let ids: Vec<u64> = ["a", "b", "c"].map(|key| add(&mut calls, key).0).into();
-        calls.forget(ids[1]);
+        calls.cancel(ids[1]);
         let message = calls.take(1_000).unwrap();
         let [section] = message.sections.as_slice() else { panic!("{message:?}") };
         let sent: Vec<(u64, u32)> = section.calls.iter().map(|it| (it.id, it.limit_ms)).collect();
@@ -211,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_ends_with_the_call_that_fills_it() {
+    fn message_ends_at_the_byte_limit() {
         let mut calls = Calls::default();
         let large = Outgoing { bytes: PIPELINE_MESSAGE_BYTES, ..outgoing("large", true) };
         for next in [large, outgoing("small", true)] {
@@ -223,44 +220,44 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_reaches_nobody_else() {
+    fn late_reply_does_not_reach_another_call() {
         let mut calls = Calls::default();
         let (first, _) = add(&mut calls, "a");
         calls.take(0);
-        assert!(calls.forget(first), "it may have left");
+        assert!(calls.cancel(first), "the call may have been sent");
         let (second, mut ended) = add(&mut calls, "b");
         calls.take(0);
-        calls.heard(answer(first));
+        calls.on_reply(answer(first));
         assert!(ended.try_recv().is_err());
-        calls.heard(answer(second));
-        assert!(matches!(ended.try_recv(), Ok(Ending::Answered(_))));
-        assert!(!calls.is_asking());
+        calls.on_reply(answer(second));
+        assert!(matches!(ended.try_recv(), Ok(Outcome::Answered(_))));
+        assert!(!calls.has_in_flight());
     }
 
     #[test]
-    fn only_what_was_taken_is_in_doubt() {
+    fn only_sent_calls_have_an_unknown_outcome() {
         let mut calls = Calls::default();
         let (_, mut taken) = add(&mut calls, "a");
         calls.take(0);
         let (waiting, mut queued) = add(&mut calls, "b");
-        calls.end(|taken| if taken { Ending::Broken } else { Ending::NeverLeft });
-        assert!(matches!(taken.try_recv(), Ok(Ending::Broken)));
-        assert!(matches!(queued.try_recv(), Ok(Ending::NeverLeft)));
+        calls.end(|taken| if taken { Outcome::Broken } else { Outcome::NotSent });
+        assert!(matches!(taken.try_recv(), Ok(Outcome::Broken)));
+        assert!(matches!(queued.try_recv(), Ok(Outcome::NotSent)));
         assert!(calls.take(0).is_none());
-        assert!(calls.forget(waiting), "of what is not known here nothing is certain");
+        assert!(calls.cancel(waiting), "an unknown call must count as possibly sent");
     }
 
     #[test]
-    fn silence_ends_what_can_be_repeated() {
+    fn stall_fails_only_retryable_calls() {
         let mut calls = Calls::default();
-        let (_, mut repeatable) = add(&mut calls, "a");
+        let (_, mut retryable) = add(&mut calls, "a");
         let (end, mut patient) = oneshot::channel();
         let patient_id = calls.add(outgoing("b", false), end);
         calls.take(0);
-        calls.give_up_silent();
-        assert!(matches!(repeatable.try_recv(), Ok(Ending::Silent)));
-        assert!(patient.try_recv().is_err() && calls.is_asking());
-        calls.heard(answer(patient_id));
-        assert!(matches!(patient.try_recv(), Ok(Ending::Answered(_))));
+        calls.fail_retryable();
+        assert!(matches!(retryable.try_recv(), Ok(Outcome::Stalled)));
+        assert!(patient.try_recv().is_err() && calls.has_in_flight());
+        calls.on_reply(answer(patient_id));
+        assert!(matches!(patient.try_recv(), Ok(Outcome::Answered(_))));
     }
 }

@@ -1,9 +1,8 @@
-//! The loop that takes an operator's call from node to node.
+//! The retry loop of administrative calls.
 //!
-//! Any node will do: one that does not lead the manager passes the call on. So the endpoints are asked by
-//! turns, then the nodes of the routing table, and a node that names the leader without reaching it is
-//! followed there. W3 holds as for a mutation without an operation id: what may have changed something is
-//! repeated only while every attempt said no.
+//! Any node can forward a call to the manager's leader, so the loop rotates through the known addresses and follows
+//! redirects. These calls have no operation id, so a change is retried only while no attempt can have been applied
+//! (W3).
 
 use std::time::Duration;
 
@@ -12,27 +11,27 @@ use annulus_types::{ErrorKind, limits};
 use tonic::transport::Channel;
 
 use super::{Client, Inner};
-use crate::channels::{Deadline, Limits, Sending};
+use crate::channels::{Deadline, Limits, ReplyFuture};
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 
 impl Client {
-    /// Asks until a node answers, the answer is final, or the time is over.
-    pub(crate) async fn operate<R>(
+    /// Retries until the call succeeds, fails permanently or times out.
+    pub(crate) async fn run_admin<R>(
         &self,
         access: Access,
         deadline: Option<Duration>,
-        send: impl Fn(Channel, v1::RequestHeader, Limits) -> Sending<R> + Send + Sync,
+        send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R> + Send + Sync,
     ) -> Result<R, Error> {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
         let deadline = Deadline::after(&inner.env.clock, span);
         let mut retry = Retry::new(access, false);
         let mut turn = 0;
-        let mut told = None;
+        let mut redirect = None;
         let mut work = access.attempt_limit(span);
         while let Some(left) = deadline.left() {
-            let addr = told.take().unwrap_or_else(|| inner.source(turn));
+            let addr = redirect.take().unwrap_or_else(|| inner.source(turn));
             turn += 1;
             let header = v1::RequestHeader::from(&inner.header());
             let to = inner.cache.lock().any_node_at(&addr);
@@ -45,11 +44,11 @@ impl Client {
             };
             // Over slow peer links, forwarding to the manager may need longer.
             work = work.max(left.saturating_sub(deadline.left().unwrap_or_default()) * 2);
-            told = inner.leader_told(&failure, &addr);
-            match retry.after(failure, told.is_some(), inner.env.random.u64()) {
+            redirect = inner.redirect_addr(&failure, &addr);
+            match retry.after(failure, redirect.is_some(), inner.env.random.u64()) {
                 Step::Fail(error) => return Err(error.into()),
                 Step::AtOnce => {}
-                Step::After(pause) | Step::Renamed(pause) => {
+                Step::After(pause) | Step::NewWriter(pause) => {
                     tokio::time::sleep(pause.min(deadline.left().unwrap_or_default())).await;
                 }
             }
@@ -59,16 +58,16 @@ impl Client {
 }
 
 impl Inner {
-    /// Whom to ask at this turn.
+    /// The address to try at this turn of the rotation.
     fn source(&self, turn: usize) -> String {
         let sources = self.sources();
         let at = turn % sources.len().max(1);
         sources.get(at).cloned().unwrap_or_default()
     }
 
-    /// The address of the leader that a failure names, unless that is who failed.
-    fn leader_told(&self, failure: &Failure, asked: &str) -> Option<String> {
-        let Failure::Said(error) = failure else { return None };
+    /// The address of the leader that a failure redirects to, unless that address just failed.
+    fn redirect_addr(&self, failure: &Failure, asked: &str) -> Option<String> {
+        let Failure::Reported(error) = failure else { return None };
         let ErrorKind::NotLeader { leader: Some(leader) } = &error.kind else { return None };
         let cache = self.cache.lock();
         let addr = cache.table()?.node(*leader)?.addr.clone();
