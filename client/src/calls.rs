@@ -1,5 +1,7 @@
 //! Request builders and their wire encoding, one module per kind of call. Routing and retries are in `client`.
 //!
+//! To add a call, copy `calls/incr.rs`, which also defines its `Client` and `Session` methods, and declare it here.
+//!
 //! A call with an invalid key or value is rejected before the first attempt. A malformed reply, such as a missing
 //! receipt or a checksum mismatch, is an `Internal` error. It is not retried, because that would hide corruption.
 

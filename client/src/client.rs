@@ -24,19 +24,15 @@ use annulus_types::{
     ClusterId, Consistency, ErrorKind, MayHaveApplied, NodeId, Receipt, Revision, RoutingTable,
     SessionToken, Token, limits,
 };
-use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use self::exactly_once::WriterPool;
-use crate::calls::{
-    Batch, Call, Cas, CloseWriter, Delete, Get, Incr, MultiGet, OpStatus, Prepared, Put,
-};
+use crate::calls::{Call, CloseWriter, Prepared};
 use crate::channels::{Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
-use crate::op_id::OpIdText;
 use crate::retry::{Access, Failure};
 use crate::routes::{RouteCache, Selector};
 use crate::session::{Session, SessionState};
@@ -223,75 +219,11 @@ impl Client {
         }
     }
 
-    /// Sets `key` to `value`.
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
-        Put::new(self.clone(), key.into(), value.into())
-    }
-
-    /// Reads a key. If the key does not exist, [`Found::value`] is `None`.
-    pub fn get(&self, key: impl Into<Bytes>) -> Get {
-        Get::new(self.clone(), key.into())
-    }
-
-    /// Reads several keys, with one request per node, and returns the results in the order of `keys`.
-    ///
-    /// Keys of one shard that fit in one reply are read from the same state. There is no snapshot across shards. If any
-    /// key cannot be read before the deadline, the call fails with a [`KeyError`] that names it.
-    pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
-    where
-        I: IntoIterator<Item = K>,
-        K: Into<Bytes>,
-    {
-        MultiGet::new(self.clone(), keys.into_iter().map(Into::into).collect())
-    }
-
     /// Starts a session, which guarantees read-your-writes and monotonic reads within each shard, on any replica. The
     /// session shares this client's connections, routes and writers.
     #[must_use]
     pub fn session(&self) -> Session {
         Session::new(self)
-    }
-
-    /// Deletes a key. Deleting a missing key is not an error.
-    pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
-        Delete::new(self.clone(), key.into())
-    }
-
-    /// Compare-and-swap: sets `key` to `value` only if the key is at version `expected`. Pass `None` to require that
-    /// the key does not exist.
-    ///
-    /// On a mismatch the call fails with [`ErrorKind::PreconditionFailed`](crate::ErrorKind::PreconditionFailed), which
-    /// carries the current version.
-    pub fn cas(
-        &self,
-        key: impl Into<Bytes>,
-        expected: Option<Revision>,
-        value: impl Into<Bytes>,
-    ) -> Cas {
-        Cas::new(self.clone(), key.into(), expected, value.into())
-    }
-
-    /// Atomically adds `delta` to the decimal integer stored at `key`. A missing key counts as 0, and an existing key
-    /// keeps its TTL.
-    ///
-    /// Nothing changes if the value is not a number, or if the sum overflows an `i64` or violates [`Incr::min`] or
-    /// [`Incr::max`]. [`Counted::result`] reports these cases; they are not errors.
-    pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
-        Incr::new(self.clone(), key.into(), delta)
-    }
-
-    /// Starts a batch, which changes several keys atomically in one revision.
-    ///
-    /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
-    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values.
-    pub fn batch(&self) -> Batch {
-        Batch::new(self.clone())
-    }
-
-    /// Looks up the outcome of a mutation by the id in [`Error::op`](crate::Error::op). The result is final: if the
-    /// mutation has not been applied, the shard rejects it from then on.
-    pub fn op_status(&self, id: OpIdText) -> OpStatus {
-        OpStatus::new(self.clone(), id)
     }
 
     /// Closes the idle writers of this client and its clones, within the default deadline. The client remains usable.

@@ -11,11 +11,10 @@
 
 use std::sync::Arc;
 
-use annulus_types::{ClusterId, ErrorKind, Receipt, Revision, SessionToken};
+use annulus_types::{ClusterId, ErrorKind, Receipt, SessionToken};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::calls::{Batch, Cas, Delete, Get, Incr, MultiGet, Put};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -26,7 +25,7 @@ use crate::error::Error;
 /// persists, so start a new session if the current state is acceptable.
 #[derive(Clone, Debug)]
 pub struct Session {
-    client: Client,
+    pub(crate) client: Client,
 }
 
 /// The session's shared token. Empty before the first reply.
@@ -85,50 +84,5 @@ impl Session {
     #[must_use]
     pub fn token(&self) -> Bytes {
         self.client.session_token().map(|token| token.encode()).unwrap_or_default()
-    }
-
-    /// Like [`Client::get`], but defaults to session consistency. Reads at any other consistency also advance the
-    /// session.
-    pub fn get(&self, key: impl Into<Bytes>) -> Get {
-        self.client.get(key)
-    }
-
-    /// Like [`Client::multi_get`], but defaults to session consistency.
-    pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
-    where
-        I: IntoIterator<Item = K>,
-        K: Into<Bytes>,
-    {
-        self.client.multi_get(keys)
-    }
-
-    /// See [`Client::put`].
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
-        self.client.put(key, value)
-    }
-
-    /// See [`Client::delete`].
-    pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
-        self.client.delete(key)
-    }
-
-    /// See [`Client::cas`].
-    pub fn cas(
-        &self,
-        key: impl Into<Bytes>,
-        expected: Option<Revision>,
-        value: impl Into<Bytes>,
-    ) -> Cas {
-        self.client.cas(key, expected, value)
-    }
-
-    /// See [`Client::incr`].
-    pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
-        self.client.incr(key, delta)
-    }
-
-    /// See [`Client::batch`].
-    pub fn batch(&self) -> Batch {
-        self.client.batch()
     }
 }

@@ -16,6 +16,24 @@ use bytes::Bytes;
 
 use super::{Call, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
+use crate::session::Session;
+
+impl Client {
+    /// Starts a batch, which changes several keys atomically in one revision.
+    ///
+    /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
+    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values.
+    pub fn batch(&self) -> Batch {
+        Batch { client: self.clone(), deadline: None, changes: Vec::new(), guards: Vec::new() }
+    }
+}
+
+impl Session {
+    /// See [`Client::batch`].
+    pub fn batch(&self) -> Batch {
+        self.client.batch()
+    }
+}
 
 /// Maximum number of characters of a key to include in an error.
 const MAX_DISPLAYED_CHARS: usize = 64;
@@ -59,10 +77,6 @@ struct Guard {
 awaitable!(Batch => BatchWritten);
 
 impl Batch {
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client, deadline: None, changes: Vec::new(), guards: Vec::new() }
-    }
-
     /// Sets a key. A batch may change each key only once.
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.changes.push(Change { key: key.into(), value: Some(value.into()), ttl: None });

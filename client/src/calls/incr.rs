@@ -11,6 +11,25 @@ use bytes::Bytes;
 
 use super::{Call, check_key, receipt, unexpected_answer};
 use crate::client::Client;
+use crate::session::Session;
+
+impl Client {
+    /// Atomically adds `delta` to the decimal integer stored at `key`. A missing key counts as 0, and an existing key
+    /// keeps its TTL.
+    ///
+    /// Nothing changes if the value is not a number, or if the sum overflows an `i64` or violates [`Incr::min`] or
+    /// [`Incr::max`]. [`Counted::result`] reports these cases; they are not errors.
+    pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
+        Incr { client: self.clone(), deadline: None, key: key.into(), delta, min: None, max: None }
+    }
+}
+
+impl Session {
+    /// See [`Client::incr`].
+    pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
+        self.client.incr(key, delta)
+    }
+}
 
 /// The result of an [`Incr`]. Check `result`, because a rejected increment is not an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,10 +70,6 @@ pub struct Incr {
 awaitable!(Incr => Counted);
 
 impl Incr {
-    pub(crate) fn new(client: Client, key: Bytes, delta: i64) -> Self {
-        Self { client, deadline: None, key, delta, min: None, max: None }
-    }
-
     /// Applies the increment only if the sum is at least `min`.
     pub fn min(mut self, min: i64) -> Self {
         self.min = Some(min);

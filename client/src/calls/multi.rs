@@ -17,7 +17,35 @@ use crate::channels::{Limits, ReplyFuture, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::routes::Selector;
+use crate::session::Session;
 use crate::wire::kv;
+
+impl Client {
+    /// Reads several keys, with one request per node, and returns the results in the order of `keys`.
+    ///
+    /// Keys of one shard that fit in one reply are read from the same state. There is no snapshot across shards. If any
+    /// key cannot be read before the deadline, the call fails with a [`KeyError`] that names it.
+    pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
+    where
+        I: IntoIterator<Item = K>,
+        K: Into<Bytes>,
+    {
+        let keys = keys.into_iter().map(Into::into).collect();
+        let consistency = self.default_consistency();
+        MultiGet { client: self.clone(), deadline: None, keys, consistency }
+    }
+}
+
+impl Session {
+    /// Like [`Client::multi_get`], but defaults to session consistency.
+    pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
+    where
+        I: IntoIterator<Item = K>,
+        K: Into<Bytes>,
+    {
+        self.client.multi_get(keys)
+    }
+}
 
 /// The error of a [`MultiGet`], which identifies one key that could not be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,11 +81,6 @@ pub struct MultiGet {
 }
 
 impl MultiGet {
-    pub(crate) fn new(client: Client, keys: Vec<Bytes>) -> Self {
-        let consistency = client.default_consistency();
-        Self { client, deadline: None, keys, consistency }
-    }
-
     /// Sets the deadline of this call, including retries. Capped at 60 s.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);

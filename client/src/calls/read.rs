@@ -12,6 +12,23 @@ use bytes::Bytes;
 use super::{Call, check_key, expires_in, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::routes::Selector;
+use crate::session::Session;
+
+impl Client {
+    /// Reads a key. If the key does not exist, [`Found::value`] is `None`.
+    pub fn get(&self, key: impl Into<Bytes>) -> Get {
+        let (key, consistency) = (key.into(), self.default_consistency());
+        Get { client: self.clone(), deadline: None, key, consistency, strict: false, node: None }
+    }
+}
+
+impl Session {
+    /// Like [`Client::get`], but defaults to session consistency. Reads at any other consistency also advance the
+    /// session.
+    pub fn get(&self, key: impl Into<Bytes>) -> Get {
+        self.client.get(key)
+    }
+}
 
 /// The result of reading a key, whether or not the key exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,11 +61,6 @@ pub struct Get {
 awaitable!(Get => Found);
 
 impl Get {
-    pub(crate) fn new(client: Client, key: Bytes) -> Self {
-        let consistency = client.default_consistency();
-        Self { client, deadline: None, key, consistency, strict: false, node: None }
-    }
-
     /// Sets the read consistency. Defaults to [`Consistency::Linearizable`], or to [`Consistency::Session`] in a
     /// session.
     pub fn consistency(mut self, consistency: Consistency) -> Self {

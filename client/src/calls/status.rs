@@ -13,6 +13,14 @@ use super::{Call, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::op_id::OpIdText;
 
+impl Client {
+    /// Looks up the outcome of a mutation by the id in [`Error::op`](crate::Error::op). The result is final: if the
+    /// mutation has not been applied, the shard rejects it from then on.
+    pub fn op_status(&self, id: OpIdText) -> OpStatus {
+        OpStatus { client: self.clone(), deadline: None, query: StatusQuery { id } }
+    }
+}
+
 /// The outcome of a mutation. It is final, except that the shard forgets results: after the writer is closed or
 /// expires, it reports [`OpState::Ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,10 +49,6 @@ pub struct OpStatus {
 }
 
 impl OpStatus {
-    pub(crate) fn new(client: Client, id: OpIdText) -> Self {
-        Self { client, deadline: None, query: StatusQuery { id } }
-    }
-
     /// Sets the deadline of this call, including retries. Capped at 60 s.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);

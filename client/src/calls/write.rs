@@ -11,6 +11,59 @@ use bytes::Bytes;
 
 use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
+use crate::session::Session;
+
+impl Client {
+    /// Sets `key` to `value`.
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
+        let (key, value) = (key.into(), value.into());
+        let crc32 = crc32fast::hash(&value);
+        Put { client: self.clone(), deadline: None, key, value, crc32, ttl: None }
+    }
+
+    /// Compare-and-swap: sets `key` to `value` only if the key is at version `expected`. Pass `None` to require that
+    /// the key does not exist.
+    ///
+    /// On a mismatch the call fails with [`ErrorKind::PreconditionFailed`](crate::ErrorKind::PreconditionFailed), which
+    /// carries the current version.
+    pub fn cas(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Revision>,
+        value: impl Into<Bytes>,
+    ) -> Cas {
+        let (key, value) = (key.into(), value.into());
+        let crc32 = crc32fast::hash(&value);
+        Cas { client: self.clone(), deadline: None, key, value, crc32, expected, ttl: None }
+    }
+
+    /// Deletes a key. Deleting a missing key is not an error.
+    pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
+        Delete { client: self.clone(), deadline: None, key: key.into(), expected: None }
+    }
+}
+
+impl Session {
+    /// See [`Client::put`].
+    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
+        self.client.put(key, value)
+    }
+
+    /// See [`Client::cas`].
+    pub fn cas(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Revision>,
+        value: impl Into<Bytes>,
+    ) -> Cas {
+        self.client.cas(key, expected, value)
+    }
+
+    /// See [`Client::delete`].
+    pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
+        self.client.delete(key)
+    }
+}
 
 /// The result of a successful [`Put`], [`Cas`] or [`Delete`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,11 +114,6 @@ pub struct Delete {
 awaitable!(Put => Written, Cas => Written, Delete => Written);
 
 impl Put {
-    pub(crate) fn new(client: Client, key: Bytes, value: Bytes) -> Self {
-        let crc32 = crc32fast::hash(&value);
-        Self { client, deadline: None, key, value, crc32, ttl: None }
-    }
-
     /// Makes the key expire after `ttl`, which must be between 1 ms and 100 years. A put without a TTL clears the key's
     /// previous TTL.
     ///
@@ -77,16 +125,6 @@ impl Put {
 }
 
 impl Cas {
-    pub(crate) fn new(
-        client: Client,
-        key: Bytes,
-        expected: Option<Revision>,
-        value: Bytes,
-    ) -> Self {
-        let crc32 = crc32fast::hash(&value);
-        Self { client, deadline: None, key, value, crc32, expected, ttl: None }
-    }
-
     /// Makes the key expire after `ttl`. See [`Put::ttl`].
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
@@ -95,10 +133,6 @@ impl Cas {
 }
 
 impl Delete {
-    pub(crate) fn new(client: Client, key: Bytes) -> Self {
-        Self { client, deadline: None, key, expected: None }
-    }
-
     /// Deletes the key only if it is at `version`. Otherwise the call fails with `PreconditionFailed`.
     pub fn if_version(mut self, version: Revision) -> Self {
         self.expected = Some(version);

@@ -1,6 +1,7 @@
 //! Tests session reads, bounded reads and multi-gets.
 
 use annulus_types::{Mode, ShardId, token_of};
+use bytes::Bytes;
 
 use super::cluster::{Cluster, table, two_shards};
 use super::fake::not_leader;
