@@ -244,7 +244,7 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
             "--unsafe-slow-apply-ms: this node delays applying entries while it is a leader"
         );
     }
-    if config.unsafe_machine_version != annulus_peers::MACHINE_PROPOSED {
+    if config.unsafe_machine_version != annulus_peers::DEFAULT_MACHINE_VERSION {
         tracing::warn!(
             version = config.unsafe_machine_version,
             "--unsafe-machine-version: the cluster may upgrade to this version, after which older releases cannot run"

@@ -132,7 +132,7 @@ settings! {
         /// For testing the last step of an upgrade. While this node leads the manager group, it upgrades the cluster to
         /// this state machine version, from 1 to 2, once every node supports it. The upgrade is irreversible, and older
         /// releases reject the data directories afterwards. Logs a warning at every start.
-        unsafe_machine_version: u16 = annulus_peers::MACHINE_PROPOSED,
+        unsafe_machine_version: u16 = annulus_peers::DEFAULT_MACHINE_VERSION,
         /// Raft and failure detection timing. Use the same values on all nodes of a cluster.
         timing: Timing = Timing::default(),
         /// The write-ahead log, which all replicas on the node share.
@@ -399,7 +399,7 @@ impl Config {
 
     #[must_use]
     pub fn node_options(&self) -> annulus_node::Options {
-        let memory = annulus_node::Memory::of(self.memory.0);
+        let memory = annulus_node::MemoryBudget::of(self.memory.0);
         annulus_node::Options {
             node_id: NodeId(self.node_id),
             data_dir: self.data_dir.clone(),
@@ -416,7 +416,7 @@ impl Config {
             engine: self.engine,
             timing: self.timing(),
             memory,
-            engine_at_hand: None,
+            engine_override: None,
             log_budget: self.wal.budget.0,
             log: annulus_wal::Options {
                 segment_bytes: self.wal.segment_bytes.0,
@@ -425,9 +425,9 @@ impl Config {
             },
             snapshot_rate: self.snapshot_rate.0,
             log_driver: std::sync::Arc::new(annulus_node::LogThread),
-            verify_every: (!self.verify_every.get().is_zero()).then(|| self.verify_every.get()),
+            verify_interval: (!self.verify_every.get().is_zero()).then(|| self.verify_every.get()),
             slow_apply: std::time::Duration::from_millis(self.unsafe_slow_apply_ms),
-            machine_goal: self.unsafe_machine_version,
+            target_machine_version: self.unsafe_machine_version,
         }
     }
 

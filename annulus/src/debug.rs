@@ -17,7 +17,7 @@ use annulus_engine::{Engine, EngineKind};
 use annulus_kvctl::output::{Table, numbers, or_dash, words};
 use annulus_node::Identity;
 use annulus_runtime::Env;
-use annulus_server::stored::{Head, Value};
+use annulus_server::stored::{ShardHead, Value};
 use annulus_types::{GroupId, NamespaceId, ShardId, token_of};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
@@ -135,7 +135,7 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
             continue;
         }
         engines += 1;
-        let engine = annulus_engine::open(kind, &node_dir, annulus_engine::MEMORY_USUAL)?;
+        let engine = annulus_engine::open(kind, &node_dir, annulus_engine::DEFAULT_MEMORY_BYTES)?;
         let found = find_in(engine.as_ref(), key.as_bytes())?;
         replicas.extend(found.into_iter().map(|found| found.on(identity.node.0, kind)));
     }
@@ -152,7 +152,7 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
 struct Found {
     group: GroupId,
     shard: ShardId,
-    head: Head,
+    head: ShardHead,
     value: Option<Value>,
 }
 
@@ -190,7 +190,7 @@ fn find_in(engine: &dyn Engine, user_key: &[u8]) -> anyhow::Result<Vec<Found>> {
 }
 
 /// Reads the record head of every shard in every group. Skips group 0, whose record is the manager's state.
-fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, Head)>> {
+fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, ShardHead)>> {
     // Scan the records of all possible data groups.
     let mut from = key::records_range(GroupId::MANAGER).end;
     let end = key::records_range(GroupId(u64::MAX)).end;
@@ -201,7 +201,7 @@ fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, Head)>> {
         let last = page.last().map(|(record, _)| record.clone());
         for (record, stored) in page {
             let Some((group, shard)) = head_of(&record) else { continue };
-            let head = Head::decode(stored).with_context(|| format!("shard {shard}"))?;
+            let head = ShardHead::decode(stored).with_context(|| format!("shard {shard}"))?;
             heads.push((group, shard, head));
         }
         let Some(last) = last.filter(|_| !is_last) else { return Ok(heads) };
@@ -257,15 +257,15 @@ fn table(replicas: &[Replica]) -> String {
 mod tests {
     use annulus_engine::Batch;
     use annulus_engine::key::Prefix;
-    use annulus_node::Folder;
+    use annulus_node::DataDir;
     use annulus_types::{Epoch, NodeId, Revision};
 
     use super::*;
 
     const GROUP: GroupId = GroupId(9);
 
-    fn head(prefix: u64, first: u16) -> Head {
-        Head {
+    fn head(prefix: u64, first: u16) -> ShardHead {
+        ShardHead {
             prefix: Prefix(prefix),
             first,
             count: 512,
@@ -281,11 +281,11 @@ mod tests {
     fn node_dir(user_key: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        Folder::open(&env, dir.path(), NodeId(3)).unwrap();
+        DataDir::open(&env, dir.path(), NodeId(3)).unwrap();
         let engine = annulus_engine::open(
             EngineKind::Fjall,
             &dir.path().join("engine-fjall"),
-            annulus_engine::MEMORY_USUAL,
+            annulus_engine::DEFAULT_MEMORY_BYTES,
         );
         let engine = engine.unwrap();
         let token = token_of(user_key.as_bytes());
@@ -333,7 +333,7 @@ mod tests {
     fn running_node_and_unrelated_directory_are_rejected() {
         let dir = node_dir("k");
         let env = Env::real().unwrap();
-        let running = Folder::open(&env, dir.path(), NodeId(3)).unwrap();
+        let running = DataDir::open(&env, dir.path(), NodeId(3)).unwrap();
         let error = find(&env, dir.path(), "k").unwrap_err();
         assert!(error.to_string().contains("in use by a running node"), "{error:#}");
         assert_eq!(exit_code(&error), 3);

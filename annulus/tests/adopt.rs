@@ -266,7 +266,7 @@ async fn assert_rejects_old_managers(cluster: &Cluster, state: &v1::ManagerState
 
 #[tokio::test]
 async fn forced_adoption_keeps_serving_with_one_node_down() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "adopt", 2).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt", 2).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
     set_down_after(&client, 600_000).await;
@@ -347,7 +347,8 @@ async fn adoption_after_quorum_loss_needs_a_manager_node_but_no_force() {
     let roles = ["manager", "manager", "manager", "storage,manager", "storage", "storage"];
     let roles = roles.map(str::to_owned).to_vec();
     let layout = Layout { nodes: 6, lanes: 1, roles, ..Layout::default() };
-    let mut cluster = Cluster::start_as(program(), "adopt-unforced", &layout).await.unwrap();
+    let mut cluster =
+        Cluster::start_with_layout(program(), "adopt-unforced", &layout).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
     let before = current_members(&client).await;
@@ -384,14 +385,13 @@ async fn adoption_after_quorum_loss_needs_a_manager_node_but_no_force() {
     cluster.kill(4).unwrap();
     let refused = adopt_at(&cluster, 5, &["--yes", "--force"]).await;
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
-    let why =
-        "no node that answers has the manager role: start one that has it; nothing was changed";
+    let why = "no responding node has the manager role: start one that has it; nothing was changed";
     assert!(text(&refused.stderr).contains(why), "{}", text(&refused.stderr));
 }
 
 #[tokio::test]
 async fn wiped_node_unknown_to_its_peers_can_found_the_new_manager() {
-    let mut cluster = Cluster::start_in_lanes(program(), 4, "adopt-wiped", 1).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 4, "adopt-wiped", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
     let cluster_id = wait_era(&client, 1).await.cluster_id;
@@ -401,7 +401,7 @@ async fn wiped_node_unknown_to_its_peers_can_found_the_new_manager() {
     // Node 1 rejoins with an empty data directory, and no manager is left to tell the other nodes.
     cluster.kill(1).unwrap();
     cluster.kill(2).unwrap();
-    cluster.put_aside(1, "lost").unwrap();
+    cluster.stash_data_dir(1, "lost").unwrap();
     cluster.start_node(1).unwrap();
     wait_until("node 1 belongs to the cluster", TIMEOUT, || async {
         let request = v1::AdoptRequest { cluster_id: cluster_id.clone(), founder: 3 };
@@ -425,7 +425,7 @@ async fn wiped_node_unknown_to_its_peers_can_found_the_new_manager() {
 
 #[tokio::test]
 async fn crashed_coordinator_resumes_or_yields_to_another() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "adopt-killed", 1).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt-killed", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
     let before = current_members(&client).await;
@@ -447,7 +447,7 @@ async fn crashed_coordinator_resumes_or_yields_to_another() {
 
 #[tokio::test]
 async fn export_restores_settings_and_nodes_override_its_placement() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "adopt-from", 1).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt-from", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
     set_down_after(&client, 123_000).await;
@@ -495,10 +495,7 @@ async fn export_restores_settings_and_nodes_override_its_placement() {
     let output = text(&adopted.stdout);
     assert!(adopted.status.success(), "{output}{}", text(&adopted.stderr));
     assert!(output.contains("from the export: settings: down_after_ms 123000"), "{output}");
-    assert!(
-        output.contains("overridden by the nodes: node 4: the export does not have it"),
-        "{output}"
-    );
+    assert!(output.contains("overridden by the nodes: node 4: not in the export"), "{output}");
 
     let client = cluster.client().await.unwrap();
     let state = wait_era(&client, 2).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
-use annulus_harness::proxy::{Cut, Way};
+use annulus_harness::proxy::{Cut, DirectedLink};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,7 +28,7 @@ async fn peers_connect_to_advertised_addresses() {
     client.put("key", "before").deadline(TIMEOUT).await.unwrap();
     let leader = cluster.leader_of(&client, "key").await.unwrap();
     let others: Vec<u16> = cluster.nodes().filter(|node| *node != leader).collect();
-    let ways: Vec<Way> =
+    let ways: Vec<DirectedLink> =
         others.iter().flat_map(|other| [(leader, *other), (*other, leader)]).collect();
     proxy.cut(&ways, Cut::Hold);
     let written = client.put("key", "meanwhile").deadline(TIMEOUT).await.unwrap();

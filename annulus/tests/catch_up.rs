@@ -31,7 +31,8 @@ async fn readiness_status_and_can_stop_wait_for_a_restarted_node() {
     // At this rate the snapshot of 24 MiB takes about nine seconds.
     let flags = vec!["--snapshot-rate=8MiB".to_owned()];
     let layout = Layout { lanes: 1, flags, ..Layout::with_log(1, 4) };
-    let mut cluster = Cluster::start_as(Path::new(PROGRAM), "catch-up", &layout).await.unwrap();
+    let mut cluster =
+        Cluster::start_with_layout(Path::new(PROGRAM), "catch-up", &layout).await.unwrap();
     let client = cluster.client().await.unwrap();
     assert_eq!(kvctl(&cluster, "node can-stop 3 --wait").await.0, 0);
     assert_eq!(kvctl(&cluster, "node can-stop 9 --wait").await.0, 2);

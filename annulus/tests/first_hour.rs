@@ -135,10 +135,10 @@ fn update(printed: &str) {
 async fn transcript_matches_the_golden_file() {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     // Fewer groups start faster and look the same to a user.
-    let cluster = Cluster::start_in_lanes(program, 3, "first-hour", 1).await.unwrap();
+    let cluster = Cluster::start_with_lanes(program, 3, "first-hour", 1).await.unwrap();
     let terminal = Terminal { cluster, dir: tempfile::tempdir().unwrap() };
     wait_until("all replicas are available", Duration::from_secs(60), || async {
-        terminal.run("kvctl status").starts_with("All data are served, and every replica")
+        terminal.run("kvctl status").starts_with("All data is available, and all replicas")
     })
     .await
     .unwrap();

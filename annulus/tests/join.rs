@@ -187,7 +187,7 @@ async fn leave(cluster: &Cluster, client: &Client) {
 
 #[tokio::test]
 async fn node_joins_and_another_leaves_under_write_load() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "join", LANES).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "join", LANES).await.unwrap();
     let client = cluster.client().await.unwrap();
     let acknowledged = RefCell::new(Vec::new());
     tokio::select! {
@@ -235,7 +235,7 @@ async fn votes(client: &Client) -> Option<Vec<u64>> {
 
 #[tokio::test]
 async fn wiped_node_is_repopulated_under_its_old_id() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "wiped", LANES).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "wiped", LANES).await.unwrap();
     let client = cluster.client().await.unwrap();
     for n in 0..KEYS {
         client.put(format!("key-{n}"), format!("value-{n}")).deadline(TIMEOUT).await.unwrap();

@@ -19,7 +19,7 @@ async fn start(nodes: u16) -> (Cluster, KvClient<Channel>) {
     let flags = vec!["--memory=64MiB".to_owned()];
     let layout = Layout { nodes, lanes: 1, flags, ..Layout::default() };
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let cluster = Cluster::start_as(program, "large-replies", &layout).await.unwrap();
+    let cluster = Cluster::start_with_layout(program, "large-replies", &layout).await.unwrap();
     let channel = annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await;
     (cluster, KvClient::new(channel.unwrap()))
 }

@@ -133,7 +133,7 @@ async fn lead_from_new_replica(cluster: &mut Cluster) -> u16 {
 
 #[tokio::test]
 async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
-    let mut cluster = Cluster::start_in_lanes(program(), 3, "op-ids", 1).await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), 3, "op-ids", 1).await.unwrap();
     let opening = v1::OpenWriterRequest { header: None, token: token_of(KEY.as_bytes()).0 };
     let mut opener = kv(&cluster, leader(&cluster).await).await;
     let writer = opener.open_writer(opening).await.unwrap().into_inner().writer;

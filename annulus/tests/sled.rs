@@ -22,7 +22,7 @@ async fn log_is_purged_and_a_lost_engine_is_rebuilt() {
         .to_vec();
     let layout = Layout { nodes: 1, engine: "sled".to_owned(), variables, ..Layout::default() };
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::start_as(program, "sled", &layout).await.unwrap();
+    let mut cluster = Cluster::start_with_layout(program, "sled", &layout).await.unwrap();
     let dir = cluster.data_dir(1);
     let (engine, old) = (dir.join("engine-sled"), dir.join("old"));
     let empty = || RealDisk.rename(&engine, &old).unwrap();

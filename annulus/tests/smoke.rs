@@ -46,7 +46,7 @@ async fn writes_survive_a_leader_crash_and_a_full_restart() {
     assert_eq!(get(&client, "key-1").await.as_deref(), Some("value-1"));
 
     cluster.kill_all().unwrap();
-    cluster.move_ports().unwrap();
+    cluster.reassign_ports().unwrap();
     for node in cluster.nodes() {
         cluster.start_node(node).unwrap();
     }

@@ -21,9 +21,9 @@ use crate::target::{Cluster, Failure, Target};
 use crate::workload::{Kind, Workload};
 
 /// The maximum number of operations in flight. Each needs a task and a request in memory.
-pub const IN_FLIGHT_MOST: usize = 65_536;
+pub const MAX_IN_FLIGHT: usize = 65_536;
 /// The maximum open-loop rate per second, limited by the schedule's microsecond resolution.
-pub const RATE_MOST: f64 = 1_000_000.0;
+pub const MAX_RATE: f64 = 1_000_000.0;
 /// How long operations in flight may take to finish after the run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ pub async fn drive<T: Target>(
     let (ended, mut all_ended) = mpsc::channel::<()>(1);
     for number in 0..plan.in_flight {
         let (driven, ended) = (Arc::clone(&driven), ended.clone());
-        let random = Random::seeded(plan.seed.wrapping_mul(IN_FLIGHT_MOST as u64) + number as u64);
+        let random = Random::seeded(plan.seed.wrapping_mul(MAX_IN_FLIGHT as u64) + number as u64);
         tasks.spawn("bench worker", OnEnd::Ignore, async move {
             driven.work(number, &random).await;
             // Drop `driven` first, because its reference count gives the number of unfinished workers.

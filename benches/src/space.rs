@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use crate::target::Found;
 
 /// The minimum value size, which is the size of the header.
-pub const VALUE_BYTES_LEAST: usize = 20;
+pub const MIN_VALUE_BYTES: usize = 20;
 /// The maximum value size.
-pub const VALUE_BYTES_MOST: usize = VALUE_BYTES;
+pub const MAX_VALUE_BYTES: usize = VALUE_BYTES;
 
 /// The number of distinct offsets into the random padding.
 const PADDING_OFFSETS: usize = 4_096;
@@ -88,11 +88,11 @@ pub struct Space {
 }
 
 impl Space {
-    /// Creates a space of `keys` unwritten keys named `<prefix><number>`. Values are at least [`VALUE_BYTES_LEAST`]
+    /// Creates a space of `keys` unwritten keys named `<prefix><number>`. Values are at least [`MIN_VALUE_BYTES`]
     /// bytes long.
     #[must_use]
     pub fn new(prefix: &str, keys: u64, value_bytes: usize, random: &Random) -> Self {
-        let value_bytes = value_bytes.clamp(VALUE_BYTES_LEAST, VALUE_BYTES_MOST);
+        let value_bytes = value_bytes.clamp(MIN_VALUE_BYTES, MAX_VALUE_BYTES);
         let mut text = BytesMut::with_capacity(PADDING_OFFSETS + value_bytes);
         while text.len() < PADDING_OFFSETS + value_bytes {
             text.put_u64(random.u64());
@@ -169,7 +169,7 @@ impl Space {
 
     fn text_of(&self, stamp: u64) -> &[u8] {
         let from = stamp as usize % PADDING_OFFSETS;
-        &self.text[from..from + self.value_bytes - VALUE_BYTES_LEAST]
+        &self.text[from..from + self.value_bytes - MIN_VALUE_BYTES]
     }
 
     /// Records an acknowledged write.
@@ -218,7 +218,7 @@ impl Space {
 
     /// The stamp of the write that produced `value`, or `None` if this run never wrote it to this key.
     fn stamp_of(&self, number: u64, value: &[u8]) -> Option<u64> {
-        let (head, text) = value.split_at_checked(VALUE_BYTES_LEAST)?;
+        let (head, text) = value.split_at_checked(MIN_VALUE_BYTES)?;
         let (run, head) = head.split_at(4);
         let (key, stamp) = head.split_at(8);
         let stamp = u64::from_be_bytes(stamp.try_into().ok()?);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::explain_request::About;
-use annulus_proto::{Headed, v1};
+use annulus_proto::{AdminRequest, v1};
 use annulus_types::{MayHaveApplied, limits};
 use tonic::Request;
 use tonic::transport::Channel;
@@ -60,7 +60,7 @@ impl Admin {
         self
     }
 
-    async fn call<Q: Headed, R>(
+    async fn call<Q: AdminRequest, R>(
         &self,
         access: Access,
         message: Q,

@@ -160,7 +160,7 @@ fn ttl_ms(ttl: Duration) -> u64 {
 }
 
 fn check_ttl(field: &str, ttl: Option<Duration>) -> Result<(), Error> {
-    let max = limits::TTL_MS_MOST;
+    let max = limits::MAX_TTL_MS;
     match ttl.map(ttl_ms) {
         Some(millis) if millis == 0 || millis > max => {
             Err(Error::bad_request(field, format!("must be 1 to {max} ms, got {millis}")))
@@ -211,10 +211,10 @@ mod tests {
             assert_eq!(ttl_ms(ttl), millis);
         }
         assert_eq!(ttl_ms(ms(7) + Duration::from_nanos(1)), 8);
-        for good in [None, Some(ms(1)), Some(ms(limits::TTL_MS_MOST))] {
+        for good in [None, Some(ms(1)), Some(ms(limits::MAX_TTL_MS))] {
             assert_eq!(check_ttl("ttl_ms", good), Ok(()), "{good:?}");
         }
-        for bad in [Duration::ZERO, ms(limits::TTL_MS_MOST + 1), Duration::MAX] {
+        for bad in [Duration::ZERO, ms(limits::MAX_TTL_MS + 1), Duration::MAX] {
             let refused = check_ttl("ttl_ms", Some(bad)).unwrap_err().kind;
             let ErrorKind::BadRequest { field, message } = &refused else { panic!("{refused:?}") };
             assert_eq!(field, "ttl_ms");

@@ -155,7 +155,7 @@ impl Builder {
         let start = env.random.below(u64::from(u16::MAX));
         let inner = Inner {
             channels: Channels::new(&env, self.address_of.is_some()),
-            deadline: self.deadline.min(limits::DEADLINE_MOST),
+            deadline: self.deadline.min(limits::MAX_DEADLINE),
             cache: Arc::new(Mutex::new(RouteCache::new(endpoints).with_addresses(self.address_of))),
             elected: Notify::new(),
             refreshing: Arc::default(),
@@ -211,7 +211,7 @@ impl Client {
     pub fn builder() -> Builder {
         Builder {
             endpoints: Vec::new(),
-            deadline: limits::DEADLINE_DEFAULT,
+            deadline: limits::DEFAULT_DEADLINE,
             env: None,
             network: None,
             address_of: None,
@@ -319,7 +319,7 @@ impl Client {
         call.check()?;
         self.check_session()?;
         let inner = &*self.inner;
-        let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
+        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         inner.counters.begin(1);
         let call = &Prepared::new(call);
         let done = if inner.exactly_once && call.access == Access::Write {

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_runtime::{Clock, OnEnd, Tasks};
-use annulus_types::limits::PIPELINE_BEAT;
+use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::Stream;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
@@ -244,7 +244,7 @@ async fn run_stream(shared: Arc<Shared>) {
             shared.changed.notified().await;
             let idle = || async {
                 while shared.state.lock().calls.has_in_flight() {
-                    tokio::time::sleep(PIPELINE_BEAT / 2).await;
+                    tokio::time::sleep(PIPELINE_KEEPALIVE_INTERVAL / 2).await;
                 }
             };
             tokio::select! {

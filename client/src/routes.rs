@@ -17,7 +17,7 @@ mod fallback;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use annulus_ring::placement::WEIGHT_LIMIT;
+use annulus_ring::placement::MAX_WEIGHT;
 use annulus_ring::{Ring, RingNode};
 use annulus_types::{
     ClusterId, GroupId, GroupRoute, MemberRole, Mode, NodeId, Receipt, Role, RoutingTable, ShardId,
@@ -122,7 +122,7 @@ impl RouteCache {
 
     /// The cluster id, once it is known.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.table.as_ref().map(|table| table.cluster).filter(|cluster| !cluster.is_unborn())
+        self.table.as_ref().map(|table| table.cluster).filter(|cluster| !cluster.is_unset())
     }
 
     /// The cached table's version, or 0 without a table.
@@ -447,7 +447,7 @@ pub fn ring_walk(table: &RoutingTable, token: Token) -> Vec<NodeId> {
         .iter()
         .filter(|node| node.storage)
         // The ring's memory grows with the weight, so clamp invalid weights.
-        .map(|node| RingNode { id: node.id, weight: node.weight.min(WEIGHT_LIMIT) })
+        .map(|node| RingNode { id: node.id, weight: node.weight.min(MAX_WEIGHT) })
         .collect();
     Ring::new(&nodes).walk(token).collect()
 }

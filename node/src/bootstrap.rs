@@ -28,7 +28,7 @@ use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_raft::GroupSpec;
 use annulus_runtime::OnEnd;
-use annulus_shard_manager::{founders, table_of};
+use annulus_shard_manager::{initial_replicas, table_of};
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{
     ClusterId, Error, ErrorKind, GroupId, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId,
@@ -96,7 +96,7 @@ pub(crate) async fn init(
             execute_plan(node, &plan).await?;
             return Ok(v1::InitReply { cluster_id: plan.cluster_id, created: false });
         }
-        if !identity.cluster.is_unborn() {
+        if !identity.cluster.is_unset() {
             let cluster_id = cluster_bytes(identity.cluster);
             return Ok(v1::InitReply { cluster_id, created: false });
         }
@@ -124,7 +124,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         }
         let reply = describe(node, addr).await?;
         let cluster = cluster_of(&reply.cluster_id)?;
-        if !cluster.is_unborn() {
+        if !cluster.is_unset() {
             return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
         }
         let Some(info) = reply.info else {
@@ -166,7 +166,7 @@ async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
     }
     let managers: Vec<NodeId> =
         nodes.iter().filter(|info| info.manager).map(|info| info.id).collect();
-    let replicas = founders(plan.incarnation, &managers);
+    let replicas = initial_replicas(plan.incarnation, &managers);
     let members: Vec<v1::MemberRoute> = replicas
         .iter()
         .map(|(replica, node)| {
@@ -215,7 +215,7 @@ pub(crate) async fn join(node: &Arc<Node>, cluster: ClusterId) -> Result<(), Err
 /// # Errors
 /// If no node in the list responds, returns the error for each address.
 pub(crate) async fn find_cluster_to_join(node: &Node) -> Result<Option<ClusterId>, String> {
-    if !node.data_dir.lock().identity().cluster.is_unborn() {
+    if !node.data_dir.lock().identity().cluster.is_unset() {
         return Ok(None);
     }
     let others = node.options.join.iter().filter(|addr| **addr != node.info.peer_addr);
@@ -231,18 +231,18 @@ pub(crate) async fn find_cluster_to_join(node: &Node) -> Result<Option<ClusterId
         return Err(reasons.collect::<Vec<_>>().join("; "));
     }
     let mut clusters = reply.iter().filter_map(|reply| cluster_of(&reply.cluster_id).ok());
-    let Some(cluster) = clusters.find(|cluster| !cluster.is_unborn()) else { return Ok(None) };
+    let Some(cluster) = clusters.find(|cluster| !cluster.is_unset()) else { return Ok(None) };
     let members = reply.into_iter().filter(|reply| reply.cluster_id.as_ref() == cluster.0);
     let members: Vec<(NodeInfo, u64)> =
         members.filter_map(|reply| Some((reply.info?.into(), reply.features))).collect();
     // A member with this node's id is its previous incarnation or a misconfiguration. The manager decides which.
     for (info, _) in members.iter().filter(|(info, _)| info.id != node.info.id) {
-        node.book.told(info.clone());
+        node.book.record_self_reported(info.clone());
     }
     // Fetch the routing table, because the manager's leader may not be in the join list.
     for (info, features) in &members {
         if let Some(table) = table_at(node, crate::relay::address(info, *features)).await {
-            node.book.from_table(&table.nodes);
+            node.book.record_from_table(&table.nodes);
             break;
         }
     }
@@ -279,7 +279,7 @@ pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result
     }
     for planned in &plan.nodes {
         if let Some(info) = &planned.info {
-            node.book.from_table(&[info.clone().into()]);
+            node.book.record_from_table(&[info.clone().into()]);
         }
     }
     let found = if request.initialise {
@@ -288,7 +288,11 @@ pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result
     } else {
         BTreeMap::new()
     };
-    let spec = GroupSpec { group: GroupId::MANAGER, replica: ReplicaId(request.replica), found };
+    let spec = GroupSpec {
+        group: GroupId::MANAGER,
+        replica: ReplicaId(request.replica),
+        initial_members: found,
+    };
     node.open_replica(&host, spec).await.map_err(|error| Error::not_ready(error.to_string()))?;
     Ok(())
 }
@@ -341,7 +345,7 @@ pub(crate) async fn discover(node: Arc<Node>) {
             if reply.cluster_id.as_ref() == cluster.0
                 && let Some(info) = reply.info
             {
-                node.book.told(info.into());
+                node.book.record_self_reported(info.into());
             }
         }
     }

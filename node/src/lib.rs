@@ -36,9 +36,9 @@ mod sizes;
 mod space;
 mod start;
 
-pub use data_dir::identity::{Folder, Identity, IdentityError};
+pub use data_dir::identity::{DataDir, Identity, IdentityError};
 pub use log::{LogDriver, LogThread};
-pub use memory::Memory;
+pub use memory::MemoryBudget;
 pub(crate) use node::ManagerLeader;
 pub use node::Node;
 pub use options::Options;

@@ -36,7 +36,7 @@ async fn watch(env: Env, log: Wal) {
     let mut detector = StallDetector::default();
     while !env.tasks.is_stopping() {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        if detector.is_stuck(log.busy_with(), env.clock.monotonic_us()) {
+        if detector.is_stuck(log.current_batch(), env.clock.monotonic_us()) {
             env.tasks.request_stop(
                 "the log's disk has stalled: a write has been pending for more than 30 s",
             );

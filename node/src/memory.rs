@@ -5,7 +5,7 @@
 
 /// The memory budget of each component, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
+pub struct MemoryBudget {
     /// The engine's caches and memtables.
     pub engine: u64,
     /// Changes that the engine has not written yet.
@@ -18,7 +18,7 @@ pub struct Memory {
     pub replies: usize,
 }
 
-impl Memory {
+impl MemoryBudget {
     /// Divides a total budget of `bytes`.
     #[must_use]
     pub fn of(bytes: u64) -> Self {
@@ -34,7 +34,7 @@ impl Memory {
 
     /// Returns the default budget of 512 MiB.
     #[must_use]
-    pub fn usual() -> Self {
+    pub fn default_budget() -> Self {
         Self::of(512 << 20)
     }
 }

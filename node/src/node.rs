@@ -18,14 +18,14 @@ use crate::control::command::RunningCommands;
 use crate::control::fences::Fences;
 use crate::machines::Machines;
 use crate::sizes::Sizes;
-use crate::{Folder, Options};
+use crate::{DataDir, Options};
 
 /// A running node.
 pub struct Node {
     pub(crate) env: Env,
     pub(crate) options: Options,
     pub(crate) info: NodeInfo,
-    pub(crate) data_dir: Mutex<Folder>,
+    pub(crate) data_dir: Mutex<DataDir>,
     pub(crate) tables: Arc<Tables>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) engine: Arc<dyn Engine>,

@@ -9,7 +9,7 @@ use annulus_engine::{Engine, EngineKind};
 use annulus_peers::Timing;
 use annulus_types::NodeId;
 
-use crate::{LogDriver, Memory};
+use crate::{LogDriver, MemoryBudget};
 
 /// The settings of a node. They are not validated here; the code that parses user input must do that.
 #[derive(Clone, Debug)]
@@ -42,9 +42,9 @@ pub struct Options {
     /// The cluster-wide intervals and timeouts.
     pub timing: Timing,
     /// The memory budget.
-    pub memory: Memory,
+    pub memory: MemoryBudget,
     /// An already open engine, as used by simulations. If `None`, the engine in the data directory is opened.
-    pub engine_at_hand: Option<Arc<dyn Engine>>,
+    pub engine_override: Option<Arc<dyn Engine>>,
     /// The options of the write-ahead log that all replicas share.
     pub log: annulus_wal::Options,
     /// The log size in bytes above which the log is purged; `u64::MAX` disables this.
@@ -54,9 +54,9 @@ pub struct Options {
     /// Runs the log writer.
     pub log_driver: Arc<dyn LogDriver>,
     /// The minimum interval between background replica comparisons; `None` disables them.
-    pub verify_every: Option<Duration>,
+    pub verify_interval: Option<Duration>,
     /// For fault injection: the maximum random delay before this node applies entries as a leader. Zero disables it.
     pub slow_apply: Duration,
     /// The highest state machine version that this node lets the cluster upgrade to.
-    pub machine_goal: u16,
+    pub target_machine_version: u16,
 }

@@ -24,19 +24,19 @@ use crate::Node;
 const FORWARDED_HEADER: &str = "annulus-passed-on";
 
 /// Builds a forwarded request with the timeout `limit`.
-pub(crate) fn passed_on<Q>(message: Q, limit: Duration) -> Request<Q> {
+pub(crate) fn forwarded_request<Q>(message: Q, limit: Duration) -> Request<Q> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
     request.set_timeout(limit);
     request
 }
 
-pub(crate) fn is_passed_on<Q>(request: &Request<Q>) -> bool {
+pub(crate) fn is_forwarded<Q>(request: &Request<Q>) -> bool {
     request.metadata().contains_key(FORWARDED_HEADER)
 }
 
 /// Keeps clients off the peer port. This catches a mistyped port; it is not authentication.
-pub(crate) fn only_nodes(request: Request<()>) -> Result<Request<()>, Status> {
+pub(crate) fn reject_non_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     match request.metadata().get("user-agent") {
         Some(agent) if agent.as_bytes().starts_with(NODE_AGENT.as_bytes()) => Ok(request),
         _ => Err(Status::unimplemented("this is the peer port of a node; use its client port")),
@@ -50,7 +50,7 @@ pub(crate) fn address(info: &NodeInfo, features: u64) -> &str {
 
 /// Returns the [`address`] of `node`, or `None` if the node is unreachable. The caller must apply a timeout.
 pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<String> {
-    let info = host.book().find(node)?;
+    let info = host.address_book().find(node)?;
     if let Some(abilities) = host.abilities(node) {
         return Some(address(&info, abilities.features).to_owned());
     }
@@ -64,7 +64,7 @@ pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<Stri
 
 impl Node {
     /// Connects to the `Admin` service of another node. The caller must apply a timeout.
-    pub(crate) async fn admin_at(&self, node: NodeId) -> Option<AdminClient<Channel>> {
+    pub(crate) async fn connect_admin(&self, node: NodeId) -> Option<AdminClient<Channel>> {
         let addr = Box::pin(resolve(&self.env, &*self.opening_host()?, node)).await?;
         let channel = annulus_peers::channel(&self.env, &addr).await.ok()?;
         Some(AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES))
@@ -85,6 +85,6 @@ mod tests {
     fn peer_address_is_used_only_with_the_forwarding_feature() {
         let info = NodeInfo { addr: "a:1".into(), peer_addr: "a:2".into(), ..NodeInfo::default() };
         assert_eq!(address(&info, !PEER_FORWARDING), "a:1");
-        assert_eq!(address(&info, annulus_peers::Abilities::OWN.features), "a:2");
+        assert_eq!(address(&info, annulus_peers::Capabilities::OWN.features), "a:2");
     }
 }

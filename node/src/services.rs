@@ -25,7 +25,7 @@ use tower::util::MapResponseLayer;
 use self::date::Dates;
 use self::incoming::{client_room, incoming};
 use crate::Node;
-use crate::relay::only_nodes;
+use crate::relay::reject_non_nodes;
 
 /// The HTTP/2 receive window of a client stream. It fits the largest message.
 const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
@@ -99,9 +99,9 @@ impl Node {
             .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .add_service(InterceptedService::new(kv, only_nodes))
-            .add_service(InterceptedService::new(routes, only_nodes))
-            .add_service(InterceptedService::new(admin, only_nodes))
+            .add_service(InterceptedService::new(kv, reject_non_nodes))
+            .add_service(InterceptedService::new(routes, reject_non_nodes))
+            .add_service(InterceptedService::new(admin, reject_non_nodes))
             .add_service(peers);
         // A separate budget: with a shared one, nodes that forward reads to each other could deadlock.
         let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_raft::{DiskRoom, Host};
+use annulus_raft::{DiskSpace, Host};
 use annulus_runtime::Env;
 
 use crate::{Node, Options};
@@ -34,12 +34,12 @@ fn reserve(options: &Options, total: u64) -> u64 {
 
 /// Classifies the free space. Moving to a better level requires about an eighth more than its threshold, so that the
 /// level does not flap with every write.
-fn classify(was: DiskRoom, free: u64, reserve: u64) -> DiskRoom {
+fn classify(was: DiskSpace, free: u64, reserve: u64) -> DiskSpace {
     let room = |free: u64| match free {
-        free if free < reserve / 4 => DiskRoom::None,
-        free if free < reserve => DiskRoom::Reserve,
-        free if free < 2 * reserve => DiskRoom::Little,
-        _ => DiskRoom::Ample,
+        free if free < reserve / 4 => DiskSpace::None,
+        free if free < reserve => DiskSpace::Reserve,
+        free if free < 2 * reserve => DiskSpace::Little,
+        _ => DiskSpace::Ample,
     };
     room(free).min(was.max(room(free - free / 8)))
 }
@@ -65,18 +65,18 @@ impl ReclaimSchedule {
 
 /// Monitors the disk until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
-    let (mut room, mut schedule) = (DiskRoom::Ample, ReclaimSchedule::default());
+    let (mut room, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
     while !node.env.tasks.is_stopping() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
         let Ok(Ok(space)) = node.env.blocking.run(move || disk.space(&dir)).await else { continue };
         let now = classify(room, space.free, reserve(&node.options, space.total));
-        host.set_disk_room(now);
-        if now != room && now.min(room) <= DiskRoom::Reserve {
+        host.set_disk_space(now);
+        if now != room && now.min(room) <= DiskSpace::Reserve {
             log_level_change(now, space.free);
         }
         room = now;
-        if room > DiskRoom::Reserve {
+        if room > DiskSpace::Reserve {
             schedule = ReclaimSchedule::default();
             continue;
         }
@@ -89,16 +89,16 @@ pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
     }
 }
 
-fn log_level_change(room: DiskRoom, free_bytes: u64) {
+fn log_level_change(room: DiskSpace, free_bytes: u64) {
     match room {
-        DiskRoom::None => {
+        DiskSpace::None => {
             tracing::error!(free_bytes, "the disk is full: this node accepts no new data")
         }
-        DiskRoom::Reserve => tracing::warn!(
+        DiskSpace::Reserve => tracing::warn!(
             free_bytes,
             "the disk is nearly full: groups with a majority of replicas in this state accept only deletions"
         ),
-        DiskRoom::Little | DiskRoom::Ample => {
+        DiskSpace::Little | DiskSpace::Ample => {
             tracing::info!(free_bytes, "the disk has enough free space again")
         }
     }
@@ -116,7 +116,7 @@ async fn live_bytes(node: &Node) -> u64 {
 
 async fn reclaim(env: &Env, node: &Node) {
     let engine = Arc::clone(&node.engine);
-    match env.blocking.run(move || engine.give_back_space()).await {
+    match env.blocking.run(move || engine.reclaim_space()).await {
         Ok(Ok(())) => tracing::info!("the engine reclaimed the space of deleted data"),
         Ok(Err(error)) => {
             tracing::warn!(%error, "the engine failed to reclaim the space of deleted data")
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn free_space_is_classified_with_hysteresis() {
-        use DiskRoom::{Ample, Little, None, Reserve};
+        use DiskSpace::{Ample, Little, None, Reserve};
         let classified = |was, free| classify(was, free, 1_000);
         assert_eq!(
             [0, 249, 250, 999].map(|free| classified(Ample, free)),

@@ -27,7 +27,7 @@ use crate::machines::Machines;
 use crate::node::Node;
 use crate::report::{health, heartbeat, scrub};
 use crate::sizes::Sizes;
-use crate::{Folder, Options, space};
+use crate::{DataDir, Options, space};
 
 /// The time that a stopping node allows for transferring its leaderships.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
@@ -95,9 +95,9 @@ impl Node {
             if may_be_clone(&table, &info, &options.join) {
                 book.distrust(&table.nodes);
             }
-            book.from_table(&table.nodes);
+            book.record_from_table(&table.nodes);
         }
-        book.told(info.clone());
+        book.record_self_reported(info.clone());
         let (health, health_service) = tonic_health::server::health_reporter();
         let node = Arc::new(Self {
             env,
@@ -118,19 +118,19 @@ impl Node {
             last_manager_leader: Mutex::new(None),
             machines: Machines::default(),
             has_opened_replicas: AtomicBool::new(false),
-            is_catching_up: AtomicBool::new(!identity.cluster.is_unborn()),
+            is_catching_up: AtomicBool::new(!identity.cluster.is_unset()),
             is_leaving: AtomicBool::new(false),
         });
         health::publish(&node).await;
         node.serve(client, peer, http, health_service)?;
-        if !identity.cluster.is_unborn() {
+        if !identity.cluster.is_unset() {
             let _change_guard = node.change_lock.lock().await;
             node.start_host(identity.cluster).await?;
         }
         tracing::info!(folder_ms, log_ms, engine_ms, shards_ms, replicas_ms = lap_ms(), "opened");
         node.env.tasks.spawn("discovery", OnEnd::StopNode, bootstrap::discover(Arc::clone(&node)));
         node.env.tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat::run(Arc::clone(&node)));
-        if let Some(interval) = node.options.verify_every {
+        if let Some(interval) = node.options.verify_interval {
             node.env.tasks.spawn_until_stop("scrubber", scrub::run(Arc::clone(&node), interval));
         }
         Ok(node)
@@ -155,11 +155,11 @@ impl Node {
             self.options.data_dir.clone(),
             on_dead,
         )
-        .in_reign(self.fences.epoch());
+        .with_manager_epoch(self.fences.epoch());
         let options = annulus_raft::Options {
             own,
             slow_apply: self.options.slow_apply,
-            machine_goal: self.options.machine_goal,
+            machine_goal: self.options.target_machine_version,
             log_budget: self.options.log_budget,
             snapshot_rate: self.options.snapshot_rate,
             backlog_bytes: self.options.memory.backlog,
@@ -207,7 +207,7 @@ impl Node {
         self.is_leaving.store(true, Ordering::Relaxed);
         health::publish(self).await;
         if let Some(host) = self.opening_host().filter(|_| !has_failed) {
-            host.hand_over(self.with_latency(LEADER_TRANSFER_TIMEOUT)).await;
+            host.transfer_leaderships(self.with_latency(LEADER_TRANSFER_TIMEOUT)).await;
         }
         self.env.tasks.request_stop(reason);
         if let Some(host) = self.opening_host() {
@@ -228,10 +228,10 @@ fn may_be_clone(table: &RoutingTable, own: &NodeInfo, join: &[String]) -> bool {
 }
 
 /// Opens the data directory, retrying briefly because a killed process may still hold the lock.
-async fn open_data_dir(env: &Env, dir: &Path, id: NodeId) -> anyhow::Result<Folder> {
+async fn open_data_dir(env: &Env, dir: &Path, id: NodeId) -> anyhow::Result<DataDir> {
     let mut tries = 0;
     loop {
-        match Folder::open(env, dir, id) {
+        match DataDir::open(env, dir, id) {
             Err(IdentityError::InUse(_)) if tries < MAX_LOCK_RETRIES => {
                 tries += 1;
                 tokio::time::sleep(LOCK_RETRY_DELAY).await;

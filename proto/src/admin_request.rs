@@ -3,7 +3,7 @@
 use crate::v1;
 
 /// An `Admin` request that has a header.
-pub trait Headed: Clone + Send + Sync + 'static {
+pub trait AdminRequest: Clone + Send + Sync + 'static {
     fn header(&self) -> Option<&v1::RequestHeader>;
     /// Replaces the header, for example before a retry.
     fn set_header(&mut self, header: v1::RequestHeader);
@@ -11,7 +11,7 @@ pub trait Headed: Clone + Send + Sync + 'static {
 
 macro_rules! admin_requests {
     ($($message:ident),+ $(,)?) => {
-        $(impl Headed for v1::$message {
+        $(impl AdminRequest for v1::$message {
             fn header(&self) -> Option<&v1::RequestHeader> {
                 self.header.as_ref()
             }

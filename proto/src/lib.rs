@@ -9,7 +9,7 @@ pub mod calls;
 pub mod convert;
 pub mod metadata;
 
-pub use admin_request::Headed;
+pub use admin_request::AdminRequest;
 
 /// Messages and services of protocol version 1.
 #[expect(
@@ -28,4 +28,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// The protocol version spoken on peer links.
 pub const PROTOCOL: u32 = 1;
 /// The oldest protocol version understood on peer links.
-pub const PROTOCOL_OLDEST: u32 = 1;
+pub const MIN_PROTOCOL: u32 = 1;
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{AdminRequest as Headed, MIN_PROTOCOL as PROTOCOL_OLDEST};

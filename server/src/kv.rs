@@ -132,12 +132,12 @@ impl Serving {
     fn not_ready_yet(&self, token: Token) -> Option<Error> {
         let id = self.tables.current()?.shard_of(token)?.group;
         let Some(group) = self.host.group(id) else {
-            let is_held = self.host.held().iter().any(|(held, _)| *held == id);
+            let is_held = self.host.stored_replicas().iter().any(|(held, _)| *held == id);
             let is_lost = self.host.absent().iter().any(|(absent, ..)| *absent == id);
             let reason = "the replica on this node is being opened";
             return (is_held && !is_lost).then(|| Error::not_ready(reason));
         };
-        Some(group.check_whole().err().unwrap_or_else(|| {
+        Some(group.check_caught_up().err().unwrap_or_else(|| {
             let reason = "the shard is being created".to_owned();
             Error::not_ready(reason)
         }))

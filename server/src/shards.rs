@@ -29,8 +29,8 @@ use std::sync::{Arc, Weak};
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError, Row};
 use annulus_raft::machine::{group_time_of, state_key};
-use annulus_raft::{Applying, FileSpec, Import, Machine, Operation};
-use annulus_types::limits::ENDS_PER_ENTRY;
+use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
+use annulus_types::limits::MAX_EXPIRIES_PER_ENTRY;
 use annulus_types::{GroupId, NamespaceId, ShardId, Token, token_of};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -38,7 +38,7 @@ use parking_lot::{Mutex, RwLock};
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
 use crate::expiry::ExpiryIndex;
-use crate::stored::{Head, Value, unreadable};
+use crate::stored::{ShardHead, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
 
@@ -64,7 +64,7 @@ impl Shard {
 /// The result of reading one key, with the shard's metadata from the same state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRead {
-    pub head: Head,
+    pub head: ShardHead,
     /// `None` if the key does not exist.
     pub value: Option<Value>,
 }
@@ -72,7 +72,7 @@ pub struct KeyRead {
 /// The result of reading several keys of a shard from one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysRead {
-    pub head: Head,
+    pub head: ShardHead,
     pub shard_time_ms: u64,
     /// The values of the first keys, up to the size limit. `None` for a key that does not exist.
     pub values: Vec<Option<Value>>,
@@ -121,7 +121,7 @@ const NEXT_PREFIX: &str = "next-prefix";
 /// A shard's metadata and encoded values, all from one state.
 struct RawRead {
     /// `None` if the shard does not exist.
-    head: Option<Head>,
+    head: Option<ShardHead>,
     group_time_ms: u64,
     found: Vec<Option<Bytes>>,
 }
@@ -166,10 +166,10 @@ impl Shards {
     }
 
     /// Reads a shard's metadata from the engine.
-    pub fn head(&self, shard: &Shard) -> Result<Option<Head>, EngineError> {
+    pub fn head(&self, shard: &Shard) -> Result<Option<ShardHead>, EngineError> {
         let head_key = records::head_key(shard.group, shard.id);
         let found = self.engine.get(&[&head_key])?.into_iter().next().flatten();
-        found.map(Head::decode).transpose().map_err(unreadable)
+        found.map(ShardHead::decode).transpose().map_err(unreadable)
     }
 
     /// Reads one key. Returns `None` if the shard was replaced or does not own the key; look it up again then.
@@ -241,7 +241,7 @@ impl Shards {
         source: ReadFrom,
     ) -> Result<Option<RawRead>, EngineError> {
         let get = |always: &[&[u8]]| match source {
-            ReadFrom::Memory => self.engine.get_at_hand(always, data, max_bytes),
+            ReadFrom::Memory => self.engine.get_cached(always, data, max_bytes),
             ReadFrom::Disk => self.engine.get_within(always, data, max_bytes).map(Some),
         };
         let cache = self.cache.read().get(&shard.group).cloned();
@@ -261,7 +261,7 @@ impl Shards {
         let [Some(head), state] = &found[..] else {
             return Ok(Some(RawRead { head: None, group_time_ms: 0, found: Vec::new() }));
         };
-        let head = Some(Head::decode(head.clone()).map_err(unreadable)?);
+        let head = Some(ShardHead::decode(head.clone()).map_err(unreadable)?);
         let group_time_ms = group_time_of(state.as_deref())?;
         Ok(Some(RawRead { head, group_time_ms, found: data }))
     }
@@ -327,7 +327,7 @@ pub struct ShardMachine {
 
 /// The in-memory state of a shard after the last applied entry.
 struct ShardState {
-    head: Head,
+    head: ShardHead,
     writers: Writers,
     deadlines: ExpiryIndex,
 }
@@ -337,8 +337,8 @@ struct MachineState {
     /// The shards that the pending engine batch creates.
     created: Vec<Shard>,
     /// The heads that the pending engine batch changes.
-    changed: Vec<(ShardId, Head)>,
-    /// Every entry may expire at least this many keys and writers (W5). Only tests lower it from [`ENDS_PER_ENTRY`].
+    changed: Vec<(ShardId, ShardHead)>,
+    /// Every entry may expire at least this many keys and writers (W5). Only tests lower it from [`MAX_EXPIRIES_PER_ENTRY`].
     min_expiry_limit: usize,
 }
 
@@ -361,7 +361,8 @@ impl ShardMachine {
             old.invalidate();
         }
         let (created, changed) = (Vec::new(), Vec::new());
-        let applied = MachineState { states, created, changed, min_expiry_limit: ENDS_PER_ENTRY };
+        let applied =
+            MachineState { states, created, changed, min_expiry_limit: MAX_EXPIRIES_PER_ENTRY };
         Ok(Arc::new(Self { group, shards, cache, applied: Mutex::new(applied) }))
     }
 
@@ -372,14 +373,14 @@ impl ShardMachine {
     }
 }
 
-fn shard_of(group: GroupId, id: ShardId, head: &Head) -> Shard {
+fn shard_of(group: GroupId, id: ShardId, head: &ShardHead) -> Shard {
     Shard { id, group, prefix: head.prefix, first: head.first, count: head.count }
 }
 
 impl Machine for ShardMachine {
     fn apply(
         &self,
-        at: &Applying,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
@@ -403,7 +404,7 @@ impl Machine for ShardMachine {
         }
     }
 
-    fn next_end_ms(&self) -> Option<u64> {
+    fn next_expiry_ms(&self) -> Option<u64> {
         let applied = self.applied.lock();
         let expiries = applied.states.values().filter_map(|shard_state| {
             let expiry_ms = shard_state.next_expiry_ms()?;

@@ -28,7 +28,7 @@ const EXPIRY_ROW_VERSION: u8 = 1;
 
 /// A shard's metadata, stored as the first row of its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct ShardHead {
     /// The node-local prefix of the shard's data (E3).
     pub prefix: Prefix,
     /// The shard's first micro-slice.
@@ -47,7 +47,7 @@ pub struct Head {
     pub bytes: u64,
 }
 
-impl Head {
+impl ShardHead {
     /// Whether `token` is in the shard's range.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn layouts_are_pinned() {
-        let head = Head {
+        let head = ShardHead {
             prefix: Prefix(1),
             first: 8,
             count: 8,
@@ -188,8 +188,8 @@ mod tests {
             b"\x01\0\0\0\0\0\0\0\x01\0\x08\0\x08\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\
               \xff\xff\xff\xff\xff\xff\xff\xfc\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06"
         );
-        assert_eq!(Head::decode(bytes.clone()), Ok(head));
-        assert!(Head::decode(bytes.slice(..52)).is_err());
+        assert_eq!(ShardHead::decode(bytes.clone()), Ok(head));
+        assert!(ShardHead::decode(bytes.slice(..52)).is_err());
         let value = Value {
             revision: Revision(1),
             deadline_ms: 2,
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn shard_time_is_group_time_plus_offset() {
         for (offset, group_ms, shard_ms) in [(0, 7, 7), (5, 7, 12), (-5, 7, 2)] {
-            let head = Head {
+            let head = ShardHead {
                 prefix: Prefix(0),
                 first: 0,
                 count: 1,
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn shard_owns_only_its_micro_slices() {
-        let head = Head {
+        let head = ShardHead {
             prefix: Prefix(0),
             first: 8,
             count: 8,

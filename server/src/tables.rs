@@ -108,7 +108,7 @@ impl Tables {
             }
         }
         for node in &mut table.nodes {
-            if let Some(info) = host.book().find(node.id) {
+            if let Some(info) = host.address_book().find(node.id) {
                 *node = info;
             }
         }

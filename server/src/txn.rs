@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use crate::expiry::{DueKey, ExpiryIndex};
 use crate::outcome::{Outcome, Point};
-use crate::stored::{Head, Value};
+use crate::stored::{ShardHead, Value};
 use crate::writers::Writers;
 
 /// The length of the longest `i64` in decimal, with its sign.
@@ -53,7 +53,7 @@ fn key_bytes(row_key: &Bytes) -> u64 {
 }
 
 pub(crate) struct Txn<'a> {
-    pub(crate) head: &'a mut Head,
+    pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
     pub(crate) deadlines: &'a mut ExpiryIndex,
     /// The current state of every key in the entry; `None` if the key does not exist.
@@ -108,7 +108,7 @@ impl Txn<'_> {
     }
 
     pub(crate) fn point(&self) -> Point {
-        let Head { revision, epoch, .. } = *self.head;
+        let ShardHead { revision, epoch, .. } = *self.head;
         Point { revision, epoch, shard_time_ms: self.shard_time_ms }
     }
 

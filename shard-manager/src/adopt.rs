@@ -43,7 +43,7 @@ use crate::state::{
 
 mod report;
 
-pub use report::{Report, Stray, report};
+pub use report::{Orphan, Report, report};
 
 /// The default replication factor, as for a new cluster.
 const DEFAULT_REPLICATION: u32 = 3;
@@ -55,13 +55,13 @@ const VERSION_GAP: u64 = 1 << 20;
 
 /// One node's reply to the adoption survey.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Told {
+pub struct NodeSurvey {
     /// The heartbeat that the node would send to a manager.
     pub heartbeat: v1::HeartbeatRequest,
     /// The node's routing table.
     pub table: Option<RoutingTable>,
     /// The admitted incarnations that the node remembers, by node id.
-    pub lives: BTreeMap<u32, u64>,
+    pub incarnations: BTreeMap<u32, u64>,
 }
 
 /// The manager's state cannot be rebuilt.
@@ -69,7 +69,7 @@ pub struct Told {
 pub enum AdoptError {
     /// No node responded.
     #[error("no node answered")]
-    Nobody,
+    NoResponse,
     /// The nodes belong to different clusters.
     #[error("node {0} belongs to a different cluster than the other nodes")]
     OtherCluster(u32),
@@ -86,15 +86,15 @@ pub enum AdoptError {
     NoManager,
     /// A node runs on a replaced data directory, which must stay out of the cluster (N1).
     #[error("node {0} is running on a data directory that has been replaced: stop it")]
-    GivenUp(u32),
+    ReplacedDirectory(u32),
     /// The rebuilt state fails validation.
     #[error("the nodes' reports are inconsistent: {0}")]
-    Nonsense(String),
+    Inconsistent(String),
 }
 
 /// The era for a new manager: higher than any era known to a node or the export (H6).
 #[must_use]
-pub fn next_era(told: &[Told], from: Option<&v1::ManagerState>) -> u64 {
+pub fn next_era(told: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 {
     let stored = told.iter().map(|told| told.heartbeat.era).max().unwrap_or(0);
     stored.max(from.map_or(0, |from| from.era)) + 1
 }
@@ -104,7 +104,7 @@ pub fn next_era(told: &[Told], from: Option<&v1::ManagerState>) -> u64 {
 /// `from` is an earlier manager's export. `era` is the result of [`next_era`] from before the nodes stored it.
 /// `incarnation` is a new random 21-bit number.
 pub fn adopt(
-    told: &[Told],
+    told: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     era: u64,
     incarnation: u32,
@@ -149,7 +149,7 @@ pub fn adopt(
         moves: Vec::new(),
         history: from.map(|from| from.history.clone()).unwrap_or_default(),
     };
-    check(&state).map_err(|error| AdoptError::Nonsense(error.to_string()))?;
+    check(&state).map_err(|error| AdoptError::Inconsistent(error.to_string()))?;
     Ok(state)
 }
 
@@ -168,8 +168,8 @@ fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
     if has_few_nodes { common.max(DEFAULT_REPLICATION) } else { common }
 }
 
-fn cluster_of_all(told: &[Told]) -> Result<bytes::Bytes, AdoptError> {
-    let first = told.first().ok_or(AdoptError::Nobody)?;
+fn cluster_of_all(told: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {
+    let first = told.first().ok_or(AdoptError::NoResponse)?;
     let cluster = &first.heartbeat.cluster_id;
     let other = told.iter().find(|told| told.heartbeat.cluster_id != *cluster);
     match other {
@@ -198,7 +198,7 @@ fn shards_of(tables: &[&RoutingTable]) -> Result<Vec<ShardRoute>, AdoptError> {
 
 /// Builds a record for every group that hosts a shard, from the newest information available.
 fn groups_of(
-    told: &[Told],
+    told: &[NodeSurvey],
     tables: &[&RoutingTable],
     shards: &[ShardRoute],
 ) -> Vec<v1::GroupRecord> {
@@ -252,7 +252,7 @@ fn groups_of(
 
 /// Rejects a manager incarnation that appears in a known id, because it would allocate ids twice (H5).
 fn check_unused(
-    told: &[Told],
+    told: &[NodeSurvey],
     groups: &[v1::GroupRecord],
     from: Option<&v1::ManagerState>,
     incarnation: u32,
@@ -273,12 +273,12 @@ fn check_unused(
 }
 
 /// The id of the reporting node, or the invalid id 0 if it is missing.
-fn reporter_of(told: &Told) -> u32 {
+fn reporter_of(told: &NodeSurvey) -> u32 {
     told.heartbeat.info.as_ref().map_or(0, |info| info.id)
 }
 
 /// The version of the node's table, or 0 if it has none.
-fn version_of(told: &Told) -> u64 {
+fn version_of(told: &NodeSurvey) -> u64 {
     told.table.as_ref().map_or(0, |table| table.version.0)
 }
 
@@ -286,18 +286,19 @@ fn version_of(told: &Told) -> u64 {
 /// incarnation)`. The table version dates each entry: admissions arrive with a table, or just before a new manager's
 /// first table.
 fn remembered(
-    told: &[Told],
+    told: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     node: u32,
 ) -> impl Iterator<Item = (u64, u64)> {
     let exported = from.and_then(|from| Some((from.table_version, from.node(node)?.incarnation)));
     let peers = told.iter().filter(move |told| reporter_of(told) != node);
-    let by_peers = peers.filter_map(move |told| Some((version_of(told), *told.lives.get(&node)?)));
+    let by_peers =
+        peers.filter_map(move |told| Some((version_of(told), *told.incarnations.get(&node)?)));
     exported.into_iter().chain(by_peers).filter(|(_, life)| *life != 0)
 }
 
 /// The most recently admitted incarnation of `node`, or 0 if none is remembered.
-fn admitted_incarnation(told: &[Told], from: Option<&v1::ManagerState>, node: u32) -> u64 {
+fn admitted_incarnation(told: &[NodeSurvey], from: Option<&v1::ManagerState>, node: u32) -> u64 {
     let newest = remembered(told, from, node).max_by_key(|(version, _)| *version);
     newest.map_or(0, |(_, life)| life)
 }
@@ -307,7 +308,10 @@ fn admitted_incarnation(told: &[Told], from: Option<&v1::ManagerState>, node: u3
 /// A directory was replaced if another incarnation was admitted with a table at least as new as the directory's own.
 /// (The latest incarnation never holds a table from before its admission.) A directory with no table and no data is new
 /// and replaces a lost one. It may still hold a manager replica from an unfinished adoption.
-fn check_incarnations(told: &[Told], from: Option<&v1::ManagerState>) -> Result<(), AdoptError> {
+fn check_incarnations(
+    told: &[NodeSurvey],
+    from: Option<&v1::ManagerState>,
+) -> Result<(), AdoptError> {
     for answering in told {
         let (id, version) = (reporter_of(answering), version_of(answering));
         let life = answering.heartbeat.incarnation;
@@ -322,7 +326,7 @@ fn check_incarnations(told: &[Told], from: Option<&v1::ManagerState>) -> Result<
         let mut held = tells.groups.iter().chain(&tells.absent);
         let is_new = answering.table.is_none() && held.all(|it| it.group == GroupId::MANAGER.0);
         if (!is_new && newest.is_some_and(is_other)) || is_former {
-            return Err(AdoptError::GivenUp(id));
+            return Err(AdoptError::ReplacedDirectory(id));
         }
     }
     Ok(())
@@ -330,7 +334,7 @@ fn check_incarnations(told: &[Told], from: Option<&v1::ManagerState>) -> Result<
 
 /// Builds the node records. Responding nodes are up; other known nodes are down.
 fn nodes_of(
-    told: &[Told],
+    told: &[NodeSurvey],
     newest: &RoutingTable,
     groups: &[v1::GroupRecord],
     from: Option<&v1::ManagerState>,

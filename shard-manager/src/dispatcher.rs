@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -20,8 +20,8 @@ use annulus_types::{Error, ErrorKind, NodeId};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
-use crate::errand::{NodeCommand, Response};
 use crate::manager::Manager;
+use crate::node_command::{NodeCommand, Response};
 use crate::state::{StateExt as _, id_of, is_up};
 
 /// The connect timeout, unless `timing.election-min` is longer.
@@ -50,7 +50,7 @@ struct PushState {
 /// The manager that sends a command, for fencing (H6).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Issuer {
-    pub reign: Reign,
+    pub reign: ManagerEpoch,
     /// The term of the leader of group 0.
     pub term: u64,
 }
@@ -74,7 +74,7 @@ impl Manager {
 
     async fn client(&self, node: u32) -> Result<PeerClient<Channel>, Error> {
         let id = NodeId(node);
-        let Some(info) = self.host.book().find(id) else {
+        let Some(info) = self.host.address_book().find(id) else {
             return Err(Error::not_ready(format!("the address of node {node} is unknown")));
         };
         let addr = info.peer_addr;
@@ -116,7 +116,7 @@ impl Manager {
         }
         let manager = Arc::clone(self);
         self.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
-            let called = tokio::time::timeout(key.kind.limit(), manager.call(&request, by)).await;
+            let called = tokio::time::timeout(key.kind.timeout(), manager.call(&request, by)).await;
             let result = called.unwrap_or_else(|_| {
                 let stage = "waiting for the node".to_owned();
                 Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{Group, Host};
@@ -107,7 +107,8 @@ impl Driver {
     async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, schedule: &mut Schedule) {
         let Ok(found) = self.evaluate(state, term, schedule) else { return };
         self.manager.push_table(state, term, &found.reported, found.now.mono_ms);
-        let by = Issuer { reign: Reign { era: state.era, incarnation: state.incarnation }, term };
+        let by =
+            Issuer { reign: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
         let mut skipped = BTreeSet::new();
         for action in found.actions {
             let group = group_of(state, &action);
@@ -228,7 +229,7 @@ mod tests {
             assert_eq!(about(Command::Advance(advance)), Some(group.id));
         }
         assert_eq!(about(Command::Observe(v1::ObserveGroups::default())), None);
-        let request = crate::errand::NodeCommand {
+        let request = crate::node_command::NodeCommand {
             node: 1,
             incarnation: 7,
             group: 44,

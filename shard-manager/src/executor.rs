@@ -83,7 +83,7 @@ use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, MoveState};
 
-use crate::errand::NodeCommand;
+use crate::node_command::NodeCommand;
 use crate::observed::{CommandStatus, ObservedState, ReplicaObservation};
 use crate::state::{StateExt, find_member, is_up, members_on, order_members};
 use health::Removable;

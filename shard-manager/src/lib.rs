@@ -9,7 +9,7 @@
 //! [`schedule`] and [`planner`] create new ones. All of these are pure. [`machine`] replicates the state in group 0,
 //! and [`manager`] and [`driver`] do the I/O.
 //!
-//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`errand`] (commands
+//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`] (commands
 //! to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`], [`manager`],
 //! `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
 
@@ -18,10 +18,10 @@ mod backoff;
 pub mod command;
 mod dispatcher;
 pub mod driver;
-pub mod errand;
 pub mod executor;
 pub mod machine;
 pub mod manager;
+pub mod node_command;
 pub mod observed;
 mod operators;
 pub mod plan;
@@ -53,7 +53,7 @@ pub fn voter_count(nodes: usize) -> usize {
 
 /// The initial replicas of the manager's group (H5). They get counters from 1, lowest node id first.
 #[must_use]
-pub fn founders(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
+pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
     let mut nodes = managers.to_vec();
     nodes.sort_unstable();
     nodes.truncate(voter_count(nodes.len()));

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use annulus_engine::{Batch, Engine, EngineError, Row, key};
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
-use annulus_raft::{Applying, FileSpec, Import, Machine, Operation};
+use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::{Error, GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -131,7 +131,7 @@ impl ManagerMachine {
         self.state.subscribe()
     }
 
-    fn apply_one(&self, body: &Bytes, at: &Applying) -> Bytes {
+    fn apply_one(&self, body: &Bytes, at: &ApplyContext) -> Bytes {
         let result = self.try_one(body, at);
         if let Err(refusal) = &result {
             tracing::debug!(%refusal, "a manager command was rejected");
@@ -139,7 +139,7 @@ impl ManagerMachine {
         reply_of(&result)
     }
 
-    fn try_one(&self, body: &Bytes, at: &Applying) -> Result<Outcome, Rejection> {
+    fn try_one(&self, body: &Bytes, at: &ApplyContext) -> Result<Outcome, Rejection> {
         // Decode from a slice to copy the data, so that the state does not pin the entry's buffer.
         let command = v1::ManagerCommand::decode(body.as_ref())
             .map_err(|error| Rejection::Malformed(error.to_string()))?;
@@ -155,7 +155,7 @@ impl ManagerMachine {
 impl Machine for ManagerMachine {
     fn apply(
         &self,
-        at: &Applying,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
@@ -253,9 +253,9 @@ mod tests {
         v1::ManagerCommand { command: Some(Command::Settings(change)) }
     }
 
-    fn at(group_time_ms: u64, version: u16) -> Applying {
+    fn at(group_time_ms: u64, version: u16) -> ApplyContext {
         let id = EntryId { term: 1, leader: ReplicaId(1), index: 1 };
-        Applying { group: GroupId::MANAGER, id, version, group_time_ms, wall_ms: 0 }
+        ApplyContext { group: GroupId::MANAGER, id, version, group_time_ms, wall_ms: 0 }
     }
 
     /// Applies the commands as one entry of state machine version 1.

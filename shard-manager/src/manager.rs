@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
@@ -139,8 +139,8 @@ impl Manager {
             let actual = cluster_of(&state.cluster_id)?;
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
         }
-        let reported = Reign { era: request.era, incarnation: request.manager_incarnation };
-        if reported > (Reign { era: state.era, incarnation: state.incarnation }) {
+        let reported = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
+        if reported > (ManagerEpoch { era: state.era, incarnation: state.incarnation }) {
             let reason = format!("the node knows a newer manager ({reported})");
             return Err(Error::not_ready(reason));
         }
@@ -148,7 +148,7 @@ impl Manager {
             return Err(Error::bad_request("info", "is missing"));
         };
         let own = &self.host.options().own;
-        if let Some(reason) = own.other_lease(NodeId(info.id), request.lease_ms) {
+        if let Some(reason) = own.lease_mismatch(NodeId(info.id), request.lease_ms) {
             tracing::info!(node = info.id, %reason, "node admission rejected");
             return Ok(v1::HeartbeatReply { reason, ..Default::default() });
         }
@@ -232,7 +232,7 @@ impl Manager {
             let reason = "a node no longer reports support for the version".to_owned();
             Err(Error::not_ready(reason))
         };
-        match self.group.raise(version, is_known_still).await {
+        match self.group.upgrade_version(version, is_known_still).await {
             Ok(()) => tracing::info!(version, "upgrading the cluster's state machine version"),
             Err(error) => {
                 tracing::info!(version, %error, "version upgrade of the manager's group failed; will retry")

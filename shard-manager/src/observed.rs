@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_peers::{Abilities, MACHINE_OLDEST, Reign};
+use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_proto::v1;
 
-use crate::errand::{Act, CommandKey, Response};
+use crate::node_command::{CommandKey, CommandKind, Response};
 use crate::state::{StateExt, id_of, is_up};
 
 /// A node without a heartbeat for this long is marked down.
@@ -49,7 +49,7 @@ struct NodeObservation {
     at_ms: u64,
     table_version: u64,
     /// The latest manager epoch that the node has accepted.
-    reign: Reign,
+    reign: ManagerEpoch,
     /// The highest state machine version that the node supports.
     machine_version: u16,
     /// Keyed by replica id.
@@ -130,8 +130,8 @@ impl ObservedState {
         }
         latest.at_ms = now_ms;
         latest.table_version = request.table_version;
-        latest.reign = Reign { era: request.era, incarnation: request.manager_incarnation };
-        latest.machine_version = Abilities::from(request).machine_version;
+        latest.reign = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
+        latest.machine_version = Capabilities::from(request).machine_version;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
         }
@@ -179,7 +179,7 @@ impl ObservedState {
     /// has then stored the epoch and starts no more commands from earlier managers (H6).
     #[must_use]
     pub fn has_accepted_epoch(&self, state: &v1::ManagerState, node: u32) -> bool {
-        let own = Reign { era: state.era, incarnation: state.incarnation };
+        let own = ManagerEpoch { era: state.era, incarnation: state.incarnation };
         let latest = self.nodes.get(&node).filter(|latest| latest.reign >= own);
         let known = state.node(node).map(|node| node.incarnation);
         latest.is_some_and(|latest| Some(latest.incarnation) == known)
@@ -196,9 +196,9 @@ impl ObservedState {
                 latest.incarnation == node.incarnation
                     && now_ms.saturating_sub(latest.at_ms) < REPORT_TTL_MS
             });
-            latest.map_or(MACHINE_OLDEST, |latest| latest.machine_version)
+            latest.map_or(MIN_MACHINE_VERSION, |latest| latest.machine_version)
         });
-        told.min().unwrap_or(MACHINE_OLDEST)
+        told.min().unwrap_or(MIN_MACHINE_VERSION)
     }
 
     /// A replica's latest report, if it is fresh.
@@ -272,7 +272,7 @@ impl ObservedState {
             let record_response = run.answer.as_ref().map(|(at_ms, _)| *at_ms);
             record_response.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) < RESULT_TTL_MS)
         });
-        if key.kind == Act::Transfer {
+        if key.kind == CommandKind::Transfer {
             self.transfers.insert(key.group, now_ms);
         }
         let run = self.commands.entry(key);

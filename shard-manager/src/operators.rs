@@ -19,7 +19,7 @@ use prost::Message as _;
 
 use crate::command::apply;
 use crate::manager::Manager;
-use crate::planning::{Figures, plan};
+use crate::planning::{WeightSource, plan};
 use crate::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
@@ -131,7 +131,7 @@ impl Manager {
             let (leader_state, now) = self.leader_state(term)?;
             (leader_state.observations.corrupt(&state), now.group_ms)
         };
-        let planned = plan(&state, &corrupt, now_ms, Figures::Wanted);
+        let planned = plan(&state, &corrupt, now_ms, WeightSource::Wanted);
         Ok((state, planned))
     }
 

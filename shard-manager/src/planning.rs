@@ -22,7 +22,7 @@ use crate::state::{StateExt, id_of};
 
 /// Selects the weights and zones that a plan uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Figures {
+pub enum WeightSource {
     /// The values of the last plan that an operator applied.
     Applied,
     /// The latest configured values.
@@ -48,7 +48,7 @@ pub fn plan(
     state: &v1::ManagerState,
     corrupt: &BTreeSet<u64>,
     now_ms: u64,
-    figures: Figures,
+    figures: WeightSource,
 ) -> v1::RebalancePlan {
     let nodes = nodes_of(state, now_ms, figures);
     let groups = groups_of(state, corrupt);
@@ -74,13 +74,13 @@ pub fn plan(
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
 }
 
-fn nodes_of(state: &v1::ManagerState, now_ms: u64, figures: Figures) -> Vec<PlanNode> {
+fn nodes_of(state: &v1::ManagerState, now_ms: u64, figures: WeightSource) -> Vec<PlanNode> {
     let kept = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
     kept.filter_map(|node| {
         let info = node.info.as_ref().filter(|info| info.storage)?;
         let (weight, zone) = match figures {
-            Figures::Applied => (node.planned_weight, &node.planned_zone),
-            Figures::Wanted => (info.weight, &info.zone),
+            WeightSource::Applied => (node.planned_weight, &node.planned_zone),
+            WeightSource::Wanted => (info.weight, &info.zone),
         };
         let state = if is_dead(state, node, now_ms) {
             NodeState::Dead
@@ -202,7 +202,7 @@ mod tests {
     use crate::testing::plan_of;
 
     fn shown(state: &v1::ManagerState) -> v1::RebalancePlan {
-        plan(state, &BTreeSet::new(), 0, Figures::Wanted)
+        plan(state, &BTreeSet::new(), 0, WeightSource::Wanted)
     }
 
     fn heavier(weight: u32) -> v1::ManagerState {

@@ -9,7 +9,7 @@
 //! and the old steps may no longer make sense. Moves that have started run to completion.
 //!
 //! Joins, drains and repairs start automatically. Weight and zone changes do not, because automatic plans use the
-//! values that an operator has applied ([`Figures::Applied`]). With `rebalance_manual`, only repairs and drains start.
+//! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains start.
 //! Nothing is planned while moves are paused.
 //!
 //! A failed move is planned again after 30 s, with growing delays (see `backoff`). Until then only the earlier steps of
@@ -27,7 +27,7 @@ use annulus_proto::v1::{MoveState, NodeState};
 
 use crate::backoff::{Backoff, SUPERSEDED_REASON};
 use crate::executor::MOVE_TIMEOUT_MS;
-use crate::planning::{Figures, is_dead, plan};
+use crate::planning::{WeightSource, is_dead, plan};
 use crate::state::{StateExt, is_up};
 use crate::voters;
 
@@ -142,7 +142,7 @@ impl Schedule {
         }
         self.is_due = false;
         self.planned_ms = now_ms;
-        let planned = plan(state, corrupt, now_ms, Figures::Applied);
+        let planned = plan(state, corrupt, now_ms, WeightSource::Applied);
         for unmet in &planned.unmet {
             tracing::info!(%unmet, "the plan leaves a goal unmet");
         }

@@ -19,7 +19,7 @@ use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
 };
 
-use crate::founders;
+use crate::initial_replicas;
 use crate::plan::{FIRST_COUNTER, PlanError, nodes_of, table_of};
 
 /// The default settings of a new cluster.
@@ -216,7 +216,7 @@ pub(crate) fn new_node(info: v1::NodeInfo, incarnation: u64) -> v1::NodeRecord {
 
 /// The manager's group with its initial members.
 pub(crate) fn manager_group(incarnation: u32, managers: &[NodeId]) -> v1::GroupRecord {
-    let members = founders(incarnation, managers)
+    let members = initial_replicas(incarnation, managers)
         .into_iter()
         .map(|(replica, node)| v1::MemberRoute { node: node.0, replica: replica.0, learner: false })
         .collect();

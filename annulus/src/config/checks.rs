@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use annulus_peers::{MACHINE_NEWEST, MACHINE_OLDEST};
+use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 
 use super::units::{ByteSize, Duration, Weight};
 use super::{Config, Problem, Timing, Wal};
@@ -23,7 +23,7 @@ const TIMES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::fro
 /// Longer delays would exceed most request deadlines without testing anything new.
 const SLOW_APPLIES_MS: RangeInclusive<u64> = 0..=10_000;
 /// The state machine versions that this release can apply.
-const MACHINE_VERSIONS: RangeInclusive<u16> = MACHINE_OLDEST..=MACHINE_NEWEST;
+const MACHINE_VERSIONS: RangeInclusive<u16> = MIN_MACHINE_VERSION..=MAX_MACHINE_VERSION;
 /// Below this range, a maximum-size entry (W9) would always need its own segment. Above it, the default log budget
 /// would hold fewer than four segments.
 const SEGMENTS: RangeInclusive<ByteSize> = ByteSize(1 << 20)..=ByteSize(128 << 20);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use annulus_kvctl::text::text_of;
+use annulus_kvctl::text::decode_text;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_file;
 use toml::{Table, Value};
@@ -74,7 +74,8 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<SourcedValue>, Problem> {
     let wrong = |reason: String| Problem { setting: path.display().to_string(), reason };
     let bytes = read_file(&RealDisk, path, MAX_FILE_BYTES)
         .map_err(|error| wrong(format!("cannot be read: {error}")))?;
-    let text = text_of(&bytes).map_err(|error| wrong(format!("is not a text file: {error}")))?;
+    let text =
+        decode_text(&bytes).map_err(|error| wrong(format!("is not a text file: {error}")))?;
     let table: Result<Table, toml::de::Error> = text.parse();
     let table = table
         .map_err(|error| wrong(format!("is not valid TOML: {}", error.to_string().trim_end())))?;

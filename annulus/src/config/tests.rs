@@ -403,8 +403,8 @@ fn defaults_match_those_of_the_components() {
         (node.log.segment_bytes, node.log.tail_bytes),
         (theirs.segment_bytes, theirs.tail_bytes)
     );
-    assert_eq!(node.memory, annulus_node::Memory::usual());
-    assert_eq!(node.memory.engine, annulus_engine::MEMORY_USUAL);
+    assert_eq!(node.memory, annulus_node::MemoryBudget::default_budget());
+    assert_eq!(node.memory.engine, annulus_engine::DEFAULT_MEMORY_BYTES);
     assert_eq!((node.weight, node.is_storage, node.is_manager), (100, true, true));
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use annulus_benches::{Cluster, Meter, Workload};
 use annulus_harness::cluster::Cluster as Nodes;
-use annulus_types::limits::DEADLINE_DEFAULT;
+use annulus_types::limits::DEFAULT_DEADLINE;
 use anyhow::Result;
 
 use crate::bench::{Round, Subject};
@@ -17,7 +17,7 @@ pub async fn run(round: &mut Round<'_>, program: &Path) -> Result<()> {
     let client = nodes.client().await?;
     let routes = Routes::to_leaders(&nodes, &client).await?;
     let space = round.space();
-    let cluster = Cluster { client: client.clone(), deadline: DEADLINE_DEFAULT };
+    let cluster = Cluster { client: client.clone(), deadline: DEFAULT_DEADLINE };
     round.fill(&cluster, &space).await?;
     round.measure(Subject::Annulus, Workload::Put, &cluster, &space, &meter).await?;
     round.measure(Subject::Annulus, Workload::Get, &cluster, &space, &meter).await?;

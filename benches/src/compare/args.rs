@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_benches::drive::IN_FLIGHT_MOST;
+use annulus_benches::drive::MAX_IN_FLIGHT;
 use clap::{Args, Parser, Subcommand, value_parser};
 
 /// Benchmark Annulus against baselines and other stores on this machine
@@ -69,6 +69,6 @@ pub struct Overload {
 }
 
 fn in_flight(text: &str) -> Result<usize, String> {
-    let number = text.parse::<usize>().ok().filter(|number| (1..=IN_FLIGHT_MOST).contains(number));
-    number.ok_or_else(|| format!("expected comma-separated integers from 1 to {IN_FLIGHT_MOST}"))
+    let number = text.parse::<usize>().ok().filter(|number| (1..=MAX_IN_FLIGHT).contains(number));
+    number.ok_or_else(|| format!("expected comma-separated integers from 1 to {MAX_IN_FLIGHT}"))
 }

@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::Compare;
 use crate::host::{Host, version_of};
-use crate::{annulus, etcd, floors, redis, table};
+use crate::{annulus, baselines, etcd, redis, table};
 
 const KEYS: u64 = 10_000;
 pub const VALUE_BYTES: usize = 100;
@@ -184,7 +184,7 @@ async fn rounds(args: &Compare, program: &Path, results: &mut Results) -> Result
         for system in &systems {
             match system {
                 System::Baselines => {
-                    Box::pin(floors::run(&mut round)).await.context("baselines")?
+                    Box::pin(baselines::run(&mut round)).await.context("baselines")?
                 }
                 System::Annulus => {
                     Box::pin(annulus::run(&mut round, program)).await.context("Annulus")?;

@@ -5,9 +5,9 @@
 
 mod annulus;
 mod args;
+mod baselines;
 mod bench;
 mod etcd;
-mod floors;
 mod host;
 mod overload;
 mod redis;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
             .and_then(|runtime| runtime.block_on(bench::compare(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
         Action::Echo { addr } => {
-            runtime().and_then(|runtime| runtime.block_on(floors::echo::serve(addr)))
+            runtime().and_then(|runtime| runtime.block_on(baselines::echo::serve(addr)))
         }
     };
     match done {

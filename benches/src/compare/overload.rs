@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_benches::cost::{Count, Reading, spent};
-use annulus_benches::drive::IN_FLIGHT_MOST;
+use annulus_benches::drive::MAX_IN_FLIGHT;
 use annulus_benches::{
     Distribution, Failure, Found, Meter, Plan, Report, Space, Target, Workload, drive,
 };
 use annulus_client::{Client, MayHaveApplied};
 use annulus_harness::cluster::Cluster as Nodes;
 use annulus_runtime::Env;
-use annulus_types::limits::{DEADLINE_MOST, MULTI_GET_KEYS};
+use annulus_types::limits::{MAX_DEADLINE, MULTI_GET_KEYS};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -177,7 +177,7 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
     let before = bench.meter.read(&bench.env).await;
     let space = bench.space("overload:");
     let report =
-        Box::pin(bench.drive(&space, IN_FLIGHT_MOST, Some(peak * OVERLOAD_FACTOR), length)).await?;
+        Box::pin(bench.drive(&space, MAX_IN_FLIGHT, Some(peak * OVERLOAD_FACTOR), length)).await?;
     let after = bench.meter.read(&bench.env).await;
     println!(
         "\noffered {:.0} puts/s for {} s:\n{report}",
@@ -274,7 +274,7 @@ async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)>
     let touched = space.touched();
     let questions = touched.chunks(MULTI_GET_KEYS).map(|numbers| async move {
         let keys = numbers.iter().map(|number| space.key(*number));
-        let all = client.multi_get(keys).deadline(DEADLINE_MOST).await?;
+        let all = client.multi_get(keys).deadline(MAX_DEADLINE).await?;
         let wrong = numbers.iter().zip(all).filter_map(|(number, found)| {
             let found = Found { version: Some(found.version.0), value: found.value };
             let verdict = space.check(*number, &space.known(*number), &found);

@@ -21,7 +21,7 @@ impl std::fmt::Display for NotText {
 impl std::error::Error for NotText {}
 
 /// Decodes `bytes` as UTF-8 or UTF-16, and strips the byte order mark.
-pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -83,19 +83,19 @@ mod tests {
             as_utf16(TEXT, u16::to_le_bytes),
             as_utf16(TEXT, u16::to_be_bytes),
         ] {
-            assert_eq!(text_of(&bytes).unwrap(), TEXT, "{bytes:?}");
+            assert_eq!(decode_text(&bytes).unwrap(), TEXT, "{bytes:?}");
         }
-        assert_eq!(text_of(b"").unwrap(), "");
+        assert_eq!(decode_text(b"").unwrap(), "");
     }
 
     #[test]
     fn invalid_text_is_rejected_with_its_line() {
-        let latin = text_of(b"one\ntwo\nZo\xeb").unwrap_err();
+        let latin = decode_text(b"one\ntwo\nZo\xeb").unwrap_err();
         assert_eq!(latin.to_string(), "line 3: the byte 0xeb is not UTF-8; save the file as UTF-8");
-        assert_eq!(text_of(b"one\rtwo\r\nZo\xeb").unwrap_err(), latin);
+        assert_eq!(decode_text(b"one\rtwo\r\nZo\xeb").unwrap_err(), latin);
         let mut odd = as_utf16("a\nb", u16::to_le_bytes);
         odd.push(b'c');
-        assert!(text_of(&odd).unwrap_err().to_string().starts_with("line 2: "));
-        assert!(text_of(&[0xff, 0xfe, 0x00, 0xd8, b'a', 0]).is_err(), "unpaired surrogate");
+        assert!(decode_text(&odd).unwrap_err().to_string().starts_with("line 2: "));
+        assert!(decode_text(&[0xff, 0xfe, 0x00, 0xd8, b'a', 0]).is_err(), "unpaired surrogate");
     }
 }

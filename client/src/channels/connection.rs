@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_types::limits::PIPELINE_BEAT;
+use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -196,7 +196,7 @@ impl Connection {
             let received = self.traffic.received();
             let is_silent = || self.traffic.received() == received;
             let (mut silence, mut upload_bytes) = (Duration::ZERO, 0);
-            while silence + TICK <= (PIPELINE_BEAT + self.round_trip()) * 2 {
+            while silence + TICK <= (PIPELINE_KEEPALIVE_INTERVAL + self.round_trip()) * 2 {
                 sleep(TICK).await;
                 if !is_silent() {
                     continue 'silence;

@@ -24,7 +24,7 @@ impl Client {
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R> + Send + Sync,
     ) -> Result<R, Error> {
         let inner = &*self.inner;
-        let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
+        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
         let mut retry = Retry::new(access, false);
         let mut turn = 0;

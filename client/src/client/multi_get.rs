@@ -104,7 +104,7 @@ impl Client {
             .map_err(|error| KeyError { key: first.clone(), error: Box::new(error) })?;
         let inner = &*self.inner;
         inner.counters.begin(call.keys().len());
-        let span = deadline.unwrap_or(inner.deadline).min(limits::DEADLINE_MOST);
+        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
         let selector = call.selector(inner.turn.fetch_add(1, Ordering::Relaxed));
         let mut round = Round {

@@ -64,7 +64,9 @@ use crate::common::{
     read_within,
 };
 use crate::row_cache::RowCache;
-use crate::{Batch, Engine, EngineError, EngineStats, MEMORY_USUAL, OnFailure, Row, View, key};
+use crate::{
+    Batch, DEFAULT_MEMORY_BYTES, Engine, EngineError, EngineStats, OnFailure, Row, View, key,
+};
 
 /// Stored on disk; must never change.
 const KEYSPACE: &str = "annulus";
@@ -106,7 +108,7 @@ pub struct FjallOptions {
 
 impl Default for FjallOptions {
     fn default() -> Self {
-        Self::within(MEMORY_USUAL)
+        Self::within(DEFAULT_MEMORY_BYTES)
     }
 }
 
@@ -313,7 +315,7 @@ impl Engine for FjallEngine {
         self.read(always, keys, max_bytes, |_| true)
     }
 
-    fn get_at_hand(
+    fn get_cached(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
@@ -380,7 +382,7 @@ impl Engine for FjallEngine {
         persisted.map_err(|error| EngineError::failed("sync its journal", error))
     }
 
-    fn give_back_space(&self) -> Result<(), EngineError> {
+    fn reclaim_space(&self) -> Result<(), EngineError> {
         let compacted = self.shared.flush().and_then(|()| {
             // A compaction that runs out of space leaves files behind; the next open removes them.
             self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))
@@ -389,7 +391,7 @@ impl Engine for FjallEngine {
         compacted.and_then(|()| self.shared.flush())
     }
 
-    fn keeps_what_is_durable(&self) -> bool {
+    fn is_crash_safe(&self) -> bool {
         true
     }
 

@@ -58,7 +58,7 @@ impl FromStr for EngineKind {
 }
 
 /// The default memory budget for an engine's caches and unflushed rows, in bytes.
-pub const MEMORY_USUAL: u64 = 128 << 20;
+pub const DEFAULT_MEMORY_BYTES: u64 = 128 << 20;
 
 /// Opens or creates the engine in `dir`, with a memory budget of about `memory_bytes`. The memory engine starts empty
 /// and ignores both `dir` and the budget.

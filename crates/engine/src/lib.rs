@@ -5,7 +5,7 @@
 //! always leaves a prefix of them, and replaying the log from the engine's stored applied id restores the rest. No code
 //! above this crate names a concrete engine.
 //!
-//! [`EngineKind`] lists the engines, and a node opens one with [`open_or_move_aside`]. All engines pass the same
+//! [`EngineKind`] lists the engines, and a node opens one with [`open_or_quarantine`]. All engines pass the same
 //! conformance suite (`tests/conformance`). A crash suite with real power cuts lives outside this crate. Its results,
 //! not the engine's `make_durable`, decide how far an engine is trusted (E1).
 
@@ -28,9 +28,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::fjall::{FjallEngine, FjallOptions};
-pub use self::kind::{EngineKind, MEMORY_USUAL, UnknownEngine, open};
+pub use self::kind::{DEFAULT_MEMORY_BYTES, EngineKind, UnknownEngine, open};
 pub use self::memory::MemoryEngine;
-pub use self::quarantine::{Opened, open_or_move_aside};
+pub use self::quarantine::{Opened, open_or_quarantine};
 pub use self::sled::{SledEngine, SledOptions};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct EngineStats {
 
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;
 
-/// An ordered map with atomic batches. All methods except [`Engine::get_at_hand`] and [`Engine::backlog`] may block on
+/// An ordered map with atomic batches. All methods except [`Engine::get_cached`] and [`Engine::backlog`] may block on
 /// disk I/O. The engine serialises writers.
 pub trait Engine: Send + Sync + Debug {
     /// Applies a batch atomically. The batch is visible on return, and durable only after [`Engine::make_durable`].
@@ -123,7 +123,7 @@ pub trait Engine: Send + Sync + Debug {
     /// cache miss.
     ///
     /// An engine that cannot tell which rows are in memory always returns `None`.
-    fn get_at_hand(
+    fn get_cached(
         &self,
         _always: &[&[u8]],
         _keys: &[&[u8]],
@@ -151,13 +151,13 @@ pub trait Engine: Send + Sync + Debug {
     /// full. This is slow and temporarily needs free space about the size of the live data.
     ///
     /// An engine that reclaims space promptly by itself need not implement it.
-    fn give_back_space(&self) -> Result<(), EngineError> {
+    fn reclaim_space(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
     /// Whether everything made durable survives a kill or a power loss, so that the log may be purged (E1). Return true
     /// only if the crash suite has demonstrated it.
-    fn keeps_what_is_durable(&self) -> bool {
+    fn is_crash_safe(&self) -> bool {
         false
     }
 

@@ -93,7 +93,7 @@ impl Engine for MemoryEngine {
     }
 
     /// Always hits, so a simulation needs no reader threads, which could not share its simulated clock.
-    fn get_at_hand(
+    fn get_cached(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],

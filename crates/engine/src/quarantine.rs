@@ -1,7 +1,7 @@
 //! Opens a node's engine and quarantines its directory if it is corrupt.
 //!
 //! The log and the peers hold the same data, so a corrupt engine is recoverable. Its directory is renamed to
-//! `<dir>.damaged-<n>` and kept for inspection, and an empty engine replaces it. [`Opened::moved_aside`] then tells the
+//! `<dir>.damaged-<n>` and kept for inspection, and an empty engine replaces it. [`Opened::quarantined`] then tells the
 //! caller to rebuild the engine from the log, a checkpoint or a peer before the replicas start (E1). This module never
 //! deletes a quarantined directory.
 //!
@@ -21,7 +21,7 @@ use crate::{Engine, EngineError};
 pub struct Opened {
     pub engine: Arc<dyn Engine>,
     /// The path of the quarantined directory, if there is one. The engine is then empty.
-    pub moved_aside: Option<PathBuf>,
+    pub quarantined: Option<PathBuf>,
 }
 
 /// Opens the engine in `dir`, or quarantines a corrupt directory and opens an empty engine. `disk` must be the disk
@@ -30,14 +30,14 @@ pub struct Opened {
 /// # Errors
 /// [`EngineError::Failed`] if opening fails for a reason other than corruption, or if the rename fails.
 /// [`EngineError::DoesNotOpen`] if the empty engine cannot be opened either.
-pub fn open_or_move_aside(
+pub fn open_or_quarantine(
     disk: &dyn Disk,
     kind: EngineKind,
     dir: &Path,
     memory_bytes: u64,
 ) -> Result<Opened, EngineError> {
     let reason = match open(kind, dir, memory_bytes) {
-        Ok(engine) => return Ok(Opened { engine, moved_aside: None }),
+        Ok(engine) => return Ok(Opened { engine, quarantined: None }),
         Err(EngineError::DoesNotOpen { reason, .. }) => reason,
         Err(error) => return Err(error),
     };
@@ -51,7 +51,7 @@ pub fn open_or_move_aside(
         "the engine failed to open; its directory was quarantined and replaced by an empty one"
     );
     let engine = open(kind, dir, memory_bytes)?;
-    Ok(Opened { engine, moved_aside: Some(target) })
+    Ok(Opened { engine, quarantined: Some(target) })
 }
 
 /// Renames the directory to the first unused quarantine name and syncs the parent. Without the sync, a power loss could

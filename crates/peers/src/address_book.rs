@@ -39,7 +39,7 @@ pub struct AddressBook(Mutex<Entries>);
 
 impl AddressBook {
     /// Records the addresses that a node reported about itself.
-    pub fn told(&self, info: NodeInfo) {
+    pub fn record_self_reported(&self, info: NodeInfo) {
         let id = info.id;
         self.0.lock().by_node.entry(id).or_default().reported = Some(info);
     }
@@ -51,7 +51,7 @@ impl AddressBook {
     }
 
     /// Records the addresses from a routing table.
-    pub fn from_table(&self, nodes: &[NodeInfo]) {
+    pub fn record_from_table(&self, nodes: &[NodeInfo]) {
         let mut book = self.0.lock();
         for info in nodes {
             book.by_node.entry(info.id).or_default().table = Some(info.clone());
@@ -86,10 +86,10 @@ mod tests {
         };
         let book = AddressBook::default();
         book.distrust(&[at(1, "a:1"), at(2, "a:2")]);
-        book.from_table(&[at(1, "a:1"), at(2, "b:2")]);
+        book.record_from_table(&[at(1, "a:1"), at(2, "b:2")]);
         assert_eq!(book.find(NodeId(1)), None);
         assert_eq!(book.all(), [at(2, "b:2")]);
-        book.told(at(1, "a:1"));
+        book.record_self_reported(at(1, "a:1"));
         assert_eq!(book.find(NodeId(1)), Some(at(1, "a:1")));
     }
 }

@@ -11,7 +11,7 @@
 //!    back;
 //! 4. in a pong, a lower position than was known for the same boot when the ping was sent: the machine was rolled back
 //!    together with its memory;
-//! 5. an incarnation other than the recorded or admitted one. The manager decides which is valid ([`Lives::admit`]);
+//! 5. an incarnation other than the recorded or admitted one. The manager decides which is valid ([`BootHistory::admit`]);
 //!    until then, the first one seen is accepted;
 //! 6. an incarnation that the manager once admitted and has since replaced.
 //!
@@ -89,8 +89,8 @@ mod history;
 #[cfg(test)]
 mod tests;
 
+pub use history::{BootReport, KnownBoot};
 use history::{FILE, History, Verdict};
-pub use history::{KnownBoot, Life};
 
 /// The maximum number of rejected boots tracked to deduplicate log messages. Beyond that, some are logged again.
 const MAX_LOGGED_REJECTIONS: usize = 4096;
@@ -102,7 +102,7 @@ const FIRST_CHANGE: u64 = 1;
 /// The boot history is unreadable or has an unsupported version. Without it, a rolled-back peer would be accepted (N1).
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {reason}")]
-pub struct Unreadable {
+pub struct UnreadableHistory {
     /// The path of the history file.
     pub file: String,
     pub reason: String,
@@ -110,10 +110,10 @@ pub struct Unreadable {
 
 /// The reason why a peer is not accepted.
 #[derive(Debug, thiserror::Error)]
-pub enum NotHeard {
+pub enum BootCheckError {
     /// The peer's report contradicts the boot history.
     #[error("{reason}")]
-    Refused {
+    Rejected {
         /// A human-readable explanation.
         reason: String,
         /// Whether the rejection is permanent.
@@ -121,7 +121,7 @@ pub enum NotHeard {
     },
     /// The peer's boot is new and could not be persisted locally.
     #[error("failed to persist the peer's boot")]
-    NotRemembered(#[source] io::Error),
+    NotPersisted(#[source] io::Error),
 }
 
 struct State {
@@ -138,7 +138,7 @@ struct State {
 
 impl State {
     /// Calls [`History::check`] and counts the resulting change.
-    fn check(&mut self, node: NodeId, reported: Life, at_ping: Option<KnownBoot>) -> Verdict {
+    fn check(&mut self, node: NodeId, reported: BootReport, at_ping: Option<KnownBoot>) -> Verdict {
         let verdict = self.history.check(node, reported, at_ping);
         match verdict {
             Verdict::Unchanged | Verdict::Refused { .. } => {}
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Returns true the first time a boot is rejected, so that its retries are not logged.
-    fn is_first_rejection(&mut self, node: NodeId, reported: Life) -> bool {
+    fn is_first_rejection(&mut self, node: NodeId, reported: BootReport) -> bool {
         if self.logged.len() >= MAX_LOGGED_REJECTIONS {
             self.logged.clear();
         }
@@ -179,7 +179,7 @@ impl State {
 }
 
 /// The persistent boot history of a node's peers.
-pub struct Lives {
+pub struct BootHistory {
     env: Env,
     dir: PathBuf,
     on_dead: OnDead,
@@ -192,12 +192,12 @@ pub struct Lives {
     is_failing: AtomicBool,
 }
 
-impl Lives {
+impl BootHistory {
     /// Loads the history file. Blocking.
     ///
     /// # Errors
     /// Fails if the file exists but is unreadable or has an unsupported version.
-    pub(crate) fn open(env: &Env, options: &Options) -> Result<Arc<Self>, Unreadable> {
+    pub(crate) fn open(env: &Env, options: &Options) -> Result<Arc<Self>, UnreadableHistory> {
         let history = History::read(env.disk.as_ref(), &options.dir)?;
         let (required, last_flush) = (BTreeMap::new(), env.clock.boot());
         let logged = BTreeSet::new();
@@ -206,7 +206,7 @@ impl Lives {
             env: env.clone(),
             dir: options.dir.clone(),
             on_dead: options.on_dead.clone(),
-            is_forgetful: options.is_forgetful,
+            is_forgetful: options.skips_boot_history,
             state: Mutex::new(state),
             writing: Mutex::new(()),
             durable: AtomicU64::new(0),
@@ -221,7 +221,7 @@ impl Lives {
 
     /// Returns the accepted incarnation of each node: the admitted one, or else the first one seen.
     #[must_use]
-    pub fn counted(&self) -> Vec<(NodeId, u64)> {
+    pub fn accepted_incarnations(&self) -> Vec<(NodeId, u64)> {
         let state = self.state.lock();
         let lives = state.history.0.iter().filter_map(|(node, past)| {
             let seen = past.known.map(|known| known.incarnation);
@@ -260,17 +260,21 @@ impl Lives {
     ///
     /// # Errors
     /// Fails if the peer is rejected or cannot be accepted yet.
-    pub async fn hear(self: &Arc<Self>, node: NodeId, reported: Life) -> Result<(), NotHeard> {
+    pub async fn check_ping(
+        self: &Arc<Self>,
+        node: NodeId,
+        reported: BootReport,
+    ) -> Result<(), BootCheckError> {
         self.check_pong(node, reported, None).await
     }
 
-    /// Like [`Self::hear`], for a pong. `at_ping` is the peer's boot as known when the ping was sent.
+    /// Like [`Self::check_ping`], for a pong. `at_ping` is the peer's boot as known when the ping was sent.
     pub(crate) async fn check_pong(
         self: &Arc<Self>,
         node: NodeId,
-        reported: Life,
+        reported: BootReport,
         at_ping: Option<KnownBoot>,
-    ) -> Result<(), NotHeard> {
+    ) -> Result<(), BootCheckError> {
         if self.is_forgetful {
             return Ok(());
         }
@@ -292,11 +296,11 @@ impl Lives {
         if is_first_rejection {
             tracing::warn!(peer = %node, reason, dead, "rejected a peer");
         }
-        Err(NotHeard::Refused { reason, dead })
+        Err(BootCheckError::Rejected { reason, dead })
     }
 
     /// Persists the record of `node`: immediately for a new boot or admission, otherwise periodically.
-    async fn persist(self: &Arc<Self>, node: NodeId) -> Result<(), NotHeard> {
+    async fn persist(self: &Arc<Self>, node: NodeId) -> Result<(), BootCheckError> {
         let now = self.env.clock.boot();
         let (needed, latest_change, is_due) = {
             let mut state = self.state.lock();
@@ -313,7 +317,7 @@ impl Lives {
         if needed > self.durable.load(Ordering::SeqCst) {
             let lives = Arc::clone(self);
             let stored = self.env.blocking.run_io(move || lives.store(needed)).await;
-            return stored.map_err(NotHeard::NotRemembered);
+            return stored.map_err(BootCheckError::NotPersisted);
         }
         if is_due {
             self.persist_in_background(latest_change);

@@ -36,7 +36,7 @@ pub struct Sender {
 
 /// Encodes the envelopes of the control and bulk queues into frames.
 #[derive(Debug)]
-pub struct Packer {
+pub struct FrameEncoder {
     sender: Sender,
     control: mpsc::Receiver<v1::Envelope>,
     bulk: mpsc::Receiver<v1::Envelope>,
@@ -44,7 +44,7 @@ pub struct Packer {
     rest: Bytes,
 }
 
-impl Packer {
+impl FrameEncoder {
     #[must_use]
     pub fn new(
         sender: Sender,
@@ -138,7 +138,7 @@ impl Assembler {
     ///
     /// # Errors
     /// Fails on an unknown lane, an oversized or empty piece, or an oversized or undecodable envelope.
-    pub fn take(&mut self, piece: v1::Piece) -> Result<Option<v1::Envelope>, Malformed> {
+    pub fn push(&mut self, piece: v1::Piece) -> Result<Option<v1::Envelope>, Malformed> {
         let lane = usize::try_from(piece.lane).ok().and_then(|lane| self.lanes.get_mut(lane));
         let lane = lane.ok_or(Malformed("lane"))?;
         if piece.data.len() > PEER_PIECE_BYTES || lane.bytes + piece.data.len() > DECODE_BYTES {
@@ -171,7 +171,7 @@ pub fn check_sender(cluster_id: &[u8], protocol: u32, cluster: ClusterId) -> Res
     if *cluster_id != cluster.0 {
         return Err(Malformed("message from another cluster"));
     }
-    if protocol < annulus_proto::PROTOCOL_OLDEST || protocol > annulus_proto::PROTOCOL {
+    if protocol < annulus_proto::MIN_PROTOCOL || protocol > annulus_proto::PROTOCOL {
         return Err(Malformed("protocol version"));
     }
     Ok(())
@@ -193,7 +193,7 @@ mod tests {
         let (control_in, control) = mpsc::channel(8);
         let (bulk_in, bulk) = mpsc::channel(8);
         let sender = Sender { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: 2 };
-        let mut packer = Packer::new(sender, control, bulk);
+        let mut packer = FrameEncoder::new(sender, control, bulk);
         bulk_in.send(envelope(1, 1_000_000)).await.unwrap();
         let first = packer.next().await.unwrap();
         control_in.send(envelope(2, 10)).await.unwrap();
@@ -208,7 +208,7 @@ mod tests {
             check(&frame, ClusterId([1; 16])).unwrap();
             assert!(frame.pieces.iter().all(|piece| piece.data.len() <= PEER_PIECE_BYTES));
             for piece in frame.pieces {
-                if let Some(done) = assembler.take(piece).unwrap() {
+                if let Some(done) = assembler.push(piece).unwrap() {
                     assert_eq!(
                         done,
                         envelope(done.call, if done.call == 1 { 1_000_000 } else { 10 })
@@ -233,6 +233,6 @@ mod tests {
         frame.protocol += 1;
         assert!(check(&frame, mine).is_err());
         let mut assembler = Assembler::default();
-        assert!(assembler.take(v1::Piece { lane: 2, ..Default::default() }).is_err());
+        assert!(assembler.push(v1::Piece { lane: 2, ..Default::default() }).is_err());
     }
 }

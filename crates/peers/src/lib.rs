@@ -4,7 +4,7 @@
 //! the self-description that a node sends with every ping.
 //!
 //! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), [`Link`] and
-//! [`Links`], [`Lives`] (rejects rolled-back peers), [`Reign`] (identifies the current manager), `versions` (the
+//! [`Links`], [`BootHistory`] (rejects rolled-back peers), [`ManagerEpoch`] (identifies the current manager), `versions` (the
 //! capabilities of each node).
 
 mod address_book;
@@ -18,14 +18,15 @@ mod options;
 mod versions;
 
 pub use address_book::AddressBook;
-pub use boot_history::{Life, Lives, NotHeard, Unreadable};
+pub use boot_history::{BootCheckError, BootHistory, BootReport, UnreadableHistory};
 pub use connect::channel;
 pub use link::{Link, LinkError, OnPromise, OnReply, Route};
 pub use links::Links;
-pub use manager_epoch::{Reign, UNKNOWN_INCARNATION};
+pub use manager_epoch::{ManagerEpoch, UNKNOWN_INCARNATION};
 pub use options::{BadTiming, OnDead, Options, Timing};
 pub use versions::{
-    Abilities, MACHINE_NEWEST, MACHINE_OLDEST, MACHINE_PROPOSED, PEER_FORWARDING, lease_ms,
+    Capabilities, DEFAULT_MACHINE_VERSION, MAX_MACHINE_VERSION, MIN_MACHINE_VERSION,
+    PEER_FORWARDING, lease_ms,
 };
 
 /// A peer message has a missing or invalid field.

@@ -35,12 +35,12 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 
 use crate::address_book::AddressBook;
-use crate::boot_history::{KnownBoot, Life, Lives, NotHeard};
+use crate::boot_history::{BootCheckError, BootHistory, BootReport, KnownBoot};
 use crate::connect;
-use crate::frames::{self, Assembler, Lane, Packer};
-use crate::manager_epoch::Reign;
+use crate::frames::{self, Assembler, FrameEncoder, Lane};
+use crate::manager_epoch::ManagerEpoch;
 use crate::options::Options;
-use crate::versions::Abilities;
+use crate::versions::Capabilities;
 
 /// The maximum number of queued requests per lane.
 const QUEUE_CAPACITY: usize = 1024;
@@ -126,7 +126,7 @@ pub struct Link {
     options: Arc<Options>,
     book: Arc<AddressBook>,
     wal: Wal,
-    lives: Arc<Lives>,
+    lives: Arc<BootHistory>,
     queues: Mutex<Option<Queues>>,
     pending: Mutex<BTreeMap<u64, PendingCall>>,
     promised: Mutex<PromisedCalls>,
@@ -137,7 +137,7 @@ pub struct Link {
     broken: AtomicBool,
     up: AtomicBool,
     /// The peer's capabilities. Cleared on disconnect, because the peer may restart with another release.
-    abilities: Mutex<Option<Abilities>>,
+    capabilities: Mutex<Option<Capabilities>>,
     /// Whether the peer last reported low disk space.
     is_short_of_disk: AtomicBool,
     /// Whether a rejection has been logged since the link was last up.
@@ -154,7 +154,7 @@ impl Link {
         options: Arc<Options>,
         book: Arc<AddressBook>,
         wal: Wal,
-        lives: Arc<Lives>,
+        lives: Arc<BootHistory>,
     ) -> Arc<Self> {
         let link = Arc::new(Self {
             peer,
@@ -171,7 +171,7 @@ impl Link {
             round_trip_us: AtomicU64::new(0),
             broken: AtomicBool::new(false),
             up: AtomicBool::new(false),
-            abilities: Mutex::new(None),
+            capabilities: Mutex::new(None),
             is_short_of_disk: AtomicBool::new(false),
             is_rejection_logged: AtomicBool::new(false),
             frames: Arc::default(),
@@ -190,8 +190,8 @@ impl Link {
     }
 
     /// Returns the peer's capabilities, or `None` while the link is down.
-    pub(crate) fn abilities(&self) -> Option<Abilities> {
-        *self.abilities.lock()
+    pub(crate) fn capabilities(&self) -> Option<Capabilities> {
+        *self.capabilities.lock()
     }
 
     /// Returns whether the peer's disk is nearly full. Always false while the link is down.
@@ -339,7 +339,7 @@ impl Link {
     async fn serve(&self, channel: Channel) -> CloseReason {
         let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
         let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
-        let packer = Packer::new(self.options.sender(), control_out, bulk_out);
+        let packer = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
         let sent = Arc::clone(&self.frames);
         let frames =
             futures_util::stream::unfold((packer, sent), |(mut packer, sent)| async move {
@@ -403,7 +403,7 @@ impl Link {
                     self.send_ping(&control, &mut pings);
                     let last_pong = BootTime(self.last_pong.load(Ordering::Relaxed));
                     let silent = self.env.clock.boot().since(connected.max(last_pong));
-                    if silent > self.options.silent {
+                    if silent > self.options.silence_timeout {
                         return CloseReason::Broken("the peer stopped answering pings");
                     }
                 }
@@ -445,9 +445,10 @@ impl Link {
         let Some(about) = about else {
             return Err(CloseReason::Broken("the peer did not identify itself"));
         };
-        let (boot, reign) = (Life::told(incarnation, &about), Reign::told(&about));
-        let abilities = Abilities::from(&about);
-        let other_lease = self.options.other_lease(self.peer, about.lease_ms);
+        let (boot, reign) =
+            (BootReport::from_ping(incarnation, &about), ManagerEpoch::from_ping(&about));
+        let abilities = Capabilities::from(&about);
+        let other_lease = self.options.lease_mismatch(self.peer, about.lease_ms);
         let is_short_of_disk = about.is_short_of_disk;
         let Some(info) = about.info.map(NodeInfo::from) else { return Ok(false) };
         if info.id != self.peer {
@@ -462,9 +463,9 @@ impl Link {
                 Err(CloseReason::Refused("the peer has a different timing.lease"))
             }
             (Ok(()), None) => {
-                self.options.hear_reign(reign);
-                self.book.told(info);
-                *self.abilities.lock() = Some(abilities);
+                self.options.observe_epoch(reign);
+                self.book.record_self_reported(info);
+                *self.capabilities.lock() = Some(abilities);
                 self.is_short_of_disk.store(is_short_of_disk, Ordering::Relaxed);
                 let took_us = now.0.saturating_sub(sent_at.0);
                 let smoothed_us = (self.round_trip_us.load(Ordering::Relaxed) * 7 + took_us) / 8;
@@ -477,12 +478,12 @@ impl Link {
                 Err(CloseReason::Refused("the peer rejected this node"))
             }
             // Ignore the peer's own rejection of this node, if any: the peer may be the one that was rolled back.
-            (Err(NotHeard::Refused { .. }), _) => {
+            (Err(BootCheckError::Rejected { .. }), _) => {
                 Err(CloseReason::Refused("this node rejected the peer"))
             }
             // The write error is already logged, and the next pong retries the write.
-            (Err(NotHeard::NotRemembered(_)), None) => Ok(false),
-            (Err(NotHeard::NotRemembered(_)), Some(_)) => Err(CloseReason::Refused(
+            (Err(BootCheckError::NotPersisted(_)), None) => Ok(false),
+            (Err(BootCheckError::NotPersisted(_)), Some(_)) => Err(CloseReason::Refused(
                 "the peer rejected this node, and its own boot cannot be recorded yet",
             )),
         }
@@ -502,7 +503,7 @@ impl Link {
         self.broken.store(true, Ordering::Relaxed);
         *self.queues.lock() = None;
         self.up.store(false, Ordering::Relaxed);
-        *self.abilities.lock() = None;
+        *self.capabilities.lock() = None;
         self.promised.lock().0.clear();
         let waiting = std::mem::take(&mut *self.pending.lock());
         for waiting in waiting.into_values() {
@@ -516,7 +517,7 @@ impl Link {
         frames::check(&frame, self.options.cluster).ok()?;
         let mut pongs = Vec::new();
         for piece in frame.pieces {
-            let Some(envelope) = assembler.take(piece).ok()? else { continue };
+            let Some(envelope) = assembler.push(piece).ok()? else { continue };
             let result = match envelope.body {
                 Some(body @ (Body::Pong(_) | Body::Refused(_))) => {
                     pongs.push((envelope.call, body));
@@ -541,7 +542,7 @@ impl Link {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         // Read this before sending the ping, so that it predates the pong.
         let known = self.lives.known_boot(self.peer);
-        let body = Some(Body::Ping(self.options.about(&self.wal)));
+        let body = Some(Body::Ping(self.options.ping(&self.wal)));
         let ping = v1::Envelope { call, body, ..Default::default() };
         let is_queued = control.try_send(ping).is_ok();
         if is_queued {

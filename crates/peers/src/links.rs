@@ -14,12 +14,12 @@ use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
 use crate::address_book::AddressBook;
-use crate::boot_history::{Lives, Unreadable};
+use crate::boot_history::{BootHistory, UnreadableHistory};
 use crate::connect;
 use crate::frames::{Lane, Sender};
 use crate::link::{Link, LinkError, Route};
 use crate::options::Options;
-use crate::versions::Abilities;
+use crate::versions::Capabilities;
 
 /// All peer links of a node.
 pub struct Links {
@@ -28,7 +28,7 @@ pub struct Links {
     pub book: Arc<AddressBook>,
     wal: Wal,
     /// The boot history of the peers.
-    pub lives: Arc<Lives>,
+    pub boot_history: Arc<BootHistory>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
@@ -42,9 +42,16 @@ impl Links {
         options: Arc<Options>,
         book: Arc<AddressBook>,
         wal: Wal,
-    ) -> Result<Self, Unreadable> {
-        let lives = Lives::open(&env, &options)?;
-        Ok(Self { env, options, book, wal, lives, links: Mutex::new(BTreeMap::new()) })
+    ) -> Result<Self, UnreadableHistory> {
+        let lives = BootHistory::open(&env, &options)?;
+        Ok(Self {
+            env,
+            options,
+            book,
+            wal,
+            boot_history: lives,
+            links: Mutex::new(BTreeMap::new()),
+        })
     }
 
     /// Returns the link to `node`, starting it if necessary. Returns `None` for the local node and during shutdown.
@@ -56,14 +63,26 @@ impl Links {
         let mut links = self.links.lock();
         let link = links.entry(node).or_insert_with(|| {
             let (options, book) = (Arc::clone(&self.options), Arc::clone(&self.book));
-            Link::spawn(node, &self.env, options, book, self.wal.clone(), Arc::clone(&self.lives))
+            Link::spawn(
+                node,
+                &self.env,
+                options,
+                book,
+                self.wal.clone(),
+                Arc::clone(&self.boot_history),
+            )
         });
         Some(Arc::clone(link))
     }
 
     /// Sends a request to a replica on `node`, and waits until it replies or the link breaks. Dropping the future
     /// discards the reply.
-    pub async fn ask(&self, node: NodeId, route: Route, question: Body) -> Result<Body, LinkError> {
+    pub async fn request(
+        &self,
+        node: NodeId,
+        route: Route,
+        question: Body,
+    ) -> Result<Body, LinkError> {
         let link = self.find(node).ok_or(LinkError::Down)?;
         let (answered, answer) = oneshot::channel();
         // The caller may have given up.
@@ -82,8 +101,8 @@ impl Links {
 
     /// Builds a ping that describes this node and its log position.
     #[must_use]
-    pub fn about(&self) -> v1::Ping {
-        self.options.about(&self.wal)
+    pub fn ping(&self) -> v1::Ping {
+        self.options.ping(&self.wal)
     }
 
     /// Returns this node's identity for frame headers.
@@ -129,17 +148,17 @@ impl Links {
 
     /// Returns the capabilities of this node.
     #[must_use]
-    pub fn own_abilities(&self) -> Abilities {
-        self.options.abilities
+    pub fn own_capabilities(&self) -> Capabilities {
+        self.options.capabilities
     }
 
     /// Returns the capabilities of `node`, which may be the local node, or `None` while its link is down.
     #[must_use]
-    pub fn abilities(&self, node: NodeId) -> Option<Abilities> {
+    pub fn capabilities(&self, node: NodeId) -> Option<Capabilities> {
         if node == self.options.info.id {
-            return Some(self.own_abilities());
+            return Some(self.own_capabilities());
         }
-        self.links.lock().get(&node)?.abilities()
+        self.links.lock().get(&node)?.capabilities()
     }
 
     /// Returns the nodes whose links are up.

@@ -33,23 +33,23 @@ pub const UNKNOWN_INCARNATION: u32 = 0;
 
 /// A manager epoch, ordered by era and then by incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Reign {
+pub struct ManagerEpoch {
     /// Counts the managers created for the cluster; 0 before the first.
     pub era: u64,
     /// The manager's random 21-bit id.
     pub incarnation: u32,
 }
 
-impl fmt::Display for Reign {
+impl fmt::Display for ManagerEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "era {} (incarnation {})", self.era, self.incarnation)
     }
 }
 
-impl Reign {
+impl ManagerEpoch {
     /// Extracts the sender's manager epoch from a ping.
     #[must_use]
-    pub fn told(ping: &v1::Ping) -> Self {
+    pub fn from_ping(ping: &v1::Ping) -> Self {
         Self { era: ping.era, incarnation: ping.manager_incarnation }
     }
 
@@ -64,30 +64,30 @@ impl Reign {
 /// A node's current manager epoch, and the highest one reported by its peers.
 #[derive(Debug)]
 pub(crate) struct Epochs {
-    own: Mutex<Reign>,
-    pub(crate) heard: watch::Sender<Reign>,
+    own: Mutex<ManagerEpoch>,
+    pub(crate) heard: watch::Sender<ManagerEpoch>,
 }
 
 impl Default for Epochs {
     fn default() -> Self {
-        Self { own: Mutex::default(), heard: watch::Sender::new(Reign::default()) }
+        Self { own: Mutex::default(), heard: watch::Sender::new(ManagerEpoch::default()) }
     }
 }
 
 impl Epochs {
     /// Returns the current epoch.
-    pub(crate) fn own(&self) -> Reign {
+    pub(crate) fn own(&self) -> ManagerEpoch {
         *self.own.lock()
     }
 
     /// Advances to this epoch, ignoring an earlier one.
-    pub(crate) fn enter(&self, reign: Reign) {
+    pub(crate) fn enter(&self, reign: ManagerEpoch) {
         let mut own = self.own.lock();
         *own = reign.max(*own);
     }
 
     /// Records an epoch reported by an accepted peer.
-    pub(crate) fn hear(&self, reported: Reign) {
+    pub(crate) fn hear(&self, reported: ManagerEpoch) {
         self.heard.send_if_modified(|heard| {
             let is_later = reported > *heard;
             if is_later {

@@ -12,8 +12,8 @@ use annulus_wal::{Position, Wal};
 use tokio::sync::watch;
 
 use crate::frames::Sender;
-use crate::manager_epoch::{Epochs, Reign};
-use crate::versions::{Abilities, lease_ms};
+use crate::manager_epoch::{Epochs, ManagerEpoch};
+use crate::versions::{Capabilities, lease_ms};
 
 /// A violated constraint of [`Timing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -110,11 +110,11 @@ pub struct Options {
     /// Called when a peer permanently rejects the data directory.
     pub on_dead: OnDead,
     /// The capabilities that this node advertises and uses. Only tests override them.
-    pub abilities: Abilities,
+    pub capabilities: Capabilities,
     /// Disables the boot history, so that every peer is accepted. Only for tests that show why N1 is needed.
-    pub is_forgetful: bool,
+    pub skips_boot_history: bool,
     /// A connection is closed if the peer is silent for this long.
-    pub silent: Duration,
+    pub silence_timeout: Duration,
     pub(crate) reconnect: Duration,
     pub(crate) connect_timeout: Duration,
     /// Shared by all clones.
@@ -143,10 +143,10 @@ impl Options {
             timing,
             dir,
             on_dead,
-            abilities: Abilities::OWN,
-            is_forgetful: false,
+            capabilities: Capabilities::OWN,
+            skips_boot_history: false,
             // Much longer than it takes to suspect a peer: reconnecting helps only if the connection is stuck.
-            silent: timing.ping * 30,
+            silence_timeout: timing.ping * 30,
             reconnect: Duration::from_millis(50),
             connect_timeout: Duration::from_millis(1_500).max(timing.lease),
             epochs: Arc::default(),
@@ -156,14 +156,14 @@ impl Options {
 
     /// Sets the initial manager epoch to the one stored in the data directory (H6).
     #[must_use]
-    pub fn in_reign(self, reign: Reign) -> Self {
+    pub fn with_manager_epoch(self, reign: ManagerEpoch) -> Self {
         self.epochs.enter(reign);
         self
     }
 
     /// Returns the current manager epoch. Its era is 0 until a manager is known.
     #[must_use]
-    pub fn reign(&self) -> Reign {
+    pub fn manager_epoch(&self) -> ManagerEpoch {
         self.epochs.own()
     }
 
@@ -178,18 +178,18 @@ impl Options {
     }
 
     /// Advances to this manager epoch, ignoring an earlier one. The caller must have persisted it.
-    pub fn enter_reign(&self, reign: Reign) {
+    pub fn enter_epoch(&self, reign: ManagerEpoch) {
         self.epochs.enter(reign);
     }
 
     /// Records a manager epoch reported by an accepted peer.
-    pub fn hear_reign(&self, reported: Reign) {
+    pub fn observe_epoch(&self, reported: ManagerEpoch) {
         self.epochs.hear(reported);
     }
 
     /// Subscribes to the highest manager epoch reported by any peer.
     #[must_use]
-    pub fn heard_reign(&self) -> watch::Receiver<Reign> {
+    pub fn watch_peer_epoch(&self) -> watch::Receiver<ManagerEpoch> {
         self.epochs.heard.subscribe()
     }
 
@@ -203,7 +203,7 @@ impl Options {
     /// for its own `timing.lease`, but the leader relies on it for the *leader's* value (R1). A leader with a longer
     /// lease could serve reads after another leader was elected.
     #[must_use]
-    pub fn other_lease(&self, node: NodeId, reported_ms: Option<u64>) -> Option<String> {
+    pub fn lease_mismatch(&self, node: NodeId, reported_ms: Option<u64>) -> Option<String> {
         let (own, own_ms) = (self.info.id, lease_ms(self.timing.lease));
         let reported_ms = reported_ms.filter(|reported_ms| *reported_ms != own_ms)?;
         Some(format!(
@@ -214,9 +214,9 @@ impl Options {
 
     /// Builds the description of this node and its log that pings and pongs carry.
     #[must_use]
-    pub fn about(&self, wal: &Wal) -> v1::Ping {
+    pub fn ping(&self, wal: &Wal) -> v1::Ping {
         let to_wire = |Position { segment, offset }| v1::LogPosition { segment, offset };
-        let Reign { era, incarnation } = self.epochs.own();
+        let ManagerEpoch { era, incarnation } = self.epochs.own();
         v1::Ping {
             boot_counter: self.boot.0,
             boot_id: self.boot.1,
@@ -226,8 +226,8 @@ impl Options {
             era,
             manager_incarnation: incarnation,
             lease_ms: Some(lease_ms(self.timing.lease)),
-            machine_version: self.abilities.machine_version.into(),
-            features: self.abilities.features,
+            machine_version: self.capabilities.machine_version.into(),
+            features: self.capabilities.features,
             is_short_of_disk: self.is_short_of_disk(),
         }
     }

@@ -22,11 +22,11 @@ use std::time::Duration;
 use annulus_proto::v1;
 
 /// The oldest state machine version that this release can apply.
-pub const MACHINE_OLDEST: u16 = 1;
+pub const MIN_MACHINE_VERSION: u16 = 1;
 /// The newest state machine version that this release can apply. Must be below 2^12.
-pub const MACHINE_NEWEST: u16 = 2;
+pub const MAX_MACHINE_VERSION: u16 = 2;
 /// A cluster upgrades to this version automatically once all its nodes support it. Higher versions require an operator.
-pub const MACHINE_PROPOSED: u16 = 1;
+pub const DEFAULT_MACHINE_VERSION: u16 = 1;
 /// Peer feature: the peer port serves `Kv`, `Routes` and `Admin` to other nodes.
 pub const PEER_FORWARDING: u64 = 1 << 0;
 /// The bit set of peer features that this release supports.
@@ -34,22 +34,22 @@ const FEATURES: u64 = PEER_FORWARDING;
 
 /// The capabilities of a node's release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Abilities {
+pub struct Capabilities {
     /// The highest supported state machine version.
     pub machine_version: u16,
     /// The bit set of supported peer features.
     pub features: u64,
 }
 
-impl Abilities {
+impl Capabilities {
     /// The capabilities of this release.
-    pub const OWN: Self = Self { machine_version: MACHINE_NEWEST, features: FEATURES };
+    pub const OWN: Self = Self { machine_version: MAX_MACHINE_VERSION, features: FEATURES };
 
     /// Converts the values from a ping or heartbeat, clamping the version to the valid range.
     #[must_use]
-    pub fn told(machine_version: u32, features: u64) -> Self {
+    pub fn from_wire(machine_version: u32, features: u64) -> Self {
         let machine_version = u16::try_from(machine_version).unwrap_or(u16::MAX);
-        Self { machine_version: machine_version.max(MACHINE_OLDEST), features }
+        Self { machine_version: machine_version.max(MIN_MACHINE_VERSION), features }
     }
 }
 
@@ -59,15 +59,15 @@ pub fn lease_ms(lease: Duration) -> u64 {
     u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl From<&v1::Ping> for Abilities {
+impl From<&v1::Ping> for Capabilities {
     fn from(ping: &v1::Ping) -> Self {
-        Self::told(ping.machine_version, ping.features)
+        Self::from_wire(ping.machine_version, ping.features)
     }
 }
 
-impl From<&v1::HeartbeatRequest> for Abilities {
+impl From<&v1::HeartbeatRequest> for Capabilities {
     fn from(heartbeat: &v1::HeartbeatRequest) -> Self {
-        Self::told(heartbeat.machine_version, heartbeat.features)
+        Self::from_wire(heartbeat.machine_version, heartbeat.features)
     }
 }
 
@@ -77,9 +77,9 @@ mod tests {
 
     #[test]
     fn missing_capabilities_mean_the_first_release() {
-        let silent = Abilities::from(&v1::Ping::default());
-        assert_eq!(silent, Abilities { machine_version: 1, features: 0 });
-        assert_eq!(Abilities::told(7, 5), Abilities { machine_version: 7, features: 5 });
-        assert_eq!(Abilities::told(70_000, 0).machine_version, u16::MAX);
+        let silent = Capabilities::from(&v1::Ping::default());
+        assert_eq!(silent, Capabilities { machine_version: 1, features: 0 });
+        assert_eq!(Capabilities::from_wire(7, 5), Capabilities { machine_version: 7, features: 5 });
+        assert_eq!(Capabilities::from_wire(70_000, 0).machine_version, u16::MAX);
     }
 }

@@ -19,7 +19,7 @@
 //! Version 1 uses kinds 0 and 1, and later versions use the others. The first release checks only the kind, so an
 //! unknown kind is what makes it halt its replica.
 
-use annulus_peers::MACHINE_OLDEST;
+use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_types::ShardId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -40,7 +40,7 @@ pub const OPERATION_OVERHEAD: usize = 12;
 
 /// Encodes the first field of an entry.
 fn kind_and_version(kind: u16, version: u16) -> u16 {
-    let later = if version > MACHINE_OLDEST { LATER_VERSION } else { 0 };
+    let later = if version > MIN_MACHINE_VERSION { LATER_VERSION } else { 0 };
     kind | later | (version & VERSION_BITS)
 }
 
@@ -49,8 +49,10 @@ fn split(first: u16) -> Result<(u16, u16), Malformed> {
     let (kind, version) = (first & !VERSION_BITS, first & VERSION_BITS);
     match kind {
         UPGRADE => Ok((UPGRADE, version)),
-        OPERATIONS | DIGEST if version == MACHINE_OLDEST => Ok((kind, version)),
-        _ if version > MACHINE_OLDEST && matches!(kind ^ LATER_VERSION, OPERATIONS | DIGEST) => {
+        OPERATIONS | DIGEST if version == MIN_MACHINE_VERSION => Ok((kind, version)),
+        _ if version > MIN_MACHINE_VERSION
+            && matches!(kind ^ LATER_VERSION, OPERATIONS | DIGEST) =>
+        {
             Ok((kind ^ LATER_VERSION, version))
         }
         _ => Err(Malformed("unknown entry kind")),
@@ -173,7 +175,7 @@ pub enum Decoded {
     /// Makes every replica compute a digest of its state (E5). Changes no data.
     Digest(ControlEntry),
     /// Upgrades the group to the entry's version (W8). Changes no data.
-    Raise(ControlEntry),
+    Upgrade(ControlEntry),
 }
 
 impl Decoded {
@@ -188,7 +190,7 @@ impl Decoded {
         match split(first)? {
             (OPERATIONS, _) => EntryBody::decode(bytes).map(Self::Operations),
             (DIGEST, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Digest),
-            (_, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Raise),
+            (_, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Upgrade),
         }
     }
 
@@ -197,7 +199,7 @@ impl Decoded {
     pub fn version(&self) -> u16 {
         match self {
             Self::Operations(body) => body.version,
-            Self::Digest(control) | Self::Raise(control) => control.version,
+            Self::Digest(control) | Self::Upgrade(control) => control.version,
         }
     }
 }
@@ -209,7 +211,7 @@ mod tests {
     #[test]
     fn entries_round_trip_and_truncation_is_rejected() {
         let body = EntryBody {
-            version: MACHINE_OLDEST,
+            version: MIN_MACHINE_VERSION,
             group_time_ms: 5,
             wall_ms: 6,
             operations: vec![
@@ -235,7 +237,7 @@ mod tests {
 
     #[test]
     fn time_entry_encoding_is_stable() {
-        let (version, operations) = (MACHINE_OLDEST, Vec::new());
+        let (version, operations) = (MIN_MACHINE_VERSION, Vec::new());
         let body = EntryBody { version, group_time_ms: 5, wall_ms: 6, operations };
         let bytes = body.encode();
         assert_eq!(bytes.as_ref(), b"\0\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0");
@@ -259,7 +261,7 @@ mod tests {
 
     #[test]
     fn digest_entry_encoding_is_stable() {
-        let control = ControlEntry { version: MACHINE_OLDEST, group_time_ms: 5, wall_ms: 6 };
+        let control = ControlEntry { version: MIN_MACHINE_VERSION, group_time_ms: 5, wall_ms: 6 };
         let bytes = control.encode_digest();
         assert_eq!(bytes.as_ref(), b"\x10\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
         check_control_entry(&bytes, &Decoded::Digest(control));
@@ -270,7 +272,7 @@ mod tests {
         let control = ControlEntry { version: 2, group_time_ms: 5, wall_ms: 6 };
         let raise = control.encode_upgrade();
         assert_eq!(raise.as_ref(), b"\x40\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
-        check_control_entry(&raise, &Decoded::Raise(control));
+        check_control_entry(&raise, &Decoded::Upgrade(control));
         let digest = control.encode_digest();
         assert_eq!(digest.as_ref(), b"\x30\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
         check_control_entry(&digest, &Decoded::Digest(control));

@@ -1,7 +1,7 @@
 //! Errors from starting a host or opening a replica.
 
 use annulus_engine::EngineError;
-use annulus_peers::{BadTiming, Unreadable};
+use annulus_peers::{BadTiming, UnreadableHistory};
 use annulus_types::ReplicaId;
 use annulus_wal::WalError;
 
@@ -21,7 +21,7 @@ pub enum HostError {
     BadTiming(#[from] BadTiming),
     /// The replica's log is corrupt (L5).
     #[error("{file} is corrupt at byte {offset}: {reason}")]
-    Damaged {
+    Corrupt {
         file: String,
         offset: u64,
         /// The check that failed.
@@ -31,7 +31,7 @@ pub enum HostError {
     #[error(
         "the engine's state is lost and the log starts only after entry {begins_after}: {reason}"
     )]
-    NeedsRefill {
+    StateLost {
         /// The last purged entry.
         begins_after: u64,
         /// Why no retained snapshot can fill the gap.
@@ -39,7 +39,7 @@ pub enum HostError {
     },
     /// The stored boot history of other nodes cannot be read (N1).
     #[error(transparent)]
-    Peers(#[from] Unreadable),
+    Peers(#[from] UnreadableHistory),
     #[error("replica {0} was destroyed on this node and its id is never reused")]
     Tombstone(ReplicaId),
     #[error("this node already hosts replica {0} of the group")]

@@ -38,19 +38,19 @@ mod weaken;
 
 pub use entry::Operation;
 pub use error::HostError;
-pub use group::members::{MembershipView, SeatView};
-pub use group::verify::{Compared, Comparison, Verdict};
+pub use group::members::{MemberView, MembershipView};
+pub use group::verify::{ComparedReplica, Comparison, Verdict};
 pub use group::{Group, GroupStatus, ReadGrant};
 pub use host::Host;
 pub use host::open::GroupSpec;
 pub use host::options::Options;
-pub use machine::{Applying, FileSpec, Import, Machine};
+pub use machine::{ApplyContext, FileSpec, Import, Machine};
 pub use membership::Change;
 pub use metrics::traffic::MoveTraffic;
-pub use metrics::work::Work;
-pub use proposal::{Answer, Fate, Outbox, Proposal, Proposed};
+pub use metrics::work::WriteStats;
+pub use proposal::{Answer, Outbox, Proposal, ProposalResult, Proposed};
 pub use replica::digest::Digest;
-pub use replica::disk_space::DiskRoom;
+pub use replica::disk_space::DiskSpace;
 pub use transport::server::FrameStream;
 
 /// The identity of a log entry (L1).

@@ -16,7 +16,7 @@ pub use crate::types::group_state::{group_time_of, state_key};
 
 /// The context of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Applying {
+pub struct ApplyContext {
     pub group: GroupId,
     pub id: EntryId,
     /// The state machine version whose rules apply to the entry (W8).
@@ -68,7 +68,7 @@ pub trait Machine: Send + Sync + 'static {
     /// Only if reading from the engine fails. The replica halts.
     fn apply(
         &self,
-        at: &Applying,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError>;
@@ -81,7 +81,7 @@ pub trait Machine: Send + Sync + 'static {
     ///
     /// An entry at or after that time must expire what is due, up to the per-entry limit, and advance this value. An
     /// idle leader keeps proposing time entries until it does (W5).
-    fn next_end_ms(&self) -> Option<u64> {
+    fn next_expiry_ms(&self) -> Option<u64> {
         None
     }
 

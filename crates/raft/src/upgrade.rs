@@ -2,7 +2,7 @@
 //!
 //! A replica that does not support the version halts at that entry, so the entry is proposed only when every node
 //! supports it. The manager decides that and admits no older node afterwards. It upgrades its own group first, then
-//! lets the other groups follow through its heartbeat replies ([`Host::raise_groups`]).
+//! lets the other groups follow through its heartbeat replies ([`Host::upgrade_groups`]).
 //!
 //! # Invariants
 //!
@@ -43,7 +43,7 @@ impl Group {
     /// # Errors
     /// The error of `may`, or `BadRequest` for an unsupported version. After `NotLeader`, `NoQuorum` or `NotReady`
     /// nothing was proposed. After `OutcomeUnknown` the upgrade may have been applied.
-    pub async fn raise(
+    pub async fn upgrade_version(
         self: &Arc<Self>,
         version: u16,
         may: impl FnOnce() -> Result<(), Error> + Send + 'static,
@@ -62,7 +62,7 @@ impl Group {
         version: u16,
         may: impl FnOnce() -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
-        let newest = self.links.own_abilities().machine_version;
+        let newest = self.links.own_capabilities().machine_version;
         if version > newest {
             let message = format!("this release supports versions up to {newest}, got {version}");
             return Err(Error::bad_request("machine_version", message));
@@ -98,8 +98,8 @@ impl Host {
     /// Starts upgrading the storage groups that this node leads to `version`, capped at the highest supported version.
     /// Call this with the version in every heartbeat reply from the manager, which is 0 until all admitted nodes
     /// support it. The next call retries failures.
-    pub fn raise_groups(self: &Arc<Self>, version: u32) {
-        let known = self.options.own.abilities.machine_version;
+    pub fn upgrade_groups(self: &Arc<Self>, version: u32) {
+        let known = self.options.own.capabilities.machine_version;
         let version = u16::try_from(version).map_or(known, |version| version.min(known));
         for group in self.groups() {
             let is_due = group.id() != GroupId::MANAGER
@@ -110,7 +110,7 @@ impl Host {
                 continue;
             }
             self.env.tasks.spawn("version upgrade", OnEnd::Ignore, async move {
-                if let Err(error) = group.raise(version, || Ok(())).await {
+                if let Err(error) = group.upgrade_version(version, || Ok(())).await {
                     tracing::info!(group = %group.id(), version, %error, "version upgrade failed and will be retried");
                 }
             });

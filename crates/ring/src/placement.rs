@@ -29,9 +29,9 @@ use crate::vnodes::{Ring, RingNode};
 pub const MAX_LANES: u32 = limits::SHARDS;
 /// Maximum replication factor. Seven replicas survive three failures; more would cost bandwidth on every write without
 /// a practical gain in safety.
-pub const REPLICATION_LIMIT: u32 = 7;
+pub const MAX_REPLICATION: u32 = 7;
 /// Maximum node weight in hundredths: 100 times the default, or 6,400 points on the ring.
-pub const WEIGHT_LIMIT: u32 = 10_000;
+pub const MAX_WEIGHT: u32 = 10_000;
 
 /// Settings that are fixed when a cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Settings {
             return Err(SettingsError::Shards { got: self.shards, limit: limits::SHARDS });
         }
         for (field, got, limit) in
-            [("lanes", self.lanes, MAX_LANES), ("replication", self.replication, REPLICATION_LIMIT)]
+            [("lanes", self.lanes, MAX_LANES), ("replication", self.replication, MAX_REPLICATION)]
         {
             if got == 0 || got > limit {
                 return Err(SettingsError::OutOfRange { field, got, limit });
@@ -83,7 +83,7 @@ impl Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementNode {
     pub id: NodeId,
-    /// In hundredths, from 1 to [`WEIGHT_LIMIT`].
+    /// In hundredths, from 1 to [`MAX_WEIGHT`].
     pub weight: u32,
     /// The failure domain. Nodes without a zone share the zone `""`.
     pub zone: String,
@@ -165,8 +165,8 @@ fn check(nodes: &[PlacementNode]) -> Result<(), PlacementError> {
         if !seen.insert(node.id) {
             return Err(PlacementError::ListedTwice(node.id));
         }
-        if node.weight == 0 || node.weight > WEIGHT_LIMIT {
-            let (got, limit) = (node.weight, WEIGHT_LIMIT);
+        if node.weight == 0 || node.weight > MAX_WEIGHT {
+            let (got, limit) = (node.weight, MAX_WEIGHT);
             return Err(PlacementError::Weight { node: node.id, got, limit });
         }
     }

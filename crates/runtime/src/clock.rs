@@ -104,8 +104,14 @@ impl Clock {
         }
     }
 
-    /// Simulates a machine suspend that lasts `span`. Has no effect on real clocks.
+    /// The name of [`Self::simulate_suspend`] in earlier releases.
+    #[doc(hidden)]
     pub fn sleep_machine(&self, span: Duration) {
+        self.simulate_suspend(span);
+    }
+
+    /// Simulates a machine suspend that lasts `span`. Has no effect on real clocks.
+    pub fn simulate_suspend(&self, span: Duration) {
         if let Kind::Simulated(clock) = &self.0 {
             let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
             clock.slept_us.fetch_add(micros, Ordering::Relaxed);
@@ -161,7 +167,7 @@ mod tests {
         let (exact, slow) = (Clock::simulated(1000, 5), Clock::simulated(750, 5));
         tokio::time::advance(Duration::from_secs(4)).await;
         assert_eq!((exact.monotonic_us(), slow.monotonic_us()), (4_000_000, 3_000_000));
-        slow.sleep_machine(Duration::from_secs(10));
+        slow.simulate_suspend(Duration::from_secs(10));
         assert_eq!((slow.monotonic_us(), slow.boot().0), (3_000_000, 13_000_000));
         assert_eq!(exact.wall_ms(), 4_005);
     }

@@ -106,7 +106,7 @@ pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, data: &[u8]) -> io:
 }
 
 /// Durably creates a directory and its missing parents.
-pub fn create_folder(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+pub fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir)?;
     // Sync existing ancestors too: an earlier process may have created them and exited before its sync.
     for ancestor in dir.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
@@ -256,6 +256,10 @@ impl Disk for RealDisk {
         Ok(Space { free: stat.f_bavail * stat.f_frsize, total: stat.f_blocks * stat.f_frsize })
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::create_dir_durably as create_folder;
 
 #[cfg(test)]
 mod tests {

@@ -86,8 +86,15 @@ pub struct ClusterId(pub [u8; 16]);
 impl ClusterId {
     /// Returns whether this is the all-zero id of a node that has not joined a cluster.
     #[must_use]
-    pub fn is_unborn(&self) -> bool {
+    pub fn is_unset(&self) -> bool {
         self.0 == [0; 16]
+    }
+
+    /// The name of [`Self::is_unset`] in earlier releases.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unborn(&self) -> bool {
+        self.is_unset()
     }
 }
 

@@ -34,9 +34,9 @@ pub const SHARD_RESULT_BYTES: u64 = 64 * 1024 * 1024;
 pub const WRITER_IDLE: Duration = Duration::from_secs(10 * 60);
 /// The maximum number of keys, locks and writers that expire before an entry's operations are applied (W5). The limit
 /// rises to twice the number of keys that those operations name, if that is higher.
-pub const ENDS_PER_ENTRY: usize = 1_000;
+pub const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 /// The maximum TTL of a key: 100 years. The minimum is one millisecond.
-pub const TTL_MS_MOST: u64 = 36_525 * 24 * 60 * 60 * 1_000;
+pub const MAX_TTL_MS: u64 = 36_525 * 24 * 60 * 60 * 1_000;
 /// The maximum number of keys in a multi-get.
 pub const MULTI_GET_KEYS: usize = 1_000;
 /// A multi-get stops after the value that brings the total value size to this limit.
@@ -48,7 +48,7 @@ pub const PIPELINE_BYTES: usize = 8 * 1024 * 1024;
 /// A pipeline message accepts no more calls or replies once it reaches this size.
 pub const PIPELINE_MESSAGE_BYTES: usize = 256 * 1024;
 /// While a pipeline has calls in flight, the node sends a message at least this often.
-pub const PIPELINE_BEAT: Duration = Duration::from_millis(100);
+pub const PIPELINE_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// The HTTP/2 receive window on both sides of a client connection. h2 closes connections that buffer many small frames,
 /// and a larger window raises that threshold.
 pub const CLIENT_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
@@ -57,6 +57,14 @@ pub const SESSION_TOKEN_BYTES: usize = 64 * 1024;
 /// The maximum number of shards in a cluster. The shard count must be a power of two.
 pub const SHARDS: u32 = 1024;
 /// The deadline of a request that does not set one.
-pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
+pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum deadline. Longer deadlines are clamped to it.
-pub const DEADLINE_MOST: Duration = Duration::from_secs(60);
+pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    DEFAULT_DEADLINE as DEADLINE_DEFAULT, MAX_DEADLINE as DEADLINE_MOST,
+    MAX_EXPIRIES_PER_ENTRY as ENDS_PER_ENTRY, MAX_TTL_MS as TTL_MS_MOST,
+    PIPELINE_KEEPALIVE_INTERVAL as PIPELINE_BEAT,
+};

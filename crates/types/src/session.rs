@@ -15,7 +15,7 @@
 //!
 //! - Revisions in a token never decrease. [`SessionToken::merge`] takes the maximum per shard, and
 //!   [`SessionToken::observe`] does the same for one receipt.
-//! - A token never exceeds [`limits::SESSION_TOKEN_BYTES`], so it can always be sent. That fits [`SHARDS_MOST`] (4,094)
+//! - A token never exceeds [`limits::SESSION_TOKEN_BYTES`], so it can always be sent. That fits [`MAX_SHARDS`] (4,094)
 //!   shards. A cluster has at most 1,024 shards at a time (16,405 bytes), so only a session that outlives several
 //!   splits of all shards could fill its token. It then gets [`SessionError::Full`], because dropping a shard would
 //!   break the session guarantee.
@@ -36,10 +36,10 @@ const SHARD_BYTES: usize = 16;
 const EMPTY_BYTES: usize = 1 + CLUSTER_BYTES + CRC_BYTES;
 
 /// The maximum number of shards in a token.
-pub const SHARDS_MOST: usize = (SESSION_TOKEN_BYTES - EMPTY_BYTES) / SHARD_BYTES;
+pub const MAX_SHARDS: usize = (SESSION_TOKEN_BYTES - EMPTY_BYTES) / SHARD_BYTES;
 
 // All shards of a cluster must fit, even if the limits change.
-const _: () = assert!(limits::SHARDS as usize <= SHARDS_MOST);
+const _: () = assert!(limits::SHARDS as usize <= MAX_SHARDS);
 
 /// An error from updating a session token. The token is left unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum SessionError {
         other: ClusterId,
     },
     /// There is no room for another shard.
-    #[error("the session token is full: it can track at most {most} shards", most = SHARDS_MOST)]
+    #[error("the session token is full: it can track at most {most} shards", most = MAX_SHARDS)]
     Full,
 }
 
@@ -119,7 +119,7 @@ impl SessionToken {
         if revision == Revision(0) {
             return Ok(());
         }
-        if !self.seen.contains_key(&shard) && self.seen.len() >= SHARDS_MOST {
+        if !self.seen.contains_key(&shard) && self.seen.len() >= MAX_SHARDS {
             return Err(SessionError::Full);
         }
         self.advance(shard, revision);
@@ -132,7 +132,7 @@ impl SessionToken {
             return Err(SessionError::OtherCluster { own: self.cluster, other: other.cluster });
         }
         let added = other.seen.keys().filter(|shard| !self.seen.contains_key(*shard)).count();
-        if self.seen.len() + added > SHARDS_MOST {
+        if self.seen.len() + added > MAX_SHARDS {
             return Err(SessionError::Full);
         }
         for (shard, revision) in &other.seen {
@@ -194,6 +194,10 @@ impl SessionToken {
         Ok(Self { cluster: ClusterId(*cluster), seen })
     }
 }
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::MAX_SHARDS as SHARDS_MOST;
 
 #[cfg(test)]
 mod tests;

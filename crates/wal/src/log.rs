@@ -151,8 +151,8 @@ impl Wal {
     /// An opaque number for the batch that [`Writer::run`](crate::Writer::run) is writing, or `None` while it is idle.
     /// A value that stays the same for long indicates a hung disk.
     #[must_use]
-    pub fn busy_with(&self) -> Option<u64> {
-        self.shared.busy_with()
+    pub fn current_batch(&self) -> Option<u64> {
+        self.shared.current_batch()
     }
 
     /// The number of the active segment, whose creation is durable. It only increases, even across restarts.
@@ -202,7 +202,7 @@ impl Wal {
 
     /// The oldest segment that can be kept if the log must fit in `bytes`, or `None` if it already fits.
     #[must_use]
-    pub fn cut_at(&self, bytes: u64) -> Option<u64> {
+    pub fn oldest_segment_within(&self, bytes: u64) -> Option<u64> {
         let state = self.shared.state.lock();
         let mut sum = 0_u64;
         let mut newest_first = state.segments.iter().rev();
@@ -309,7 +309,7 @@ impl GroupLog {
     /// Upgrades the node's whole log to the newest format version, starting a new segment if necessary. Older releases
     /// then refuse to open the directory and report why. Call this before writing data that they could read but would
     /// misinterpret. `done` is called when the upgrade is durable.
-    pub fn raise_version(&self, done: Completion) {
+    pub fn upgrade_version(&self, done: Completion) {
         self.submit(false, Some(done), |state| {
             state.version = NEWEST_VERSION;
             Ok(Vec::new())

@@ -31,7 +31,7 @@ pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     work: Condvar,
     /// The number of the batch that the writer thread is writing, or 0 while it is idle.
-    busy_with: AtomicU64,
+    current_batch: AtomicU64,
 }
 
 pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
@@ -111,7 +111,7 @@ impl Shared {
             durable: Position::default(),
             stats: WalStats::default(),
         };
-        Self { state: Mutex::new(state), work: Condvar::new(), busy_with: AtomicU64::new(0) }
+        Self { state: Mutex::new(state), work: Condvar::new(), current_batch: AtomicU64::new(0) }
     }
 
     /// Queues the records that `prepare` returns, and wakes the writer unless `can_wait` is set. On an error, `done` is
@@ -152,11 +152,11 @@ impl Shared {
 
     /// Records the batch being written, or `None` when it is finished.
     pub(crate) fn set_busy(&self, batch: Option<u64>) {
-        self.busy_with.store(batch.unwrap_or(0), Ordering::Relaxed);
+        self.current_batch.store(batch.unwrap_or(0), Ordering::Relaxed);
     }
 
-    pub(crate) fn busy_with(&self) -> Option<u64> {
-        Some(self.busy_with.load(Ordering::Relaxed)).filter(|batch| *batch != 0)
+    pub(crate) fn current_batch(&self) -> Option<u64> {
+        Some(self.current_batch.load(Ordering::Relaxed)).filter(|batch| *batch != 0)
     }
 
     /// Blocks until there is something to write. Returns false if the log has failed, or is closed and drained.

@@ -45,11 +45,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_runtime::OnEnd;
-use annulus_shard_manager::adopt::{AdoptError, Report, Stray, Told, adopt, next_era, report};
+use annulus_shard_manager::adopt::{
+    AdoptError, NodeSurvey, Orphan, Report, adopt, next_era, report,
+};
 use annulus_shard_manager::state::{StateExt, id_of};
 use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, RoutingTable};
 use tokio::sync::watch;
@@ -108,13 +110,13 @@ fn store(node: &Node, adoption: &v1::Adoption) -> Result<(), Error> {
     })
 }
 
-fn epoch_of(adoption: &v1::Adoption) -> Reign {
-    Reign { era: adoption.era, incarnation: adoption.incarnation }
+fn epoch_of(adoption: &v1::Adoption) -> ManagerEpoch {
+    ManagerEpoch { era: adoption.era, incarnation: adoption.incarnation }
 }
 
 /// Returns whether this node has received a routing table from the new manager. Earlier managers never issue table
 /// versions that high.
-fn is_manager_running(node: &Node, epoch: Reign, state: &v1::ManagerState) -> bool {
+fn is_manager_running(node: &Node, epoch: ManagerEpoch, state: &v1::ManagerState) -> bool {
     node.fences.epoch() == epoch && node.tables.version().0 >= state.table_version
 }
 
@@ -222,9 +224,9 @@ pub(crate) async fn adopt_nodes(
 /// Builds the new manager's state. `replication` overrides the replication factor derived from the nodes and the
 /// export.
 fn state_of(
-    reports: &[Told],
+    reports: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
-    epoch: Reign,
+    epoch: ManagerEpoch,
     replication: Option<u32>,
 ) -> Result<v1::ManagerState, AdoptError> {
     let state = adopt(reports, from, epoch.era, epoch.incarnation)?;
@@ -235,13 +237,13 @@ fn state_of(
 /// Builds the state with a random incarnation that no known id uses.
 fn build_initial_state(
     node: &Node,
-    reports: &[Told],
+    reports: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     (era, replication): (u64, Option<u32>),
 ) -> Result<v1::ManagerState, Error> {
-    let mut last = AdoptError::Nobody;
+    let mut last = AdoptError::NoResponse;
     for _ in 0..MAX_INCARNATION_ATTEMPTS {
-        let epoch = Reign { era, incarnation: bootstrap::random_incarnation(node) };
+        let epoch = ManagerEpoch { era, incarnation: bootstrap::random_incarnation(node) };
         match state_of(reports, from, epoch, replication) {
             Ok(state) => return Ok(state),
             Err(error @ AdoptError::Incarnation(_)) => last = error,
@@ -252,18 +254,18 @@ fn build_initial_state(
 }
 
 fn reply_of(
-    reports: &[Told],
+    reports: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     state: &v1::ManagerState,
 ) -> v1::AdoptNodesReply {
-    let Report { strays, taken, overruled } = report(reports, from, state);
+    let Report { orphans: strays, taken, overruled } = report(reports, from, state);
     let ids = |wanted: v1::NodeState| {
         let nodes = state.nodes.iter().filter(|node| node.state() == wanted);
         nodes.map(id_of).collect::<Vec<u32>>()
     };
     let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
     let stray =
-        |it: Stray| v1::StrayReplica { group: it.group, replica: it.replica, node: it.node };
+        |it: Orphan| v1::StrayReplica { group: it.group, replica: it.replica, node: it.node };
     v1::AdoptNodesReply {
         cluster_id: state.cluster_id.clone(),
         era_before: reports.iter().map(|report| report.heartbeat.era).max().unwrap_or(0),
@@ -281,13 +283,13 @@ fn reply_of(
     }
 }
 
-fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<Told>, Error> {
+fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<NodeSurvey>, Error> {
     let mut reports = Vec::with_capacity(replies.len());
     for reply in replies.values() {
         let Some(heartbeat) = reply.heartbeat.clone() else { continue };
         let table = reply.table.clone().map(RoutingTable::try_from).transpose()?;
         let lives = reply.admitted.iter().map(|it| (it.node, it.incarnation)).collect();
-        reports.push(Told { heartbeat, table, lives });
+        reports.push(NodeSurvey { heartbeat, table, incarnations: lives });
     }
     Ok(reports)
 }

@@ -26,11 +26,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
 use annulus_raft::{Change, Group, GroupSpec, Host, MembershipView};
-use annulus_shard_manager::errand::{Act, UNDER_WAY};
+use annulus_shard_manager::node_command::{CommandKind, IN_PROGRESS_PREFIX};
 use annulus_types::{Error, GroupId, NodeId, ReplicaId};
 use parking_lot::Mutex;
 
@@ -43,13 +43,14 @@ const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
 /// The commands in progress: at most one of each kind per group. Creating and destroying a replica count as the same
 /// kind.
 #[derive(Debug, Default)]
-pub(crate) struct RunningCommands(Mutex<BTreeSet<(GroupId, Act)>>);
+pub(crate) struct RunningCommands(Mutex<BTreeSet<(GroupId, CommandKind)>>);
 
 impl RunningCommands {
     /// Claims the slot for a command until the guard is dropped. Returns `None` if the slot is taken.
-    fn begin(self: &Arc<Self>, group: GroupId, act: Act) -> Option<SlotGuard> {
-        let is_lifecycle = matches!(act, Act::Create | Act::Retire | Act::Cancel);
-        let slot = (group, if is_lifecycle { Act::Create } else { act });
+    fn begin(self: &Arc<Self>, group: GroupId, act: CommandKind) -> Option<SlotGuard> {
+        let is_lifecycle =
+            matches!(act, CommandKind::Create | CommandKind::Retire | CommandKind::Cancel);
+        let slot = (group, if is_lifecycle { CommandKind::Create } else { act });
         let begun = self.0.lock().insert(slot);
         begun.then(|| SlotGuard { running: Arc::clone(self), slot })
     }
@@ -58,7 +59,7 @@ impl RunningCommands {
 #[derive(Debug)]
 struct SlotGuard {
     running: Arc<RunningCommands>,
-    slot: (GroupId, Act),
+    slot: (GroupId, CommandKind),
 }
 
 impl Drop for SlotGuard {
@@ -76,7 +77,7 @@ struct Outcome {
     bytes: u64,
 }
 
-/// Executes a command. `limit` is the time left until the caller's deadline, if it set one. Not cancel-safe.
+/// Executes a command. `timeout` is the time left until the caller's deadline, if it set one. Not cancel-safe.
 pub(crate) async fn run(
     node: &Arc<Node>,
     request: v1::CommandRequest,
@@ -91,18 +92,19 @@ pub(crate) async fn run(
     };
     let id = GroupId(request.group);
     let v1::CommandRequest { era, manager_incarnation, term, generation, .. } = request;
-    let fence = Fence { epoch: Reign { era, incarnation: manager_incarnation }, term, generation };
+    let fence =
+        Fence { epoch: ManagerEpoch { era, incarnation: manager_incarnation }, term, generation };
     accept(node, id, fence).await?;
-    let act = Act::from(&command);
+    let act = CommandKind::from(&command);
     let Some(_slot) = node.running.begin(id, act) else {
         if request.knows_under_way {
             return Ok(v1::CommandReply { under_way: true, ..Default::default() });
         }
-        let reason = format!("{UNDER_WAY}: {act} of group {id} is already in progress");
+        let reason = format!("{IN_PROGRESS_PREFIX}: {act} of group {id} is already in progress");
         return Err(Error::not_ready(reason));
     };
     node.fences.check(id, fence).map_err(|error| rejection(&error))?;
-    let limit = limit.unwrap_or_else(|| act.limit());
+    let limit = limit.unwrap_or_else(|| act.timeout());
     let outcome = Box::pin(execute(node, &host, (id, fence), command, limit)).await?;
     tracing::info!(group = %id, %act, era, term, generation, "executed a manager command");
     let report = host.group(id).map(|group| {
@@ -175,7 +177,7 @@ async fn execute(
         }
         Command::Retire(wanted) => {
             let replica = ReplicaId(wanted.replica);
-            if host.held().contains(&(id, replica)) {
+            if host.stored_replicas().contains(&(id, replica)) {
                 let also = likely_members(node, id);
                 let floor = wanted.membership_index;
                 Box::pin(host.retire(id, replica, &also, floor, limit)).await?;
@@ -209,7 +211,7 @@ fn likely_members(node: &Node, id: GroupId) -> Vec<NodeId> {
 /// Transfers leadership to `to`, unless that node is already the leader.
 async fn transfer_leadership(group: &Group, to: NodeId, limit: Duration) -> Result<(), Error> {
     let status = group.status();
-    if status.gate_open && status.leader == Some(to) {
+    if status.lease_valid && status.leader == Some(to) {
         return Ok(());
     }
     Box::pin(group.transfer(to, limit)).await
@@ -248,12 +250,12 @@ async fn create(
     // A newer manager may have taken over while this command waited.
     node.fences.check(id, fence).map_err(|error| rejection(&error))?;
     // Close a failed replica that the new one replaces. A healthy replica is never closed.
-    Box::pin(host.make_room(id, replica))
+    Box::pin(host.close_failed_replica(id, replica))
         .await
         .map_err(|error| Error::not_ready(error.to_string()))?;
     // Drop the cached state machine, which belongs to the closed replica.
     node.forget(host, id);
-    let spec = GroupSpec { group: id, replica, found: BTreeMap::new() };
+    let spec = GroupSpec { group: id, replica, initial_members: BTreeMap::new() };
     let opened = Box::pin(node.open_replica(host, spec)).await;
     opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
 }
@@ -278,14 +280,17 @@ mod tests {
     #[test]
     fn running_command_is_not_started_twice() {
         let running = Arc::new(RunningCommands::default());
-        let first = running.begin(GroupId(1), Act::Seed).unwrap();
-        assert!(running.begin(GroupId(1), Act::Seed).is_none());
-        assert!(running.begin(GroupId(1), Act::Change).is_some(), "another kind");
-        assert!(running.begin(GroupId(2), Act::Seed).is_some(), "another group");
+        let first = running.begin(GroupId(1), CommandKind::Seed).unwrap();
+        assert!(running.begin(GroupId(1), CommandKind::Seed).is_none());
+        assert!(running.begin(GroupId(1), CommandKind::Change).is_some(), "another kind");
+        assert!(running.begin(GroupId(2), CommandKind::Seed).is_some(), "another group");
         drop(first);
-        assert!(running.begin(GroupId(1), Act::Seed).is_some());
-        let _ends = running.begin(GroupId(1), Act::Retire).unwrap();
-        assert!(running.begin(GroupId(1), Act::Create).is_none(), "create conflicts with retire");
+        assert!(running.begin(GroupId(1), CommandKind::Seed).is_some());
+        let _ends = running.begin(GroupId(1), CommandKind::Retire).unwrap();
+        assert!(
+            running.begin(GroupId(1), CommandKind::Create).is_none(),
+            "create conflicts with retire"
+        );
     }
 
     #[test]
@@ -293,7 +298,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(annulus_runtime::RealDisk);
         let fences = Fences::open(disk, dir.path()).unwrap();
-        let epoch = Reign { era: 1, incarnation: 5 };
+        let epoch = ManagerEpoch { era: 1, incarnation: 5 };
         let fence = |term, generation| Fence { epoch, term, generation };
         fences.accept_epoch(epoch).unwrap();
         fences.accept(GroupId(7), fence(5, 3)).unwrap();

@@ -32,7 +32,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_peers::{Reign, UNKNOWN_INCARNATION};
+use annulus_peers::{ManagerEpoch, UNKNOWN_INCARNATION};
 use annulus_runtime::Disk;
 use annulus_runtime::disk::{read_file, replace_file};
 use annulus_types::GroupId;
@@ -51,7 +51,7 @@ const MAX_GROUPS: usize = 65_536;
 /// The fencing token of a command. Fences are ordered by manager epoch, then term, then generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fence {
-    pub epoch: Reign,
+    pub epoch: ManagerEpoch,
     /// The Raft term of the manager's leader.
     pub term: u64,
     /// Counts the moves of the target group.
@@ -72,10 +72,10 @@ pub enum FenceError {
     Superseded { group: GroupId, received: Fence, known: Fence },
     /// The command comes from an earlier manager epoch.
     #[error("this node follows the manager of {known}; the request is from {received}")]
-    StaleEpoch { received: Reign, known: Reign },
+    StaleEpoch { received: ManagerEpoch, known: ManagerEpoch },
     /// The command comes from a manager epoch that is not persisted yet.
     #[error("this node is still in {known} and has not stored {received} yet")]
-    FutureEpoch { received: Reign, known: Reign },
+    FutureEpoch { received: ManagerEpoch, known: ManagerEpoch },
     /// Neither copy is readable, so the fences are unknown.
     #[error("{0}: neither copy of the fences is readable")]
     Unreadable(PathBuf),
@@ -98,7 +98,7 @@ impl FenceError {
 /// The in-memory fences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FenceState {
-    epoch: Reign,
+    epoch: ManagerEpoch,
     /// All of these belong to `epoch`.
     groups: BTreeMap<GroupId, Fence>,
 }
@@ -129,7 +129,7 @@ impl FenceState {
     }
 
     /// Checks a manager epoch. Returns the new state, or `None` if it is unchanged.
-    fn accept_epoch(&self, received: Reign) -> Result<Option<Self>, FenceError> {
+    fn accept_epoch(&self, received: ManagerEpoch) -> Result<Option<Self>, FenceError> {
         let known = self.epoch;
         match received.cmp(&known) {
             Ordering::Less => Err(FenceError::StaleEpoch { received, known }),
@@ -193,7 +193,7 @@ impl FenceState {
         if !groups.len().is_multiple_of(GROUP_BYTES) {
             return None;
         }
-        let epoch = Reign { era: u64::from_be_bytes(*era), incarnation };
+        let epoch = ManagerEpoch { era: u64::from_be_bytes(*era), incarnation };
         let mut state = Self { epoch, ..Self::default() };
         for row in groups.chunks_exact(GROUP_BYTES) {
             let mut numbers = row.chunks_exact(8).map(|number| {
@@ -221,7 +221,7 @@ pub struct Fences {
     writing: Mutex<()>,
     /// The epoch and term of the last accepted table push. Not persisted, because the stored table is at least as new
     /// as any earlier push.
-    pushed: Mutex<(Reign, u64)>,
+    pushed: Mutex<(ManagerEpoch, u64)>,
 }
 
 impl Fences {
@@ -268,7 +268,7 @@ impl Fences {
 
     /// Returns the current manager epoch. Its era is 0 until a manager is known.
     #[must_use]
-    pub fn epoch(&self) -> Reign {
+    pub fn epoch(&self) -> ManagerEpoch {
         self.state.lock().epoch
     }
 
@@ -287,7 +287,7 @@ impl Fences {
     }
 
     /// Records the sender of a table push. Returns `false` if a newer leader has already pushed a table.
-    pub(crate) fn accept_push(&self, epoch: Reign, term: u64) -> bool {
+    pub(crate) fn accept_push(&self, epoch: ManagerEpoch, term: u64) -> bool {
         let mut last = self.pushed.lock();
         let is_accepted = (epoch, term) >= *last;
         if is_accepted {
@@ -300,7 +300,7 @@ impl Fences {
     ///
     /// # Errors
     /// Fails if the epoch is stale or the write fails. That manager's requests must then have no effect.
-    pub fn accept_epoch(&self, received: Reign) -> Result<(), FenceError> {
+    pub fn accept_epoch(&self, received: ManagerEpoch) -> Result<(), FenceError> {
         self.change(|state| state.accept_epoch(received))
     }
 

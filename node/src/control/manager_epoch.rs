@@ -24,7 +24,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::disk::replace_file;
@@ -39,7 +39,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Like [`Node::enter_epoch`], but acquires `change_lock` first. Not cancel-safe.
-    pub(crate) async fn observe_epoch(self: &Arc<Self>, epoch: Reign) -> Result<(), Error> {
+    pub(crate) async fn observe_epoch(self: &Arc<Self>, epoch: ManagerEpoch) -> Result<(), Error> {
         let _change_guard = self.change_lock.lock().await;
         Box::pin(self.enter_epoch(epoch)).await
     }
@@ -49,7 +49,7 @@ impl Node {
     ///
     /// # Errors
     /// Returns `BadRequest` on `era` for an earlier epoch, or `NotReady` if a step failed and will be retried.
-    pub(crate) async fn enter_epoch(self: &Arc<Self>, epoch: Reign) -> Result<(), Error> {
+    pub(crate) async fn enter_epoch(self: &Arc<Self>, epoch: ManagerEpoch) -> Result<(), Error> {
         if epoch != self.fences.epoch() {
             let fences = Arc::clone(&self.fences);
             let stored = self.env.blocking.run(move || fences.accept_epoch(epoch)).await;
@@ -62,7 +62,7 @@ impl Node {
             );
         }
         let Some(host) = self.host() else { return Ok(()) };
-        host.enter_reign(self.fences.epoch());
+        host.enter_manager_epoch(self.fences.epoch());
         self.remove_previous_managers(&host).await
     }
 
@@ -75,7 +75,7 @@ impl Node {
             self.back_up_manager_state().await?;
             Box::pin(host.depose(replica)).await?;
             self.forget(host, GroupId::MANAGER);
-            tracing::warn!(%replica, era = host.reign().era, "removed a replica of a previous manager");
+            tracing::warn!(%replica, era = host.manager_epoch().era, "removed a replica of a previous manager");
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Node {
 
 /// Follows the epochs that peers report and removes leftovers of previous managers, until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
-    let mut peer_epoch = host.options().own.heard_reign();
+    let mut peer_epoch = host.options().own.watch_peer_epoch();
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while !node.env.tasks.is_stopping() {

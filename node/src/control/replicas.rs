@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_raft::{Group, GroupSpec, Host, HostError, Machine};
 use annulus_runtime::OnEnd;
@@ -27,22 +27,22 @@ impl Node {
         host: &Arc<Host>,
     ) -> anyhow::Result<()> {
         let table = self.tables.current();
-        for (group, replica) in host.held().into_iter().rev() {
+        for (group, replica) in host.stored_replicas().into_iter().rev() {
             let found = table
                 .as_ref()
                 .map(|table| initial_members_if_home(table, group, self.info.id, replica))
                 .unwrap_or_default();
-            let spec = GroupSpec { group, replica, found };
+            let spec = GroupSpec { group, replica, initial_members: found };
             match self.open_replica(host, spec).await {
                 Ok(_) => {}
                 Err(
-                    error @ (HostError::NeedsRefill { .. }
+                    error @ (HostError::StateLost { .. }
                     | HostError::Deposed(_)
                     | HostError::Tombstone(_)),
                 ) => {
                     tracing::error!(%group, %replica, %error, "replica stays closed");
                 }
-                Err(HostError::Damaged { file, offset, reason }) => {
+                Err(HostError::Corrupt { file, offset, reason }) => {
                     tracing::error!(%group, %replica, file, offset, reason, "replica is corrupt");
                 }
                 Err(error) => return Err(error.into()),
@@ -105,7 +105,7 @@ impl Node {
         if machine.state().is_some() {
             return None;
         }
-        let is_own = |era, incarnation| Reign { era, incarnation }.admits(replica);
+        let is_own = |era, incarnation| ManagerEpoch { era, incarnation }.admits(replica);
         let adopted = self.data_dir.lock().adoption();
         let adopted = adopted.filter(|it| is_own(it.era, it.incarnation)).and_then(|it| it.state);
         if adopted.is_some() {
@@ -174,7 +174,7 @@ pub(crate) async fn create_shards(node: Arc<Node>) {
                 continue;
             }
             all_exist = false;
-            let Some(group) = host.group(id).filter(|group| group.status().gate_open) else {
+            let Some(group) = host.group(id).filter(|group| group.status().lease_valid) else {
                 continue;
             };
             propose_shards(&table, &missing, &group).await;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_raft::{GroupSpec, Host, HostError};
 use annulus_types::{Error, ErrorKind, NodeId, RoutingTable};
@@ -31,7 +31,7 @@ pub(crate) async fn handle_push(
         let actual = host.options().own.cluster;
         return Err(Error::refused(ErrorKind::WrongCluster { actual }));
     }
-    let epoch = Reign { era: request.era, incarnation: request.manager_incarnation };
+    let epoch = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
     accept(node, epoch, request.term).await?;
     if table.version < node.tables.version() {
         // A newer table arrived first. The initial replicas in this one may be long gone.
@@ -40,20 +40,20 @@ pub(crate) async fn handle_push(
     // Persist the admissions before the table, because the manager does not resend them to a node that has the table.
     // They apply in order, because pushes with an older era, term or version were dropped above.
     admit(&host, &request.admitted).await?;
-    node.book.from_table(&table.nodes);
+    node.book.record_from_table(&table.nodes);
     for route in
         table.groups.iter().filter(|route| replicas::creates_initial_replicas(epoch.era, route))
     {
         let own = route.members.iter().find(|member| member.node == node.info.id);
         let Some(own) = own else { continue };
         let found = replicas::initial_members_if_home(&table, route.id, node.info.id, own.replica);
-        let spec = GroupSpec { group: route.id, replica: own.replica, found };
+        let spec = GroupSpec { group: route.id, replica: own.replica, initial_members: found };
         match node.open_replica(&host, spec).await {
             Ok(_) => {}
             // Heartbeats report this replica. The rest of the table is still valid.
             Err(
-                error @ (HostError::Damaged { .. }
-                | HostError::NeedsRefill { .. }
+                error @ (HostError::Corrupt { .. }
+                | HostError::StateLost { .. }
                 | HostError::Occupied(_)
                 | HostError::Tombstone(_)),
             ) => {
@@ -81,7 +81,7 @@ pub(crate) async fn admit(host: &Host, lives: &[v1::AdmittedLife]) -> Result<(),
 }
 
 /// Rejects a push from a stale manager epoch or term (H6). The caller must hold `change_lock`.
-async fn accept(node: &Arc<Node>, epoch: Reign, term: u64) -> Result<(), Error> {
+async fn accept(node: &Arc<Node>, epoch: ManagerEpoch, term: u64) -> Result<(), Error> {
     Box::pin(node.enter_epoch(epoch)).await?;
     if node.fences.accept_push(epoch, term) {
         return Ok(());

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_runtime::disk::{create_folder, read_file, replace_file};
+use annulus_runtime::disk::{create_dir_durably, read_file, replace_file};
 use annulus_runtime::{Disk, DiskLock, Env};
 use annulus_types::{ClusterId, Error, NodeId};
 
@@ -122,8 +122,8 @@ impl Identity {
             };
             // A crash between the two writes leaves one copy outdated. Use the newer one.
             let later = |held: &Self| {
-                (read.boot_counter, !read.cluster.is_unborn())
-                    > (held.boot_counter, !held.cluster.is_unborn())
+                (read.boot_counter, !read.cluster.is_unset())
+                    > (held.boot_counter, !held.cluster.is_unset())
             };
             if newest.as_ref().is_none_or(later) {
                 newest = Some(read);
@@ -154,14 +154,14 @@ annulus_runtime::weakened!();
 
 /// A locked data directory and its identity.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DataDir {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     identity: Identity,
     _lock: Option<Box<dyn DiskLock>>,
 }
 
-impl Folder {
+impl DataDir {
     /// Creates the directory if needed, locks it, loads or generates its identity, and records a new boot.
     pub fn open(env: &Env, dir: &Path, node: NodeId) -> Result<Self, IdentityError> {
         Self::open_with(env, dir, node, Weakened::default())
@@ -174,7 +174,7 @@ impl Folder {
         weaken: Weakened,
     ) -> Result<Self, IdentityError> {
         let disk = Arc::clone(&env.disk);
-        create_folder(disk.as_ref(), dir)?;
+        create_dir_durably(disk.as_ref(), dir)?;
         let lock = match disk.lock_dir(dir) {
             Ok(lock) => Some(lock),
             Err(_) if weaken.is(Weaken::Lock) => None,
@@ -238,7 +238,7 @@ impl Folder {
         if self.identity.cluster == cluster {
             return Ok(());
         }
-        if !self.identity.cluster.is_unborn() {
+        if !self.identity.cluster.is_unset() {
             return Err(IdentityError::OtherCluster(self.identity.cluster));
         }
         let joined = Identity { cluster, ..self.identity };
@@ -262,8 +262,8 @@ mod tests {
     fn directory_is_exclusive_keeps_its_ids_and_counts_boots() {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let mut first = Folder::open(&env, directory.path(), NodeId(1)).unwrap();
-        let in_use = Folder::open(&env, directory.path(), NodeId(1)).unwrap_err();
+        let mut first = DataDir::open(&env, directory.path(), NodeId(1)).unwrap();
+        let in_use = DataDir::open(&env, directory.path(), NodeId(1)).unwrap_err();
         assert!(matches!(in_use, IdentityError::InUse(_)));
         first.join(ClusterId([1; 16])).unwrap();
         first.join(ClusterId([1; 16])).unwrap();
@@ -271,9 +271,9 @@ mod tests {
         assert!(matches!(other, IdentityError::OtherCluster(_)));
         let original = first.identity();
         drop(first);
-        let wrong = Folder::open(&env, directory.path(), NodeId(2)).unwrap_err();
+        let wrong = DataDir::open(&env, directory.path(), NodeId(2)).unwrap_err();
         assert!(matches!(wrong, IdentityError::OtherNode { .. }));
-        let again = Folder::open(&env, directory.path(), NodeId(1)).unwrap().identity();
+        let again = DataDir::open(&env, directory.path(), NodeId(1)).unwrap().identity();
         let (boot_counter, boot_id) = (original.boot_counter + 1, again.boot_id);
         assert_eq!(again, Identity { boot_counter, boot_id, ..original });
         assert_ne!(boot_id, original.boot_id, "each boot gets a new id");
@@ -287,9 +287,9 @@ mod tests {
     fn opened_twice(weaken: Weakened) -> Result<[Identity; 2], IdentityError> {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let mut first = Folder::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
+        let mut first = DataDir::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
         first.join(ClusterId([1; 16])).unwrap();
-        let second = Folder::open_with(&env, directory.path(), NodeId(1), weaken)?;
+        let second = DataDir::open_with(&env, directory.path(), NodeId(1), weaken)?;
         Ok([first.identity(), second.identity()])
     }
 
@@ -309,11 +309,11 @@ mod tests {
     fn reopen_after_rejection(weaken: Weakened) -> Result<[Identity; 2], IdentityError> {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let refused = Folder::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
+        let refused = DataDir::open_with(&env, directory.path(), NodeId(1), weaken).unwrap();
         let before = refused.identity();
         refused.mark_dead("boot 4 was seen").unwrap();
         drop(refused);
-        Folder::open_with(&env, directory.path(), NodeId(1), weaken)
+        DataDir::open_with(&env, directory.path(), NodeId(1), weaken)
             .map(|directory| [before, directory.identity()])
     }
 
@@ -338,11 +338,11 @@ mod tests {
     fn opening_requires_one_intact_copy() {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
-        let original = Folder::open(&env, directory.path(), NodeId(1)).unwrap().identity();
+        let original = DataDir::open(&env, directory.path(), NodeId(1)).unwrap().identity();
         for (damaged, copy) in COPIES.iter().enumerate() {
             let file = env.disk.open(&directory.path().join(copy), Open::Write).unwrap();
             file.write_all_at(&[9], 30).unwrap();
-            let opened = Folder::open(&env, directory.path(), NodeId(1));
+            let opened = DataDir::open(&env, directory.path(), NodeId(1));
             if damaged == 0 {
                 assert_eq!(opened.unwrap().identity().incarnation, original.incarnation);
                 // Opening repaired the copy, so corrupt it again for the second round.

@@ -14,19 +14,19 @@ use annulus_runtime::disk::{read_file, replace_file};
 use annulus_types::limits::DECODE_BYTES;
 use prost::Message;
 
-use super::identity::Folder;
+use super::identity::DataDir;
 
 const PLAN_FILE: &str = "birth";
 const ADOPTION_FILE: &str = "adoption";
 const VERSION: u8 = 1;
 
-impl Folder {
+impl DataDir {
     /// Returns the stored bootstrap plan, if any. A plan for another cluster is ignored: it is left over from an `init`
     /// that lost a race.
     pub(crate) fn plan(&self) -> Option<v1::Plan> {
         let cluster = self.identity().cluster;
         let plan: v1::Plan = self.read_message(PLAN_FILE)?;
-        (cluster.is_unborn() || plan.cluster_id.as_ref() == cluster.0).then_some(plan)
+        (cluster.is_unset() || plan.cluster_id.as_ref() == cluster.0).then_some(plan)
     }
 
     /// Durably stores the bootstrap plan.

@@ -28,7 +28,7 @@ pub(crate) fn open_engine(
     options: &Options,
     is_only_copy: bool,
 ) -> anyhow::Result<Arc<dyn Engine>> {
-    if let Some(engine) = &options.engine_at_hand {
+    if let Some(engine) = &options.engine_override {
         return Ok(Arc::clone(engine));
     }
     let dir = options.data_dir.join(format!("engine-{}", options.engine));
@@ -41,9 +41,9 @@ pub(crate) fn open_engine(
         return stop_on_failure(env, opened.context(advice)?);
     }
     let opened =
-        annulus_engine::open_or_move_aside(env.disk.as_ref(), options.engine, &dir, memory);
+        annulus_engine::open_or_quarantine(env.disk.as_ref(), options.engine, &dir, memory);
     let opened = opened.with_context(|| dir.display().to_string())?;
-    if let Some(aside) = opened.moved_aside {
+    if let Some(aside) = opened.quarantined {
         tracing::warn!(
             folder = %aside.display(),
             "the engine failed to open and was quarantined; rebuilding it from snapshots and the log"

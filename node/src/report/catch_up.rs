@@ -35,7 +35,7 @@ impl CatchUp {
         let max_staleness = MAX_APPLY_LAG + timing.poll + timing.lease;
         let is_stale = |age_us| Duration::from_micros(age_us) > max_staleness;
         self.behind.retain(|id| {
-            host.group(*id).is_some_and(|group| group.freshness().is_none_or(is_stale))
+            host.group(*id).is_some_and(|group| group.staleness_bound_us().is_none_or(is_stale))
         });
 
         let timeout = timing.lease * LEADER_TIMEOUT_LEASES;

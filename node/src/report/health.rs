@@ -32,17 +32,18 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
         return Some("its replicas are catching up".to_owned());
     }
     let mut groups = host.groups();
-    if groups.len() > 1 || host.held().len() > 1 {
+    if groups.len() > 1 || host.stored_replicas().len() > 1 {
         // The manager group serves no data.
         groups.retain(|group| group.id() != GroupId::MANAGER);
     }
     if groups.is_empty() {
         // A node without replicas is ready. A node whose replicas are all closed is not.
-        return (!host.held().is_empty()).then(|| "none of its replicas is open".to_owned());
+        return (!host.stored_replicas().is_empty())
+            .then(|| "none of its replicas is open".to_owned());
     }
     let mut reasons = Vec::new();
     for group in groups {
-        match group.check_whole() {
+        match group.check_caught_up() {
             Ok(()) => return None,
             Err(error) => reasons.push(format!("group {}: {error}", group.id())),
         }

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -249,9 +249,9 @@ impl HeartbeatSender {
             return;
         }
         if let Some(host) = self.node.host() {
-            host.raise_groups(reply.machine_version);
+            host.upgrade_groups(reply.machine_version);
         }
-        let epoch = Reign { era: reply.era, incarnation: reply.manager_incarnation };
+        let epoch = ManagerEpoch { era: reply.era, incarnation: reply.manager_incarnation };
         if epoch > self.node.fences.epoch()
             && let Err(error) = Box::pin(self.node.observe_epoch(epoch)).await
         {

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use annulus_peers::{Abilities, Reign, lease_ms};
+use annulus_peers::{Capabilities, ManagerEpoch, lease_ms};
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_raft::{Group, Host, MembershipView};
@@ -24,7 +24,7 @@ impl Node {
     /// Builds the report of a replica, using the given `membership`.
     pub(crate) fn report(&self, group: &Group, membership: MembershipView) -> v1::GroupReport {
         let status = group.status();
-        let seats = membership.seats.iter().map(|seat| v1::SeatReport {
+        let seats = membership.members.iter().map(|seat| v1::SeatReport {
             replica: seat.replica.0,
             node: seat.node.0,
             voter: seat.voter,
@@ -41,7 +41,7 @@ impl Node {
             seats: seats.collect(),
             last_index: status.last_index,
             applied_index: status.applied_index,
-            gate_open: status.gate_open,
+            gate_open: status.lease_valid,
             bytes: self.sizes.of(status.group),
             halted: status.halted.unwrap_or_default(),
             membership_committed: membership.committed,
@@ -51,7 +51,7 @@ impl Node {
     /// Builds a heartbeat without replica reports, as sent by a node that has not joined yet.
     pub(crate) fn empty_heartbeat(&self, cluster: ClusterId) -> v1::HeartbeatRequest {
         let identity = self.data_dir.lock().identity();
-        let Reign { era, incarnation } = self.fences.epoch();
+        let ManagerEpoch { era, incarnation } = self.fences.epoch();
         v1::HeartbeatRequest {
             cluster_id: cluster_bytes(cluster),
             info: Some((&self.info).into()),
@@ -62,8 +62,8 @@ impl Node {
             absent: Vec::new(),
             era,
             manager_incarnation: incarnation,
-            machine_version: Abilities::OWN.machine_version.into(),
-            features: Abilities::OWN.features,
+            machine_version: Capabilities::OWN.machine_version.into(),
+            features: Capabilities::OWN.features,
             lease_ms: Some(lease_ms(self.options.timing.lease)),
         }
     }

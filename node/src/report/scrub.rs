@@ -28,12 +28,12 @@ pub(crate) async fn run(node: Arc<Node>, interval: Duration) {
             let log = host.wal().clone();
             throttled(&node, node.env.blocking.run(move || log.scrub(number))).await;
         }
-        if !host.engine().keeps_what_is_durable() {
+        if !host.engine().is_crash_safe() {
             for group in host.groups() {
                 throttled(&node, host.verify_checkpoint(&group)).await;
             }
         }
-        for group in host.groups().into_iter().filter(|group| group.status().gate_open) {
+        for group in host.groups().into_iter().filter(|group| group.status().lease_valid) {
             throttled(&node, compare(&group)).await;
         }
     }
@@ -49,7 +49,7 @@ async fn throttled(node: &Node, work: impl Future) {
 
 async fn compare(group: &Group) {
     match Box::pin(group.verify_voters(COMPARE_TIMEOUT)).await {
-        Ok(comparison) => Box::pin(group.judge(&comparison)).await,
+        Ok(comparison) => Box::pin(group.distrust_outvoted(&comparison)).await,
         // Leadership has moved, or the node is busy with other digests.
         Err(error) => tracing::debug!(group = %group.id(), %error, "skipped a replica comparison"),
     }

@@ -14,7 +14,7 @@ use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NodeInfo, ReplicaId};
 
-use crate::relay::passed_on;
+use crate::relay::forwarded_request;
 use crate::{ManagerLeader, Node};
 
 /// The timeout for a node's status, excluding network latency.
@@ -76,7 +76,7 @@ impl Node {
 
     async fn fetch_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {
         let fetch = async {
-            let mut client = self.admin_at(info.id).await?;
+            let mut client = self.connect_admin(info.id).await?;
             let request = v1::StatusRequest { header: None, local: true };
             client.status(request).await.ok()?.into_inner().nodes.into_iter().next()
         };
@@ -89,8 +89,8 @@ impl Node {
             match self.manager_leader() {
                 ManagerLeader::Here(manager) => manager.overview().await.ok(),
                 ManagerLeader::At(leader) => {
-                    let mut client = self.admin_at(leader).await?;
-                    let request = passed_on(v1::OverviewRequest::default(), limit);
+                    let mut client = self.connect_admin(leader).await?;
+                    let request = forwarded_request(v1::OverviewRequest::default(), limit);
                     Some(client.overview(request).await.ok()?.into_inner())
                 }
                 ManagerLeader::Unknown => None,
@@ -134,7 +134,7 @@ impl Node {
 /// Returns the status of all stored replicas, sorted by group.
 fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
     // Read these before the open groups, so that a replica that opens in between is reported exactly once.
-    let (held, reasons) = (host.held(), host.absent());
+    let (held, reasons) = (host.stored_replicas(), host.absent());
     let mut replicas: Vec<v1::ReplicaStatus> = host
         .groups()
         .iter()
@@ -148,7 +148,7 @@ fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
                 leader: status.leader.map(|node| node.0),
                 last_index: status.last_index,
                 applied_index: status.applied_index,
-                gate_open: status.gate_open,
+                gate_open: status.lease_valid,
                 halted: status.halted.unwrap_or_default(),
             }
         })

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use annulus_proto::v1;
-use annulus_raft::{Compared, Comparison, Group, Verdict};
+use annulus_raft::{ComparedReplica, Comparison, Group, Verdict};
 use annulus_types::{Error, GroupId, NodeId};
 
 use crate::{ManagerLeader, Node};
@@ -33,7 +33,7 @@ impl Node {
         let mut believed = None;
         if let Some(group) = &own {
             let status = group.status();
-            if status.gate_open {
+            if status.lease_valid {
                 return Ok(Leader::Here(Arc::clone(group)));
             }
             believed = status.leader;
@@ -66,7 +66,7 @@ pub(crate) fn reply_of(comparison: &Comparison) -> v1::VerifyReply {
     }
 }
 
-fn replica_of(compared: &Compared) -> v1::ReplicaDigest {
+fn replica_of(compared: &ComparedReplica) -> v1::ReplicaDigest {
     let verdict = match compared.verdict {
         Verdict::Equal => v1::Verdict::Equal,
         Verdict::Different => v1::Verdict::Different,
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn reply_includes_all_digests_and_reasons() {
         let digest = Digest { whole: 0x0102, files: vec![(7, 1), (9, u128::MAX)] };
-        let compared = |replica, verdict, digest, reason: &str| Compared {
+        let compared = |replica, verdict, digest, reason: &str| ComparedReplica {
             replica: ReplicaId(replica),
             node: NodeId(1),
             verdict,

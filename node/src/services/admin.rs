@@ -14,17 +14,17 @@ use std::time::Duration;
 use annulus_proto::convert::{error_of, header_of, status_of};
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::admin_server::Admin;
-use annulus_proto::{Headed, v1};
+use annulus_proto::{AdminRequest, v1};
 use annulus_server::deadline::{deadline_of, working_limit};
 use annulus_shard_manager::Manager;
-use annulus_types::limits::{DEADLINE_DEFAULT, DEADLINE_MOST};
+use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId};
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::bootstrap::{self, adoption};
-use crate::relay::{is_passed_on, passed_on};
+use crate::relay::{forwarded_request, is_forwarded};
 use crate::report::verify;
 use crate::{ManagerLeader, Node};
 
@@ -58,10 +58,10 @@ struct ParsedRequest<Q> {
 
 impl AdminService {
     /// Parses a request and validates its header.
-    fn open<Q: Headed>(&self, request: Request<Q>) -> Result<ParsedRequest<Q>, Status> {
-        let whole = deadline_of(request.metadata()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MOST);
+    fn open<Q: AdminRequest>(&self, request: Request<Q>) -> Result<ParsedRequest<Q>, Status> {
+        let whole = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
         let limit = working_limit(whole);
-        let is_passed_on = is_passed_on(&request);
+        let is_passed_on = is_forwarded(&request);
         let message = request.into_inner();
         let header = header_of(message.header()).map_err(to_status)?;
         self.0.serving.get(&header).map_err(to_status)?;
@@ -69,7 +69,7 @@ impl AdminService {
     }
 
     /// Handles a request locally if this node is the manager's leader, and forwards it otherwise.
-    async fn on_manager_leader<Q: Headed, R>(
+    async fn on_manager_leader<Q: AdminRequest, R>(
         &self,
         request: Request<Q>,
         here: LocalHandler<Q, R>,
@@ -102,13 +102,14 @@ impl AdminService {
         let Some(info) = self.0.book.find(leader) else { return Err(not_leader(Some(leader))) };
         let clock = &self.0.env.clock;
         let began_us = clock.monotonic_us();
-        let Ok(Some(client)) = tokio::time::timeout(limit, self.0.admin_at(leader)).await else {
+        let Ok(Some(client)) = tokio::time::timeout(limit, self.0.connect_admin(leader)).await
+        else {
             let addr = info.peer_addr;
             let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
             return Err(to_status(Error::not_ready(reason)));
         };
         let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
-        let answered = there(client, passed_on(message, limit.saturating_sub(spent))).await;
+        let answered = there(client, forwarded_request(message, limit.saturating_sub(spent))).await;
         // Drop the response metadata, which belongs to the other connection.
         let answered = answered.map(|response| Response::new(response.into_inner()));
         answered.map_err(|status| to_status(error_of(&status)))
@@ -150,7 +151,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::AdoptNodesRequest>,
     ) -> Result<Response<v1::AdoptNodesReply>, Status> {
-        let whole = deadline_of(request.metadata()).unwrap_or(DEADLINE_MOST).min(DEADLINE_MOST);
+        let whole = deadline_of(request.metadata()).unwrap_or(MAX_DEADLINE).min(MAX_DEADLINE);
         let (limit, request) = (working_limit(whole), request.into_inner());
         let reply = Box::pin(adoption::adopt_nodes(&self.0, request, limit)).await;
         reply.map(Response::new).map_err(to_status)

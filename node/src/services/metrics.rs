@@ -48,7 +48,7 @@ impl Samples {
     }
 
     fn replication(&self, host: &Host) -> Result<()> {
-        let (wal, work, moves) = (host.wal().stats(), host.work(), host.move_traffic());
+        let (wal, work, moves) = (host.wal().stats(), host.write_stats(), host.move_traffic());
         for (name, help, value) in [
             ("annulus_wal_syncs_total", "fdatasync calls on the log.", wal.syncs),
             ("annulus_wal_batches_total", "Batches written to the log.", wal.batches),
@@ -96,7 +96,7 @@ impl Samples {
                 (&applied, status.applied_index),
                 (&last, status.last_index),
                 (&leads, u64::from(status.role == Role::Leader)),
-                (&lease, u64::from(status.gate_open)),
+                (&lease, u64::from(status.lease_valid)),
             ] {
                 gauges.with_label_values(&labels).set(value.try_into().unwrap_or(i64::MAX));
             }

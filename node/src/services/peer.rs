@@ -67,7 +67,7 @@ impl Peer for PeerService {
             cluster_id: cluster_bytes(identity.cluster),
             info: Some((&self.0.info).into()),
             incarnation: identity.incarnation,
-            features: annulus_peers::Abilities::OWN.features,
+            features: annulus_peers::Capabilities::OWN.features,
         }))
     }
 
@@ -106,7 +106,7 @@ impl Peer for PeerService {
             && let Some(info) = request.info
         {
             // The node may be new or have a new address, which the manager needs for its commands.
-            self.0.book.told(info.into());
+            self.0.book.record_self_reported(info.into());
         }
         Ok(Response::new(reply))
     }

@@ -16,7 +16,7 @@ use crate::v1::error_detail::Kind;
 
 /// A detail that exceeds this size is sent without its routing table, and the caller fetches the table separately. A
 /// status travels in HTTP/2 headers, which receivers limit to 16 KiB by default, and base64 adds a third.
-pub const DETAIL_BYTES_MOST: usize = 8 * 1024;
+pub const MAX_DETAIL_BYTES: usize = 8 * 1024;
 
 impl From<MayHaveApplied> for v1::MayHaveApplied {
     fn from(applied: MayHaveApplied) -> Self {
@@ -201,7 +201,7 @@ const DETAIL_TYPE: &str = "type.googleapis.com/annulus.v1.ErrorDetail";
 
 /// Encodes `error` for third-party clients. Their gRPC libraries accept only a `google.rpc.Status` in the details.
 #[must_use]
-pub fn foreign_status_of(error: &Error) -> Status {
+pub fn standard_status_of(error: &Error) -> Status {
     // These clients do not use routing tables.
     let kind = match &error.kind {
         ErrorKind::StaleRoute { .. } => ErrorKind::StaleRoute { routes: None },
@@ -220,7 +220,7 @@ pub fn foreign_status_of(error: &Error) -> Status {
 #[must_use]
 pub fn status_of(error: &Error) -> Status {
     let mut detail = v1::ErrorDetail::from(error);
-    if detail.encoded_len() > DETAIL_BYTES_MOST
+    if detail.encoded_len() > MAX_DETAIL_BYTES
         && let Some(Kind::StaleRoute(stale)) = &mut detail.kind
     {
         stale.routes = None;

@@ -11,6 +11,10 @@ mod multi;
 mod op;
 mod receipt;
 mod routes;
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{MAX_DETAIL_BYTES as DETAIL_BYTES_MOST, standard_status_of as foreign_status_of};
+
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +25,7 @@ use annulus_types::{
 };
 use bytes::Bytes;
 
-pub use error::{DETAIL_BYTES_MOST, error_of, foreign_status_of, status_of};
+pub use error::{MAX_DETAIL_BYTES, error_of, standard_status_of, status_of};
 pub use multi::{Item, Items};
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use receipt::{mode_of, role_of, served_by_of};

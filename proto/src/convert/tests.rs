@@ -149,7 +149,7 @@ fn errors_round_trip_through_a_status() {
             assert_eq!(error_of(&status), error);
             assert_eq!(status.message(), error.to_string());
 
-            let status = foreign_status_of(&error);
+            let status = standard_status_of(&error);
             let decoded = tonic_types::Status::decode(status.details()).unwrap();
             assert_eq!((decoded.code, &*decoded.message), (status.code().into(), status.message()));
             let kind = match kind.clone() {
@@ -208,7 +208,7 @@ fn transport_status_has_an_unknown_outcome() {
 fn oversized_routing_table_is_omitted_from_a_status() {
     let routes = Some(Box::new(table(limits::SHARDS)));
     let status = status_of(&Error::refused(ErrorKind::StaleRoute { routes }));
-    assert!(status.details().len() <= DETAIL_BYTES_MOST);
+    assert!(status.details().len() <= MAX_DETAIL_BYTES);
     assert_eq!(error_of(&status), Error::refused(ErrorKind::StaleRoute { routes: None }));
 
     let routes = Some(Box::new(table(128)));

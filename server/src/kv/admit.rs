@@ -12,7 +12,7 @@ use annulus_proto::calls::{CallSpec, KvRequest};
 use annulus_proto::convert::{Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::limits::{DEADLINE_DEFAULT, DEADLINE_MOST, KEY_BYTES};
+use annulus_types::limits::{DEFAULT_DEADLINE, KEY_BYTES, MAX_DEADLINE};
 use annulus_types::{Error, ShardId, Token};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -45,7 +45,7 @@ impl Context {
 
 /// The node's deadline for a call that arrived at `now`. It leaves time for the reply to reach the caller.
 pub(super) fn deadline_for(now: Instant, timeout: Option<Duration>) -> Instant {
-    now + working_limit(timeout.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MOST))
+    now + working_limit(timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE))
 }
 
 /// A valid call.

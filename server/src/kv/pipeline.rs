@@ -10,7 +10,7 @@
 //! - Writes with the same routing key in one message reach their group in order. If the node rejects one, it also
 //!   rejects the later ones.
 //! - Unsent answers hold at most [`MAX_UNSENT_BYTES`] plus the output of one read job.
-//! - While calls are outstanding, the node sends a message at least every [`PIPELINE_BEAT`].
+//! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
 mod outbox;
@@ -27,7 +27,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposal};
 use annulus_types::limits::{
-    PIPELINE_BEAT, PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_MESSAGE_BYTES,
+    PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
 };
 use annulus_types::{Error, ErrorKind, Token};
 use futures_util::Stream;
@@ -105,7 +105,7 @@ impl Pipeline {
             answers: VecDeque::new(),
             answers_bytes: 0,
             unsent,
-            keepalive: Box::pin(sleep(PIPELINE_BEAT)),
+            keepalive: Box::pin(sleep(PIPELINE_KEEPALIVE_INTERVAL)),
             last_sent: Instant::now(),
         }
     }
@@ -282,7 +282,7 @@ impl Pipeline {
     fn poll_keepalive(&mut self, cx: &mut task::Context<'_>) -> Poll<()> {
         loop {
             ready!(self.keepalive.as_mut().poll(cx));
-            let due = self.last_sent + PIPELINE_BEAT;
+            let due = self.last_sent + PIPELINE_KEEPALIVE_INTERVAL;
             if due <= Instant::now() {
                 return Poll::Ready(());
             }

@@ -218,8 +218,8 @@ impl GroupRead<'_> {
 
     /// Builds a proof from the replica's own state, without contacting the leader.
     fn local_proof(&self) -> Result<Proof, Error> {
-        self.group.check_whole()?;
-        let since = self.group.vouched();
+        self.group.check_caught_up()?;
+        let since = self.group.current_as_of();
         let (role, term) = self.group.role();
         Ok(Proof { served_by: ServedBy::Local, role, term, since })
     }

@@ -1,7 +1,7 @@
 //! Serves calls that arrive as RPCs of their own, and forwards them if the caller cannot route.
 
 use annulus_proto::calls::KvRequest;
-use annulus_proto::convert::{foreign_status_of, status_of};
+use annulus_proto::convert::{standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -110,7 +110,7 @@ impl KvService {
         charge: Charge<'_>,
     ) -> Result<Response<T>, Status> {
         self.metrics.finish(rpc.timer, result.as_ref().err(), Instant::now());
-        let status = if rpc.has_routes { status_of } else { foreign_status_of };
+        let status = if rpc.has_routes { status_of } else { standard_status_of };
         let mut response = Response::new(result.map_err(|error| status(&error))?);
         if let Some(reservation) = charge.finish() {
             response.extensions_mut().get_or_insert_default::<Unsent>().push(reservation);

@@ -9,7 +9,7 @@
 use std::num::NonZeroU64;
 
 use annulus_proto::v1;
-use annulus_types::limits::{TTL_MS_MOST, VALUE_BYTES};
+use annulus_types::limits::{MAX_TTL_MS, VALUE_BYTES};
 use annulus_types::{Error, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -83,8 +83,8 @@ pub(super) fn check_value(
 
 pub(super) fn check_ttl(field: &str, ttl_ms: Option<u64>) -> Result<Option<NonZeroU64>, Error> {
     match ttl_ms {
-        Some(ms) if ms == 0 || ms > TTL_MS_MOST => {
-            Err(Error::bad_request(field, format!("must be 1 to {TTL_MS_MOST} ms, got {ms}")))
+        Some(ms) if ms == 0 || ms > MAX_TTL_MS => {
+            Err(Error::bad_request(field, format!("must be 1 to {MAX_TTL_MS} ms, got {ms}")))
         }
         _ => Ok(ttl_ms.and_then(NonZeroU64::new)),
     }

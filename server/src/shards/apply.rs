@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError};
-use annulus_raft::{Applying, Operation};
+use annulus_raft::{ApplyContext, Operation};
 use annulus_runtime::blocking::in_place;
 use annulus_types::{Epoch, Revision, ShardId, Token, token_of};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use super::{MachineState, ShardMachine, ShardState, records, shard_of, unreadabl
 use crate::expiry::ExpiryIndex;
 use crate::operation::{Create, Identified, Op, Scope};
 use crate::outcome::{Outcome, Point};
-use crate::stored::{Head, VALUE_HEADER_BYTES, Value};
+use crate::stored::{ShardHead, VALUE_HEADER_BYTES, Value};
 use crate::txn::{KeyState, RowKey, Txn, parse_number};
 use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
 
@@ -78,7 +78,7 @@ impl ShardMachine {
     /// Applies the operations of one entry and returns an encoded outcome for each.
     pub(super) fn apply_entry(
         &self,
-        at: &Applying,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
@@ -159,7 +159,7 @@ impl ShardMachine {
 
     fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         let engine = &self.shards.engine;
-        match engine.get_at_hand(&[], keys, usize::MAX)? {
+        match engine.get_cached(&[], keys, usize::MAX)? {
             Some(values) => Ok(values),
             // A disk read may block behind a sync.
             None => in_place(|| engine.get(keys)),
@@ -169,7 +169,7 @@ impl ShardMachine {
     /// Creates an empty shard under a new prefix.
     fn create(&self, first: u16, count: u16, epoch: Epoch) -> Result<ShardState, EngineError> {
         let prefix = self.shards.allocate_prefix()?;
-        let head = Head {
+        let head = ShardHead {
             prefix,
             first,
             count,
@@ -301,7 +301,7 @@ impl ShardState {
     }
 
     fn point(&self, group_time_ms: u64) -> Point {
-        let Head { revision, epoch, .. } = self.head;
+        let ShardHead { revision, epoch, .. } = self.head;
         Point { revision, epoch, shard_time_ms: self.head.shard_time_ms(group_time_ms) }
     }
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::records::{HEAD, RecordKey, parse_key};
 use super::{Shard, unreadable};
-use crate::stored::Head;
+use crate::stored::ShardHead;
 
 struct PendingDeletion {
     prefix: Prefix,
@@ -73,7 +73,7 @@ pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineErr
         let Some(RecordKey { group, shard, part: HEAD, rest: [] }) = parse_key(&record) else {
             return Err(unreadable("shard record has no head row"));
         };
-        referenced.insert(Head::decode(stored).map_err(unreadable)?.prefix);
+        referenced.insert(ShardHead::decode(stored).map_err(unreadable)?.prefix);
         records.start = key::record_range(group, shard).end;
     }
     let mut orphans = Vec::new();

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_types::ShardId;
 use parking_lot::RwLock;
 
-use crate::stored::Head;
+use crate::stored::ShardHead;
 
 /// The cached heads and time of one group.
 #[derive(Debug, Default)]
@@ -30,13 +30,13 @@ pub(super) struct HeadCache {
 #[derive(Debug, Default)]
 struct Records {
     group_time_ms: u64,
-    heads: BTreeMap<ShardId, Head>,
+    heads: BTreeMap<ShardId, ShardHead>,
 }
 
 /// A head and group time, with the sequence number at which they were read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedHead {
-    pub(super) head: Head,
+    pub(super) head: ShardHead,
     pub(super) group_time_ms: u64,
     sequence: u64,
 }
@@ -44,7 +44,7 @@ pub(super) struct CachedHead {
 impl HeadCache {
     pub(super) fn new(
         group_time_ms: u64,
-        heads: impl IntoIterator<Item = (ShardId, Head)>,
+        heads: impl IntoIterator<Item = (ShardId, ShardHead)>,
     ) -> Self {
         let heads = heads.into_iter().collect();
         Self { sequence: AtomicU64::new(0), records: RwLock::new(Records { group_time_ms, heads }) }
@@ -62,7 +62,7 @@ impl HeadCache {
     pub(super) fn publish(
         &self,
         group_time_ms: u64,
-        changed: impl IntoIterator<Item = (ShardId, Head)>,
+        changed: impl IntoIterator<Item = (ShardId, ShardHead)>,
     ) {
         let mut records = self.records.write();
         records.group_time_ms = group_time_ms;
@@ -73,7 +73,7 @@ impl HeadCache {
     }
 
     /// Replaces all heads. The cache stays invalid until the next entry.
-    pub(super) fn replace(&self, heads: impl IntoIterator<Item = (ShardId, Head)>) {
+    pub(super) fn replace(&self, heads: impl IntoIterator<Item = (ShardId, ShardHead)>) {
         self.invalidate();
         self.records.write().heads = heads.into_iter().collect();
     }

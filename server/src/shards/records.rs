@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::{ShardState, unreadable};
 use crate::expiry::ExpiryIndex;
-use crate::stored::Head;
+use crate::stored::ShardHead;
 use crate::writers::Writers;
 
 pub(super) const HEAD: u8 = 0;
@@ -91,7 +91,7 @@ pub(super) fn load(
     for_each_row(engine, group, |record, value| {
         match parse_key(&record) {
             Some(RecordKey { shard, part: HEAD, rest: [], .. }) => {
-                let head = Head::decode(value).map_err(unreadable)?;
+                let head = ShardHead::decode(value).map_err(unreadable)?;
                 let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
                 shards.insert(shard, ShardState { head, writers, deadlines });
             }

@@ -28,7 +28,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::records::{self, HEAD, WRITER};
 use super::{ShardMachine, ShardState, shard_of, unreadable};
 use crate::expiry::ExpiryIndex;
-use crate::stored::Head;
+use crate::stored::ShardHead;
 use crate::writers::Writers;
 
 const DATA: u8 = 1;
@@ -62,8 +62,8 @@ pub(super) fn export(
     if let Some(part) = key.strip_prefix(&record[..]) {
         let value = match part {
             [HEAD] => {
-                let head = Head::decode(value).map_err(unreadable)?;
-                Head { prefix: Prefix(0), ..head }.encode()
+                let head = ShardHead::decode(value).map_err(unreadable)?;
+                ShardHead { prefix: Prefix(0), ..head }.encode()
             }
             _ => value,
         };
@@ -87,7 +87,7 @@ fn tagged(kind: u8, rest: &[u8]) -> Bytes {
 /// A shard that is being imported.
 struct ImportedShard {
     prefix: Prefix,
-    head: Option<Head>,
+    head: Option<ShardHead>,
     writers: Writers,
     /// Loaded after all rows have been written.
     deadlines: ExpiryIndex,
@@ -128,8 +128,8 @@ impl Import for SnapshotImport {
                     batch.put(data.freeze(), value);
                 }
                 Some((&RECORD, [HEAD])) => {
-                    let head = Head::decode(value).map_err(unreadable)?;
-                    imported.head = Some(Head { prefix: imported.prefix, ..head });
+                    let head = ShardHead::decode(value).map_err(unreadable)?;
+                    imported.head = Some(ShardHead { prefix: imported.prefix, ..head });
                 }
                 Some((&RECORD, [WRITER, writer @ ..])) => {
                     let writer = records::writer_of(writer)

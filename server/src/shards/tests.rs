@@ -55,11 +55,11 @@ impl Fixture {
     }
 
     /// Advances to the next log entry.
-    fn next_entry(&mut self) -> Applying {
+    fn next_entry(&mut self) -> ApplyContext {
         self.index += 1;
         let id = annulus_raft::EntryId { term: 1, leader: ReplicaId(1), index: self.index };
         let group_time_ms = self.time_ms();
-        Applying { group: GroupId(9), id, version: 1, group_time_ms, wall_ms: 0 }
+        ApplyContext { group: GroupId(9), id, version: 1, group_time_ms, wall_ms: 0 }
     }
 
     /// The group time of the last entry.
@@ -262,7 +262,7 @@ fn snapshot_installs_the_same_shards_under_new_prefixes() {
             let there = node.shards.find(token).unwrap();
             let head = source.shards.head(&shard).unwrap().unwrap();
             let found = node.shards.head(&there).unwrap().unwrap();
-            assert_eq!(Head { prefix: head.prefix, ..found }, head, "only the prefix differs");
+            assert_eq!(ShardHead { prefix: head.prefix, ..found }, head, "only the prefix differs");
             assert!(head.keys > 0 && found.prefix > old);
         }
         for number in 0..20 {
@@ -331,7 +331,7 @@ fn snapshot_rows_omit_the_prefix_and_are_validated() {
     let (_, rows) = files_of(&source).remove(0);
     let (name, head) = rows[0].clone();
     assert_eq!(name.as_ref(), [2, 0]);
-    assert_eq!(Head::decode(head).unwrap().prefix, Prefix(0));
+    assert_eq!(ShardHead::decode(head).unwrap().prefix, Prefix(0));
 
     let target = Fixture::new();
     let mut import = Arc::clone(&target.machine).import();

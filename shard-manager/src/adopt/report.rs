@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 
-use super::Told;
+use super::NodeSurvey;
 use crate::state::{StateExt, id_of};
 
 /// Maximum number of differences listed per kind. The rest are only counted.
@@ -15,7 +15,7 @@ const MAX_LISTED: usize = 20;
 
 /// A replica that is not a member of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stray {
+pub struct Orphan {
     pub group: u64,
     pub replica: u64,
     pub node: u32,
@@ -25,7 +25,7 @@ pub struct Stray {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Orphan replicas, sorted by group. Adoption does not destroy them.
-    pub strays: Vec<Stray>,
+    pub orphans: Vec<Orphan>,
     /// Values restored from the export.
     pub taken: Vec<String>,
     /// Differences in which the nodes overruled the export.
@@ -34,8 +34,12 @@ pub struct Report {
 
 /// Compares the adopted state with the node reports and the export.
 #[must_use]
-pub fn report(told: &[Told], from: Option<&v1::ManagerState>, state: &v1::ManagerState) -> Report {
-    let mut report = Report { strays: strays(told, state), ..Report::default() };
+pub fn report(
+    told: &[NodeSurvey],
+    from: Option<&v1::ManagerState>,
+    state: &v1::ManagerState,
+) -> Report {
+    let mut report = Report { orphans: strays(told, state), ..Report::default() };
     if let Some(from) = from {
         report.taken = taken(from, state);
         report.overruled = groups(from, state);
@@ -45,7 +49,7 @@ pub fn report(told: &[Told], from: Option<&v1::ManagerState>, state: &v1::Manage
     report
 }
 
-fn strays(told: &[Told], state: &v1::ManagerState) -> Vec<Stray> {
+fn strays(told: &[NodeSurvey], state: &v1::ManagerState) -> Vec<Orphan> {
     let mut strays = BTreeSet::new();
     for heartbeat in told.iter().map(|told| &told.heartbeat) {
         let node = heartbeat.info.as_ref().map_or(0, |info| info.id);
@@ -54,7 +58,7 @@ fn strays(told: &[Told], state: &v1::ManagerState) -> Vec<Stray> {
             let has_seat = group
                 .is_some_and(|group| group.members.iter().any(|it| it.replica == held.replica));
             if !has_seat {
-                strays.insert(Stray { group: held.group, replica: held.replica, node });
+                strays.insert(Orphan { group: held.group, replica: held.replica, node });
             }
         }
     }

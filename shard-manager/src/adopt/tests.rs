@@ -7,7 +7,7 @@ use crate::state::{StateExt, from_plan};
 use crate::testing::{node_of, plan_of};
 
 /// The survey reply of node `id`. All of its replicas report membership index 9.
-fn told(state: &v1::ManagerState, id: u32) -> Told {
+fn told(state: &v1::ManagerState, id: u32) -> NodeSurvey {
     let report = |group: &v1::GroupRecord| v1::GroupReport {
         group: group.id,
         replica: group.members.iter().find(|member| member.node == id).unwrap().replica,
@@ -27,7 +27,7 @@ fn told(state: &v1::ManagerState, id: u32) -> Told {
         ..Default::default()
     };
     let lives = state.admitted().into_iter().map(|life| (life.node, life.incarnation)).collect();
-    Told { heartbeat, table: Some(state.table()), lives }
+    NodeSurvey { heartbeat, table: Some(state.table()), incarnations: lives }
 }
 
 fn seat(member: &v1::MemberRoute) -> v1::SeatReport {
@@ -58,7 +58,7 @@ fn nodes_of(members: &[v1::MemberRoute]) -> Vec<u32> {
 #[test]
 fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     let after = adopt(&all, None, next_era(&all, None), 6).unwrap();
     assert_eq!((after.era, after.incarnation), (4, 6));
     assert_eq!((after.lanes, after.replication, after.shards_total), (4, 3, 128));
@@ -80,7 +80,7 @@ fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
 #[test]
 fn newest_membership_and_highest_epoch_win() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     // One report is newer, one is newest but uncommitted, and one table has a stale shard.
     let group = before.groups[0].id;
     let reports = all.iter_mut().flat_map(|told| &mut told.heartbeat.groups);
@@ -105,7 +105,7 @@ fn newest_membership_and_highest_epoch_win() {
 #[test]
 fn silent_node_is_down_and_can_return_with_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
+    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
     let remembered = adopt(&some, None, 4, 6).unwrap();
     assert_eq!(
         remembered.node(3).unwrap().incarnation,
@@ -113,7 +113,7 @@ fn silent_node_is_down_and_can_return_with_its_replicas() {
         "the other nodes remember its incarnation"
     );
     // Now no node remembers the incarnation.
-    some.iter_mut().for_each(|told| told.lives.clear());
+    some.iter_mut().for_each(|told| told.incarnations.clear());
     let mut after = adopt(&some, None, 4, 6).unwrap();
     let absent = after.node(3).unwrap();
     assert_eq!((absent.state(), absent.incarnation), (v1::NodeState::Down, 0));
@@ -129,8 +129,8 @@ fn silent_node_is_down_and_can_return_with_its_replicas() {
 #[test]
 fn export_supplies_the_incarnation_of_a_silent_node() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
-    some.iter_mut().for_each(|told| told.lives.clear());
+    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
+    some.iter_mut().for_each(|told| told.incarnations.clear());
     let mut after = adopt(&some, Some(&before), 4, 6).unwrap();
     assert_eq!(after.node(3).unwrap().incarnation, 7);
     let held = members_on(&after, 3);
@@ -144,7 +144,7 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
     // The source with the newer table wins.
     for told in &mut some {
         told.table.as_mut().unwrap().version = TableVersion(5);
-        told.lives.insert(3, 9);
+        told.incarnations.insert(3, 9);
     }
     let after = adopt(&some, Some(&before), 4, 6).unwrap();
     assert_eq!(after.node(3).unwrap().incarnation, 9);
@@ -153,23 +153,23 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
 #[test]
 fn replaced_data_directory_is_rejected() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
-    let refused = Err(AdoptError::GivenUp(3));
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let refused = Err(AdoptError::ReplacedDirectory(3));
     for at in [0, 1, 3] {
-        all[at].lives.insert(3, 8);
+        all[at].incarnations.insert(3, 8);
     }
     assert_eq!(adopt(&all, None, 4, 6), refused);
     // A node that was offline still remembers the old incarnation.
     for at in [0, 1] {
         all[at].table.as_mut().unwrap().version = TableVersion(5);
     }
-    all[3].lives.insert(3, 7);
+    all[3].incarnations.insert(3, 7);
     assert_eq!(adopt(&all, None, 4, 6), refused);
     // Node 3 has a newer table than the nodes that disagree, so it was admitted later.
     all[2].table.as_mut().unwrap().version = TableVersion(6);
     assert_eq!(adopt(&all, None, 4, 6).unwrap().node(3).unwrap().incarnation, 7);
 
-    let all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     let mut exported = before;
     (exported.nodes[2].incarnation, exported.nodes[2].former) = (8, vec![7]);
     assert_eq!(adopt(&all, Some(&exported), 4, 6), refused);
@@ -178,7 +178,7 @@ fn replaced_data_directory_is_rejected() {
 #[test]
 fn empty_data_directory_replaces_a_lost_one() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     all[2].table = None;
     all[2].heartbeat.incarnation = 8;
     all[2].heartbeat.groups.clear();
@@ -191,13 +191,13 @@ fn empty_data_directory_replaces_a_lost_one() {
     all[2].heartbeat.groups.push(v1::GroupReport { replica, ..Default::default() });
     assert_eq!(adopt(&all, None, 5, 7).unwrap().node(3).unwrap().incarnation, 8);
     all[2].heartbeat.groups[0].group = before.groups[0].id;
-    assert_eq!(adopt(&all, None, 5, 7), Err(AdoptError::GivenUp(3)));
+    assert_eq!(adopt(&all, None, 5, 7), Err(AdoptError::ReplacedDirectory(3)));
 }
 
 #[test]
 fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     let group = before.groups[0].clone();
     for told in &mut all {
         told.heartbeat.groups.retain(|report| report.group != group.id);
@@ -215,7 +215,7 @@ fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
 #[test]
 fn new_incarnation_of_a_silent_node_loses_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let some: Vec<Told> = [1, 2, 4].map(|id| told(&before, id)).into();
+    let some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
     let mut after = adopt(&some, None, 4, 6).unwrap();
     admit(&mut after, 8, Vec::new());
     let back = after.node(3).unwrap();
@@ -227,7 +227,7 @@ fn new_incarnation_of_a_silent_node_loses_its_replicas() {
 #[test]
 fn replica_missing_from_its_node_is_lost() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     let gone = all[1].heartbeat.groups.remove(0).replica;
     // A closed replica is not lost.
     let closed = all[1].heartbeat.groups.remove(0);
@@ -240,7 +240,7 @@ fn replica_missing_from_its_node_is_lost() {
 #[test]
 fn learner_does_not_raise_the_replication_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<Told> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
     let group = &before.groups[0];
     let node = (1..=4).find(|id| group.members.iter().all(|it| it.node != *id)).unwrap();
     let learner = v1::SeatReport { node, replica: 77, voter: false, matched: 0 };
@@ -265,7 +265,7 @@ fn report_lists_changes_since_the_export() {
             group.home = group.members[0].node;
         }
     }
-    let mut some: Vec<Told> = (1..=3).map(|id| told(&now, id)).collect();
+    let mut some: Vec<NodeSurvey> = (1..=3).map(|id| told(&now, id)).collect();
     let group = now.groups[0].id;
     let stray = v1::GroupReport { group, replica: 99, ..Default::default() };
     some[0].heartbeat.groups.push(stray);
@@ -273,7 +273,7 @@ fn report_lists_changes_since_the_export() {
     assert_eq!(after.node(4).unwrap().state(), v1::NodeState::Removed);
     assert_eq!(after.node(2).unwrap().info.as_ref().unwrap().weight, 250);
     let report = report(&some, Some(&exported), &after);
-    assert_eq!(report.strays, [Stray { group, replica: 99, node: 1 }]);
+    assert_eq!(report.orphans, [Orphan { group, replica: 99, node: 1 }]);
     assert!(report.taken[0].starts_with("settings: down_after_ms 300000, rebalance auto"));
     let told = report.overruled.join("\n");
     assert!(told.contains("node 2: weight is 250 hundredths, not 100"), "{told}");
@@ -290,7 +290,7 @@ fn export_restores_what_nodes_do_not_know() {
     before.settings = Some(v1::ClusterSettings { down_after_ms: 9_000, ..DEFAULT_SETTINGS });
     before.nodes[1].draining = true;
     before.nodes[3].set_state(v1::NodeState::Removed);
-    let some: Vec<Told> = [1, 2].map(|id| told(&before, id)).into();
+    let some: Vec<NodeSurvey> = [1, 2].map(|id| told(&before, id)).into();
     let after = adopt(&some, Some(&before), next_era(&some, Some(&before)), 6).unwrap();
     assert_eq!(after.era, 9);
     assert_eq!(after.settings().down_after_ms, 9_000);
@@ -302,8 +302,8 @@ fn export_restores_what_nodes_do_not_know() {
 #[test]
 fn inconsistent_input_is_rejected() {
     let state = from_plan(&plan_of(3)).unwrap();
-    let good: Vec<Told> = (1..=3).map(|id| told(&state, id)).collect();
-    assert_eq!(adopt(&[], None, 4, 6), Err(AdoptError::Nobody));
+    let good: Vec<NodeSurvey> = (1..=3).map(|id| told(&state, id)).collect();
+    assert_eq!(adopt(&[], None, 4, 6), Err(AdoptError::NoResponse));
     assert_eq!(adopt(&good, None, 4, 5), Err(AdoptError::Incarnation(5)));
     let mut foreign = good.clone();
     foreign[1].heartbeat.cluster_id = vec![9; 16].into();

@@ -9,7 +9,7 @@
 
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change as Wanted;
-use annulus_ring::placement::WEIGHT_LIMIT;
+use annulus_ring::placement::MAX_WEIGHT;
 
 use super::{Change, Rejection, Subject};
 use crate::state::{StateExt, id_of, is_up, members_on, new_node};
@@ -89,8 +89,8 @@ pub fn outdated(node: u32, known: u32, needed: u16) -> Option<String> {
 }
 
 fn check_new(info: &v1::NodeInfo) -> Result<(), String> {
-    if info.weight == 0 || info.weight > WEIGHT_LIMIT {
-        return Err(format!("the weight must be from 1 to {WEIGHT_LIMIT}, got {}", info.weight));
+    if info.weight == 0 || info.weight > MAX_WEIGHT {
+        return Err(format!("the weight must be from 1 to {MAX_WEIGHT}, got {}", info.weight));
     }
     if info.zone.len() > MAX_ZONE_BYTES {
         return Err(format!(
@@ -204,8 +204,8 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
             format!("node {id} takes its share again")
         }
         Wanted::Weight(weight) => {
-            if *weight == 0 || *weight > WEIGHT_LIMIT {
-                let message = format!("must be from 1 to {WEIGHT_LIMIT}, got {weight}");
+            if *weight == 0 || *weight > MAX_WEIGHT {
+                let message = format!("must be from 1 to {MAX_WEIGHT}, got {weight}");
                 return Err(Rejection::invalid("weight", message));
             }
             info.weight = *weight;

@@ -8,7 +8,7 @@ mod timeouts;
 mod world;
 
 use super::*;
-use crate::errand::Act;
+use crate::node_command::CommandKind;
 use crate::testing::put;
 use world::World;
 
@@ -55,7 +55,11 @@ fn turn(world: &mut World) -> Vec<NodeCommand> {
 }
 
 /// Runs turns until `done`. Returns the states that the move passed through and the commands sent.
-fn run(world: &mut World, id: u64, done: impl Fn(&World) -> bool) -> (Vec<MoveState>, Vec<Act>) {
+fn run(
+    world: &mut World,
+    id: u64,
+    done: impl Fn(&World) -> bool,
+) -> (Vec<MoveState>, Vec<CommandKind>) {
     let (mut states, mut kinds) = (Vec::new(), Vec::new());
     for _ in 0..400 {
         let state = move_of(world, id).state();
@@ -95,7 +99,14 @@ fn follower_replacement_passes_every_state_and_cleans_up() {
     let id = add(&mut world, vec![step])[0];
     let (states, kinds) = run(&mut world, id, ended(id));
     assert_eq!(states, [Planned, Create, Seed, CatchUp, Verify, Lead, Swap, Retire, Done]);
-    let expected = [Act::Create, Act::Seed, Act::Change, Act::Verify, Act::Change, Act::Retire];
+    let expected = [
+        CommandKind::Create,
+        CommandKind::Seed,
+        CommandKind::Change,
+        CommandKind::Verify,
+        CommandKind::Change,
+        CommandKind::Retire,
+    ];
     assert_eq!(kinds, expected);
     assert!(voters(&world, group).contains(&node) && !voters(&world, group).contains(&left.node));
     assert!(!world.nodes[&left.node].replicas.contains_key(&left.replica));
@@ -125,8 +136,8 @@ fn leader_transfers_leadership_before_it_is_removed() {
     let step = replacement(&world, Some(0), Some(outsider(&world)));
     let id = add(&mut world, vec![step])[0];
     let (_, kinds) = run(&mut world, id, ended(id));
-    let transfer = kinds.iter().position(|kind| *kind == Act::Transfer).unwrap();
-    let last_change = kinds.iter().rposition(|kind| *kind == Act::Change).unwrap();
+    let transfer = kinds.iter().position(|kind| *kind == CommandKind::Transfer).unwrap();
+    let last_change = kinds.iter().rposition(|kind| *kind == CommandKind::Change).unwrap();
     assert!(transfer < last_change);
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
     assert_ne!(world.leader_node(group), Some(home));
@@ -145,7 +156,7 @@ fn transfer_is_repeated_if_the_outgoing_member_is_reelected() {
     let place = place.map(|(replica, _)| *replica).position(|replica| replica == left.replica);
     world.elect(group, place.unwrap());
     let (_, kinds) = run(&mut world, id, ended(id));
-    assert!(kinds.contains(&Act::Transfer), "{kinds:?}");
+    assert!(kinds.contains(&CommandKind::Transfer), "{kinds:?}");
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
 }
 
@@ -169,7 +180,7 @@ fn next_leader_finishes_a_joint_membership() {
         world.is_slow = false;
         let (_, kinds) = run(&mut world, id, ended(id));
         assert_eq!(move_of(&world, id).state(), MoveState::Done);
-        assert_eq!(kinds.contains(&Act::Transfer), next == left.replica, "{kinds:?}");
+        assert_eq!(kinds.contains(&CommandKind::Transfer), next == left.replica, "{kinds:?}");
         let voters = voters(&world, group);
         assert!(voters.contains(&node) && !voters.contains(&left.node), "{voters:?}");
     }
@@ -281,7 +292,7 @@ fn sole_member_promotes_its_successor_before_the_transfer() {
     let step = replacement(&world, Some(0), Some(node));
     let id = add(&mut world, vec![step])[0];
     let (_, kinds) = run(&mut world, id, ended(id));
-    let changes = kinds.iter().filter(|kind| **kind == Act::Change).count();
+    let changes = kinds.iter().filter(|kind| **kind == CommandKind::Change).count();
     // Add the learner, promote it, and remove the old member after the transfer.
     assert_eq!(changes, 3, "{kinds:?}");
     assert_eq!(voters(&world, group), [node]);
@@ -436,9 +447,13 @@ fn leadership_returns_to_homes_or_pinned_members_one_at_a_time() {
     let mut gone_home = 0;
     for _ in 0..400 {
         let before = world.now.mono_ms;
-        let kinds: Vec<Act> = turn(&mut world).iter().map(|request| request.key().kind).collect();
+        let kinds: Vec<CommandKind> =
+            turn(&mut world).iter().map(|request| request.key().kind).collect();
         gone_home += kinds.len();
-        assert!(kinds.len() <= 1 && kinds.iter().all(|kind| *kind == Act::Transfer), "{kinds:?}");
+        assert!(
+            kinds.len() <= 1 && kinds.iter().all(|kind| *kind == CommandKind::Transfer),
+            "{kinds:?}"
+        );
         assert!(before >= 1_000 + MIN_LEADER_AGE_MS || kinds.is_empty(), "too early");
         if is_settled(&world) {
             assert!(gone_home <= homes.len());

@@ -3,7 +3,7 @@
 use annulus_proto::v1::command_request::Command;
 
 use super::*;
-use crate::errand::NodeCommand;
+use crate::node_command::NodeCommand;
 use crate::state::from_plan;
 use crate::testing::{node_of, plan_of};
 
@@ -166,7 +166,7 @@ fn failure(observations: &ObservedState, key: &CommandKey) -> Option<(u64, u64)>
 
 #[test]
 fn failure_timer_runs_until_success_or_progress() {
-    for kind in [Act::Seed, Act::Create] {
+    for kind in [CommandKind::Seed, CommandKind::Create] {
         let mut observations = ObservedState::new(0);
         let key = CommandKey { group: 7, generation: 1, node: 1, kind, about: 9, index: 0 };
         let mut ask = |at_ms: u64, answer: Response| {
@@ -180,9 +180,9 @@ fn failure_timer_runs_until_success_or_progress() {
         assert_eq!(ask(3_000, Response::Done(v1::CommandReply::default())), None);
         assert_eq!(ask(4_000, Response::Failed), Some((4_010, 4_010)));
         // A copy started by an earlier leader may still be running. Short commands should have finished.
-        let since_ms = if kind == Act::Seed { 5_010 } else { 4_010 };
+        let since_ms = if kind == CommandKind::Seed { 5_010 } else { 4_010 };
         assert_eq!(ask(5_000, Response::InProgress), Some((since_ms, 5_010)));
-        let since_ms = if kind == Act::Seed { 6_010 } else { 4_010 };
+        let since_ms = if kind == CommandKind::Seed { 6_010 } else { 4_010 };
         assert_eq!(ask(6_000, Response::Failed), Some((since_ms, 6_010)));
     }
 }

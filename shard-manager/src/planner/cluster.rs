@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::placement::WEIGHT_LIMIT;
+use annulus_ring::placement::MAX_WEIGHT;
 use annulus_ring::{PlacementNode, Ring, RingNode};
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
@@ -70,7 +70,7 @@ impl<'a> Cluster<'a> {
             .filter(|node| node.state == NodeState::Up)
             .map(|node| PlacementNode {
                 id: node.id,
-                weight: node.weight.clamp(1, WEIGHT_LIMIT),
+                weight: node.weight.clamp(1, MAX_WEIGHT),
                 zone: node.zone.clone(),
             })
             .collect();

@@ -100,12 +100,12 @@ fn weights_and_zones_wait_to_be_applied() {
     let mut schedule = Schedule::default();
     wanted(&mut state, 1, Wanted::Weight(1_000));
     assert!(schedule.next(&state, &none(), NOW).is_empty());
-    assert!(!plan(&state, &none(), NOW, Figures::Wanted).steps.is_empty());
+    assert!(!plan(&state, &none(), NOW, WeightSource::Wanted).steps.is_empty());
     // A later join does not apply the pending weight.
     join(&mut state, 5);
     let mut without = cluster(4);
     join(&mut without, 5);
-    let joined = plan(&without, &none(), NOW, Figures::Applied).steps;
+    let joined = plan(&without, &none(), NOW, WeightSource::Applied).steps;
     assert_eq!(moves(&schedule.next(&state, &none(), NOW)), joined);
 }
 
@@ -115,7 +115,7 @@ fn applied_plan_is_not_superseded_by_its_own_weights() {
     let mut schedule = Schedule::default();
     wanted(&mut state, 1, Wanted::Weight(1_000));
     assert!(schedule.next(&state, &none(), NOW).is_empty());
-    let steps = plan(&state, &none(), NOW, Figures::Wanted).steps;
+    let steps = plan(&state, &none(), NOW, WeightSource::Wanted).steps;
     let table_version = state.table_version;
     let applied =
         v1::AddMoves { plan: 3, table_version, moves: steps, applied: true, ..Default::default() };

@@ -1,7 +1,7 @@
 //! A test cluster of real processes that can be killed, paused and restarted.
 //!
 //! Each node keeps its data directory for the lifetime of the [`Cluster`], unless the directory is swapped while the
-//! node is down ([`Cluster::put_aside`]). Between restarts, all ports can change together ([`Cluster::move_ports`]) and
+//! node is down ([`Cluster::stash_data_dir`]). Between restarts, all ports can change together ([`Cluster::reassign_ports`]) and
 //! a node can switch binaries ([`Cluster::set_program`]). Nodes can be added ([`Cluster::add_node`]), and peer
 //! traffic can be routed through a proxy (`cluster/proxied.rs`).
 //!
@@ -101,21 +101,21 @@ pub struct Cluster {
 impl Cluster {
     /// Starts `nodes` processes of `program`, initializes the cluster and waits until it is ready.
     pub async fn start(program: &Path, nodes: u16, name: &str) -> Result<Self> {
-        Self::start_as(program, name, &Layout { nodes, ..Layout::default() }).await
+        Self::start_with_layout(program, name, &Layout { nodes, ..Layout::default() }).await
     }
 
     /// Like [`Cluster::start`], with `lanes` groups per node.
-    pub async fn start_in_lanes(
+    pub async fn start_with_lanes(
         program: &Path,
         nodes: u16,
         name: &str,
         lanes: u32,
     ) -> Result<Self> {
-        Self::start_as(program, name, &Layout { nodes, lanes, ..Layout::default() }).await
+        Self::start_with_layout(program, name, &Layout { nodes, lanes, ..Layout::default() }).await
     }
 
     /// Like [`Cluster::start`], with a custom layout.
-    pub async fn start_as(program: &Path, name: &str, layout: &Layout) -> Result<Self> {
+    pub async fn start_with_layout(program: &Path, name: &str, layout: &Layout) -> Result<Self> {
         let mut cluster = Self::prepare(program, name, layout)?;
         if layout.proxied {
             cluster.start_proxy().await?;
@@ -360,7 +360,7 @@ impl Cluster {
     }
 
     /// Moves the data directory of a stopped node away and saves it as `name`. The node's next start finds no data.
-    pub fn put_aside(&mut self, node: u16, name: &str) -> Result<()> {
+    pub fn stash_data_dir(&mut self, node: u16, name: &str) -> Result<()> {
         ensure!(self.slot(node)?.is_none(), "node {node} is still running");
         let renamed = RealDisk.rename(&self.data_dir(node), &self.stash_path(node, name));
         renamed.with_context(|| format!("stashing the data directory of node {node}"))
@@ -386,7 +386,7 @@ impl Cluster {
     }
 
     /// Assigns new ports to all nodes. Fails if a node is running or the cluster has a proxy.
-    pub fn move_ports(&mut self) -> Result<()> {
+    pub fn reassign_ports(&mut self) -> Result<()> {
         ensure!(self.proxy.is_none(), "cannot change the ports of a cluster with a proxy");
         ensure!(
             self.running.iter().all(Option::is_none),

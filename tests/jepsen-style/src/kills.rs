@@ -86,7 +86,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         wait_for_acks(&writers, 300).await?;
         cluster.kill_all()?;
         stop_writers(&writers, client_tasks).await?;
-        cluster.move_ports()?;
+        cluster.reassign_ports()?;
         let started_at = env.clock.monotonic_us();
         for node in cluster.nodes() {
             cluster.start_node(node)?;

@@ -2,7 +2,7 @@
 //!
 //! Each node advertises the address of its listener on the proxy, which forwards connections to the node's real
 //! address. The function passed to [`Proxy::new`] identifies the calling node once per connection. Every connection
-//! therefore belongs to a pair of nodes, and each of its two directions is a [`Way`].
+//! therefore belongs to a pair of nodes, and each of its two directions is a [`DirectedLink`].
 //!
 //! # Cuts
 //!
@@ -50,7 +50,7 @@ pub const MAX_WAITING: usize = 64;
 pub type Identify = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<u16> + Send + Sync>;
 
 /// A directed link between two nodes: `(from, to)`.
-pub type Way = (u16, u16);
+pub type DirectedLink = (u16, u16);
 
 /// The effect of a cut on established connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,26 +64,26 @@ pub enum Cut {
 /// The currently active cuts.
 #[derive(Clone, Debug, Default)]
 struct Cuts {
-    held: BTreeSet<Way>,
+    held: BTreeSet<DirectedLink>,
     /// Contains both directions of each pair.
-    reset: BTreeSet<Way>,
+    reset: BTreeSet<DirectedLink>,
 }
 
 impl Cuts {
-    fn passes(&self, way: Way) -> bool {
+    fn passes(&self, way: DirectedLink) -> bool {
         !self.held.contains(&way) && !self.resets(way)
     }
 
-    fn resets(&self, way: Way) -> bool {
+    fn resets(&self, way: DirectedLink) -> bool {
         self.reset.contains(&way)
     }
 
-    fn serves(&self, way: Way) -> bool {
+    fn serves(&self, way: DirectedLink) -> bool {
         self.passes(way) && self.passes(reverse(way))
     }
 }
 
-fn reverse((from, to): Way) -> Way {
+fn reverse((from, to): DirectedLink) -> DirectedLink {
     (to, from)
 }
 
@@ -104,7 +104,7 @@ struct Shared {
     identify: Identify,
     cuts: watch::Sender<Cuts>,
     /// Number of open connections, keyed by `(caller, callee)`.
-    open_connections: Mutex<BTreeMap<Way, usize>>,
+    open_connections: Mutex<BTreeMap<DirectedLink, usize>>,
 }
 
 /// A node's listener on the proxy, and the real address behind it.
@@ -145,7 +145,7 @@ impl Proxy {
 
     /// Adds `ways` to the active cuts. A reset applies to both directions of each pair. No byte passes once this
     /// returns, but closing the connections takes a moment ([`Proxy::connections`]).
-    pub fn cut(&self, ways: &[Way], cut: Cut) {
+    pub fn cut(&self, ways: &[DirectedLink], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
             Cut::Hold => cuts.held.extend(ways.iter().copied()),
             Cut::Reset => cuts.reset.extend(ways.iter().flat_map(|way| [*way, reverse(*way)])),
@@ -211,10 +211,10 @@ async fn forward(shared: Arc<Shared>, route: Arc<Route>, stream: Stream, caller:
 }
 
 /// A guard that counts an open connection.
-struct ConnectionGuard<'a>(&'a Shared, Way);
+struct ConnectionGuard<'a>(&'a Shared, DirectedLink);
 
 impl<'a> ConnectionGuard<'a> {
-    fn new(shared: &'a Shared, way: Way) -> Self {
+    fn new(shared: &'a Shared, way: DirectedLink) -> Self {
         *shared.open_connections.lock().entry(way).or_default() += 1;
         Self(shared, way)
     }
@@ -237,7 +237,12 @@ async fn until(cuts: &mut watch::Receiver<Cuts>, predicate: impl Fn(&Cuts) -> bo
     }
 }
 
-async fn relay(caller: Stream, callee: Stream, way: Way, shared: &Shared) -> io::Result<()> {
+async fn relay(
+    caller: Stream,
+    callee: Stream,
+    way: DirectedLink,
+    shared: &Shared,
+) -> io::Result<()> {
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_callee, to_callee) = tokio::io::split(callee);
     let there = pump(from_caller, to_callee, way, shared.cuts.subscribe());
@@ -249,7 +254,7 @@ async fn relay(caller: Stream, callee: Stream, way: Way, shared: &Shared) -> io:
 async fn pump<R, W>(
     mut from: R,
     mut to: W,
-    way: Way,
+    way: DirectedLink,
     mut cuts: watch::Receiver<Cuts>,
 ) -> io::Result<()>
 where

@@ -132,13 +132,13 @@ impl Engine for EngineHandle {
         self.rows.get_within(always, keys, bytes_most)
     }
 
-    fn get_at_hand(
+    fn get_cached(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
         bytes_most: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
-        self.rows.get_at_hand(always, keys, bytes_most)
+        self.rows.get_cached(always, keys, bytes_most)
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
@@ -161,7 +161,7 @@ impl Engine for EngineHandle {
         self.if_alive(State::settle)
     }
 
-    fn keeps_what_is_durable(&self) -> bool {
+    fn is_crash_safe(&self) -> bool {
         true
     }
 

@@ -161,7 +161,7 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
 /// Starts a transfer and holds the target's messages once the leader revokes its lease, to delay the vote requests.
 async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: u64) {
     let leader = world.processes().into_iter().find_map(|process| {
-        let replica = process.group(group).filter(|replica| replica.status().gate_open)?;
+        let replica = process.group(group).filter(|replica| replica.status().lease_valid)?;
         Some((process, replica))
     });
     let Some((process, replica)) = leader else {
@@ -174,7 +174,7 @@ async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: 
     });
     drop(process);
     let lease_revoked = async move {
-        while replica.status().gate_open {
+        while replica.status().lease_valid {
             tokio::time::sleep(ms(1)).await;
         }
     };

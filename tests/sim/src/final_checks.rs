@@ -13,7 +13,7 @@ use annulus_engine::key::{self, Prefix};
 use annulus_harness::history::Call;
 use annulus_raft::GroupStatus;
 use annulus_runtime::Random;
-use annulus_server::stored::Head;
+use annulus_server::stored::ShardHead;
 use annulus_shard_manager::state::id_of;
 use annulus_types::{GroupId, NamespaceId, NodeId, Revision, token_of};
 use tokio::time::Instant;
@@ -232,7 +232,7 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
         let mut record = engine.rows(key::record_range(id, shard.id), usize::MAX)?;
         // The head row contains the node-local prefix, so it is compared separately.
         record.retain(|(row, _)| *row != key::record(id, shard.id, 0, &[]));
-        let head = Head { prefix: Prefix(0), ..head };
+        let head = ShardHead { prefix: Prefix(0), ..head };
         shards.insert(shard.id, ShardCopy { head, rows: rows.collect(), record });
     }
     let (applied, group_time_ms) = (status.applied_index, status.group_time_ms);

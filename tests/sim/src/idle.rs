@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_raft::GroupStatus;
-use annulus_shard_manager::planning::{Figures, plan};
+use annulus_shard_manager::planning::{WeightSource, plan};
 use annulus_shard_manager::state::{StateExt as _, id_of, is_up};
 use annulus_shard_manager::{Manager, voters};
 use annulus_types::{GroupId, ReplicaId};
@@ -20,7 +20,7 @@ pub(crate) fn manager(world: &World) -> Option<(Arc<Process>, Arc<Manager>)> {
     let leads = |process: &Arc<Process>| {
         let group = process.group(GroupId::MANAGER)?;
         let manager = process.node()?.manager().filter(|manager| manager.leading().is_ok());
-        manager.filter(|_| group.status().gate_open)
+        manager.filter(|_| group.status().lease_valid)
     };
     world.processes().into_iter().find_map(|process| leads(&process).map(|it| (process, it)))
 }
@@ -28,7 +28,7 @@ pub(crate) fn manager(world: &World) -> Option<(Arc<Process>, Arc<Manager>)> {
 /// Returns the status of every leader with a valid lease, by group.
 pub(crate) fn leaders(processes: &[Arc<Process>]) -> BTreeMap<GroupId, GroupStatus> {
     let groups = processes.iter().filter_map(|it| it.host()).flat_map(|host| host.groups());
-    let statuses = groups.map(|group| group.status()).filter(|status| status.gate_open);
+    let statuses = groups.map(|group| group.status()).filter(|status| status.lease_valid);
     statuses.map(|status| (status.group, status)).collect()
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> O
     let members: BTreeSet<ReplicaId> =
         leaders.values().flat_map(|leader| &leader.members).map(|member| member.replica).collect();
     processes.iter().find_map(|process| {
-        let held = process.host()?.held();
+        let held = process.host()?.stored_replicas();
         let (group, replica) = held.into_iter().find(|(_, replica)| !members.contains(replica))?;
         let node = process.id;
         Some(format!("node {node} holds orphan replica {replica} of group {group}"))
@@ -92,7 +92,7 @@ fn pending_manager_work(state: &v1::ManagerState) -> Option<String> {
         return Some(format!("the manager does not consider node {} up", id_of(node)));
     }
     let damaged = BTreeSet::new();
-    if let Some(step) = plan(state, &damaged, 0, Figures::Applied).steps.first() {
+    if let Some(step) = plan(state, &damaged, 0, WeightSource::Applied).steps.first() {
         return Some(format!("group {} still needs a move: {}", step.group, step.rule));
     }
     let step = voters::next_step(state, &damaged, 0)?;

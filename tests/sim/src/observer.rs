@@ -36,7 +36,7 @@ pub(crate) async fn run(world: Arc<World>) {
         let seen = sample(&world);
         let mut open = Vec::new();
         for (process, statuses) in &seen {
-            for status in statuses.iter().filter(|status| status.gate_open) {
+            for status in statuses.iter().filter(|status| status.lease_valid) {
                 open.push((status.group, (process.id, status.term)));
             }
         }
@@ -73,7 +73,7 @@ fn sample(world: &World) -> Vec<Sample> {
     };
     let mut seen: Vec<Sample> = world.processes().into_iter().map(status_of).collect();
     // A new manager has a new group with the same id. Ignore the previous manager's replicas, which are fenced (H6).
-    let epochs = seen.iter().filter_map(|(process, _)| Some(process.host()?.reign()));
+    let epochs = seen.iter().filter_map(|(process, _)| Some(process.host()?.manager_epoch()));
     let epoch = epochs.max().unwrap_or_default();
     for (_, statuses) in &mut seen {
         statuses.retain(|it| it.group != GroupId::MANAGER || epoch.admits(it.replica));
@@ -112,7 +112,7 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
     for (shard, (replica, revision)) in &held {
         violations.extend(revisions.observed(*replica, process.boot.count, *shard, *revision));
     }
-    for status in statuses.iter().filter(|status| status.gate_open) {
+    for status in statuses.iter().filter(|status| status.lease_valid) {
         let Some(route) = world
             .known_routes()
             .iter()
@@ -144,7 +144,7 @@ fn check_members(world: &World, seen: &[Sample]) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut guard = world.seen.lock();
     guard.voters.sample(now_ms, &open);
-    for status in all().filter(|status| status.gate_open) {
+    for status in all().filter(|status| status.lease_valid) {
         let voters = || status.members.iter().filter(|member| member.voter);
         let members = voters().map(|member| (member.node, member.replica));
         violations.extend(destroyed::check(status.group, members, |node| tombstones.get(&node)));

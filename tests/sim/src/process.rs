@@ -16,8 +16,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_engine::EngineKind;
-use annulus_node::{LogDriver, Memory, Node, Options};
-use annulus_peers::{MACHINE_NEWEST, MACHINE_PROPOSED, Timing};
+use annulus_node::{LogDriver, MemoryBudget, Node, Options};
+use annulus_peers::{DEFAULT_MACHINE_VERSION, MAX_MACHINE_VERSION, Timing};
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Clock, Env, OnEnd, Random, Tasks};
 use annulus_types::{GroupId, NodeId};
@@ -113,20 +113,20 @@ impl Process {
                 tail_bytes: LOG_TAIL_BYTES,
                 checked_bytes: if machine.plan.keeps_engine { 0 } else { u64::MAX },
             },
-            verify_every: machine.plan.keeps_engine.then_some(VERIFY_INTERVAL),
+            verify_interval: machine.plan.keeps_engine.then_some(VERIFY_INTERVAL),
             log_driver: Arc::new(LogTask {
                 machine: Arc::clone(machine),
                 trace: world.trace.clone(),
             }),
             log_budget: SEGMENTS_PER_BUDGET * machine.plan.segment_bytes,
             snapshot_rate: SNAPSHOT_RATE,
-            memory: Memory::usual(),
-            engine_at_hand: machine.open_engine(),
+            memory: MemoryBudget::default_budget(),
+            engine_override: machine.open_engine(),
             slow_apply: Duration::ZERO,
-            machine_goal: if world.plan.upgrades_version {
-                MACHINE_NEWEST
+            target_machine_version: if world.plan.upgrades_version {
+                MAX_MACHINE_VERSION
             } else {
-                MACHINE_PROPOSED
+                DEFAULT_MACHINE_VERSION
             },
         }
     }

@@ -99,7 +99,7 @@ fn parse_in_range(text: &str, min: u64, max: u64, remedy: &str) -> Result<u64, S
 
 fn in_flight(text: &str) -> Result<usize, String> {
     let remedy = "for more concurrency, run the benchmark on several machines";
-    parse_in_range(text, 1, drive::IN_FLIGHT_MOST as u64, remedy).map(|number| number as usize)
+    parse_in_range(text, 1, drive::MAX_IN_FLIGHT as u64, remedy).map(|number| number as usize)
 }
 
 fn seconds(text: &str) -> Result<u64, String> {
@@ -107,7 +107,7 @@ fn seconds(text: &str) -> Result<u64, String> {
 }
 
 fn value_bytes(text: &str) -> Result<usize, String> {
-    let (min, max) = (space::VALUE_BYTES_LEAST as u64, space::VALUE_BYTES_MOST as u64);
+    let (min, max) = (space::MIN_VALUE_BYTES as u64, space::MAX_VALUE_BYTES as u64);
     let remedy = "each value must identify its key and write, and fit the cluster's size limit";
     parse_in_range(text, min, max, remedy).map(|number| number as usize)
 }
@@ -117,7 +117,7 @@ fn keys(text: &str) -> Result<u64, String> {
 }
 
 fn rate(text: &str) -> Result<f64, String> {
-    let is_valid = |rate: &f64| (0.1..=drive::RATE_MOST).contains(rate);
+    let is_valid = |rate: &f64| (0.1..=drive::MAX_RATE).contains(rate);
     let problem =
         "expected 0.1 to 1000000 operations per second; omit --rate to run as fast as possible";
     text.parse::<f64>().ok().filter(is_valid).ok_or_else(|| problem.to_owned())

@@ -281,7 +281,7 @@ async fn writers_are_closed_and_opened_again() {
     }
     let start = tokio::time::Instant::now();
     client.close().await;
-    assert!(start.elapsed() < limits::DEADLINE_DEFAULT + 10 * MS, "{:?}", start.elapsed());
+    assert!(start.elapsed() < limits::DEFAULT_DEADLINE + 10 * MS, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use annulus_proto::convert::error_of;
 use annulus_proto::v1::kv_server::Kv;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::limits::PIPELINE_BEAT;
+use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::future::ready;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
@@ -28,7 +28,7 @@ pub(super) fn serve(node: Node, requests: Streaming<v1::PipelineRequest>, beats:
         .buffer_unordered(10_000)
         .map(|answer| Ok(v1::PipelineReply { answers: vec![answer] }));
     let beat = stream::unfold((), |()| async {
-        tokio::time::sleep(PIPELINE_BEAT).await;
+        tokio::time::sleep(PIPELINE_KEEPALIVE_INTERVAL).await;
         Some((Ok(v1::PipelineReply::default()), ()))
     });
     if beats { stream::select(answers, beat).boxed() } else { answers.boxed() }

@@ -111,7 +111,7 @@ mod tests {
             engine.shared.flush().unwrap();
             later.push(Arc::downgrade(&engine.shared.keyspace.tree.active_memtable()));
         }
-        engine.give_back_space().unwrap();
+        engine.reclaim_space().unwrap();
         assert_eq!(later.iter().filter(|memtable| memtable.strong_count() > 0).count(), 0);
         assert_eq!(view.rows(all, 10).unwrap(), keys.map(|key| (key.into(), "old".into())));
     }

@@ -64,13 +64,13 @@ fn reclaiming_space_frees_deleted_rows() {
     };
     let rows: Vec<(Bytes, Bytes)> = (0..300).map(row).collect();
     put(&*engine, &rows);
-    engine.give_back_space().expect("reclaim space");
+    engine.reclaim_space().expect("reclaim space");
     let full = tables();
     assert!(full > 30_000_000, "{full}");
     let mut batch = Batch::default();
     rows[10..].iter().for_each(|(key, _)| batch.delete(key.clone()));
     engine.apply(batch).expect("delete");
-    engine.give_back_space().expect("reclaim space");
+    engine.reclaim_space().expect("reclaim space");
     let left = tables();
     assert!(left < 2_000_000, "{left}");
     assert_eq!(engine.rows(everything(), usize::MAX).expect("rows").len(), 10);

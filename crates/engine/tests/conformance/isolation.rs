@@ -69,7 +69,7 @@ pub fn reads_never_mix_batches(variant: Variant) {
             let mut got = round_of(&values);
             assert!(got >= seen, "round {got} after {seen}");
 
-            if let Some(values) = engine.get_at_hand(&[], &requested, usize::MAX).expect("get") {
+            if let Some(values) = engine.get_cached(&[], &requested, usize::MAX).expect("get") {
                 let values: Vec<Bytes> = values.into_iter().flatten().collect();
                 let cached = round_of(&values);
                 assert!(cached >= got, "round {cached} after {got}");

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use annulus_engine::{EngineError, MEMORY_USUAL, open_or_move_aside};
+use annulus_engine::{DEFAULT_MEMORY_BYTES, EngineError, open_or_quarantine};
 use annulus_runtime::{Disk, Open, RealDisk};
 
 use crate::fixture::{TestDir, Variant, all, bytes, get, put};
@@ -27,10 +27,10 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
     let dir = test_dir.engine();
     for number in 1..=2 {
         fill_with_garbage(&dir);
-        let opened =
-            open_or_move_aside(&RealDisk, variant.kind(), &dir, MEMORY_USUAL).expect("open engine");
+        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
+            .expect("open engine");
         let quarantine = sibling(&dir, &format!(".damaged-{number}"));
-        assert_eq!(opened.moved_aside.as_deref(), Some(&*quarantine));
+        assert_eq!(opened.quarantined.as_deref(), Some(&*quarantine));
         let kept = annulus_runtime::disk::read_file(&RealDisk, &quarantine.join("version"), 1024);
         assert_eq!(kept.expect("read quarantined file"), GARBAGE);
 
@@ -39,9 +39,9 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
         put(&*opened.engine, &[(bytes("key"), bytes("value"))]);
         opened.engine.make_durable().expect("make durable");
         drop(opened);
-        let opened = open_or_move_aside(&RealDisk, variant.kind(), &dir, MEMORY_USUAL)
+        let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
             .expect("reopen engine");
-        assert_eq!(opened.moved_aside, None);
+        assert_eq!(opened.quarantined, None);
         assert_eq!(get(&*opened.engine, "key"), Some(bytes("value")));
         drop(opened);
         RealDisk.remove_dir_all(&dir).expect("remove");
@@ -51,11 +51,11 @@ pub fn corrupt_directory_is_quarantined(variant: Variant) {
 pub fn locked_directory_is_not_quarantined(variant: Variant) {
     let test_dir = TestDir::new();
     let dir = test_dir.engine();
-    let opened =
-        open_or_move_aside(&RealDisk, variant.kind(), &dir, MEMORY_USUAL).expect("open engine");
+    let opened = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES)
+        .expect("open engine");
     put(&*opened.engine, &[(bytes("key"), bytes("value"))]);
 
-    let second = open_or_move_aside(&RealDisk, variant.kind(), &dir, MEMORY_USUAL);
+    let second = open_or_quarantine(&RealDisk, variant.kind(), &dir, DEFAULT_MEMORY_BYTES);
     assert!(matches!(second, Err(EngineError::Failed { .. })), "{second:?}");
     assert!(!RealDisk.exists(&sibling(&dir, ".damaged-1")).expect("exists"));
     put(&*opened.engine, &[(bytes("key"), bytes("other"))]);

@@ -90,8 +90,7 @@ pub fn read_stops_at_byte_limit(variant: Variant) {
 pub fn cached_read_matches_full_read(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
-    let cached =
-        || engine.get_at_hand(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("cached read");
+    let cached = || engine.get_cached(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("cached read");
     let read = || engine.get_within(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("get");
     let can_tell = !matches!(variant, Variant::Sled | Variant::SledSpilling);
     put(engine, &[(bytes("first"), bytes("1")), (bytes("a"), bytes("1234"))]);
@@ -104,7 +103,7 @@ pub fn cached_read_matches_full_read(variant: Variant) {
         "rows are not cached before they are read"
     );
     assert_eq!(engine.get(&[b"new"]).expect("get"), [None]);
-    let kept = engine.get_at_hand(&[], &[b"new"], 1).expect("cached read");
+    let kept = engine.get_cached(&[], &[b"new"], 1).expect("cached read");
     assert_eq!(kept.is_some(), variant == Variant::Memory, "`get` does not cache absent keys");
     for round in 0..3_u32 {
         let found = read();

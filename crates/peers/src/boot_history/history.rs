@@ -28,7 +28,7 @@ use annulus_types::NodeId;
 use annulus_wal::Position;
 use bytes::{Buf as _, BufMut as _};
 
-use super::Unreadable;
+use super::UnreadableHistory;
 
 pub(super) const FILE: &str = "peers";
 pub(super) const VERSION: u8 = 1;
@@ -43,7 +43,7 @@ pub(super) const MAX_FILE_BYTES: usize = 1 + MAX_NODES * MAX_NODE_BYTES + 4;
 
 /// A node's report about its data directory and current boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct BootReport {
     /// The random id of the data directory.
     pub incarnation: u64,
     /// The number of times the data directory has been opened.
@@ -56,10 +56,10 @@ pub struct Life {
     pub recovered: Position,
 }
 
-impl Life {
+impl BootReport {
     /// Extracts the report from a ping. `incarnation` comes from the frame header.
     #[must_use]
-    pub fn told(incarnation: u64, ping: &v1::Ping) -> Self {
+    pub fn from_ping(incarnation: u64, ping: &v1::Ping) -> Self {
         let v1::Ping { boot_counter, boot_id, .. } = *ping;
         let position = |at: Option<&v1::LogPosition>| {
             at.map_or_else(Position::default, |at| Position {
@@ -90,12 +90,12 @@ pub struct KnownBoot {
 }
 
 impl KnownBoot {
-    pub(super) fn begin(reported: Life) -> Self {
-        let Life { incarnation, boot_counter, boot_id, position, .. } = reported;
+    pub(super) fn begin(reported: BootReport) -> Self {
+        let BootReport { incarnation, boot_counter, boot_id, position, .. } = reported;
         Self { incarnation, boot_counter, boot_id, position, is_dead: false }
     }
 
-    fn is_same_boot(&self, reported: &Life) -> bool {
+    fn is_same_boot(&self, reported: &BootReport) -> bool {
         let boot = (reported.incarnation, reported.boot_counter, reported.boot_id);
         boot == (self.incarnation, self.boot_counter, self.boot_id)
     }
@@ -209,7 +209,7 @@ impl History {
     pub(super) fn check(
         &mut self,
         node: NodeId,
-        reported: Life,
+        reported: BootReport,
         at_ping: Option<KnownBoot>,
     ) -> Verdict {
         if self.is_full_for(node) {
@@ -343,10 +343,11 @@ impl History {
     }
 
     /// Loads the history file. A missing or corrupt file yields an empty history.
-    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, Unreadable> {
+    pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, UnreadableHistory> {
         let path = dir.join(FILE);
         let file = || path.display().to_string();
-        let unread = |error: io::Error| Unreadable { file: file(), reason: error.to_string() };
+        let unread =
+            |error: io::Error| UnreadableHistory { file: file(), reason: error.to_string() };
         if !disk.exists(&path).map_err(unread)? {
             return Ok(Self::default());
         }
@@ -355,7 +356,7 @@ impl History {
             Ok(history) => Ok(history),
             Err(DecodeError::Version(version)) => {
                 let reason = format!("unsupported format version {version}");
-                Err(Unreadable { file: file(), reason })
+                Err(UnreadableHistory { file: file(), reason })
             }
             Err(DecodeError::Corrupt) => {
                 tracing::warn!(

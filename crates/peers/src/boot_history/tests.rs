@@ -22,27 +22,27 @@ fn at(segment: u64, offset: u64) -> Position {
 }
 
 /// Builds a boot whose log has reached `segment` and was recovered up to the previous segment.
-fn boot(incarnation: u64, boot_counter: u64, boot_id: u64, segment: u64) -> Life {
+fn boot(incarnation: u64, boot_counter: u64, boot_id: u64, segment: u64) -> BootReport {
     let (position, recovered) = (at(segment, 8192), at(segment.saturating_sub(1), 8192));
-    Life { incarnation, boot_counter, boot_id, position, recovered }
+    BootReport { incarnation, boot_counter, boot_id, position, recovered }
 }
 
 /// Builds boot 5 of incarnation 7, at `offset` in segment 20.
-fn fifth(offset: u64) -> Life {
-    Life { position: at(20, offset), ..boot(7, 5, 50, 20) }
+fn fifth(offset: u64) -> BootReport {
+    BootReport { position: at(20, offset), ..boot(7, 5, 50, 20) }
 }
 
 /// Builds boot 6 of incarnation 7, whose log recovery ended at `recovered`.
-fn sixth(recovered: Position) -> Life {
+fn sixth(recovered: Position) -> BootReport {
     let position = at(recovered.segment + 1, 12_288);
-    Life { incarnation: 7, boot_counter: 6, boot_id: 60, position, recovered }
+    BootReport { incarnation: 7, boot_counter: 6, boot_id: 60, position, recovered }
 }
 
 fn with_boot(known: KnownBoot) -> NodeHistory {
     NodeHistory { known: Some(known), ..NodeHistory::default() }
 }
 
-fn history_with(reported: Life) -> History {
+fn history_with(reported: BootReport) -> History {
     History(BTreeMap::from([(NODE, with_boot(KnownBoot::begin(reported)))]))
 }
 
@@ -106,7 +106,7 @@ fn only_one_of_clone_and_original_is_accepted() {
     // Without such a write, the clone looks like a restart of the original.
     let mut history = history_with(fifth(40_960));
     assert_eq!(history.check(NODE, sixth(copied), None), Verdict::Newer { must_sync: true });
-    let restarted = Life { boot_id: 61, ..sixth(copied) };
+    let restarted = BootReport { boot_id: 61, ..sixth(copied) };
     for original in [fifth(45_056), restarted] {
         let verdict = history.check(NODE, original, None);
         assert!(matches!(verdict, Verdict::Refused { dead: true, .. }), "{verdict:?}");
@@ -172,7 +172,7 @@ fn history_is_per_node_and_bounded() {
 }
 
 /// Returns whether `NODE` is rejected for this report, with the given `dead` flag.
-fn is_refused(history: &mut History, reported: Life, is_dead: bool) -> bool {
+fn is_refused(history: &mut History, reported: BootReport, is_dead: bool) -> bool {
     let verdict = history.check(NODE, reported, None);
     matches!(verdict, Verdict::Refused { dead, .. } if dead == is_dead)
 }
@@ -218,7 +218,7 @@ fn first_seen_incarnation_is_displaced_but_can_be_admitted_later() {
 
     // A dead incarnation does not affect its successor.
     let known = Some(KnownBoot::begin(boot(7, 1, 1, 1)));
-    let went_back = Life { position: at(1, 0), ..boot(7, 1, 1, 1) };
+    let went_back = BootReport { position: at(1, 0), ..boot(7, 1, 1, 1) };
     let verdict = history.check(NODE, went_back, known);
     assert!(matches!(verdict, Verdict::RolledBack { .. }), "{verdict:?}");
     assert!(history.admit(NODE, 9));
@@ -325,7 +325,7 @@ impl TestNode {
         Self { disk, env }
     }
 
-    fn try_open(&self, on_dead: OnDead) -> Result<Arc<Lives>, Unreadable> {
+    fn try_open(&self, on_dead: OnDead) -> Result<Arc<BootHistory>, UnreadableHistory> {
         let options = Options::new(
             ClusterId([7; 16]),
             NodeInfo::default(),
@@ -335,10 +335,10 @@ impl TestNode {
             PathBuf::from("/"),
             on_dead,
         );
-        Lives::open(&self.env, &options)
+        BootHistory::open(&self.env, &options)
     }
 
-    fn open(&self) -> Arc<Lives> {
+    fn open(&self) -> Arc<BootHistory> {
         self.try_open(OnDead::new(|_| {})).unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -354,26 +354,26 @@ async fn new_boot_is_accepted_only_once_durable() {
     let lives = node.open();
     let reported = boot(7, 1, 10, 1);
     node.disk.fail_next_syncs(1);
-    let result = lives.hear(NODE, reported).await;
-    assert!(matches!(result, Err(NotHeard::NotRemembered(_))), "{result:?}");
+    let result = lives.check_ping(NODE, reported).await;
+    assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
     // Repeating the report changes nothing, but the boot is still not durable.
     node.disk.fail_next_syncs(1);
-    let result = lives.hear(NODE, reported).await;
-    assert!(matches!(result, Err(NotHeard::NotRemembered(_))), "{result:?}");
-    assert!(lives.hear(NODE, reported).await.is_ok());
+    let result = lives.check_ping(NODE, reported).await;
+    assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
+    assert!(lives.check_ping(NODE, reported).await.is_ok());
     node.disk.crash();
     assert_eq!(node.stored(), history_with(reported));
 
     // The previous process may have exited before its sync, so the loaded file may not be durable.
     let started_again = node.open();
     let before = node.disk.counters().syncs;
-    assert!(started_again.hear(NODE, reported).await.is_ok());
+    assert!(started_again.check_ping(NODE, reported).await.is_ok());
     assert!(node.disk.counters().syncs > before, "the loaded history must be rewritten first");
     let before = node.disk.counters().syncs;
-    assert!(started_again.hear(NODE, reported).await.is_ok());
+    assert!(started_again.check_ping(NODE, reported).await.is_ok());
     assert_eq!(node.disk.counters().syncs, before, "a known boot needs no further sync");
-    let older = started_again.hear(NODE, boot(7, 0, 10, 1)).await;
-    assert!(matches!(older, Err(NotHeard::Refused { dead: true, .. })), "{older:?}");
+    let older = started_again.check_ping(NODE, boot(7, 0, 10, 1)).await;
+    assert!(matches!(older, Err(BootCheckError::Rejected { dead: true, .. })), "{older:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -381,13 +381,13 @@ async fn admission_is_durable_before_the_incarnation_is_accepted() {
     let node = TestNode::new();
     let lives = node.open();
     lives.admit(&[(NODE, 7)]).await.unwrap();
-    lives.hear(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
     node.disk.fail_next_syncs(1);
     lives.admit(&[(NODE, 8)]).await.unwrap_err();
     assert!(lives.is_replaced(NODE, 7), "the admission applies despite the failed write");
     node.disk.fail_next_syncs(1);
-    let result = lives.hear(NODE, boot(8, 1, 20, 1)).await;
-    assert!(matches!(result, Err(NotHeard::NotRemembered(_))), "{result:?}");
+    let result = lives.check_ping(NODE, boot(8, 1, 20, 1)).await;
+    assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
     // Repeating the admission changes nothing, but must keep failing until it is durable.
     node.disk.fail_next_syncs(1);
     lives.admit(&[(NODE, 8)]).await.unwrap_err();
@@ -395,24 +395,24 @@ async fn admission_is_durable_before_the_incarnation_is_accepted() {
     node.disk.crash();
 
     let started_again = node.open();
-    let previous = started_again.hear(NODE, boot(7, 2, 11, 2)).await;
-    assert!(matches!(previous, Err(NotHeard::Refused { dead: true, .. })), "{previous:?}");
+    let previous = started_again.check_ping(NODE, boot(7, 2, 11, 2)).await;
+    assert!(matches!(previous, Err(BootCheckError::Rejected { dead: true, .. })), "{previous:?}");
     let before = node.disk.counters().syncs;
     started_again.admit(&[(NODE, 8)]).await.unwrap();
     assert!(node.disk.counters().syncs > before, "the loaded history must be rewritten first");
     let before = node.disk.counters().syncs;
     started_again.admit(&[(NODE, 8), (NODE, 7)]).await.unwrap();
     assert_eq!(node.disk.counters().syncs, before, "a known admission needs no sync");
-    assert!(started_again.hear(NODE, boot(8, 1, 20, 1)).await.is_ok());
+    assert!(started_again.check_ping(NODE, boot(8, 1, 20, 1)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn older_state_never_overwrites_newer_state() {
     let node = TestNode::new();
     let lives = node.open();
-    lives.hear(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
     let of_the_first = lives.durable.load(Ordering::SeqCst);
-    lives.hear(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
+    lives.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
     let before = node.disk.counters();
     // Simulate the first write being scheduled late.
     lives.store(of_the_first).unwrap();
@@ -424,27 +424,27 @@ async fn older_state_never_overwrites_newer_state() {
 async fn positions_are_persisted_every_second_or_with_the_next_write() {
     let node = TestNode::new();
     let lives = node.open();
-    lives.hear(NODE, boot(7, 1, 10, 1)).await.unwrap();
-    let at_offset = |offset| Life { position: at(1, offset), ..boot(7, 1, 10, 1) };
+    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    let at_offset = |offset| BootReport { position: at(1, offset), ..boot(7, 1, 10, 1) };
     let written = |offset| node.stored() == history_with(at_offset(offset));
     let before = node.disk.counters();
     for block in 3..=9 {
-        lives.hear(NODE, at_offset(block * 4096)).await.unwrap();
+        lives.check_ping(NODE, at_offset(block * 4096)).await.unwrap();
     }
     assert_eq!(node.disk.counters(), before, "higher positions are only kept in memory at first");
-    let set_back = Life { recovered: at(1, 8 * 4096), ..boot(7, 2, 20, 2) };
-    let set_back = lives.hear(NODE, set_back).await;
-    assert!(matches!(set_back, Err(NotHeard::Refused { dead: true, .. })), "{set_back:?}");
+    let set_back = BootReport { recovered: at(1, 8 * 4096), ..boot(7, 2, 20, 2) };
+    let set_back = lives.check_ping(NODE, set_back).await;
+    assert!(matches!(set_back, Err(BootCheckError::Rejected { dead: true, .. })), "{set_back:?}");
 
     tokio::time::sleep(POSITION_FLUSH_INTERVAL).await;
-    lives.hear(NODE, at_offset(9 * 4096)).await.unwrap();
+    lives.check_ping(NODE, at_offset(9 * 4096)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(written(9 * 4096), "{:?}", node.stored());
-    lives.hear(NODE, at_offset(10 * 4096)).await.unwrap();
+    lives.check_ping(NODE, at_offset(10 * 4096)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(written(9 * 4096), "the interval has not elapsed yet");
 
-    lives.hear(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
+    lives.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
     let stored = node.stored().0.get(&NODE).and_then(|past| past.known);
     assert_eq!(stored, Some(KnownBoot::begin(at_offset(10 * 4096))));
 }
@@ -453,27 +453,27 @@ async fn positions_are_persisted_every_second_or_with_the_next_write() {
 async fn rollback_within_a_boot_is_persisted() {
     let node = TestNode::new();
     let lives = node.open();
-    lives.hear(NODE, fifth(40_960)).await.unwrap();
+    lives.check_ping(NODE, fifth(40_960)).await.unwrap();
     let at_ping = lives.known_boot(NODE);
-    let late = lives.hear(NODE, fifth(36_864)).await;
+    let late = lives.check_ping(NODE, fifth(36_864)).await;
     assert!(late.is_ok(), "pings may be reordered: {late:?}");
     let answer = lives.check_pong(NODE, fifth(36_864), at_ping).await;
-    assert!(matches!(answer, Err(NotHeard::Refused { dead: true, .. })), "{answer:?}");
+    assert!(matches!(answer, Err(BootCheckError::Rejected { dead: true, .. })), "{answer:?}");
     tokio::time::sleep(Duration::from_millis(1)).await;
     node.disk.crash();
-    let result = node.open().hear(NODE, fifth(90_112)).await;
-    assert!(matches!(result, Err(NotHeard::Refused { dead: true, .. })), "{result:?}");
+    let result = node.open().check_ping(NODE, fifth(90_112)).await;
+    assert!(matches!(result, Err(BootCheckError::Rejected { dead: true, .. })), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_file_is_treated_as_empty() {
     let node = TestNode::new();
     let reported = boot(7, 5, 10, 5);
-    node.open().hear(NODE, reported).await.unwrap();
+    node.open().check_ping(NODE, reported).await.unwrap();
     node.disk.flip_byte(Path::new("/peers"), 9).unwrap();
     assert_eq!(node.stored(), History::default());
     let lives = node.open();
-    assert!(lives.hear(NODE, boot(7, 4, 9, 4)).await.is_ok(), "the history is empty");
+    assert!(lives.check_ping(NODE, boot(7, 4, 9, 4)).await.is_ok(), "the history is empty");
     assert_eq!(node.stored(), history_with(boot(7, 4, 9, 4)), "the file was rewritten");
 }
 
@@ -533,14 +533,14 @@ async fn rejected_boot_is_logged_once() {
     let (original, wiped) = (boot(7, 1, 10, 1), boot(8, 1, 20, 1));
     for _ in 0..5 {
         // Both keep retrying. Accepting one must not cause the other to be logged again.
-        assert!(lives.hear(NODE, original).await.is_ok());
-        assert!(lives.hear(NODE, wiped).await.is_err());
+        assert!(lives.check_ping(NODE, original).await.is_ok());
+        assert!(lives.check_ping(NODE, wiped).await.is_err());
     }
     assert_eq!(warnings.load(Ordering::SeqCst), 1);
-    let started_again = Life { boot_id: 21, ..wiped };
+    let started_again = BootReport { boot_id: 21, ..wiped };
     for _ in 0..5 {
-        assert!(lives.hear(NODE, started_again).await.is_err());
-        assert!(lives.hear(NODE, wiped).await.is_err());
+        assert!(lives.check_ping(NODE, started_again).await.is_err());
+        assert!(lives.check_ping(NODE, wiped).await.is_err());
     }
     assert_eq!(warnings.load(Ordering::SeqCst), 2);
 }

@@ -7,7 +7,7 @@ use crate::types::{LogId, Membership, TypeConfig};
 
 /// A member of a group as a replica knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SeatView {
+pub struct MemberView {
     pub replica: ReplicaId,
     pub node: NodeId,
     /// Whether the member is a voter in any config of the membership.
@@ -26,7 +26,7 @@ pub struct MembershipView {
     /// Whether the membership is joint, meaning that a voter change is in progress.
     pub joint: bool,
     /// The members, sorted by replica id.
-    pub seats: Vec<SeatView>,
+    pub members: Vec<MemberView>,
 }
 
 impl MembershipView {
@@ -47,7 +47,7 @@ impl MembershipView {
             known.and_then(|known| known.get(replica).cloned().flatten()).map_or(0, |id| id.index)
         };
         let configs = membership.get_joint_config();
-        let seats = membership.nodes().map(|(replica, member)| SeatView {
+        let seats = membership.nodes().map(|(replica, member)| MemberView {
             replica: ReplicaId(*replica),
             node: member.node,
             voter: configs.iter().any(|config| config.contains(replica)),
@@ -57,7 +57,7 @@ impl MembershipView {
             index: id.map_or(0, |id| id.index),
             committed,
             joint: configs.len() > 1,
-            seats: seats.collect(),
+            members: seats.collect(),
         }
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
-use crate::group::members::{MembershipView, SeatView};
+use crate::group::members::{MemberView, MembershipView};
 use crate::machine::Machine;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::{Proposal, Proposed, refuse};
@@ -67,11 +67,11 @@ pub struct GroupStatus {
     /// The group time at the last applied entry.
     pub group_time_ms: u64,
     /// Whether this replica holds a valid leader lease.
-    pub gate_open: bool,
+    pub lease_valid: bool,
     /// Why the replica is halted or distrusted, if it is.
     pub halted: Option<String>,
     /// The members, sorted by replica id.
-    pub members: Vec<SeatView>,
+    pub members: Vec<MemberView>,
     /// Index of the membership entry.
     pub membership_index: u64,
     /// Whether that membership is known to be committed.
@@ -222,7 +222,7 @@ impl Group {
         let (leader, node) = self.replica.presumed_leader()?;
         let route = Route { group: self.id(), from: self.replica(), to: leader };
         let request = Body::ReadIndex(v1::ReadIndexRequest {});
-        match self.links.ask(node, route, request).await {
+        match self.links.request(node, route, request).await {
             Ok(Body::ReadIndexReply(v1::ReadIndexReply { index })) => index,
             _ => None,
         }
@@ -384,7 +384,7 @@ impl Group {
     ///
     /// # Errors
     /// `NotReady` with the reason.
-    pub fn check_whole(&self) -> Result<(), Error> {
+    pub fn check_caught_up(&self) -> Result<(), Error> {
         self.check_trusted()?;
         if self.replica.progress.is_caught_up() {
             return Ok(());
@@ -456,7 +456,7 @@ impl Group {
             last_index: metrics.last_log_index.unwrap_or(0),
             applied_index: applied.id.index,
             group_time_ms: applied.group_time_ms,
-            gate_open: self.replica.lease.is_valid(self.env.clock.boot()),
+            lease_valid: self.replica.lease.is_valid(self.env.clock.boot()),
             halted: self
                 .replica
                 .health
@@ -465,7 +465,7 @@ impl Group {
                 .or_else(|| {
                     metrics.running_state.as_ref().err().map(std::string::ToString::to_string)
                 }),
-            members: membership.seats,
+            members: membership.members,
             membership_index: membership.index,
             membership_committed: membership.committed,
             joint: membership.joint,

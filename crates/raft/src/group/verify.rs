@@ -2,7 +2,7 @@
 //! own. `replica::digest` computes the digests.
 //!
 //! [`Group::verify`] checks one member before a move promotes it. [`Group::verify_voters`] checks all voters at one
-//! entry. Neither changes anything. If a majority of voters agrees, [`Group::judge`] marks the others as distrusted:
+//! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] marks the others as distrusted:
 //! they stop serving reads, give up leadership and are replaced.
 //!
 //! # Invariants
@@ -30,7 +30,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 
 use crate::entry::ControlEntry;
 use crate::group::Group;
-use crate::group::members::SeatView;
+use crate::group::members::MemberView;
 use crate::replica::digest::{Digest, Outcome};
 use crate::types::{Command, entry_id, log_id, log_id_from_wire, log_id_to_wire};
 
@@ -58,7 +58,7 @@ pub enum Verdict {
 
 /// One replica in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compared {
+pub struct ComparedReplica {
     pub replica: ReplicaId,
     pub node: NodeId,
     pub verdict: Verdict,
@@ -74,9 +74,9 @@ pub struct Comparison {
     /// The digest entry.
     pub at: EntryId,
     /// The leader, whose verdict is always `Equal`.
-    pub leader: Compared,
+    pub leader: ComparedReplica,
     /// The other voters, sorted by replica id.
-    pub others: Vec<Compared>,
+    pub others: Vec<ComparedReplica>,
 }
 
 /// The digest result that another replica reported.
@@ -86,13 +86,13 @@ enum Found {
 }
 
 /// The voters that differ from the majority's state; `None` if no state has a majority.
-fn outvoted(voters: &[&Compared]) -> Option<Vec<ReplicaId>> {
-    let whole = |voter: &Compared| voter.digest.as_ref().map(|digest| digest.whole);
+fn outvoted(voters: &[&ComparedReplica]) -> Option<Vec<ReplicaId>> {
+    let whole = |voter: &ComparedReplica| voter.digest.as_ref().map(|digest| digest.whole);
     let reported: Vec<u128> = voters.iter().filter_map(|voter| whole(voter)).collect();
     let has_majority =
         |state: &u128| 2 * reported.iter().filter(|other| *other == state).count() > voters.len();
     let right = reported.iter().copied().find(has_majority)?;
-    let is_other = |voter: &&&Compared| match whole(voter) {
+    let is_other = |voter: &&&ComparedReplica| match whole(voter) {
         Some(state) => state != right,
         None => voter.verdict == Verdict::Different,
     };
@@ -133,7 +133,7 @@ impl Group {
     async fn compare(&self, (replica, node): (ReplicaId, NodeId)) -> Result<bool, Error> {
         self.check_trusted()?;
         self.require_lease()?;
-        let mut seats = self.membership().seats.into_iter();
+        let mut seats = self.membership().members.into_iter();
         let is_member = seats.any(|member| (member.replica, member.node) == (replica, node));
         if !is_member || replica == self.replica() {
             let message = format!("replica {replica} on node {node} is not another member");
@@ -164,13 +164,13 @@ impl Group {
         let took = self.env.clock.boot().since(began);
         // Followers have as much to hash as the leader. Cap the wait, in case one has stopped applying entries.
         let left = limit.saturating_sub(took).min(took * 4 + CATCH_UP_TIMEOUT);
-        let mut others: Vec<SeatView> = self.membership().seats;
+        let mut others: Vec<MemberView> = self.membership().members;
         let mine = others.iter().find(|member| member.replica == self.replica()).copied();
         let Some(mine) = mine else { return Err(self.not_leader()) };
         others.retain(|member| member.voter && member.replica != mine.replica);
         let asked = others.iter().map(|member| self.compare_other(*member, at, &own, left));
         let others = join_all(asked).await;
-        let leader = Compared {
+        let leader = ComparedReplica {
             replica: mine.replica,
             node: mine.node,
             verdict: Verdict::Equal,
@@ -181,9 +181,9 @@ impl Group {
     }
 
     /// Marks the voters that differ from a majority as distrusted. Voters with an unknown verdict are left alone.
-    pub async fn judge(&self, comparison: &Comparison) {
+    pub async fn distrust_outvoted(&self, comparison: &Comparison) {
         let Comparison { at, leader, others } = comparison;
-        let voters: Vec<&Compared> = others.iter().chain([leader]).collect();
+        let voters: Vec<&ComparedReplica> = others.iter().chain([leader]).collect();
         let Some(outvoted) = outvoted(&voters) else {
             if others.iter().any(|other| other.verdict == Verdict::Different) {
                 let group = self.id();
@@ -199,7 +199,7 @@ impl Group {
             let route = Route { group: self.id(), from: self.replica(), to: voter.replica };
             let entry = Some(log_id_to_wire(&log_id(*at)));
             let reported = Body::Digest(v1::DigestRequest { entry, is_outvoted: true });
-            if let Err(error) = self.links.ask(voter.node, route, reported).await {
+            if let Err(error) = self.links.request(voter.node, route, reported).await {
                 // The next comparison detects the difference again.
                 tracing::warn!(replica = %voter.replica, %error, "cannot notify a diverged replica");
             }
@@ -215,11 +215,11 @@ impl Group {
 
     async fn compare_other(
         &self,
-        member: SeatView,
+        member: MemberView,
         at: EntryId,
         own: &Digest,
         limit: Duration,
-    ) -> Compared {
+    ) -> ComparedReplica {
         let (replica, node) = (member.replica, member.node);
         let asked = Box::pin(self.digest_of(replica, node, at, UNREACHABLE_TIMEOUT));
         let found = match tokio::time::timeout(limit, asked).await {
@@ -239,7 +239,7 @@ impl Group {
             Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => (None, reason),
             Err(error) => (None, error.kind.to_string()),
         };
-        Compared { replica, node, verdict, digest, reason }
+        ComparedReplica { replica, node, verdict, digest, reason }
     }
 
     fn log_difference(&self, replica: ReplicaId, node: NodeId, at: EntryId, verdict: Verdict) {
@@ -302,7 +302,7 @@ impl Group {
         let mut unreachable_since = None;
         loop {
             let request = Body::Digest(v1::DigestRequest { entry, is_outvoted: false });
-            let (reported, files) = match self.links.ask(node, route, request).await {
+            let (reported, files) = match self.links.request(node, route, request).await {
                 Ok(Body::DigestReply(v1::DigestReply { result: Some(reported), files })) => {
                     unreachable_since = None;
                     (reported, files)
@@ -374,16 +374,23 @@ mod tests {
     use super::*;
 
     /// A voter with digest `whole`; 0 means that its rows are unreadable.
-    fn voter(replica: u64, whole: u128) -> Compared {
+    fn voter(replica: u64, whole: u128) -> ComparedReplica {
         let digest = (whole > 0).then(|| Arc::new(Digest { whole, files: Vec::new() }));
         let (replica, node) = (ReplicaId(replica), NodeId(1));
-        Compared { replica, node, verdict: Verdict::Different, digest, reason: String::new() }
+        ComparedReplica {
+            replica,
+            node,
+            verdict: Verdict::Different,
+            digest,
+            reason: String::new(),
+        }
     }
 
     #[test]
     fn voters_that_differ_from_majority_are_outvoted() {
         let judged = |states: &[u128]| {
-            let voters: Vec<Compared> = (1..).zip(states).map(|(id, of)| voter(id, *of)).collect();
+            let voters: Vec<ComparedReplica> =
+                (1..).zip(states).map(|(id, of)| voter(id, *of)).collect();
             let outvoted = outvoted(&voters.iter().collect::<Vec<_>>());
             outvoted.map(|replicas| replicas.into_iter().map(|id| id.0).collect::<Vec<_>>())
         };
@@ -392,7 +399,7 @@ mod tests {
         assert_eq!(judged(&[0, 6, 6]), Some(vec![1]));
         assert_eq!(judged(&[5, 6, 7]), None);
         assert_eq!(judged(&[5, 6]), None, "two differing voters have no majority");
-        let away = Compared { verdict: Verdict::Unknown, ..voter(3, 0) };
+        let away = ComparedReplica { verdict: Verdict::Unknown, ..voter(3, 0) };
         assert_eq!(outvoted(&[&voter(1, 5), &voter(2, 5), &away]), Some(vec![]));
         assert_eq!(outvoted(&[&voter(1, 5), &away]), None);
     }

@@ -43,7 +43,7 @@ const REST_FACTOR: u32 = 20;
 
 /// Spawns the checkpoint task if the host's engine needs checkpoint files.
 pub(crate) fn spawn(host: &Arc<Host>) {
-    if host.engine.keeps_what_is_durable() || host.options.log_budget == u64::MAX {
+    if host.engine.is_crash_safe() || host.options.log_budget == u64::MAX {
         return;
     }
     let weak = Arc::downgrade(host);
@@ -156,7 +156,7 @@ impl Host {
     /// Verifies a replica's checkpoint files, if the engine needs any. Missing or corrupt files are rewritten in the
     /// background.
     pub async fn verify_checkpoint(&self, group: &Group) {
-        if self.engine.keeps_what_is_durable() {
+        if self.engine.is_crash_safe() {
             return;
         }
         let replica = &group.replica;

@@ -1,6 +1,6 @@
 //! Limits on writes while disks are nearly full (N4).
 //!
-//! The host's owner monitors the disk and calls [`Host::set_disk_room`]. As space runs out:
+//! The host's owner monitors the disk and calls [`Host::set_disk_space`]. As space runs out:
 //!
 //! 1. The log budget shrinks.
 //! 2. A leader rejects operations that add data while no quorum of its group has space. The rest of the disk is left
@@ -16,22 +16,22 @@ use annulus_types::{Error, ErrorKind, NodeId};
 
 use crate::group::Group;
 use crate::host::Host;
-use crate::replica::disk_space::DiskRoom;
+use crate::replica::disk_space::DiskSpace;
 
 /// The suggested retry delay while leadership moves to another replica.
 const TRANSFER_RETRY_MS: u32 = 200;
 
 impl Host {
     /// Reports the current free space of this node's disk.
-    pub fn set_disk_room(&self, room: DiskRoom) {
+    pub fn set_disk_space(&self, room: DiskSpace) {
         self.disk_room.set(room);
-        self.options.own.set_short_of_disk(room <= DiskRoom::Reserve);
+        self.options.own.set_short_of_disk(room <= DiskSpace::Reserve);
     }
 
     /// The current size limit of the log, in bytes.
     pub(crate) fn log_budget(&self) -> u64 {
         let budget = self.options.log_budget;
-        if self.disk_room.is_at_most(DiskRoom::Little) { budget / 4 } else { budget }
+        if self.disk_room.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
     }
 
     /// Updates a replica's limits from the free space on its group's nodes.
@@ -47,7 +47,7 @@ impl Host {
             u64::from(node.is_none_or(|node| !is_short(node) && !is_gone(node)))
         };
         let is_group_short = is_any_short && replica.lease.quorum(has_room) == Some(0);
-        let rejects_entries = self.disk_room.is_at_most(DiskRoom::None) && !is_group_short;
+        let rejects_entries = self.disk_room.is_at_most(DiskSpace::None) && !is_group_short;
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
     }

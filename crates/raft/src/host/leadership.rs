@@ -8,7 +8,7 @@ use crate::host::Host;
 
 impl Host {
     /// Tries to transfer every leadership to a reachable voter, allowing `limit` per group.
-    pub async fn hand_over(&self, limit: Duration) {
+    pub async fn transfer_leaderships(&self, limit: Duration) {
         let handed = self
             .groups()
             .into_iter()

@@ -76,14 +76,16 @@ impl Purger {
             return Ok(());
         }
         let purge_below = host.oldest_wanted_segment();
-        let trusts_engine = host.engine.keeps_what_is_durable();
+        let trusts_engine = host.engine.is_crash_safe();
         if trusts_engine {
             self.sync_engine(host, purge_below.is_some()).await?;
             host.remove_outdated_snapshots(&mut self.requested).await;
         }
         if let Some(segment) = purge_below {
-            let retain_for_followers =
-                host.wal.cut_at(budget.saturating_mul(MAX_RETENTION_BUDGETS)).is_none();
+            let retain_for_followers = host
+                .wal
+                .oldest_segment_within(budget.saturating_mul(MAX_RETENTION_BUDGETS))
+                .is_none();
             for group in groups {
                 let (checkpoints, now) = (&group.replica.checkpoints, host.env.clock.boot());
                 if !trusts_engine {
@@ -127,7 +129,9 @@ impl Purger {
 impl Host {
     /// The segments below this one exceed the budget or include a corrupt one.
     pub(crate) fn oldest_wanted_segment(&self) -> Option<u64> {
-        self.wal.cut_at(self.log_budget()).max(self.wal.rotten().map(|number| number + 1))
+        self.wal
+            .oldest_segment_within(self.log_budget())
+            .max(self.wal.corrupt_segment().map(|number| number + 1))
     }
 
     /// Syncs the engine and records the new checkpoint of each replica.
@@ -175,7 +179,7 @@ impl Group {
         retain_for_followers: bool,
     ) -> Option<u64> {
         let membership = self.membership();
-        let is_member = membership.seats.iter().any(|member| member.replica == self.replica());
+        let is_member = membership.members.iter().any(|member| member.replica == self.replica());
         if membership.joint || !is_member {
             // The log may be the only proof that this replica was ever a member (H4).
             return None;
@@ -207,7 +211,7 @@ impl Group {
     /// The matched index of the slowest reachable member, or `u64::MAX` on a follower. openraft does not purge entries
     /// that are still being replicated. Members below `purged` are ignored, because they need a snapshot anyway.
     fn slowest(&self, membership: &MembershipView, purged: u64) -> u64 {
-        let others = membership.seats.iter().filter(|member| member.replica != self.replica());
+        let others = membership.members.iter().filter(|member| member.replica != self.replica());
         let reached =
             others.filter(|member| self.links.is_up(member.node) && member.matched >= purged);
         let leads = self.replica.lease.view().leading.is_some();

@@ -19,7 +19,7 @@ mod ticker;
 use std::sync::Arc;
 
 use annulus_engine::Engine;
-use annulus_peers::{Abilities, AddressBook, Links, Reign};
+use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
 use annulus_runtime::Env;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::{Damage, StreamId, Wal};
@@ -28,7 +28,7 @@ use crate::group::Group;
 use crate::host::options::Options;
 use crate::host::registry::Registry;
 use crate::metrics::traffic::{Meter, MoveTraffic};
-use crate::metrics::work::Work;
+use crate::metrics::work::WriteStats;
 use crate::proposal::batcher::QueueBudget;
 use crate::replica::disk_space::NodeDiskRoom;
 use crate::snapshot::store::SnapshotStore;
@@ -67,7 +67,7 @@ impl Host {
 
     /// The replicas in the data directory, which must be opened at startup.
     #[must_use]
-    pub fn held(&self) -> Vec<(GroupId, ReplicaId)> {
+    pub fn stored_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
         self.wal.streams().into_iter().map(|stream| (stream.group, stream.replica)).collect()
     }
 
@@ -103,7 +103,7 @@ impl Host {
 
     /// The write counters since the process started.
     #[must_use]
-    pub fn work(&self) -> Work {
+    pub fn write_stats(&self) -> WriteStats {
         self.meter.work.read(self.links.frames())
     }
 
@@ -113,7 +113,7 @@ impl Host {
     }
 
     #[must_use]
-    pub fn book(&self) -> &Arc<AddressBook> {
+    pub fn address_book(&self) -> &Arc<AddressBook> {
         &self.links.book
     }
 
@@ -139,8 +139,8 @@ impl Host {
     /// The versions and features that `node` supports; `None` while the link to it is down. Also works for this node.
     /// Check this before using an optional peer feature.
     #[must_use]
-    pub fn abilities(&self, node: NodeId) -> Option<Abilities> {
-        self.links.abilities(node)
+    pub fn abilities(&self, node: NodeId) -> Option<Capabilities> {
+        self.links.capabilities(node)
     }
 
     /// Durably records the incarnation that the manager admits for each node. Other incarnations are rejected from now
@@ -152,13 +152,13 @@ impl Host {
         let own = self.options.own.info.id;
         let others: Vec<(NodeId, u64)> =
             admitted.iter().copied().filter(|(node, _)| *node != own).collect();
-        self.links.lives.admit(&others).await
+        self.links.boot_history.admit(&others).await
     }
 
     /// The known incarnation of each other node: the admitted one if there is one, otherwise the one observed.
     #[must_use]
-    pub fn lives(&self) -> Vec<(NodeId, u64)> {
-        self.links.lives.counted()
+    pub fn peer_incarnations(&self) -> Vec<(NodeId, u64)> {
+        self.links.boot_history.accepted_incarnations()
     }
 
     #[must_use]
@@ -168,22 +168,23 @@ impl Host {
 
     /// The current manager epoch. Its era is 0 until the first manager is known.
     #[must_use]
-    pub fn reign(&self) -> Reign {
-        self.options.own.reign()
+    pub fn manager_epoch(&self) -> ManagerEpoch {
+        self.options.own.manager_epoch()
     }
 
     /// Switches to this manager epoch unless it is older than the current one. Manager replicas of other epochs are no
     /// longer opened, and their messages are rejected (H6). The caller must have stored the epoch. [`Host::deposed`]
     /// lists the replicas left over from earlier epochs.
-    pub fn enter_reign(&self, reign: Reign) {
-        self.options.own.enter_reign(reign);
+    pub fn enter_manager_epoch(&self, reign: ManagerEpoch) {
+        self.options.own.enter_epoch(reign);
     }
 
     /// The manager replicas in the data directory that belong to another manager epoch.
     #[must_use]
     pub fn deposed(&self) -> Vec<ReplicaId> {
-        let reign = self.reign();
-        let held = self.held().into_iter().filter(|(group, _)| *group == GroupId::MANAGER);
+        let reign = self.manager_epoch();
+        let held =
+            self.stored_replicas().into_iter().filter(|(group, _)| *group == GroupId::MANAGER);
         held.map(|(_, replica)| replica).filter(|replica| !reign.admits(*replica)).collect()
     }
 

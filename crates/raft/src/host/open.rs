@@ -44,7 +44,7 @@ pub struct GroupSpec {
     /// The id of this node's replica.
     pub replica: ReplicaId,
     /// The initial members for bootstrapping a new group. If empty, the replica waits for a leader's log.
-    pub found: BTreeMap<ReplicaId, NodeId>,
+    pub initial_members: BTreeMap<ReplicaId, NodeId>,
 }
 
 impl Host {
@@ -69,7 +69,7 @@ impl Host {
         machine: Arc<dyn Machine>,
     ) -> Result<Arc<Group>, HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
-        if spec.group == GroupId::MANAGER && !self.reign().admits(spec.replica) {
+        if spec.group == GroupId::MANAGER && !self.manager_epoch().admits(spec.replica) {
             return Err(HostError::Deposed(spec.replica));
         }
         let same = |group: &Arc<Group>| group.replica() == spec.replica;
@@ -102,18 +102,21 @@ impl Host {
 
     fn check_log(&self, stream: StreamId) -> Result<(), HostError> {
         let Some(Damage { file, offset, reason }) = self.wal.damage(stream) else { return Ok(()) };
-        Err(HostError::Damaged { file, offset, reason })
+        Err(HostError::Corrupt { file, offset, reason })
     }
 
     /// Bootstraps the group if `spec` lists initial members and the log is empty.
     async fn initialise(group: &Group, spec: &GroupSpec) -> Result<(), HostError> {
         let initialised =
             group.raft.is_initialized().await.map_err(|e| HostError::Raft(e.to_string()))?;
-        if spec.found.is_empty() || initialised {
+        if spec.initial_members.is_empty() || initialised {
             return Ok(());
         }
-        let members: BTreeMap<u64, MemberNode> =
-            spec.found.iter().map(|(id, node)| (id.0, MemberNode { node: *node })).collect();
+        let members: BTreeMap<u64, MemberNode> = spec
+            .initial_members
+            .iter()
+            .map(|(id, node)| (id.0, MemberNode { node: *node }))
+            .collect();
         let founded = group.raft.initialize(members).await;
         founded.map_err(|error| HostError::Raft(error.to_string()))
     }
@@ -127,16 +130,16 @@ impl Host {
         let stream = StreamId { group: spec.group, replica: spec.replica };
         let log = self.wal.log(stream)?;
         if let Some((begins_after, reason)) = self.registry.absent(stream) {
-            return Err(HostError::NeedsRefill { begins_after, reason });
+            return Err(HostError::StateLost { begins_after, reason });
         }
         self.claim(stream, held, &machine).await?;
         let loaded =
             Box::pin(load_or_rebuild(&self.snapshots, &self.engine, stream, &log, &machine)).await;
-        if let Err(HostError::NeedsRefill { begins_after, reason }) = &loaded {
+        if let Err(HostError::StateLost { begins_after, reason }) = &loaded {
             self.registry.set_absent(stream, *begins_after, reason);
         }
         let state = loaded?;
-        check_version(state.machine_version, self.options.own.abilities.machine_version)?;
+        check_version(state.machine_version, self.options.own.capabilities.machine_version)?;
         if !self.weaken.is(Weaken::KeepLogBelowApplied) {
             self.reset_log_if_behind(stream, &log, &state, &machine).await?;
         }
@@ -167,7 +170,7 @@ impl Host {
         let (own, applying) = (Arc::clone(&replica), Arc::clone(&machine));
         let mut state_machine =
             StateMachine::open(own, engine, applying, store.clone(), snapshots)?;
-        state_machine.newest = self.options.own.abilities.machine_version;
+        state_machine.newest = self.options.own.capabilities.machine_version;
         state_machine.long_work.clone_from(&self.long_work);
         state_machine.max_backlog_bytes = self.options.backlog_bytes;
         state_machine.lag = ApplyLag::of(self.options.slow_apply, &self.env.random);
@@ -217,7 +220,7 @@ impl Host {
             let engine = Arc::clone(&self.engine);
             let sync = move || engine.make_durable().map_err(std::io::Error::other);
             self.snapshots.run(sync).await?;
-            if !self.engine.keeps_what_is_durable() {
+            if !self.engine.is_crash_safe() {
                 Box::pin(self.checkpoint_before_reset(stream, state, machine)).await?;
             }
         }
@@ -259,7 +262,11 @@ impl Host {
     ///
     /// # Errors
     /// `Occupied` if the open replica is healthy, or if it does not stop in time; retry in that case.
-    pub async fn make_room(&self, group: GroupId, newcomer: ReplicaId) -> Result<(), HostError> {
+    pub async fn close_failed_replica(
+        &self,
+        group: GroupId,
+        newcomer: ReplicaId,
+    ) -> Result<(), HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let mut failed = self.registry.closing_of(group);
         if let Some(open) = self.group(group).filter(|open| open.replica() != newcomer) {
@@ -305,7 +312,7 @@ impl Host {
     fn mark_superseded(&self, stream: StreamId, other: ReplicaId) -> HostError {
         let reason = format!("replaced by replica {other} of the same group");
         self.registry.set_absent(stream, 0, &reason);
-        HostError::NeedsRefill { begins_after: 0, reason }
+        HostError::StateLost { begins_after: 0, reason }
     }
 
     /// Makes `stream` the owner of its group's rows in the engine. An existing replica keeps the rows; a new one starts

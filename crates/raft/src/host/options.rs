@@ -10,7 +10,7 @@ pub struct Options {
     /// For tests: leaders delay each applied batch by a random time below this, so that followers get ahead. Normally
     /// zero.
     pub slow_apply: Duration,
-    /// The state machine version to which the manager upgrades the cluster (W8). [`annulus_peers::MACHINE_PROPOSED`]
+    /// The state machine version to which the manager upgrades the cluster (W8). [`annulus_peers::DEFAULT_MACHINE_VERSION`]
     /// except in tests.
     pub machine_goal: u16,
     /// The log size in bytes above which it is purged; `u64::MAX` disables purging.

@@ -59,23 +59,23 @@ impl Group {
     /// only gets newer in between, so the bound holds for the data read (R3). Costs two atomic loads, plus a clock read
     /// on a leader.
     #[must_use]
-    pub fn vouched(&self) -> Option<BootTime> {
+    pub fn current_as_of(&self) -> Option<BootTime> {
         // A sole voter's horizon is in the future.
         let own = self.replica.lease.current_as_of().map(|since| since.min(self.env.clock.boot()));
         own.max(self.replica.progress.freshness.reached())
     }
 
-    /// The microseconds elapsed since a time returned by [`Group::vouched`].
+    /// The microseconds elapsed since a time returned by [`Group::current_as_of`].
     #[must_use]
     pub fn age_us(&self, vouched: BootTime) -> u64 {
         self.env.clock.boot().0.saturating_sub(vouched.0)
     }
 
     /// The replica's staleness bound in microseconds; `None` if unknown (R4). For status reports; reads must follow the
-    /// steps in [`Group::vouched`].
+    /// steps in [`Group::current_as_of`].
     #[must_use]
-    pub fn freshness(&self) -> Option<u64> {
-        self.vouched().map(|since| self.age_us(since))
+    pub fn staleness_bound_us(&self) -> Option<u64> {
+        self.current_as_of().map(|since| self.age_us(since))
     }
 }
 

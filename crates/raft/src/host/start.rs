@@ -58,7 +58,7 @@ impl Host {
             }
         }
         let mut own = options.own.clone();
-        own.is_forgetful |= weaken.is(Weaken::ForgetBootHistory);
+        own.skips_boot_history |= weaken.is(Weaken::ForgetBootHistory);
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
         let host = Arc::new(Self {
             env: env.clone(),

@@ -318,7 +318,8 @@ impl Group {
     /// Builds the reply to a peer's membership request.
     pub(crate) fn membership_reply(&self) -> Body {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let MembershipView { index, committed, joint, seats } = MembershipView::of(&metrics);
+        let MembershipView { index, committed, joint, members: seats } =
+            MembershipView::of(&metrics);
         let seats = seats.into_iter().map(|member| v1::MemberSeat {
             replica: member.replica.0,
             node: member.node.0,

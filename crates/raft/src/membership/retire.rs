@@ -19,7 +19,7 @@
 //!   abandoned early. Had its membership counted, it would have acknowledged that entry and would know.
 //! - A replica that lost its log or state cannot tell when it was a member. The caller must supply an index from which
 //!   the group is known to exclude it; otherwise the replica stays.
-//! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::Reign`), because its
+//! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::ManagerEpoch`), because its
 //!   group is obsolete.
 //!
 //! # Steps
@@ -224,7 +224,7 @@ impl Host {
     /// `NotReady` without any change if the replica belongs to the current manager epoch. After any other error, retry;
     /// the replica accepts no peer messages meanwhile.
     pub async fn depose(self: &Arc<Self>, replica: ReplicaId) -> Result<(), Error> {
-        if self.reign().admits(replica) {
+        if self.manager_epoch().admits(replica) {
             return Err(Error::not_ready(format!(
                 "replica {replica} belongs to the current manager's group"
             )));
@@ -317,7 +317,7 @@ impl Host {
     ) -> Result<u64, String> {
         let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
         let request = Body::Membership(v1::MembershipRequest {});
-        let asked = self.links.ask(node, route, request);
+        let asked = self.links.request(node, route, request);
         match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, asked).await {
             Ok(Ok(Body::MembershipReply(reply))) => {
                 let checked = check_proof(&reply, node, stream.replica, member_at);

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Work {
+pub struct WriteStats {
     /// Raft entries proposed here.
     pub entries: u64,
     /// Operations in these entries.
@@ -34,9 +34,9 @@ impl WorkMeter {
     }
 
     /// Reads the counters. The links count `frames` separately.
-    pub(crate) fn read(&self, frames: u64) -> Work {
+    pub(crate) fn read(&self, frames: u64) -> WriteStats {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Work {
+        WriteStats {
             entries: of(&self.entries),
             operations: of(&self.operations),
             rows: of(&self.rows),

@@ -23,12 +23,12 @@ pub struct Proposed {
 }
 
 /// The outcome of a proposal.
-pub type Fate = Result<Proposed, Error>;
+pub type ProposalResult = Result<Proposed, Error>;
 
 /// Collects results for a caller with many operations. The group's task calls it, so it must not block.
 pub trait Outbox: Send + Sync {
     /// Accepts the result for `ticket`.
-    fn put(&self, ticket: u64, fate: Fate);
+    fn put(&self, ticket: u64, fate: ProposalResult);
     /// Called after each batch of results.
     fn flush(&self);
 }
@@ -45,7 +45,7 @@ pub struct Proposal {
 }
 
 enum To {
-    Caller(oneshot::Sender<Fate>),
+    Caller(oneshot::Sender<ProposalResult>),
     Outbox(Arc<dyn Outbox>, u64),
 }
 
@@ -54,7 +54,7 @@ pub struct Answer(Option<To>);
 
 impl Answer {
     /// Delivers the result over a oneshot channel.
-    pub(crate) fn to_caller() -> (Self, oneshot::Receiver<Fate>) {
+    pub(crate) fn to_caller() -> (Self, oneshot::Receiver<ProposalResult>) {
         let (answer, answered) = oneshot::channel();
         (Self(Some(To::Caller(answer))), answered)
     }
@@ -66,7 +66,7 @@ impl Answer {
     }
 
     /// Returns the outbox to flush, if any.
-    fn deliver(&mut self, fate: Fate) -> Option<Arc<dyn Outbox>> {
+    fn deliver(&mut self, fate: ProposalResult) -> Option<Arc<dyn Outbox>> {
         match self.0.take()? {
             To::Caller(answer) => {
                 // The caller may have stopped waiting.
@@ -96,7 +96,7 @@ impl fmt::Debug for Answer {
 }
 
 /// Delivers all results, then flushes each outbox once.
-pub(crate) fn give(answers: impl IntoIterator<Item = (Answer, Fate)>) {
+pub(crate) fn give(answers: impl IntoIterator<Item = (Answer, ProposalResult)>) {
     let mut outboxes: Vec<Arc<dyn Outbox>> = Vec::new();
     for (mut answer, fate) in answers {
         if let Some(outbox) = answer.deliver(fate)

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 /// How much free space a node's disk has, ordered from least to most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiskRoom {
+pub enum DiskSpace {
     /// Almost full; the remaining space is reserved for votes.
     None,
     /// Enough only for deletions and for reclaiming their space.
@@ -24,16 +24,16 @@ pub(crate) struct NodeDiskRoom(AtomicU8);
 
 impl Default for NodeDiskRoom {
     fn default() -> Self {
-        Self(AtomicU8::new(DiskRoom::Ample as u8))
+        Self(AtomicU8::new(DiskSpace::Ample as u8))
     }
 }
 
 impl NodeDiskRoom {
-    pub(crate) fn set(&self, room: DiskRoom) {
+    pub(crate) fn set(&self, room: DiskSpace) {
         self.0.store(room as u8, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_at_most(&self, room: DiskRoom) -> bool {
+    pub(crate) fn is_at_most(&self, room: DiskSpace) -> bool {
         self.0.load(Ordering::Relaxed) <= room as u8
     }
 }

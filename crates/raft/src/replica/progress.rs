@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use annulus_peers::MACHINE_OLDEST;
+use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_runtime::BootTime;
 use annulus_wal::EntryId;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ pub(crate) struct AppliedAt {
 
 impl Default for AppliedAt {
     fn default() -> Self {
-        let (id, machine_version) = (EntryId::default(), MACHINE_OLDEST);
+        let (id, machine_version) = (EntryId::default(), MIN_MACHINE_VERSION);
         Self { id, group_time_ms: 0, next_end_ms: None, machine_version }
     }
 }

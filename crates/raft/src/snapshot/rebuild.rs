@@ -53,7 +53,7 @@ impl RebuildError {
 /// Loads a replica's state from the engine, rebuilding it first if the engine has lost purged entries.
 ///
 /// # Errors
-/// `NeedsRefill`, without any change, if the state is lost and cannot be rebuilt. Also if the engine fails.
+/// `StateLost`, without any change, if the state is lost and cannot be rebuilt. Also if the engine fails.
 pub(crate) async fn load_or_rebuild(
     store: &SnapshotStore,
     engine: &Arc<dyn Engine>,
@@ -66,7 +66,7 @@ pub(crate) async fn load_or_rebuild(
     if state.applied.is_some_and(|applied| applied.index >= purged.index) {
         return Ok(state);
     }
-    let cannot_rebuild = |why: RebuildError| HostError::NeedsRefill {
+    let cannot_rebuild = |why: RebuildError| HostError::StateLost {
         begins_after: purged.index,
         reason: why.to_string(),
     };

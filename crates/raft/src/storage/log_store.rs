@@ -149,7 +149,7 @@ impl LogStore {
     /// Durably marks the node's log so that releases that support only state machine version 1 refuse to open it.
     pub(crate) async fn raise_version(&self) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
-        self.log.raise_version(Box::new(move |result| drop(done.send(result))));
+        self.log.upgrade_version(Box::new(move |result| drop(done.send(result))));
         durable.await.map_err(|_| failed(WalError::Closed))?.map_err(failed)
     }
 

@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_engine::{Batch, Engine, EngineError};
-use annulus_peers::{Abilities, MACHINE_OLDEST};
+use annulus_peers::{Capabilities, MIN_MACHINE_VERSION};
 use annulus_runtime::Random;
 use annulus_wal::EntryId;
 use bytes::Bytes;
@@ -28,7 +28,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use crate::entry::{Decoded, EntryBody};
-use crate::machine::{Applying, Machine};
+use crate::machine::{ApplyContext, Machine};
 use crate::replica::{AppliedAt, ReplicaState};
 use crate::snapshot::store::SnapshotStore;
 use crate::snapshot::{Builder, SnapshotContent, SnapshotView};
@@ -77,7 +77,7 @@ impl DecodedPayload {
 
 /// Rejects a state machine version that this release does not support (W8).
 pub(crate) fn check_version(version: u16, newest: u16) -> io::Result<()> {
-    if (MACHINE_OLDEST..=newest).contains(&version) {
+    if (MIN_MACHINE_VERSION..=newest).contains(&version) {
         return Ok(());
     }
     Err(io::Error::other(format!(
@@ -121,7 +121,7 @@ impl StateMachine {
             replica.entry_applied(AppliedAt {
                 id: entry_id(applied),
                 group_time_ms: state.group_time_ms,
-                next_end_ms: machine.next_end_ms(),
+                next_end_ms: machine.next_expiry_ms(),
                 machine_version: state.machine_version,
             });
         }
@@ -136,7 +136,7 @@ impl StateMachine {
             lag: None,
             long_work: None,
             max_backlog_bytes: usize::MAX,
-            newest: Abilities::OWN.machine_version,
+            newest: Capabilities::OWN.machine_version,
             view: Weak::new(),
         })
     }
@@ -184,7 +184,7 @@ impl StateMachine {
 
     fn operate(&mut self, id: LogId, body: EntryBody, batch: &mut Batch) -> io::Result<Vec<Bytes>> {
         self.state.group_time_ms = self.state.group_time_ms.max(body.group_time_ms);
-        let at = Applying {
+        let at = ApplyContext {
             group: self.replica.group,
             id: entry_id(&id),
             version: body.version,
@@ -203,7 +203,7 @@ impl StateMachine {
         };
         let decoded = Decoded::read(command.0).map_err(io::Error::other)?;
         check_version(decoded.version(), self.newest)?;
-        if matches!(decoded, Decoded::Raise(_)) && !self.state.is_upgraded() {
+        if matches!(decoded, Decoded::Upgrade(_)) && !self.state.is_upgraded() {
             self.log.raise_version().await?;
         }
         Ok(DecodedPayload::Ours(decoded))
@@ -249,7 +249,7 @@ impl StateMachine {
                 self.state.group_time_ms = self.state.group_time_ms.max(control.group_time_ms);
                 takes_digest = true;
             }
-            DecodedPayload::Ours(Decoded::Raise(control)) => {
+            DecodedPayload::Ours(Decoded::Upgrade(control)) => {
                 self.state.group_time_ms = self.state.group_time_ms.max(control.group_time_ms);
                 self.state.machine_version = self.state.machine_version.max(control.version);
                 let (group, version) = (self.replica.group, self.state.machine_version);
@@ -276,7 +276,7 @@ impl StateMachine {
         self.replica.entry_applied(AppliedAt {
             id,
             group_time_ms: self.state.group_time_ms,
-            next_end_ms: self.machine.next_end_ms(),
+            next_end_ms: self.machine.next_expiry_ms(),
             machine_version: self.state.machine_version,
         });
     }

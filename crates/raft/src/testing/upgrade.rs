@@ -22,7 +22,7 @@ fn versions(cluster: &TestCluster, node: u32) -> (Vec<u16>, usize) {
     let ours = entries.filter(|entry| entry.payload[0] == 1);
     let read = |entry: annulus_wal::Entry| Decoded::read(entry.payload.slice(1..));
     let ours: Vec<Decoded> = ours.map(|entry| read(entry).expect("a valid entry")).collect();
-    let raise = ours.iter().position(|entry| matches!(entry, Decoded::Raise(_)));
+    let raise = ours.iter().position(|entry| matches!(entry, Decoded::Upgrade(_)));
     (ours.iter().map(Decoded::version).collect(), raise.expect("the log has an upgrade entry"))
 }
 
@@ -56,7 +56,7 @@ async fn entries_after_upgrade_use_new_version_across_restarts() {
         }
     });
     let digests = join_all((0..3).map(|_| group.verify_voters(TIMEOUT)));
-    let raise = group.raise(2, || Ok(()));
+    let raise = group.upgrade_version(2, || Ok(()));
     let (written, _, raised) = tokio::join!(join_all(writes), digests, raise);
     assert!(written.iter().all(Result::is_ok), "{written:?}");
     raised.expect("all nodes support version 2");
@@ -70,7 +70,7 @@ async fn entries_after_upgrade_use_new_version_across_restarts() {
         assert_eq!(log_formats(&cluster, node), [1, 2], "older releases cannot open the log");
     }
     group
-        .raise(2, || panic!("the check must not run again"))
+        .upgrade_version(2, || panic!("the check must not run again"))
         .await
         .expect("the group is already upgraded");
     let equal = group.verify_voters(TIMEOUT).await.expect("the cluster works");
@@ -94,14 +94,14 @@ async fn rejected_upgrade_changes_nothing() {
     let cluster = Box::pin(TestCluster::new(3, 402, Weakened::default())).await;
     let group = cluster.group(1);
     let last = group.status().last_index;
-    let refused = group.raise(2, || Err(Error::refused(ErrorKind::Overloaded))).await;
+    let refused = group.upgrade_version(2, || Err(Error::refused(ErrorKind::Overloaded))).await;
     assert!(matches!(refused, Err(Error { kind: ErrorKind::Overloaded, .. })), "{refused:?}");
-    let unknown = group.raise(9, || Ok(())).await;
+    let unknown = group.upgrade_version(9, || Ok(())).await;
     assert!(
         matches!(unknown, Err(Error { kind: ErrorKind::BadRequest { .. }, .. })),
         "{unknown:?}"
     );
-    let elsewhere = cluster.group(2).raise(2, || Ok(())).await;
+    let elsewhere = cluster.group(2).upgrade_version(2, || Ok(())).await;
     let elsewhere = elsewhere.expect_err("node 2 is not the leader").kind;
     assert!(matches!(elsewhere, ErrorKind::NotLeader { .. }), "{elsewhere:?}");
     assert_eq!((group.status().last_index, group.machine_version()), (last, 1));
@@ -120,7 +120,7 @@ async fn older_replica_halts_at_upgrade_with_reason() {
         cluster.host(1).abilities(NodeId(3)).is_some_and(|told| told.machine_version == 1)
     })
     .await;
-    cluster.group(1).raise(2, || Ok(())).await.expect("two of three are enough for Raft");
+    cluster.group(1).upgrade_version(2, || Ok(())).await.expect("two of three are enough for Raft");
     cluster.propose(1, "x", 2, TIMEOUT).await.expect("the cluster works");
     until("node 3 has halted", || cluster.group(3).status().halted.is_some()).await;
     let reason = cluster.group(3).status().halted.expect("node 3 has halted");
@@ -139,7 +139,7 @@ async fn seeded(machine_version: u16) -> Result<u64, Error> {
     for value in 0..200 {
         cluster.propose(1, "x", value, TIMEOUT).await.expect("the cluster works");
     }
-    cluster.group(1).raise(2, || Ok(())).await.expect("all members support version 2");
+    cluster.group(1).upgrade_version(2, || Ok(())).await.expect("all members support version 2");
     cluster.stop(4, Crash::Kill).await;
     until("the link is down", || cluster.host(1).abilities(NodeId(4)).is_none()).await;
     cluster.set_machine_version(4, machine_version);

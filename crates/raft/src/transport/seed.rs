@@ -80,7 +80,7 @@ impl Group {
         }
         self.check_trusted()?;
         let leading = self.require_lease()?;
-        let is_member = self.membership().seats.iter().any(|member| member.replica == target);
+        let is_member = self.membership().members.iter().any(|member| member.replica == target);
         if is_member || self.last_index_of(target, node).await?.is_some() {
             return Ok(0);
         }
@@ -137,7 +137,7 @@ impl Group {
         }
         let route = Route { group: self.id(), from: self.replica(), to: replica };
         let question = Body::Membership(v1::MembershipRequest {});
-        match self.links.ask(node, route, question).await {
+        match self.links.request(node, route, question).await {
             Ok(Body::MembershipReply(reply)) => Ok(reply.last_index),
             Ok(_) => Err(Error::not_ready(format!("unexpected membership reply from node {node}"))),
             Err(error) => {

@@ -21,7 +21,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::{Life, NotHeard, Reign, frames, frames::Assembler, frames::Packer};
+use annulus_peers::{
+    BootCheckError, BootReport, ManagerEpoch, frames, frames::Assembler, frames::FrameEncoder,
+};
 use annulus_proto::v1;
 use annulus_proto::v1::append_reply::Result as WireAppend;
 use annulus_proto::v1::envelope::Body;
@@ -69,7 +71,7 @@ impl Host {
     pub fn accept_link(self: &Arc<Self>, frames: Streaming<v1::Frame>) -> FrameStream {
         let (replies, control) = mpsc::channel(MAX_QUEUED_REPLIES);
         let (_, bulk) = mpsc::channel(1);
-        let packer = Packer::new(self.options.own.sender(), control, bulk);
+        let packer = FrameEncoder::new(self.options.own.sender(), control, bulk);
         let streams = BTreeMap::new();
         let inbound = Inbound { host: Arc::clone(self), replies, peer: None, streams };
         self.env.tasks.spawn("inbound link", OnEnd::Ignore, inbound.run(frames));
@@ -100,7 +102,7 @@ impl Inbound {
                 return;
             }
             for piece in frame.pieces {
-                match assembler.take(piece) {
+                match assembler.push(piece) {
                     Ok(None) => {}
                     Ok(Some(envelope)) => {
                         if !self.deliver(from, envelope).await {
@@ -134,7 +136,7 @@ impl Inbound {
             Some(Body::Ping(ping)) => return self.greet(from, ping, envelope).await,
             body => body,
         };
-        if self.host.links.lives.is_replaced(from.0, from.1) {
+        if self.host.links.boot_history.is_replaced(from.0, from.1) {
             // The peer learns the reason when it reconnects.
             tracing::info!(peer = %from.0, "closing link: the manager admitted another incarnation of the peer");
             return false;
@@ -184,38 +186,38 @@ impl Inbound {
 
     /// Validates the boot history in a ping and replies (N1). Returns `false` if the link must close.
     async fn greet(&mut self, from: (NodeId, u64), ping: v1::Ping, envelope: v1::Envelope) -> bool {
-        let (life, reign) = (Life::told(from.1, &ping), Reign::told(&ping));
+        let (life, reign) = (BootReport::from_ping(from.1, &ping), ManagerEpoch::from_ping(&ping));
         let info = ping.info.map(NodeInfo::from).filter(|info| info.id == from.0);
         let Some(info) = info else {
             tracing::warn!(peer = %from.0, "ping and frame name different nodes");
             return false;
         };
-        let other_lease = self.host.options.own.other_lease(from.0, ping.lease_ms);
+        let other_lease = self.host.options.own.lease_mismatch(from.0, ping.lease_ms);
         if let Some(reason) = other_lease.filter(|_| !self.host.weaken.is(Weaken::TrustEveryFrame))
         {
             // Both ends log this, because each dials the other and is rejected.
-            let about = Some(self.host.links.about());
+            let about = Some(self.host.links.ping());
             let body = Body::Refused(v1::Refused { reason, dead: false, about });
             reply(&self.replies, envelope, body).await;
             return false;
         }
-        match self.host.links.lives.hear(from.0, life).await {
+        match self.host.links.boot_history.check_ping(from.0, life).await {
             Ok(()) => {
                 self.peer = Some(from);
-                self.host.options.own.hear_reign(reign);
-                self.host.links.book.told(info);
-                let about = Some(self.host.links.about());
+                self.host.options.own.observe_epoch(reign);
+                self.host.links.book.record_self_reported(info);
+                let about = Some(self.host.links.ping());
                 reply(&self.replies, envelope, Body::Pong(v1::Pong { about })).await;
                 true
             }
-            Err(NotHeard::Refused { reason, dead }) => {
-                let about = Some(self.host.links.about());
+            Err(BootCheckError::Rejected { reason, dead }) => {
+                let about = Some(self.host.links.ping());
                 let body = Body::Refused(v1::Refused { reason, dead, about });
                 reply(&self.replies, envelope, body).await;
                 false
             }
             // The failure is already logged. Send no reply, so that the peer pings again.
-            Err(NotHeard::NotRemembered(_)) => true,
+            Err(BootCheckError::NotPersisted(_)) => true,
         }
     }
 
@@ -244,7 +246,7 @@ impl Inbound {
             return Err("the sender has not completed the handshake");
         }
         let sender = ReplicaId(envelope.from);
-        if envelope.group == GroupId::MANAGER.0 && !self.host.reign().admits(sender) {
+        if envelope.group == GroupId::MANAGER.0 && !self.host.manager_epoch().admits(sender) {
             return Err("the sending replica does not belong to the current manager");
         }
         let group = group.filter(|group| group.replica.me.0 == envelope.to || asks_anyone);

@@ -20,7 +20,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::{Life, Malformed, NotHeard, frames};
+use annulus_peers::{BootCheckError, BootReport, Malformed, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::snapshot_part::Part;
 use annulus_types::limits::PEER_PIECE_BYTES;
@@ -48,7 +48,7 @@ enum ReceiveError {
     #[error(transparent)]
     Malformed(#[from] Malformed),
     #[error("sender rejected: {0}")]
-    NotHeard(#[from] NotHeard),
+    NotHeard(#[from] BootCheckError),
     #[error("sender rejected: {0}")]
     LeaseMismatch(String),
     #[error("the sending replica is a member on a different node")]
@@ -143,11 +143,11 @@ impl Host {
         let is_of = |info: &v1::NodeInfo| info.id == header.node;
         let about = about.filter(|about| about.info.as_ref().is_some_and(is_of));
         let about = about.ok_or(Malformed("snapshot header without a sender"))?;
-        if let Some(reason) = self.options.own.other_lease(NodeId(header.node), about.lease_ms) {
+        if let Some(reason) = self.options.own.lease_mismatch(NodeId(header.node), about.lease_ms) {
             return Err(ReceiveError::LeaseMismatch(reason));
         }
-        let boot = Life::told(header.incarnation, about);
-        self.links.lives.hear(NodeId(header.node), boot).await?;
+        let boot = BootReport::from_ping(header.incarnation, about);
+        self.links.boot_history.check_ping(NodeId(header.node), boot).await?;
         Ok(())
     }
 

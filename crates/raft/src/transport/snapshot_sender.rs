@@ -80,7 +80,7 @@ pub(crate) fn check_receiver(
     node: NodeId,
 ) -> Result<(), SendError> {
     let needed = replica.progress.applied().machine_version;
-    let known = links.abilities(node).ok_or(SendError::Down)?.machine_version;
+    let known = links.capabilities(node).ok_or(SendError::Down)?.machine_version;
     if known < needed { Err(SendError::Older { known, needed }) } else { Ok(()) }
 }
 
@@ -204,7 +204,7 @@ impl SnapshotSender {
             to: self.target.0,
             vote: Some(vote_to_wire(&self.vote)),
             manifest: manifest.encode(),
-            about: Some(self.links.about()),
+            about: Some(self.links.ping()),
             probe: false,
         }
     }

@@ -9,7 +9,7 @@
 //! rejects it. Snapshot manifests embed the same encoding.
 
 use annulus_engine::{Engine, EngineError, key};
-use annulus_peers::MACHINE_OLDEST;
+use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -63,7 +63,7 @@ impl Default for GroupState {
             membership: StoredMembership::default(),
             group_time_ms: 0,
             caught_up: false,
-            machine_version: MACHINE_OLDEST,
+            machine_version: MIN_MACHINE_VERSION,
         }
     }
 }
@@ -75,7 +75,7 @@ impl GroupState {
 
     /// Whether the version is above 1, so that the first release must not read this state.
     pub(crate) fn is_upgraded(&self) -> bool {
-        self.machine_version > MACHINE_OLDEST
+        self.machine_version > MIN_MACHINE_VERSION
     }
 
     pub(crate) fn encode(&self) -> Bytes {
@@ -100,7 +100,7 @@ impl GroupState {
         let caught_up = bytes.try_get_u8().map_err(short)? == 1;
         let group_time_ms = bytes.try_get_u64().map_err(short)?;
         let machine_version = match layout {
-            OLDEST_LAYOUT => MACHINE_OLDEST,
+            OLDEST_LAYOUT => MIN_MACHINE_VERSION,
             _ => bytes.try_get_u16().map_err(short)?,
         };
         let applied = codec::decode_log_id(&mut bytes)?;

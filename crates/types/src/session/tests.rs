@@ -79,7 +79,7 @@ fn all_shards_fit_and_full_token_rejects_new_shards() {
     let whole_cluster = token((0..u64::from(limits::SHARDS)).map(|shard| (shard, 1 << 52)));
     assert_eq!(whole_cluster.encode().len(), 16_405);
 
-    assert_eq!(SHARDS_MOST, 4_094);
+    assert_eq!(MAX_SHARDS, 4_094);
     let mut full = token((1..=4_094).map(|shard| (shard, shard)));
     let bytes = full.encode();
     assert!(bytes.len() <= SESSION_TOKEN_BYTES && bytes.len() + SHARD_BYTES > SESSION_TOKEN_BYTES);

@@ -1,7 +1,7 @@
 //! Scrubbing: finds corruption in full segments before their entries are needed.
 //!
 //! Corruption found here does not mark any replica corrupt. The engine has usually applied such old entries already, so
-//! the node purges the log past the segment ([`Wal::rotten`]). A replica is affected only if it reads a corrupt entry
+//! the node purges the log past the segment ([`Wal::corrupt_segment`]). A replica is affected only if it reads a corrupt entry
 //! before that.
 
 use super::Wal;
@@ -41,7 +41,7 @@ impl Wal {
 
     /// The newest segment in which [`Wal::scrub`] found corruption, until that segment is removed.
     #[must_use]
-    pub fn rotten(&self) -> Option<u64> {
+    pub fn corrupt_segment(&self) -> Option<u64> {
         self.shared.state.lock().corrupt_segment
     }
 }

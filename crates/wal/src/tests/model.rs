@@ -244,7 +244,7 @@ pub(super) fn play(disk: &TestDisk, script: &[Op], weakened: Weakened) -> Run {
                 Op::Truncate(stream, after) => log(stream).truncate_after(*after),
                 Op::Purge(stream, upto) => log(stream).purge(*upto),
                 Op::Reset(stream, after) => log(stream).reset(*after, done),
-                Op::Upgrade(stream) => log(stream).raise_version(done),
+                Op::Upgrade(stream) => log(stream).upgrade_version(done),
                 Op::Write => {
                     if writer.step().is_err() {
                         break;

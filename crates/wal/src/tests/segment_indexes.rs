@@ -112,15 +112,15 @@ fn scrub_reports_corrupt_segment_until_it_is_purged() {
         wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
         (wal, writer)
     };
-    assert_eq!(scrubbed(&written().0).0.rotten(), None);
+    assert_eq!(scrubbed(&written().0).0.corrupt_segment(), None);
     let disk = corrupted();
     let (wal, mut writer) = scrubbed(&disk);
-    assert_eq!(wal.rotten(), Some(1));
+    assert_eq!(wal.corrupt_segment(), Some(1));
     for stream in wal.streams() {
         wal.log(stream).expect("a scrub must not mark replicas corrupt").purge(id(1, 7, 0));
     }
     writer.step().unwrap();
-    assert_eq!(wal.rotten(), None);
+    assert_eq!(wal.corrupt_segment(), None);
     assert!(
         observe(&open(&disk.after_kill()).0).is_ok(),
         "a full recovery must find no corruption"
@@ -133,7 +133,7 @@ fn scrub_finds_corrupt_purged_entry_in_live_batch() {
     wal.log(stream(1)).unwrap().purge(id(1, 7, 0));
     writer.step().unwrap();
     wal.scrub(1);
-    assert_eq!(wal.rotten(), Some(1));
+    assert_eq!(wal.corrupt_segment(), Some(1));
 }
 
 #[test]
@@ -147,10 +147,10 @@ fn scrub_checks_segments_filled_since_open() {
         writer.step().unwrap();
     }
     wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
-    assert_eq!(wal.rotten(), None);
+    assert_eq!(wal.corrupt_segment(), None);
     disk.corrupt(&file_name(first + 1), |bytes| bytes[(HEADER_BYTES + BLOCK) as usize] ^= 1);
     wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
-    assert_eq!(wal.rotten(), Some(first + 1));
+    assert_eq!(wal.corrupt_segment(), Some(first + 1));
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn out_of_memory_read_error_is_not_corruption() {
     disk.fail_reads(Some(std::io::ErrorKind::OutOfMemory));
     wal.scrub(1);
     assert!(wal.log(stream(1)).unwrap().entries(0..1, 1).is_err());
-    assert_eq!((wal.rotten(), wal.damage(stream(1))), (None, None));
+    assert_eq!((wal.corrupt_segment(), wal.damage(stream(1))), (None, None));
     disk.fail_reads(None);
     assert_eq!(observe(&open(&disk.after_kill()).0).as_ref(), Ok(run.last()));
 }
@@ -171,6 +171,6 @@ fn unreadable_sector_is_corruption() {
     disk.break_sector(&file_name(1), ((HEADER_BYTES + 2 * BLOCK) / SECTOR) as usize);
     let (wal, _writer) = open_indexed(&disk);
     wal.scrub(1);
-    assert_eq!(wal.rotten(), Some(1));
+    assert_eq!(wal.corrupt_segment(), Some(1));
     assert!(matches!(wal.log(stream(1)).unwrap().entries(0..1, 1), Err(WalError::Damaged { .. })));
 }

@@ -60,11 +60,11 @@ fn outlives_its_segments(weakened: Weakened) -> bool {
     wal.create(stream(1), ignored());
     writer.step().unwrap();
     assert!(!rejects_older_releases(&disk));
-    wal.log(stream(1)).unwrap().raise_version(ignored());
+    wal.log(stream(1)).unwrap().upgrade_version(ignored());
     writer.step().unwrap();
     assert!(rejects_older_releases(&disk));
     let files = disk.files().len();
-    wal.log(stream(1)).unwrap().raise_version(ignored());
+    wal.log(stream(1)).unwrap().upgrade_version(ignored());
     writer.step().unwrap();
     assert_eq!(disk.files().len(), files, "a second upgrade starts no segment");
 

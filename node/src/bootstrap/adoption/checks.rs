@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
-use annulus_ring::placement::REPLICATION_LIMIT;
+use annulus_ring::placement::MAX_REPLICATION;
 use annulus_shard_manager::adopt::AdoptError;
 use annulus_shard_manager::state::check;
 use annulus_types::{ClusterId, Error};
@@ -36,10 +36,10 @@ pub(super) fn read_export(
 }
 
 pub(super) fn check_replication(wanted: Option<u32>) -> Result<(), Error> {
-    match wanted.filter(|wanted| !(1..=REPLICATION_LIMIT).contains(wanted)) {
+    match wanted.filter(|wanted| !(1..=MAX_REPLICATION).contains(wanted)) {
         None => Ok(()),
         Some(got) => {
-            let message = format!("must be from 1 to {REPLICATION_LIMIT}, got {got}");
+            let message = format!("must be from 1 to {MAX_REPLICATION}, got {got}");
             Err(Error::bad_request("replication", message))
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn reject_if_manager_running(
 /// Fails if any node has persisted a later manager epoch.
 pub(super) fn reject_if_superseded(
     replies: &BTreeMap<u32, v1::SurveyReply>,
-    epoch: Reign,
+    epoch: ManagerEpoch,
 ) -> Result<(), Error> {
     let later = replies.iter().find(|(_, reply)| reported_epoch(reply) > epoch);
     let Some((id, reply)) = later else { return Ok(()) };
@@ -94,9 +94,9 @@ pub(super) fn rejection(error: &AdoptError) -> Error {
 }
 
 /// Returns the manager epoch that a node reported.
-fn reported_epoch(reply: &v1::SurveyReply) -> Reign {
+fn reported_epoch(reply: &v1::SurveyReply) -> ManagerEpoch {
     let reported = reply.heartbeat.as_ref();
-    reported.map_or_else(Reign::default, |reported| Reign {
+    reported.map_or_else(ManagerEpoch::default, |reported| ManagerEpoch {
         era: reported.era,
         incarnation: reported.manager_incarnation,
     })
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn later_epoch_on_any_node_aborts_the_adoption() {
-        let own = Reign { era: 2, incarnation: 5 };
+        let own = ManagerEpoch { era: 2, incarnation: 5 };
         let check_replies = |replies: Vec<v1::SurveyReply>| {
             let replies: BTreeMap<u32, v1::SurveyReply> = (1..).zip(replies).collect();
             reject_if_superseded(&replies, own).err().map(|error| error.to_string())
@@ -136,10 +136,10 @@ mod tests {
 
     #[test]
     fn replication_has_the_limits_of_a_new_cluster() {
-        for good in [None, Some(1), Some(REPLICATION_LIMIT)] {
+        for good in [None, Some(1), Some(MAX_REPLICATION)] {
             check_replication(good).unwrap();
         }
-        for bad in [0, REPLICATION_LIMIT + 1] {
+        for bad in [0, MAX_REPLICATION + 1] {
             let error = check_replication(Some(bad)).unwrap_err();
             assert!(error.to_string().contains("from 1 to 7"), "{error}");
         }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_raft::GroupSpec;
 use annulus_shard_manager::state::StateExt as _;
@@ -40,7 +40,7 @@ pub(crate) async fn begin_era(
         if request.cluster_id.as_ref() != actual.0 {
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
         }
-        node.observe_epoch(Reign { era, incarnation }).await?;
+        node.observe_epoch(ManagerEpoch { era, incarnation }).await?;
     }
     Ok(Box::pin(node.survey()).await)
 }
@@ -75,13 +75,17 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     let listed = state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed);
     let infos: Vec<NodeInfo> =
         listed.filter_map(|it| it.info.clone()).map(NodeInfo::from).collect();
-    node.book.from_table(&infos);
+    node.book.record_from_table(&infos);
     let found = if group.members.first() == Some(own) {
         group.members.iter().map(|it| (ReplicaId(it.replica), NodeId(it.node))).collect()
     } else {
         BTreeMap::new()
     };
-    let spec = GroupSpec { group: GroupId::MANAGER, replica: ReplicaId(own.replica), found };
+    let spec = GroupSpec {
+        group: GroupId::MANAGER,
+        replica: ReplicaId(own.replica),
+        initial_members: found,
+    };
     let opened = Box::pin(node.open_replica(&host, spec)).await;
     opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
 }
@@ -94,7 +98,7 @@ impl Node {
             return v1::SurveyReply { heartbeat, ..Default::default() };
         };
         let leads_era = self.leads_era().await;
-        let lives = host.lives().into_iter();
+        let lives = host.peer_incarnations().into_iter();
         let lives = lives.map(|(node, incarnation)| v1::AdmittedLife { node: node.0, incarnation });
         v1::SurveyReply {
             heartbeat: Some(self.heartbeat(&host).await),

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Reign;
+use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::{cluster_bytes, cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -104,9 +104,9 @@ pub(super) async fn call<R>(
 async fn survey_node(
     node: &Node,
     addr: &str,
-    epoch: Option<Reign>,
+    epoch: Option<ManagerEpoch>,
 ) -> Result<v1::SurveyReply, CallError> {
-    let Some(Reign { era, incarnation }) = epoch else {
+    let Some(ManagerEpoch { era, incarnation }) = epoch else {
         let rpc: Rpc<v1::SurveyReply> = Box::new(|mut client| {
             Box::pin(async move { client.survey(v1::SurveyRequest {}).await })
         });
@@ -128,7 +128,7 @@ async fn survey_node(
 pub(super) async fn survey_all(
     node: &Arc<Node>,
     peers: &[String],
-    epoch: Option<Reign>,
+    epoch: Option<ManagerEpoch>,
 ) -> Result<BTreeMap<u32, v1::SurveyReply>, Error> {
     let own = node.data_dir.lock().identity().cluster;
     let mut known: BTreeSet<String> = peers.iter().cloned().collect();
@@ -161,7 +161,7 @@ pub(super) async fn survey_all(
             let Some(heartbeat) = &reply.heartbeat else { continue };
             let Some(info) = heartbeat.info.clone() else { continue };
             let cluster = cluster_of(&heartbeat.cluster_id)?;
-            if cluster.is_unborn() || (cluster != own && !is_named) {
+            if cluster.is_unset() || (cluster != own && !is_named) {
                 continue;
             }
             if cluster != own {
@@ -177,7 +177,7 @@ pub(super) async fn survey_all(
                 return Err(Error::bad_request("nodes", message));
             }
             known.extend(reply.book.iter().map(|info| info.peer_addr.clone()));
-            node.book.told(NodeInfo::from(info));
+            node.book.record_self_reported(NodeInfo::from(info));
             replies.insert(id, reply);
         }
     }

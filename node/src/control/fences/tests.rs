@@ -6,8 +6,8 @@ use annulus_runtime::disk::Open;
 
 const GROUP: GroupId = GroupId(7);
 
-fn epoch(era: u64) -> Reign {
-    Reign { era, incarnation: 5 }
+fn epoch(era: u64) -> ManagerEpoch {
+    ManagerEpoch { era, incarnation: 5 }
 }
 
 fn fence(era: u64, term: u64, generation: u64) -> Fence {
@@ -54,7 +54,7 @@ fn fences_are_ordered_by_era_then_term_then_generation() {
 #[test]
 fn higher_incarnation_wins_within_an_era() {
     let state = in_era(2).accept(GROUP, fence(2, 5, 9)).unwrap().unwrap();
-    let rival = Reign { era: 2, incarnation: 9 };
+    let rival = ManagerEpoch { era: 2, incarnation: 9 };
     let command = |epoch| Fence { epoch, term: 1, generation: 0 };
     let early = state.accept(GROUP, command(rival)).unwrap_err();
     assert_eq!(early.field(), None, "the epoch must be persisted first");
@@ -98,7 +98,7 @@ fn version_1_fences_remain_in_force() {
         replace_file(&RealDisk, dir.path(), copy, &bytes).unwrap();
     }
     let fences = open(dir.path()).unwrap();
-    assert_eq!(fences.epoch(), Reign { era: 3, incarnation: UNKNOWN_INCARNATION });
+    assert_eq!(fences.epoch(), ManagerEpoch { era: 3, incarnation: UNKNOWN_INCARNATION });
     assert!(fences.accept_epoch(epoch(2)).is_err());
     assert!(fences.accept(GROUP, fence(3, 5, 2)).is_err(), "the incarnation must be known first");
     fences.accept_epoch(epoch(3)).unwrap();
@@ -112,7 +112,7 @@ fn version_1_fences_remain_in_force() {
 fn fences_survive_restart_and_reject_stale_commands() {
     let dir = tempfile::tempdir().unwrap();
     let fences = open(dir.path()).unwrap();
-    assert_eq!(fences.epoch(), Reign::default());
+    assert_eq!(fences.epoch(), ManagerEpoch::default());
     fences.accept_epoch(epoch(1)).unwrap();
     fences.accept(GROUP, fence(1, 5, 2)).unwrap();
     fences.accept(GROUP, fence(1, 5, 2)).unwrap();

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use annulus_proto::calls::Pipelined;
-use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MULTI_GET_KEYS, TTL_MS_MOST, VALUE_BYTES};
+use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MAX_TTL_MS, MULTI_GET_KEYS, VALUE_BYTES};
 use annulus_types::{ErrorKind, MayHaveApplied, NamespaceId, Revision, token_of};
 
 use super::*;
@@ -121,9 +121,9 @@ fn ttl_is_validated_and_encoded() {
         write(v1::CasRequest { key: text("k"), value: text("v"), ttl_ms, ..Default::default() })
     };
     let crc = crc32fast::hash(b"v");
-    let max = NonZeroU64::new(TTL_MS_MOST);
+    let max = NonZeroU64::new(MAX_TTL_MS);
     for (requested, ttl_ms) in
-        [(None, None), (Some(1), NonZeroU64::new(1)), (Some(TTL_MS_MOST), max)]
+        [(None, None), (Some(1), NonZeroU64::new(1)), (Some(MAX_TTL_MS), max)]
     {
         let (namespace, key, value) = (Default::default(), text("k"), text("v"));
         let op = Op::Put(op::Put { namespace, key, crc, value, ttl_ms });
@@ -132,7 +132,7 @@ fn ttl_is_validated_and_encoded() {
         let op = Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms });
         assert_eq!(Op::decode(swapping(requested).unwrap().body), Ok(op));
     }
-    for requested in [0, TTL_MS_MOST + 1, u64::MAX] {
+    for requested in [0, MAX_TTL_MS + 1, u64::MAX] {
         for rejection in [setting(Some(requested)), swapping(Some(requested))] {
             let (rejection, message) = field(rejection.err().unwrap());
             assert_eq!(rejection, "ttl_ms", "{requested}");
@@ -246,7 +246,7 @@ fn invalid_batch_is_rejected_with_its_field_name() {
     assert_eq!(bad(&|r| r.value_crc32s[0] ^= 1), "value_crc32s");
     assert_eq!(bad(&|r| r.value_crc32s.truncate(1)), "value_crc32s");
     assert_eq!(bad(&|r| r.ttls_ms.truncate(1)), "ttls_ms");
-    assert_eq!(bad(&|r| r.ttls_ms[0] = TTL_MS_MOST + 1), "ttls_ms");
+    assert_eq!(bad(&|r| r.ttls_ms[0] = MAX_TTL_MS + 1), "ttls_ms");
     assert_eq!(bad(&|r| r.ttls_ms[1] = 1), "ttls_ms");
     assert_eq!(bad(&|r| r.guard_kinds.clear()), "guard_kinds");
     assert_eq!(bad(&|r| r.guard_kinds[0] = 0), "guard_kinds");

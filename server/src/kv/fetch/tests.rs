@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_engine::{Batch, Engine, EngineStats, MemoryEngine, Row, View};
-use annulus_raft::{Applying, EntryId, Machine as _, Operation};
+use annulus_raft::{ApplyContext, EntryId, Machine as _, Operation};
 use annulus_runtime::Blocking;
 use annulus_types::{Epoch, ErrorKind, GroupId, ReplicaId, ShardId, Token};
 
@@ -25,7 +25,7 @@ impl Engine for PartlyCached {
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         self.0.get(keys)
     }
-    fn get_at_hand(
+    fn get_cached(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
@@ -35,7 +35,7 @@ impl Engine for PartlyCached {
         if keys.iter().any(is_far) {
             return Ok(None);
         }
-        self.0.get_at_hand(always, keys, max_bytes)
+        self.0.get_cached(always, keys, max_bytes)
     }
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.0.rows(range, limit)
@@ -68,7 +68,7 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
     let ops = std::iter::once(create).chain(keys.iter().map(put));
     let operations = ops.map(|op| Operation { shard: ShardId(3), body: op.encode() }).collect();
     let id = EntryId { term: 1, leader: ReplicaId(1), index: 1 };
-    let at = Applying { group: GroupId(9), id, version: 1, group_time_ms: 10, wall_ms: 0 };
+    let at = ApplyContext { group: GroupId(9), id, version: 1, group_time_ms: 10, wall_ms: 0 };
     let mut batch = Batch::default();
     machine.apply(&at, operations, &mut batch).unwrap();
     engine.apply(batch).unwrap();

@@ -63,10 +63,10 @@ fn deadline(fixture: &Fixture, key: &str) -> u64 {
 #[test]
 fn key_expires_with_the_first_entry_that_reaches_its_deadline() {
     let mut fixture = Fixture::new();
-    assert_eq!(fixture.machine.next_end_ms(), None);
+    assert_eq!(fixture.machine.next_expiry_ms(), None);
     go_to(&mut fixture, 100);
     fixture.one(with_ttl(put("a", "1"), 500));
-    assert_eq!((deadline(&fixture, "a"), fixture.machine.next_end_ms()), (601, Some(601)));
+    assert_eq!((deadline(&fixture, "a"), fixture.machine.next_expiry_ms()), (601, Some(601)));
     // The request may have arrived in the last microsecond of the entry's millisecond.
     assert!(deadline(&fixture, "a") * 1_000 - 100_999 >= 500_000, "the key lives for its full TTL");
 
@@ -82,7 +82,7 @@ fn key_expires_with_the_first_entry_that_reaches_its_deadline() {
         (Revision(3), 1, 2),
         "the expiry takes a revision"
     );
-    assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
+    assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
     let row_key = key::data(head.prefix, DEFAULT, token_of(b"a"), b"a");
     assert!(fixture.engine.get(&[&row_key]).unwrap()[0].is_none());
 }
@@ -101,7 +101,7 @@ fn keys_expire_before_the_operations_of_their_entry() {
     assert_eq!(outcomes[0], Outcome::PreconditionFailed { current: None });
     assert_eq!(version(&outcomes[1]), 5, "each of the two expiries takes a revision");
     assert_eq!(counted(outcomes[2]), 1, "the counter restarts at 0");
-    assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
+    assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
     assert_eq!((fixture.read("a").head.keys, fixture.revision()), (2, 6));
 }
 
@@ -111,7 +111,7 @@ fn writes_replace_the_ttl_and_increments_keep_it() {
     let ends = |fixture: &Fixture| {
         let index = index_of(fixture);
         if let Some((earliest_ms, _)) = index.first() {
-            let next_ms = fixture.machine.next_end_ms();
+            let next_ms = fixture.machine.next_expiry_ms();
             assert!(next_ms.is_some_and(|next_ms| next_ms <= *earliest_ms), "{next_ms:?}");
         }
         index.into_iter().map(|(deadline_ms, _)| deadline_ms).collect::<Vec<u64>>()
@@ -148,7 +148,7 @@ fn writes_replace_the_ttl_and_increments_keep_it() {
     fixture.apply(vec![(SHARD, with_ttl(put("c", "9"), 5)), (SHARD, delete("c"))]);
     assert_eq!(ends(&fixture), [191], "a key that is set and deleted in one entry leaves no row");
     fixture.apply(Vec::new());
-    assert_eq!((ends(&fixture), fixture.machine.next_end_ms()), (vec![191], Some(191)));
+    assert_eq!((ends(&fixture), fixture.machine.next_expiry_ms()), (vec![191], Some(191)));
 }
 
 #[test]
@@ -159,19 +159,19 @@ fn stale_bound_is_refreshed_only_when_reached_or_idle() {
     fixture.one(delete("a"));
     fixture.one(put("c", "3"));
     assert_eq!(
-        fixture.machine.next_end_ms(),
+        fixture.machine.next_expiry_ms(),
         Some(521),
         "entries with operations do not refresh it"
     );
     go_to(&mut fixture, 521);
     fixture.one(put("c", "4"));
-    assert_eq!(fixture.machine.next_end_ms(), Some(921));
+    assert_eq!(fixture.machine.next_expiry_ms(), Some(921));
     assert_eq!(fixture.revision(), 5, "no key has expired");
     fixture.one(delete("b"));
-    assert_eq!(fixture.machine.next_end_ms(), Some(921));
-    assert_eq!(fixture.restarted().machine.next_end_ms(), None, "a restart reloads the bound");
+    assert_eq!(fixture.machine.next_expiry_ms(), Some(921));
+    assert_eq!(fixture.restarted().machine.next_expiry_ms(), None, "a restart reloads the bound");
     fixture.apply(Vec::new());
-    assert_eq!(fixture.machine.next_end_ms(), None, "no more time entries are needed");
+    assert_eq!(fixture.machine.next_expiry_ms(), None, "no more time entries are needed");
 }
 
 #[test]
@@ -192,12 +192,12 @@ fn entry_expires_at_most_1000_keys_in_deadline_order() {
     let late = fixture.read("key 0").value.unwrap();
     assert_eq!((late.value.as_ref(), late.deadline_ms), (&b"v"[..], 5_021));
     assert!(exists(&fixture, "key 199") && !exists(&fixture, "key 200"));
-    let due = fixture.machine.next_end_ms().unwrap();
+    let due = fixture.machine.next_expiry_ms().unwrap();
     assert!(due <= fixture.index * 10 + fixture.later_ms, "the next time entry is due at once");
 
     fixture.apply(vec![(SHARD, put("other", "1"))]);
     assert_eq!((fixture.revision(), fixture.read("other").head.keys), (2_401, 1));
-    assert_eq!((index_of(&fixture), fixture.machine.next_end_ms()), (vec![], None));
+    assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
 }
 
 /// Puts for 3,000 keys that are unique to `entry`.
@@ -257,14 +257,14 @@ fn keys_and_writers_expire_in_one_deadline_order() {
     let before = (0..999).map(|number| with_ttl(put(&format!("before {number}"), "v"), 598_998));
     let after = (0..2).map(|number| with_ttl(put(&format!("after {number}"), "v"), 600_000));
     fixture.apply(before.chain(after).map(|op| (SHARD, op)).collect());
-    assert_eq!(fixture.machine.next_end_ms(), Some(600_999));
+    assert_eq!(fixture.machine.next_expiry_ms(), Some(600_999));
     go_to(&mut fixture, 700_000);
     let late = fixture.one(with_id(writer, 1, 1, &put("a", "1")));
     assert_eq!(late, Outcome::WriterExpired, "the writer is the 1,000th expiry");
     let left: Vec<u64> = index_of(&fixture).into_iter().map(|(at, _)| at).collect();
     assert_eq!(left, [602_001, 602_001]);
     fixture.apply(Vec::new());
-    assert_eq!((fixture.read("a").head.keys, fixture.machine.next_end_ms()), (0, None));
+    assert_eq!((fixture.read("a").head.keys, fixture.machine.next_expiry_ms()), (0, None));
 }
 
 #[test]
@@ -272,10 +272,10 @@ fn idle_writer_triggers_time_entries_until_it_expires() {
     let mut fixture = Fixture::new();
     go_to(&mut fixture, 1_000);
     open(&mut fixture);
-    assert_eq!(fixture.machine.next_end_ms(), Some(601_000));
+    assert_eq!(fixture.machine.next_expiry_ms(), Some(601_000));
     go_to(&mut fixture, 601_000);
     fixture.apply(Vec::new());
-    assert_eq!(fixture.machine.next_end_ms(), None);
+    assert_eq!(fixture.machine.next_expiry_ms(), None);
 }
 
 #[test]
@@ -288,10 +288,10 @@ fn deadlines_use_shard_time() {
     shift(&fixture, 5_000);
     go_to(&mut fixture, 100);
     fixture.one(with_ttl(put("a", "1"), 500));
-    assert_eq!((deadline(&fixture, "a"), fixture.machine.next_end_ms()), (5_601, Some(601)));
+    assert_eq!((deadline(&fixture, "a"), fixture.machine.next_expiry_ms()), (5_601, Some(601)));
     // Simulates a move to a group whose time is further ahead.
     shift(&fixture, -2_000);
-    assert_eq!(fixture.machine.next_end_ms(), Some(7_601));
+    assert_eq!(fixture.machine.next_expiry_ms(), Some(7_601));
     go_to(&mut fixture, 7_600);
     fixture.apply(Vec::new());
     assert!(exists(&fixture, "a"));
@@ -345,13 +345,13 @@ fn deadlines_survive_restart_and_snapshot() {
     let mut ends = Vec::new();
     let restarted = [source.restarted(), target.restarted()];
     for mut node in restarted.into_iter().chain([source, target]) {
-        assert_eq!(node.machine.next_end_ms(), Some(321));
+        assert_eq!(node.machine.next_expiry_ms(), Some(321));
         assert_eq!(index_of(&node), [(321, "b".to_owned()), (521, "a".to_owned())]);
         go_to(&mut node, 321);
         let at = node.next_entry();
         let mut changes = Batch::default();
         node.machine.apply(&at, Vec::new(), &mut changes).unwrap();
-        ends.push((changes.changes.len(), node.machine.next_end_ms()));
+        ends.push((changes.changes.len(), node.machine.next_expiry_ms()));
     }
     assert_eq!(ends, vec![(3, Some(521)); 4], "the key, its index row and the head change");
 }
@@ -362,7 +362,7 @@ fn expiry_index_is_deleted_with_its_shard() {
     fixture.one(with_ttl(put("a", "1"), 500));
     let old = key::data_range(fixture.read("a").head.prefix);
     install(&fixture, files_of(&Fixture::new()));
-    assert_eq!(fixture.machine.next_end_ms(), None);
+    assert_eq!(fixture.machine.next_expiry_ms(), None);
     assert_eq!(fixture.engine.rows(old.clone(), 9).unwrap().len(), 2);
     fixture.shards.sweep().unwrap();
     assert!(fixture.engine.rows(old, 9).unwrap().is_empty());

@@ -317,7 +317,7 @@ fn run(mut fixture: Fixture, events: Vec<Event>) -> Result<usize, TestCaseError>
                 if model.expire_due(now_ms, &acts) {
                     backlogs += 1;
                 } else {
-                    let next_ms = fixture.machine.next_end_ms();
+                    let next_ms = fixture.machine.next_expiry_ms();
                     prop_assert!(next_ms.is_none_or(|next_ms| next_ms > now_ms), "{:?}", next_ms);
                 }
                 acts.iter().for_each(|act| model.act(now_ms, act));
@@ -334,7 +334,7 @@ fn run(mut fixture: Fixture, events: Vec<Event>) -> Result<usize, TestCaseError>
         model.agrees_with(&fixture)?;
         let next_ms = model.next_expiry().map(|(at_ms, _)| at_ms);
         for (node, is_known) in [(&fixture, is_known), (&other, false)] {
-            let bound_ms = node.machine.next_end_ms();
+            let bound_ms = node.machine.next_expiry_ms();
             prop_assert!(!is_known || bound_ms == next_ms, "{:?}, {:?}", bound_ms, next_ms);
             let asks_in_time =
                 next_ms.is_none_or(|next_ms| bound_ms.is_some_and(|bound_ms| bound_ms <= next_ms));

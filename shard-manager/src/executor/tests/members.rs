@@ -28,7 +28,7 @@ fn member_stays_if_its_replacement_is_not_added() {
             let cancel = Change::Cancel(v1::CancelMove { id: ids[0] });
             put(&mut world.state, cancel, world.now.group_ms).unwrap();
         } else {
-            world.refusals.insert((node, Act::Create));
+            world.refusals.insert((node, CommandKind::Create));
         }
         until(&mut world, 3 * MOVE_TIMEOUT_MS, |world| world.state.unfinished().next().is_none());
         for id in &ids {
@@ -137,7 +137,7 @@ fn move_does_not_start_on_an_unsettled_membership() {
     turn(&mut world);
     let gone = world.state.groups[0].members[2];
     world.leave_joint(group, gone.replica);
-    world.refusals.extend((1..=5).map(|node| (node, Act::Change)));
+    world.refusals.extend((1..=5).map(|node| (node, CommandKind::Change)));
     let step = replacement(&world, Some(1), Some(outsider(&world)));
     let id = add(&mut world, vec![step])[0];
     pass(&mut world, 10_000);

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::world::World;
-use crate::errand::Act;
+use crate::node_command::CommandKind;
 use crate::state::{StateExt, members_on};
 
 const NODES: u32 = 6;
@@ -181,20 +181,20 @@ fn add(world: &mut World, moves: Vec<v1::Move>) {
 enum Fault {
     Leaderless(usize),
     Led(usize),
-    Refuses(u32, Act),
+    Refuses(u32, CommandKind),
     RefusesLeadership(u32),
     KillPermanently(u32),
 }
 
 fn any_fault() -> impl Strategy<Value = Fault> {
     let kind = prop_oneof![
-        Just(Act::Create),
-        Just(Act::Seed),
-        Just(Act::Change),
-        Just(Act::Verify),
-        Just(Act::Transfer),
-        Just(Act::Retire),
-        Just(Act::Cancel),
+        Just(CommandKind::Create),
+        Just(CommandKind::Seed),
+        Just(CommandKind::Change),
+        Just(CommandKind::Verify),
+        Just(CommandKind::Transfer),
+        Just(CommandKind::Retire),
+        Just(CommandKind::Cancel),
     ];
     prop_oneof![
         3 => any::<usize>().prop_map(Fault::Leaderless),
@@ -260,7 +260,7 @@ fn not_at_home(world: &World) -> Option<String> {
                 && world.is_alive(**replica, *node)
                 && !world.state.is_lost(**replica)
         });
-        let is_hindered = world.refusals.contains(&(leader, Act::Transfer))
+        let is_hindered = world.refusals.contains(&(leader, CommandKind::Transfer))
             || world.refuses_leadership.contains(&record.home)
             || group.next.is_some();
         let moves = world.state.running().any(|step| step.group == record.id);
@@ -274,14 +274,18 @@ fn left_over(world: &World) -> Option<String> {
     // An outgoing leader must be able to transfer leadership before its change can finish.
     let hinders = |node: u32| {
         let refuses = |kind| world.refusals.contains(&(node, kind));
-        refuses(Act::Change) || refuses(Act::Transfer) || world.refuses_leadership.contains(&node)
+        refuses(CommandKind::Change)
+            || refuses(CommandKind::Transfer)
+            || world.refuses_leadership.contains(&node)
     };
     let is_led = |id: u64| {
         let mut members = world.groups[&id].members.values();
         world.leader_node(id).is_some() && members.all(|(node, _)| !hinders(*node))
     };
     let refuses = |node: u32| {
-        [Act::Retire, Act::Cancel].iter().any(|kind| world.refusals.contains(&(node, *kind)))
+        [CommandKind::Retire, CommandKind::Cancel]
+            .iter()
+            .any(|kind| world.refusals.contains(&(node, *kind)))
     };
     for (id, node) in world.nodes.iter().filter(|(id, node)| node.is_up && !refuses(**id)) {
         let stray = node.replicas.iter().find(|(replica, held)| {

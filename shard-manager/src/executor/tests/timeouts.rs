@@ -114,11 +114,11 @@ fn permanently_rejected_command_ends_the_move() {
     use MoveState::{Cancelled, Done, Planned};
     // The rejecting node is the leader (0), the new replica's node (1) or the outgoing node (2).
     let cases = [
-        (Act::Create, 1, Cancelled),
-        (Act::Seed, 0, Cancelled),
-        (Act::Change, 0, Cancelled),
-        (Act::Verify, 0, Cancelled),
-        (Act::Retire, 2, Done),
+        (CommandKind::Create, 1, Cancelled),
+        (CommandKind::Seed, 0, Cancelled),
+        (CommandKind::Change, 0, Cancelled),
+        (CommandKind::Verify, 0, Cancelled),
+        (CommandKind::Retire, 2, Done),
     ];
     for (kind, party, end) in cases {
         let (mut world, group, id, to) = stopped_in(Planned, 2);
@@ -137,10 +137,10 @@ fn permanently_rejected_command_ends_the_move() {
 
 #[test]
 fn rollback_times_out_if_its_commands_are_rejected() {
-    for kind in [Act::Cancel, Act::Change] {
+    for kind in [CommandKind::Cancel, CommandKind::Change] {
         let (mut world, group, id, to) = stopped_in(MoveState::Create, 2);
         let leader = world.leader_node(group).unwrap();
-        let node = if kind == Act::Change { leader } else { to.node };
+        let node = if kind == CommandKind::Change { leader } else { to.node };
         run(&mut world, id, reached(id, MoveState::Seed));
         world.refusals.insert((node, kind));
         put(&mut world.state, Change::Cancel(v1::CancelMove { id }), world.now.group_ms).unwrap();
@@ -168,7 +168,7 @@ fn removal_is_cancelled_if_the_rest_is_no_majority() {
     let step = replacement(&world, Some(2), None);
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
-    world.refusals.insert((leader, Act::Change));
+    world.refusals.insert((leader, CommandKind::Change));
     world.kill(other);
     until(&mut world, 10_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);

@@ -13,7 +13,7 @@ use annulus_types::Error;
 
 use super::super::{Action, Now, next};
 use crate::command::nodes::{Admission, admission};
-use crate::errand::{Act, NodeCommand, Response};
+use crate::node_command::{CommandKind, NodeCommand, Response};
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
 use crate::state::{StateExt, from_plan, id_of, is_up};
 use crate::testing::{node_of, plan_of, put};
@@ -91,7 +91,7 @@ pub struct World {
     pub bad_digests: u32,
     verified: BTreeSet<u64>,
     /// Command kinds that a node always rejects.
-    pub refusals: BTreeSet<(u32, Act)>,
+    pub refusals: BTreeSet<(u32, CommandKind)>,
     /// Nodes that never accept a leadership transfer.
     pub refuses_leadership: BTreeSet<u32>,
     /// Groups that cannot elect a leader.

@@ -21,7 +21,7 @@ impl Cluster {
     /// Like [`Cluster::start`], with a proxy between the nodes.
     pub async fn start_proxied(program: &Path, nodes: u16, name: &str) -> Result<Self> {
         let layout = Layout { nodes, proxied: true, ..Layout::default() };
-        Self::start_as(program, name, &layout).await
+        Self::start_with_layout(program, name, &layout).await
     }
 
     /// The proxy between the nodes, if they have one.

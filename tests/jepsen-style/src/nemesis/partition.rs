@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 
 use super::{Nemesis, Step, StepContext};
 use crate::process::wait_until;
-use crate::proxy::{Cut, Way};
+use crate::proxy::{Cut, DirectedLink};
 
 /// Time allowed for peers to reconnect after a heal. It normally takes a second or two.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The links that a step cuts, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
-    ways: Vec<Way>,
+    ways: Vec<DirectedLink>,
     cut: Cut,
     about: String,
 }
@@ -79,7 +79,7 @@ fn random_plan(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
     let size = if nemesis == Nemesis::Halves { all.len() / 2 } else { 1 };
     let (some, rest) = all.split_at(size.min(all.len()));
     let out = some.iter().flat_map(|one| rest.iter().map(move |other| (*one, *other)));
-    let out: Vec<Way> = out.collect();
+    let out: Vec<DirectedLink> = out.collect();
     let back = out.iter().map(|(one, other)| (*other, *one));
     if nemesis == Nemesis::OneWay {
         let is_mute = random.below(2) == 0;
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn halves_are_cut_in_both_directions() {
         for plan in plans(Nemesis::Halves, 5) {
-            let ways: BTreeSet<Way> = plan.ways.iter().copied().collect();
+            let ways: BTreeSet<DirectedLink> = plan.ways.iter().copied().collect();
             assert_eq!((ways.len(), plan.ways.len()), (12, 12), "2 times 3 pairs");
             assert!(ways.iter().all(|(from, to)| from != to && ways.contains(&(*to, *from))));
         }

@@ -83,7 +83,7 @@ pub async fn run(program: &Path, seed: u64) -> Result<()> {
     for order in [Order::WipedFirst, Order::OldFirst] {
         let node = u16::try_from(random.below(u64::from(NODES)) + 1)?;
         println!("node {node} is killed and replaced, and returns {order}");
-        let mut cluster = Cluster::start_in_lanes(program, NODES, "dead", LANES).await?;
+        let mut cluster = Cluster::start_with_lanes(program, NODES, "dead", LANES).await?;
         let outcome = Box::pin(run_order(&mut cluster, order, node, seed)).await;
         if outcome.is_err() {
             cluster.keep();
@@ -137,7 +137,7 @@ async fn wiped_first(
     node: u16,
     all_nodes: &[u32],
 ) -> Result<()> {
-    cluster.put_aside(node, OLD)?;
+    cluster.stash_data_dir(node, OLD)?;
     cluster.start_node(node)?;
     wait_settled(client, all_nodes).await?;
     println!(
@@ -146,7 +146,7 @@ async fn wiped_first(
 
     client.admin().pause_rebalance(true, false).await?;
     stop(cluster, client, node).await?;
-    cluster.put_aside(node, FORMER)?;
+    cluster.stash_data_dir(node, FORMER)?;
     cluster.restore_data_dir(node, OLD)?;
     let Rejoin::Refused(status) = old_returns(cluster, client, node).await? else {
         anyhow::bail!("node {node} rejoined with the data directory of a previous incarnation");
@@ -185,7 +185,7 @@ async fn old_first(
             stop(cluster, client, node).await?;
         }
     }
-    cluster.put_aside(node, OLD)?;
+    cluster.stash_data_dir(node, OLD)?;
     cluster.start_node(node)?;
     wait_settled(client, all_nodes).await?;
     println!(

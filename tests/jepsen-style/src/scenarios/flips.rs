@@ -69,7 +69,7 @@ pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
         variable("VERIFY_EVERY", "5s"),
     ];
     let layout = Layout { variables, ..Layout::default() };
-    let mut cluster = Cluster::start_as(program, "flips", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(program, "flips", &layout).await?;
     let outcome = Box::pin(corrupt_all(&mut cluster, flips, seed)).await;
     if outcome.is_err() {
         cluster.keep();

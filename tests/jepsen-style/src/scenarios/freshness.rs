@@ -135,7 +135,8 @@ struct Reader {
 pub async fn run(options: &Options) -> Result<()> {
     ensure!(options.clients > 0, "--clients must be at least 1");
     let env = Env::real()?;
-    let mut cluster = Cluster::start_in_lanes(&options.program, NODES, "freshness", LANES).await?;
+    let mut cluster =
+        Cluster::start_with_lanes(&options.program, NODES, "freshness", LANES).await?;
     let outcome = drive(&env, &mut cluster, options).await;
     if outcome.is_err() {
         cluster.keep();

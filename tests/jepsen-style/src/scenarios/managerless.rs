@@ -41,7 +41,7 @@ const MAX_RECOVERY_MS: u64 = 5_000;
 pub async fn run(program: &Path, length: Duration, clients: u64, seed: u64) -> Result<()> {
     let roles = ROLES.map(str::to_owned).to_vec();
     let layout = Layout { nodes: 6, roles, ..Layout::default() };
-    let mut cluster = Cluster::start_as(program, "managerless", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(program, "managerless", &layout).await?;
     let shape = Shape { clients, keys: KEYS, deadline: DEADLINE, pace: None, seed };
     let outcome = without_managers(&mut cluster, length, shape).await;
     if outcome.is_err() {

@@ -96,14 +96,14 @@ pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     if options.kills.is_empty() {
         let mut cluster =
-            Cluster::start_in_lanes(&options.program, 3, "moves", options.lanes).await?;
+            Cluster::start_with_lanes(&options.program, 3, "moves", options.lanes).await?;
         let outcome = Box::pin(grow_and_shrink(&env, &mut cluster, options)).await;
         return kept_if_failed(&mut cluster, outcome);
     }
     let mut kill_counts = Vec::new();
     for kill in &options.kills {
         let mut cluster =
-            Cluster::start_in_lanes(&options.program, 3, "moves", options.lanes).await?;
+            Cluster::start_with_lanes(&options.program, 3, "moves", options.lanes).await?;
         let outcome = Box::pin(kills::run(&env, &mut cluster, options, *kill)).await;
         kill_counts.push((*kill, kept_if_failed(&mut cluster, outcome)?));
     }

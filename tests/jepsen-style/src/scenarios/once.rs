@@ -99,7 +99,7 @@ async fn count(client: Client, work: Arc<Work>, random: Random) {
 
 /// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
-    let mut cluster = Cluster::start_in_lanes(&options.program, NODES, "once", LANES).await?;
+    let mut cluster = Cluster::start_with_lanes(&options.program, NODES, "once", LANES).await?;
     let outcome = drive(&mut cluster, options).await;
     if outcome.is_err() {
         cluster.keep();

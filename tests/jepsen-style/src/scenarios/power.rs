@@ -58,7 +58,7 @@ async fn start(options: &Options, unsynced: &Unsynced) -> Result<Cluster> {
     let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
     layout.engine.clone_from(&options.engine);
-    Cluster::start_as(&options.program, "power", &layout).await
+    Cluster::start_with_layout(&options.program, "power", &layout).await
 }
 
 async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {

@@ -51,7 +51,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let away = options.away_dir.as_ref().map(|dir| WorkDir::new_in(dir, "refill")).transpose()?;
     let folders = away.iter().map(|dir| (AWAY, dir.path().to_owned())).collect();
     let layout = Layout { folders, ..Layout::default() };
-    let mut cluster = Cluster::start_as(&options.program, "refill", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(&options.program, "refill", &layout).await?;
     Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
 }
 

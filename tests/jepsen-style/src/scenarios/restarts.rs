@@ -55,7 +55,7 @@ pub async fn run(options: &Options) -> Result<()> {
         engine: options.engine.clone(),
         ..Layout::with_log(options.segment_mib, BUDGET_MIB)
     };
-    let mut cluster = Cluster::start_as(&options.program, "restarts", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(&options.program, "restarts", &layout).await?;
     Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
 }
 

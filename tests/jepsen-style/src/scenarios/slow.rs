@@ -86,7 +86,7 @@ pub async fn run(options: &Options, reports: &Path) -> Result<()> {
     let env = Env::real()?;
     let flags = vec!["--unsafe-slow-apply-ms".to_owned(), options.max_apply_delay_ms.to_string()];
     let layout = Layout { flags, ..Layout::default() };
-    let mut cluster = Cluster::start_as(&options.program, "slow-apply", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(&options.program, "slow-apply", &layout).await?;
     let outcome = drive(&env, &cluster, options, reports).await;
     if outcome.is_err() {
         cluster.keep();

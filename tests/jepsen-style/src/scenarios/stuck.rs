@@ -32,7 +32,7 @@ pub async fn run(program: &Path, times: u64, seed: u64) -> Result<()> {
     let unsynced = Unsynced::begin(dir.path())?;
     let variables = unsynced.variables(&std::env::temp_dir());
     let layout = Layout { variables, ..Layout::default() };
-    let mut cluster = Cluster::start_as(program, "stuck", &layout).await?;
+    let mut cluster = Cluster::start_with_layout(program, "stuck", &layout).await?;
     let outcome = Box::pin(faults(&mut cluster, &unsynced, times, seed)).await;
     if outcome.is_err() {
         cluster.keep();

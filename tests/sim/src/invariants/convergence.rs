@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_server::stored::Head;
+use annulus_server::stored::ShardHead;
 use annulus_types::{GroupId, NodeId, ShardId};
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ const RULE: &str = "W8 replicas are equal";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardCopy {
     /// The shard's head, with the node-local prefix zeroed.
-    pub(crate) head: Head,
+    pub(crate) head: ShardHead,
     /// Key-value pairs in key order, with the prefix stripped.
     pub(crate) rows: Vec<(Bytes, Bytes)>,
     /// The other rows of the shard's record, mainly its writer table, in key order.
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     fn copy(revision: u64, value: &'static str) -> GroupCopy {
-        let head = Head {
+        let head = ShardHead {
             prefix: Prefix(0),
             first: 0,
             count: 64,

@@ -89,7 +89,7 @@ impl Describer {
                 let pieces = v1::Frame::decode(bytes).unwrap_or_default().pieces;
                 let assembler = self.assemblers.entry((*call, *is_request)).or_default();
                 let envelopes: Vec<v1::Envelope> =
-                    pieces.into_iter().filter_map(|it| assembler.take(it).ok()?).collect();
+                    pieces.into_iter().filter_map(|it| assembler.push(it).ok()?).collect();
                 envelopes.iter().filter_map(|it| self.envelope(*call, it)).collect()
             }
             ("/annulus.v1.Peer/Command", true) => {
@@ -255,7 +255,7 @@ fn describe_entry(entry: &v1::LogEntry) -> String {
         Some((1, command)) => match Decoded::read(Bytes::copy_from_slice(command)) {
             Ok(Decoded::Operations(body)) => format!("operations: {}", body.operations.len()),
             Ok(Decoded::Digest(_)) => "compute digest".to_owned(),
-            Ok(Decoded::Raise(_)) => "state machine version upgrade".to_owned(),
+            Ok(Decoded::Upgrade(_)) => "state machine version upgrade".to_owned(),
             Err(error) => error.to_string(),
         },
         Some((2, [configs, ..])) if *configs > 1 => "joint membership".to_owned(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use annulus_client::{Client, NodeState};
 use annulus_engine::EngineKind;
-use annulus_node::{LogDriver, Memory, Node, Options};
-use annulus_peers::{MACHINE_PROPOSED, Timing};
+use annulus_node::{LogDriver, MemoryBudget, Node, Options};
+use annulus_peers::{DEFAULT_MACHINE_VERSION, Timing};
 use annulus_runtime::{Blocking, Clock, Env, OnEnd, Random, Tasks};
 use annulus_simulated::Cut;
 use annulus_simulated::{SimDisk, SimWorld};
@@ -146,8 +146,8 @@ impl Cluster {
             is_manager: true,
             engine: EngineKind::Memory,
             timing: self.timing,
-            memory: Memory::usual(),
-            engine_at_hand: None,
+            memory: MemoryBudget::default_budget(),
+            engine_override: None,
             log: annulus_wal::Options {
                 segment_bytes: 256 << 10,
                 tail_bytes: 4 << 20,
@@ -156,9 +156,9 @@ impl Cluster {
             log_budget: u64::MAX,
             snapshot_rate: 0,
             log_driver: Arc::new(InstantLog),
-            verify_every: None,
+            verify_interval: None,
             slow_apply: ms(0),
-            machine_goal: MACHINE_PROPOSED,
+            target_machine_version: DEFAULT_MACHINE_VERSION,
         };
         Box::pin(Node::start(self.env(id), options)).await.unwrap();
     }

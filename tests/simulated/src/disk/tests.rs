@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::SimDisk;
-use annulus_runtime::disk::{Disk, DiskFile, Open, Space, create_folder, read_file, replace_file};
+use annulus_runtime::disk::{
+    Disk, DiskFile, Open, Space, create_dir_durably, read_file, replace_file,
+};
 use annulus_runtime::random::Random;
 
 /// Enough seeds to observe every outcome with a probability of at least 1 in 40.
@@ -54,7 +56,7 @@ fn durably_created_directory_and_parents_survive_every_crash() {
     for seed in 0..SEEDS {
         let (careful, careless) = (disk(seed), disk(seed));
         let dir = Path::new("/new/node");
-        create_folder(&careful, dir).expect("disk has space");
+        create_dir_durably(&careful, dir).expect("disk has space");
         careless.create_dir_all(dir).expect("disk has space");
         careful.crash();
         careless.crash();

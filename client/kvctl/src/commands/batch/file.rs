@@ -11,7 +11,7 @@ use serde::de::IntoDeserializer as _;
 use serde::{Deserialize, Deserializer};
 
 use crate::args::parse_duration;
-use crate::text::{text_of, with_lf};
+use crate::text::{decode_text, with_lf};
 use crate::values::Encoding;
 
 const FORMAT_HINT: &str = r#"; write one JSON object per line, such as {"op": "delete", "key": "k"}, or an array of them"#;
@@ -84,7 +84,7 @@ impl Record {
 
 /// Parses a file into steps, each with the line on which it starts.
 pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)>, Error> {
-    let text = text_of(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
+    let text = decode_text(file).map_err(|error| Error::bad_request("file", error.to_string()))?;
     let text = with_lf(&text);
     let mut parser = Parser { rest: &text, line: 1, column: 1, encoding, steps: Vec::new() };
     while let Some(next) = parser.peek() {

@@ -39,7 +39,7 @@ fn garbage_is_measured_in_bytes_not_keys() {
     for is_compacted in [false, true] {
         let (_dir, engine) = filled();
         if is_compacted {
-            engine.give_back_space().unwrap();
+            engine.reclaim_space().unwrap();
         }
         for (deleted, values) in [(100..5_100, 0), (10..40, 30)] {
             engine.delete_range(keys(deleted)).unwrap();

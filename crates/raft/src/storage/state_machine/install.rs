@@ -47,7 +47,7 @@ impl StateMachine {
         self.replica.progress.set_caught_up(state.caught_up);
         self.state = state;
         self.publish_applied(entry_id(&last));
-        if !self.engine.keeps_what_is_durable() {
+        if !self.engine.is_crash_safe() {
             self.replica.checkpoints.advance(last.index);
         }
         tracing::info!(%group, index = last.index, "snapshot installed");

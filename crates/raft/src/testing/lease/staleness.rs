@@ -25,7 +25,7 @@ const FRESH: Duration = Duration::from_millis(200);
 
 /// The staleness bound that a node's replica reports.
 fn age(cluster: &TestCluster, node: u32) -> Option<Duration> {
-    cluster.group(node).freshness().map(Duration::from_micros)
+    cluster.group(node).staleness_bound_us().map(Duration::from_micros)
 }
 
 fn is_fresh(cluster: &TestCluster, node: u32) -> bool {
@@ -117,7 +117,7 @@ async fn a_follower_is_cut_off() {
     cluster.partition(1, 3);
     cluster.partition(2, 3);
     pass(ms(10)).await;
-    let (group, stands_at) = (cluster.group(3), cluster.group(3).vouched());
+    let (group, stands_at) = (cluster.group(3), cluster.group(3).current_as_of());
     assert!(stands_at.is_some());
     for _ in 0..10 {
         let (began, before) =
@@ -126,7 +126,7 @@ async fn a_follower_is_cut_off() {
         pass(ms(1000)).await;
         let after = age(&cluster, 3).expect("the bound is known");
         assert_eq!(after - before, group.env.clock.boot().since(began));
-        assert_eq!(group.vouched(), stands_at);
+        assert_eq!(group.current_as_of(), stands_at);
         acknowledged.check(&cluster, 3);
     }
     assert_eq!(cluster.register(3, "x"), Some(1));

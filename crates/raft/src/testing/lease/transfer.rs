@@ -105,7 +105,7 @@ async fn stopping_leader_transfers_to_reachable_voter() {
     let mut cluster = Box::pin(TestCluster::new(3, 70, Weakened::default())).await;
     cluster.stop(2, Crash::Kill).await;
     until("the link is down", || !cluster.host(1).is_linked(NodeId(2))).await;
-    cluster.host(1).hand_over(TIMEOUT).await;
+    cluster.host(1).transfer_leaderships(TIMEOUT).await;
     until("node 3 leads", || cluster.has_lease(3)).await;
     cluster.propose(3, "x", 1, TIMEOUT).await.expect("nodes 1 and 3 are a majority");
 }

@@ -32,7 +32,7 @@ pub(crate) async fn change(cluster: &TestCluster, leader: u32, change: Change) -
 }
 
 fn voters(view: &MembershipView) -> Vec<u32> {
-    view.seats.iter().filter(|member| member.voter).map(|member| member.node.0).collect()
+    view.members.iter().filter(|member| member.voter).map(|member| member.node.0).collect()
 }
 
 /// Grows a group from one voter to three, partitions the first leader, and returns its read after a new leader has
@@ -87,7 +87,10 @@ async fn a_command_comes_late(weaken: Weakened) -> bool {
     );
     let added =
         group.change_membership(observed.index, join_4(), TIMEOUT).await.expect("node 1 leads");
-    assert!(added.index > observed.index && added.seats.len() == 4 && added.committed, "{added:?}");
+    assert!(
+        added.index > observed.index && added.members.len() == 4 && added.committed,
+        "{added:?}"
+    );
 
     // A retry of a completed change succeeds despite the outdated index.
     let again = group
@@ -104,7 +107,7 @@ async fn a_command_comes_late(weaken: Weakened) -> bool {
         assert_eq!(group.membership().index, added.index, "the membership is unchanged");
         let left =
             group.change_membership(added.index, leave, TIMEOUT).await.expect("node 1 leads");
-        assert_eq!((left.seats.len(), left.index > added.index), (3, true));
+        assert_eq!((left.members.len(), left.index > added.index), (3, true));
     }
     let refused = cluster.group(2).change_membership(added.index, leave, TIMEOUT).await;
     let refused = refused.expect_err("node 2 is not the leader");
@@ -159,7 +162,7 @@ async fn leftover_joint_membership_is_finished_first() {
     let made = group.change_membership(observed.index, swap, TIMEOUT).await.expect("node 1 leads");
     assert_eq!((made.joint, made.committed, voters(&made)), (false, true, vec![1, 2, 4]));
     assert_eq!(
-        (made.seats.len(), made.index),
+        (made.members.len(), made.index),
         (3, observed.index + 1),
         "only the uniform entry was missing"
     );

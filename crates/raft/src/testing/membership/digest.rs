@@ -2,7 +2,7 @@
 
 use annulus_types::{ErrorKind, NodeId};
 
-use crate::group::verify::{Compared, Verdict};
+use crate::group::verify::{ComparedReplica, Verdict};
 use crate::testing::membership::changes::member_of;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::registers;
@@ -117,7 +117,7 @@ async fn only_leader_verifies_and_only_other_members() {
     assert!(matches!(refused.kind, ErrorKind::NotReady { .. }), "{refused:?}");
 }
 
-fn verdicts(others: &[Compared]) -> Vec<(NodeId, Verdict)> {
+fn verdicts(others: &[ComparedReplica]) -> Vec<(NodeId, Verdict)> {
     others.iter().map(|other| (other.node, other.verdict)).collect()
 }
 
@@ -131,8 +131,9 @@ async fn voters_are_compared_per_file_at_one_entry() {
         verdicts(&found.others),
         [(NodeId(2), Verdict::Equal), (NodeId(3), Verdict::Different)]
     );
-    let files =
-        |of: &Compared| of.digest.as_ref().expect("the replica reported a digest").files.clone();
+    let files = |of: &ComparedReplica| {
+        of.digest.as_ref().expect("the replica reported a digest").files.clone()
+    };
     let (own, rotten) = (files(&found.leader), files(&found.others[1]));
     assert_eq!(files(&found.others[0]), own);
     // The names before "m" are in the first file, the others in the second.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use annulus_peers::{Reign, UNKNOWN_INCARNATION};
+use annulus_peers::{ManagerEpoch, UNKNOWN_INCARNATION};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_types::ids::allocated_id;
@@ -22,12 +22,12 @@ use crate::testing::support::registers::Registers;
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-const FORMER: Reign = Reign { era: 1, incarnation: 7 };
-const CURRENT: Reign = Reign { era: 2, incarnation: 9 };
+const FORMER: ManagerEpoch = ManagerEpoch { era: 1, incarnation: 7 };
+const CURRENT: ManagerEpoch = ManagerEpoch { era: 2, incarnation: 9 };
 /// A node that is in no membership.
 const STRANGER: u32 = 99;
 
-fn replica_in(reign: Reign, counter: u32) -> ReplicaId {
+fn replica_in(reign: ManagerEpoch, counter: u32) -> ReplicaId {
     ReplicaId(allocated_id(reign.incarnation, counter))
 }
 
@@ -35,7 +35,7 @@ fn replica_in(reign: Reign, counter: u32) -> ReplicaId {
 async fn open(cluster: &TestCluster, replica: ReplicaId) -> Result<(), HostError> {
     let host = cluster.host(2);
     let machine = Arc::new(Registers(Arc::clone(host.engine())));
-    let spec = GroupSpec { group: GroupId::MANAGER, replica, found: BTreeMap::new() };
+    let spec = GroupSpec { group: GroupId::MANAGER, replica, initial_members: BTreeMap::new() };
     Box::pin(host.open_group(spec, machine)).await.map(drop)
 }
 
@@ -53,53 +53,54 @@ async fn lead(cluster: &TestCluster, from: ReplicaId, to: ReplicaId) -> Option<B
 #[tokio::test(start_paused = true)]
 async fn pings_spread_later_epoch_and_epoch_never_goes_back() {
     let cluster = Box::pin(TestCluster::new(3, 131, Weakened::default())).await;
-    cluster.host(1).enter_reign(CURRENT);
+    cluster.host(1).enter_manager_epoch(CURRENT);
     let has_heard = |node: u32| {
-        let heard = cluster.host(node).options().own.heard_reign();
+        let heard = cluster.host(node).options().own.watch_peer_epoch();
         let told = *heard.borrow();
         told == CURRENT
     };
     until("the other nodes have learned the epoch", || has_heard(2) && has_heard(3)).await;
     assert_eq!(
-        cluster.host(2).reign(),
-        Reign::default(),
+        cluster.host(2).manager_epoch(),
+        ManagerEpoch::default(),
         "a node does not enter an epoch from a ping alone"
     );
-    cluster.host(1).enter_reign(FORMER);
-    assert_eq!(cluster.host(1).reign(), CURRENT);
+    cluster.host(1).enter_manager_epoch(FORMER);
+    assert_eq!(cluster.host(1).manager_epoch(), CURRENT);
 }
 
 #[test]
 fn epoch_with_unknown_incarnation_admits_any_replica() {
-    let unknown = Reign { era: 1, incarnation: UNKNOWN_INCARNATION };
+    let unknown = ManagerEpoch { era: 1, incarnation: UNKNOWN_INCARNATION };
     assert!(
-        unknown.admits(replica_in(FORMER, 1)) && Reign::default().admits(replica_in(FORMER, 1))
+        unknown.admits(replica_in(FORMER, 1))
+            && ManagerEpoch::default().admits(replica_in(FORMER, 1))
     );
     assert!(FORMER.admits(replica_in(FORMER, 1)) && !FORMER.admits(replica_in(CURRENT, 1)));
-    assert!(Reign::default() < unknown && unknown < FORMER && FORMER < CURRENT);
+    assert!(ManagerEpoch::default() < unknown && unknown < FORMER && FORMER < CURRENT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn higher_incarnation_wins_within_an_era() {
     let cluster = Box::pin(TestCluster::new(3, 134, Weakened::default())).await;
-    let rival = Reign { incarnation: CURRENT.incarnation + 2, ..CURRENT };
+    let rival = ManagerEpoch { incarnation: CURRENT.incarnation + 2, ..CURRENT };
     let host = cluster.host(2);
-    host.enter_reign(CURRENT);
+    host.enter_manager_epoch(CURRENT);
     let own = replica_in(CURRENT, 2);
     open(&cluster, own).await.expect("the rival manager is not known yet");
-    cluster.host(1).enter_reign(rival);
-    let hears = |node: u32, reign: Reign| {
-        let heard = cluster.host(node).options().own.heard_reign();
+    cluster.host(1).enter_manager_epoch(rival);
+    let hears = |node: u32, reign: ManagerEpoch| {
+        let heard = cluster.host(node).options().own.watch_peer_epoch();
         let told = *heard.borrow();
         told == reign
     };
     // Node 3 learns of both managers, in either order.
     until("all nodes have learned the rival's epoch", || hears(2, rival) && hears(3, rival)).await;
-    host.enter_reign(rival);
+    host.enter_manager_epoch(rival);
     assert_eq!(host.deposed(), [own]);
-    host.enter_reign(CURRENT);
-    cluster.host(1).enter_reign(CURRENT);
-    assert_eq!((host.reign(), cluster.host(1).reign()), (rival, rival));
+    host.enter_manager_epoch(CURRENT);
+    cluster.host(1).enter_manager_epoch(CURRENT);
+    assert_eq!((host.manager_epoch(), cluster.host(1).manager_epoch()), (rival, rival));
     assert_eq!(host.depose(own).await, Ok(()));
 }
 
@@ -109,11 +110,11 @@ async fn previous_manager_replica_is_destroyed_without_proof_and_cannot_return()
     let host = cluster.host(2);
     let former = replica_in(FORMER, 2);
     open(&cluster, former).await.expect("no later manager is known");
-    host.enter_reign(FORMER);
+    host.enter_manager_epoch(FORMER);
     assert!(host.deposed().is_empty());
     assert!(host.depose(former).await.is_err(), "the replica belongs to the current manager");
 
-    host.enter_reign(CURRENT);
+    host.enter_manager_epoch(CURRENT);
     assert_eq!(host.deposed(), [former]);
     let other = open(&cluster, replica_in(FORMER, 3)).await;
     assert!(matches!(other, Err(HostError::Deposed(_))), "{other:?}");
@@ -127,7 +128,7 @@ async fn previous_manager_replica_is_destroyed_without_proof_and_cannot_return()
 /// Returns whether a replica of the current manager follows a leader of a previous one.
 async fn accepts_previous_manager_leader(weaken: Weakened) -> bool {
     let cluster = Box::pin(TestCluster::new(3, 133, weaken)).await;
-    cluster.host(2).enter_reign(CURRENT);
+    cluster.host(2).enter_manager_epoch(CURRENT);
     let own = replica_in(CURRENT, 2);
     open(&cluster, own).await.expect("a new replica opens");
     let answer = lead(&cluster, replica_in(FORMER, 1), own).await;

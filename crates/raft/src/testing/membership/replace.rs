@@ -168,7 +168,7 @@ async fn replace_node_1_with_node_4(seed: u64, kill_before: Option<usize>) {
         until("the node holds exactly the acknowledged writes", holds).await;
     }
     let view = cluster.group(leader(&cluster).await).membership();
-    let seats: Vec<(u32, bool)> = view.seats.iter().map(|it| (it.node.0, it.voter)).collect();
+    let seats: Vec<(u32, bool)> = view.members.iter().map(|it| (it.node.0, it.voter)).collect();
     assert_eq!((seats, view.joint), (vec![(2, true), (3, true), (4, true)], false));
 
     assert!(cluster.registers(1).is_empty());

@@ -42,7 +42,7 @@ async fn is_destroyed(cluster: &TestCluster, node: u32) -> bool {
     if !host.wal().tombstones().contains(&stream_of(node)) {
         return false;
     }
-    assert!(cluster.try_group(node).is_none() && host.held().is_empty());
+    assert!(cluster.try_group(node).is_none() && host.stored_replicas().is_empty());
     assert!(cluster.registers(node).is_empty());
     let (engine, snapshots) = (host.engine().as_ref(), Path::new("/snapshots"));
     assert_eq!(
@@ -92,7 +92,7 @@ async fn a_removal_is_not_committed_yet() {
     let waiting = tokio::time::timeout(ms(50), Box::pin(appended)).await;
     assert!(waiting.is_err(), "node 2 has not received the removal");
     let view = group.membership();
-    assert_eq!((view.seats.len(), view.committed, view.joint), (2, false, false));
+    assert_eq!((view.members.len(), view.committed, view.joint), (2, false, false));
 
     let early = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, ms(200)).await;
     assert!(is_not_ready(&early), "{early:?}");
@@ -100,7 +100,8 @@ async fn a_removal_is_not_committed_yet() {
     assert_eq!(cluster.register(3, "x"), Some(1));
 
     cluster.heal(1, 2);
-    until("node 2 has the new membership", || cluster.group(2).membership().seats.len() == 2).await;
+    until("node 2 has the new membership", || cluster.group(2).membership().members.len() == 2)
+        .await;
     let retired = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     assert!(is_destroyed(&cluster, 3).await);
@@ -205,7 +206,7 @@ async fn rows_left_by_crash_are_deleted_at_startup() {
         GroupState::default()
     );
     assert_eq!(ownership::owner(engine, GROUP).expect("the row is readable"), None);
-    assert!(cluster.host(3).held().is_empty());
+    assert!(cluster.host(3).stored_replicas().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +220,7 @@ async fn second_replica_of_a_group_does_not_open() {
     cluster.start(3).await;
     let before = cluster.open_replica(3, other).await;
     assert!(matches!(before, Err(HostError::Occupied(id)) if id == replica_of(3)), "{before:?}");
-    assert_eq!(cluster.host(3).held(), [(GROUP, replica_of(3))]);
+    assert_eq!(cluster.host(3).stored_replicas(), [(GROUP, replica_of(3))]);
     cluster.open_again(3).await.expect("the log is intact");
     assert_eq!(cluster.register(3, "x"), Some(1));
 }
@@ -259,11 +260,11 @@ async fn destroyed_replica_stays_destroyed_after_restart() {
 async fn a_replica_that_failed_is_replaced_in_place() {
     let cluster = holding_x(3, 120, Weakened::default()).await;
     let (host, new) = (cluster.host(3), ReplicaId(33));
-    let sound = host.make_room(GROUP, new).await;
+    let sound = host.close_failed_replica(GROUP, new).await;
     assert!(matches!(sound, Err(HostError::Occupied(id)) if id == replica_of(3)), "{sound:?}");
     let applied = cluster.applied(3);
     cluster.group(3).distrust("a value does not match its checksum");
-    host.make_room(GROUP, new).await.expect("the old replica is distrusted");
+    host.close_failed_replica(GROUP, new).await.expect("the old replica is distrusted");
     assert!(cluster.try_group(3).is_none());
     assert!(host.absent().iter().any(|(_, id, _)| *id == replica_of(3)));
     cluster.open_replica(3, new).await.expect("the old replica is closed");
@@ -287,7 +288,7 @@ async fn a_replica_that_failed_is_replaced_in_place() {
     let retired = host.retire(GROUP, replica_of(3), &[NodeId(1)], floor, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     assert_eq!(host.wal().tombstones(), [stream_of(3)]);
-    assert_eq!(host.held(), [(GROUP, new)]);
+    assert_eq!(host.stored_replicas(), [(GROUP, new)]);
     assert_eq!(cluster.register(3, "x"), Some(1), "the new replica's rows are untouched");
 }
 

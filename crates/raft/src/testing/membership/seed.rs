@@ -46,7 +46,7 @@ async fn a_replica_is_seeded(weaken: Weakened) -> (u64, Vec<u64>) {
     let upto = cluster.log_state(4).last.expect("the log starts after the snapshot").index;
     assert!(upto > WRITES, "{upto}");
     assert!(group.replica.sent(replica_of(4)).is_empty(), "a non-member gets no entries");
-    let members = cluster.group(4).membership().seats.into_iter();
+    let members = cluster.group(4).membership().members.into_iter();
     assert_eq!(members.map(|member| member.node.0).collect::<Vec<_>>(), [1, 2, 3]);
 
     node_4_joins(&cluster).await;

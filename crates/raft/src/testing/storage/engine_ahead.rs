@@ -57,7 +57,7 @@ async fn a_power_cut_leaves_the_engine_ahead(weaken: Weakened) -> Result<(), Hos
     // A lost engine cannot be rebuilt from the reset log, so the replica must fail to open instead of starting empty.
     cluster.stop(1, Crash::PowerCut).await;
     let refused = cluster.restart(1, Rows::Lost).await;
-    assert!(matches!(refused, Err(HostError::NeedsRefill { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(HostError::StateLost { .. })), "{refused:?}");
     Ok(())
 }
 
@@ -72,5 +72,5 @@ async fn log_behind_engine_is_reset_to_applied_entry() {
 
     let weaken = Weakened::by(Weaken::ResetBeforeDurable);
     let started = Box::pin(a_power_cut_leaves_the_engine_ahead(weaken)).await;
-    assert!(matches!(started, Err(HostError::NeedsRefill { .. })), "{started:?}");
+    assert!(matches!(started, Err(HostError::StateLost { .. })), "{started:?}");
 }

@@ -2,7 +2,7 @@
 
 use annulus_types::{ErrorKind, NodeId};
 
-use crate::replica::disk_space::DiskRoom;
+use crate::replica::disk_space::DiskSpace;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::Crash;
 use crate::weaken::Weakened;
@@ -18,22 +18,22 @@ fn refuses(cluster: &TestCluster) -> bool {
 #[tokio::test(start_paused = true)]
 async fn growth_is_rejected_while_no_quorum_has_space() {
     let mut cluster = Box::pin(TestCluster::new(3, 95, Weakened::default())).await;
-    cluster.host(1).set_disk_room(DiskRoom::Little);
-    cluster.host(2).set_disk_room(DiskRoom::Reserve);
+    cluster.host(1).set_disk_space(DiskSpace::Little);
+    cluster.host(2).set_disk_space(DiskSpace::Reserve);
     until("the leader knows that node 2 is short of space", || {
         cluster.host(1).links.is_short_of_disk(NodeId(2))
     })
     .await;
     pass(ms(DISK_CHECK_MS)).await;
     assert!(!refuses(&cluster), "two nodes have space");
-    cluster.host(3).set_disk_room(DiskRoom::Reserve);
+    cluster.host(3).set_disk_space(DiskSpace::Reserve);
     until("growth is rejected", || refuses(&cluster)).await;
     // Even almost full nodes accept entries, so that deletions can free space.
-    cluster.host(2).set_disk_room(DiskRoom::None);
-    cluster.host(3).set_disk_room(DiskRoom::None);
+    cluster.host(2).set_disk_space(DiskSpace::None);
+    cluster.host(3).set_disk_space(DiskSpace::None);
     pass(ms(DISK_CHECK_MS)).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("deletions are proposed like this");
-    cluster.host(2).set_disk_room(DiskRoom::Ample);
+    cluster.host(2).set_disk_space(DiskSpace::Ample);
     until("growth is allowed again", || !refuses(&cluster)).await;
     // An unreachable node does not count as having space.
     cluster.stop(2, Crash::Kill).await;
@@ -43,16 +43,16 @@ async fn growth_is_rejected_while_no_quorum_has_space() {
 #[tokio::test(start_paused = true)]
 async fn full_node_rejects_entries_and_gives_up_leadership() {
     let cluster = Box::pin(TestCluster::new(3, 96, Weakened::default())).await;
-    cluster.host(2).set_disk_room(DiskRoom::None);
+    cluster.host(2).set_disk_space(DiskSpace::None);
     until("node 2 rejects entries", || cluster.group(2).replica.disk_limits.rejects_entries())
         .await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("two nodes are a majority");
     until("node 3 has the write", || cluster.register(3, "x") == Some(1)).await;
     assert_eq!(cluster.register(2, "x"), None);
-    cluster.host(2).set_disk_room(DiskRoom::Ample);
+    cluster.host(2).set_disk_space(DiskSpace::Ample);
     until("node 2 has caught up", || cluster.everyone_holds("x", 1)).await;
 
-    cluster.host(1).set_disk_room(DiskRoom::None);
+    cluster.host(1).set_disk_space(DiskSpace::None);
     let leader = cluster.leader_among(&[2, 3]).await;
     cluster.propose(leader, "x", 2, TIMEOUT).await.expect("two nodes are a majority");
 }

@@ -118,7 +118,7 @@ async fn only_synced_entries_are_purged() {
     Box::pin(lose_power_after_purge(Weakened::default())).await.expect("the replica reopens");
     let weaken = Weakened::by(Weaken::PurgeWithoutCheckpoint);
     let lost = Box::pin(lose_power_after_purge(weaken)).await;
-    assert!(matches!(lost, Err(HostError::NeedsRefill { .. })), "{lost:?}");
+    assert!(matches!(lost, Err(HostError::StateLost { .. })), "{lost:?}");
 }
 
 /// Returns a cluster with logs far below their budget, a stopped follower, and a corrupt segment of that follower's
@@ -144,10 +144,10 @@ async fn corrupt_segment_is_purged_and_replica_survives() {
     cluster.restart(node, Rows::Kept).await.expect("the engine holds those entries");
     let wal = cluster.host(node).wal();
     wal.scrub(segment);
-    assert_eq!(wal.rotten(), Some(segment));
+    assert_eq!(wal.corrupt_segment(), Some(segment));
     // Wait for the other nodes' next checkpoints.
     pass(ms(20_000)).await;
-    until("the corrupt segment is purged", || wal.rotten().is_none()).await;
+    until("the corrupt segment is purged", || wal.corrupt_segment().is_none()).await;
     let leader = cluster.leader_among(&[1, 2, 3]).await;
     cluster.propose(leader, "after", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("after", 1)).await;
@@ -157,5 +157,5 @@ async fn corrupt_segment_is_purged_and_replica_survives() {
 async fn corruption_in_replayed_entries_fails_open() {
     let (mut cluster, node, _) = Box::pin(with_corrupt_segment(94)).await;
     let opened = cluster.restart(node, Rows::Lost).await;
-    assert!(matches!(opened, Err(HostError::Damaged { .. })), "{opened:?}");
+    assert!(matches!(opened, Err(HostError::Corrupt { .. })), "{opened:?}");
 }

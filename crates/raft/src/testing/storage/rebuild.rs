@@ -77,7 +77,7 @@ async fn an_engine_is_lost(caught_up: bool) {
     assert_eq!(cluster.register(3, "after"), Some(1), "replayed from the log");
     assert_eq!(cluster.register(3, "meanwhile"), None);
     assert_eq!(
-        cluster.group(3).check_whole().is_ok(),
+        cluster.group(3).check_caught_up().is_ok(),
         caught_up,
         "the caught-up flag comes from the snapshot"
     );
@@ -91,7 +91,7 @@ async fn an_engine_is_lost(caught_up: bool) {
     let leader = cluster.leader_among(&[1, 2]).await;
     until_node_3_catches_up(&cluster, leader).await;
     assert_eq!(cluster.register(3, "meanwhile"), Some(1));
-    until("node 3 may serve reads", || cluster.group(3).check_whole().is_ok()).await;
+    until("node 3 may serve reads", || cluster.group(3).check_caught_up().is_ok()).await;
     assert_eq!(cluster.log_state(3).purged, begins, "no other snapshot was needed");
     cluster.propose(leader, "last", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("last", 1)).await;
@@ -110,7 +110,7 @@ async fn rebuilt_replica_takes_caught_up_flag_from_snapshot() {
 /// Extracts the reason why a replica stays absent.
 fn absent_because(opened: Result<(), HostError>) -> String {
     match opened {
-        Err(HostError::NeedsRefill { reason, .. }) => reason,
+        Err(HostError::StateLost { reason, .. }) => reason,
         other => panic!("{other:?}"),
     }
 }

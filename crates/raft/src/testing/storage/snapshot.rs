@@ -144,7 +144,7 @@ fn header(cluster: &TestCluster) -> v1::SnapshotHeader {
         to: replica_of(2).0,
         vote: Some(v1::Vote { term: 1000, leader, committed: true }),
         manifest: Manifest { group: GROUP, state, files: Vec::new() }.encode(),
-        about: Some(sender.links.about()),
+        about: Some(sender.links.ping()),
         probe: false,
     }
 }
@@ -218,7 +218,8 @@ async fn others_send_snapshots(weaken: Weakened) -> [String; 4] {
 #[tokio::test(start_paused = true)]
 async fn snapshot_from_wrong_node_incarnation_or_boot_is_rejected() {
     let answers = Box::pin(others_send_snapshots(Weakened::default())).await;
-    let reasons = ["on a different node", "is known with data folder", "this is start 0", "sender"];
+    let reasons =
+        ["on a different node", "is known with data directory", "this is boot 0", "sender"];
     for (told, reason) in answers.iter().zip(reasons) {
         assert!(told.contains(reason), "{told} for {reason}");
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::MACHINE_OLDEST;
+use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_runtime::{Blocking, Clock, Env, Random, Tasks};
 use annulus_simulated::{Cut, SimDisk, SimWorld};
 use annulus_types::{Error, NodeId, NodeInfo, ReplicaId, ShardId};
@@ -140,7 +140,7 @@ impl TestCluster {
     /// Like [`Self::write_unguarded`], but only on `nodes`.
     pub(crate) async fn write_unguarded_at(&self, nodes: &[u32], name: &str, value: u64) -> u64 {
         let operation = Operation { shard: SHARD, body: registers::set(name, value) };
-        let (version, operations) = (MACHINE_OLDEST, vec![operation]);
+        let (version, operations) = (MIN_MACHINE_VERSION, vec![operation]);
         let body = EntryBody { version, group_time_ms: 0, wall_ms: 0, operations };
         let command = Command(body.encode());
         let deadline = Instant::now() + TIMEOUT;

@@ -68,7 +68,7 @@ impl FakeClient {
         while self.answers.is_empty() {
             let frame = self.replies.message().await.ok().flatten()?;
             for piece in frame.pieces {
-                let envelope = self.assembler.take(piece).expect("a well-formed piece");
+                let envelope = self.assembler.push(piece).expect("a well-formed piece");
                 self.answers.extend(envelope.and_then(|envelope| envelope.body));
             }
         }

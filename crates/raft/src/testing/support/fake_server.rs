@@ -46,7 +46,7 @@ impl FakeServer {
         let host = cluster.host(node);
         let serving = serve_fake(listener, Arc::clone(&server));
         host.env.tasks.spawn("callee", OnEnd::Ignore, serving);
-        host.book().told(info);
+        host.address_book().record_self_reported(info);
         drop(host.links.find(FAKE_NODE));
         server
     }
@@ -65,7 +65,7 @@ impl FakeServer {
                 let frame = frames.message().await.ok().flatten()?;
                 let mut pieces = Vec::new();
                 for piece in frame.pieces {
-                    let envelope = assembler.take(piece).expect("a well-formed piece");
+                    let envelope = assembler.push(piece).expect("a well-formed piece");
                     pieces.extend(envelope.and_then(|envelope| server.answer(envelope)));
                 }
                 if !pieces.is_empty() {

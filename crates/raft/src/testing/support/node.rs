@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::{MemoryEngine, Row};
-use annulus_peers::{Abilities, AddressBook, MACHINE_PROPOSED, OnDead, Timing};
+use annulus_peers::{AddressBook, Capabilities, DEFAULT_MACHINE_VERSION, OnDead, Timing};
 use annulus_runtime::{Blocking, Clock, Disk, Env, OnEnd, Open, Random, Tasks};
 use annulus_simulated::{SimDisk, SimWorld};
 use annulus_types::{ClusterId, GroupId, NodeId, NodeInfo, ReplicaId};
@@ -80,7 +80,7 @@ pub(crate) struct TestNode {
     /// The boot count stored in the data directory.
     boots: u64,
     /// The versions and features that the next process supports.
-    abilities: Abilities,
+    abilities: Capabilities,
     /// The log budget of the next process.
     log_budget: u64,
     /// Whether the next process's engine claims never to lose synced data.
@@ -102,7 +102,7 @@ impl TestNode {
         let disk = SimDisk::new(random.clone());
         let rows = Arc::new(MemoryEngine::new());
         let (machine, incarnation) = (number, u64::from(number));
-        let (durable, abilities) = (Arc::default(), Abilities::OWN);
+        let (durable, abilities) = (Arc::default(), Capabilities::OWN);
         let (boots, log_budget, process) = (0, u64::MAX, None);
         Self {
             number,
@@ -236,7 +236,7 @@ impl TestNode {
             self.trusts_engine,
         ));
         let book = Arc::new(AddressBook::default());
-        book.from_table(everyone);
+        book.record_from_table(everyone);
         let boot = (self.boots, random.u64());
         let peer_addr = addr_of(self.machine).to_string();
         let info = NodeInfo { peer_addr, ..info_of(self.number) };
@@ -253,8 +253,8 @@ impl TestNode {
             folder,
             on_dead,
         );
-        own.abilities = self.abilities;
-        let (slow_apply, machine_goal) = (Duration::ZERO, MACHINE_PROPOSED);
+        own.capabilities = self.abilities;
+        let (slow_apply, machine_goal) = (Duration::ZERO, DEFAULT_MACHINE_VERSION);
         let log_budget = self.log_budget;
         let (backlog_bytes, queue_bytes) = (64 << 20, 64 << 20);
         let options = Options {
@@ -283,7 +283,7 @@ impl TestNode {
         self.process = Some(Process { host, disk, dead, engine });
     }
 
-    /// Opens the node's replica. `found` lists the initial members when bootstrapping.
+    /// Opens the node's replica. `initial_members` lists the initial members when bootstrapping.
     pub(crate) async fn open(&self, found: BTreeMap<ReplicaId, NodeId>) -> Result<(), HostError> {
         self.open_replica(replica_of(self.number), found).await
     }
@@ -294,7 +294,7 @@ impl TestNode {
         replica: ReplicaId,
         found: BTreeMap<ReplicaId, NodeId>,
     ) -> Result<(), HostError> {
-        let spec = GroupSpec { group: GROUP, replica, found };
+        let spec = GroupSpec { group: GROUP, replica, initial_members: found };
         let host = &self.process().host;
         let machine = Arc::new(Registers(Arc::clone(host.engine())));
         Box::pin(host.open_group(spec, machine)).await.map(drop)

@@ -86,7 +86,7 @@ impl Engine for ProcessEngine {
         Ok(())
     }
 
-    fn keeps_what_is_durable(&self) -> bool {
+    fn is_crash_safe(&self) -> bool {
         self.is_trusted
     }
 

@@ -13,7 +13,7 @@ use annulus_types::{NamespaceId, Token};
 use bytes::Bytes;
 
 use crate::entry::Operation;
-use crate::machine::{Applying, FileSpec, Import, Machine};
+use crate::machine::{ApplyContext, FileSpec, Import, Machine};
 
 const PREFIX: Prefix = Prefix(1);
 
@@ -65,7 +65,7 @@ impl Registers {
 impl Machine for Registers {
     fn apply(
         &self,
-        at: &Applying,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
@@ -85,7 +85,7 @@ impl Machine for Registers {
 
     fn batch_visible(&self, _group_time_ms: u64) {}
 
-    fn next_end_ms(&self) -> Option<u64> {
+    fn next_expiry_ms(&self) -> Option<u64> {
         // The engine fails only after its process has ended.
         self.ends_ms().unwrap_or_default()
     }

@@ -103,17 +103,17 @@ async fn is_refused_for(boots: u64, why: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn directory_with_lower_boot_count_is_dead() {
-    is_refused_for(1, "this is start 2 of a data folder whose start 3 was seen").await;
+    is_refused_for(1, "this is boot 2 of the data directory, but boot 3 was already seen").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn directory_reusing_boot_count_of_another_process_is_dead() {
-    is_refused_for(2, "another process was seen at start 3").await;
+    is_refused_for(2, "another process already reported boot 3").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn directory_with_older_log_is_dead_despite_boot_count() {
-    is_refused_for(3, "start 4 found the log of the data folder to end at segment 1").await;
+    is_refused_for(3, "boot 4 of the data directory recovered a log that ends at segment 1").await;
 }
 
 /// Node 3 restarts with a copy from the middle of its last boot, with the same segments but fewer entries. Returns
@@ -149,7 +149,7 @@ async fn directory_rolled_back_within_last_boot_is_dead() {
     let scenario = roll_back_node_3_within_boot(Weakened::default());
     let (is_accepted, dead) = Box::pin(scenario).await;
     assert!(!is_accepted);
-    assert!(matches!(&dead[..], [why] if why.contains("found the log")), "{dead:?}");
+    assert!(matches!(&dead[..], [why] if why.contains("recovered a log")), "{dead:?}");
 
     let (is_accepted, dead) = Box::pin(roll_back_node_3_within_boot(forgetful())).await;
     assert_eq!(
@@ -185,7 +185,10 @@ async fn a_copy_is_started_beside_it(weaken: Weakened) -> (bool, Vec<String>) {
 async fn copy_running_next_to_original_is_rejected() {
     let (is_accepted, dead) = Box::pin(a_copy_is_started_beside_it(Weakened::default())).await;
     assert!(!is_accepted);
-    assert!(matches!(&dead[..], [why] if why.contains("another process was seen")), "{dead:?}");
+    assert!(
+        matches!(&dead[..], [why] if why.contains("another process already reported")),
+        "{dead:?}"
+    );
 
     let (is_accepted, dead) = Box::pin(a_copy_is_started_beside_it(forgetful())).await;
     assert_eq!(
@@ -220,7 +223,7 @@ async fn outdated_copy_of_running_node_is_dead() {
     let (is_accepted, dead) =
         Box::pin(a_copy_of_a_running_node_is_started(Weakened::default())).await;
     assert!(!is_accepted);
-    assert!(matches!(&dead[..], [why] if why.contains("found the log")), "{dead:?}");
+    assert!(matches!(&dead[..], [why] if why.contains("recovered a log")), "{dead:?}");
 
     let (is_accepted, dead) = Box::pin(a_copy_of_a_running_node_is_started(forgetful())).await;
     assert_eq!(
@@ -302,7 +305,7 @@ async fn admitting_new_incarnation_accepts_it_and_rejects_the_old_one() {
     assert_eq!(observed.heard, [false, true], "{observed:?}");
     let (is_accepted, dead) = &observed.former;
     assert!(!is_accepted);
-    let why = "node 3 goes on with another data folder";
+    let why = "of node 3 has been replaced by another one";
     assert!(matches!(&dead[..], [told] if told.contains(why)), "{dead:?}");
 
     let observed = Box::pin(replace_node_3_directory(forgetful())).await;

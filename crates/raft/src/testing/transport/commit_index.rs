@@ -9,7 +9,7 @@ const WRITES: u64 = 100;
 async fn consecutive_entries_cost_one_frame_per_follower() {
     let cluster = Box::pin(TestCluster::new(3, 97, Weakened::default())).await;
     cluster.propose(1, "x", 0, TIMEOUT).await.expect("the cluster works");
-    let frames = || cluster.host(1).work().frames;
+    let frames = || cluster.host(1).write_stats().frames;
     let before = frames();
     for value in 1..=WRITES {
         cluster.propose(1, "x", value, TIMEOUT).await.expect("the cluster works");

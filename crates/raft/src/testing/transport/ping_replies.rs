@@ -24,7 +24,7 @@ async fn a_peer_says_nothing() {
     let cluster = TestCluster::new(3, 101, Weakened::default()).await;
     let server = FakeServer::of(&cluster, 1, |_| None).await;
     until("the node dials the peer", || server.calls() == 1).await;
-    let silent = cluster.host(1).options().own.silent;
+    let silent = cluster.host(1).options().own.silence_timeout;
     pass(silent / 2).await;
     assert_eq!(server.calls(), 1, "the timeout has not passed yet");
     pass(silent * 4).await;
@@ -73,7 +73,7 @@ async fn process_rolled_back_with_its_memory_is_rejected() {
     let (is_accepted, answer) = Box::pin(roll_back_running_peer(Weakened::default())).await;
     assert!(!is_accepted);
     let Some(Body::Refused(refused)) = answer else { panic!("{answer:?}") };
-    assert!(refused.dead && refused.reason.contains("went back"), "{refused:?}");
+    assert!(refused.dead && refused.reason.contains("was rolled back"), "{refused:?}");
 
     let (is_accepted, answer) = Box::pin(roll_back_running_peer(forgetful())).await;
     assert!(is_accepted && is_pong(&answer), "{answer:?}");

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_peers::{Abilities, Timing, lease_ms};
+use annulus_peers::{Capabilities, Timing, lease_ms};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_types::ClusterId;
@@ -159,7 +159,7 @@ async fn link_reports_peer_abilities_and_requires_same_lease() {
     let server = server.await;
     let host = cluster.host(1);
     until("the link is up", || host.is_linked(FAKE_NODE)).await;
-    assert_eq!(host.abilities(FAKE_NODE), Some(Abilities { machine_version: 9, features: 5 }));
+    assert_eq!(host.abilities(FAKE_NODE), Some(Capabilities { machine_version: 9, features: 5 }));
     lease.store(1, Ordering::SeqCst);
     until("the link is lost", || !host.is_linked(FAKE_NODE)).await;
     assert_eq!(host.abilities(FAKE_NODE), None);
@@ -172,8 +172,8 @@ async fn link_reports_peer_abilities_and_requires_same_lease() {
 async fn frame_never_creates_replica() {
     // This holds even with validation disabled, because no code path creates a replica from a frame.
     let cluster = Box::pin(TestCluster::new(3, 73, trusting())).await;
-    let held = cluster.host(2).held();
+    let held = cluster.host(2).stored_replicas();
     let unknown = answer(&cluster, usurper(99, replica_of(3).0, 8)).await;
     assert!(matches!(unknown, Some(Body::Undeliverable(_))), "{unknown:?}");
-    assert_eq!((cluster.host(2).held(), cluster.host(2).groups().len()), (held, 1));
+    assert_eq!((cluster.host(2).stored_replicas(), cluster.host(2).groups().len()), (held, 1));
 }

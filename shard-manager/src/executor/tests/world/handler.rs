@@ -9,7 +9,7 @@ use annulus_proto::v1::command_request::Command;
 use annulus_types::Error;
 
 use super::{Members, Replica, Sent, World, refused, voters_of};
-use crate::errand::NodeCommand;
+use crate::node_command::NodeCommand;
 
 impl World {
     /// Executes a command on its node.

@@ -200,5 +200,5 @@ async fn log_is_reset_only_after_checkpoint() {
     Box::pin(lose_engine_after_log_reset(Weakened::default())).await.unwrap();
     let lost =
         Box::pin(lose_engine_after_log_reset(Weakened::by(Weaken::ResetBeforeDurable))).await;
-    assert!(matches!(lost, Err(HostError::NeedsRefill { .. })), "{lost:?}");
+    assert!(matches!(lost, Err(HostError::StateLost { .. })), "{lost:?}");
 }

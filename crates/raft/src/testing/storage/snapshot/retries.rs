@@ -1,7 +1,7 @@
 //! Tests that an undeliverable snapshot is not exported over and over.
 
 use super::*;
-use crate::replica::disk_space::DiskRoom;
+use crate::replica::disk_space::DiskSpace;
 use crate::snapshot::files::FileEntry;
 use crate::testing::support::registers;
 
@@ -32,11 +32,11 @@ async fn nothing_is_exported_for_full_receiver() {
     // The leader must learn that a snapshot is needed while node 3 still takes entries.
     let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
     pass(ms(3_000)).await;
-    cluster.host(3).set_disk_room(DiskRoom::None);
+    cluster.host(3).set_disk_space(DiskSpace::None);
     cluster.host(3).update_disk_limits(&cluster.group(3));
     drop(turn);
     assert_eq!(exports(&cluster, leader).await, 0);
-    cluster.host(3).set_disk_room(DiskRoom::Ample);
+    cluster.host(3).set_disk_space(DiskSpace::Ample);
     until_node_3_catches_up(&cluster, leader).await;
 }
 

@@ -11,11 +11,11 @@ use annulus_types::{Error, ErrorKind};
 /// `under_way` field in the reply and uses this text instead.
 ///
 /// The exact string is part of the peer protocol and must never change.
-pub const UNDER_WAY: &str = "in progress";
+pub const IN_PROGRESS_PREFIX: &str = "in progress";
 
 /// The kind of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Act {
+pub enum CommandKind {
     /// [`v1::CreateReplica`].
     Create,
     /// [`v1::SeedReplica`].
@@ -32,7 +32,7 @@ pub enum Act {
     Cancel,
 }
 
-impl From<&Command> for Act {
+impl From<&Command> for CommandKind {
     fn from(command: &Command) -> Self {
         match command {
             Command::Create(_) => Self::Create,
@@ -46,10 +46,10 @@ impl From<&Command> for Act {
     }
 }
 
-impl Act {
+impl CommandKind {
     /// The command's timeout. The manager waits this long, and a node uses it if the request has no deadline.
     #[must_use]
-    pub fn limit(self) -> Duration {
+    pub fn timeout(self) -> Duration {
         Duration::from_secs(match self {
             // Copies the group's entire state over the network.
             Self::Seed => 600,
@@ -65,7 +65,7 @@ impl Act {
     }
 }
 
-impl fmt::Display for Act {
+impl fmt::Display for CommandKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Create => "create",
@@ -87,7 +87,7 @@ pub struct CommandKey {
     pub generation: u64,
     /// The target node.
     pub node: u32,
-    pub kind: Act,
+    pub kind: CommandKind,
     /// The affected replica or, for a transfer, the node that should lead.
     pub about: u64,
     /// The membership index that the command is based on, or 0 if it has none.
@@ -124,7 +124,7 @@ impl NodeCommand {
             Command::Cancel(cancel) => (cancel.replica, 0),
         };
         let Self { node, group, generation, .. } = *self;
-        CommandKey { group, generation, node, kind: Act::from(&self.command), about, index }
+        CommandKey { group, generation, node, kind: CommandKind::from(&self.command), about, index }
     }
 }
 
@@ -146,7 +146,7 @@ impl From<&Result<v1::CommandReply, Error>> for Response {
             Ok(reply) => Self::Done(reply.clone()),
             // A node of the first release reports this as an error.
             Err(Error { kind: ErrorKind::NotReady { reason }, .. })
-                if reason.starts_with(UNDER_WAY) =>
+                if reason.starts_with(IN_PROGRESS_PREFIX) =>
             {
                 Self::InProgress
             }
@@ -175,6 +175,9 @@ mod tests {
         let answer = |reason: &str| Response::from(&Err(Error::not_ready(reason.to_owned())));
         assert_eq!(answer("in progress"), Response::InProgress);
         assert_eq!(answer("seed is in progress"), Response::Failed);
-        assert_eq!(UNDER_WAY, "in progress", "managers of the first release match this prefix");
+        assert_eq!(
+            IN_PROGRESS_PREFIX, "in progress",
+            "managers of the first release match this prefix"
+        );
     }
 }

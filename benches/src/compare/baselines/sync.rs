@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 const FILE_BYTES: usize = 16 << 20;
 const BLOCK_BYTES: usize = 4_096;
 /// Holds every operation in flight, so that senders never wait.
-const MAX_QUEUED: usize = annulus_benches::drive::IN_FLIGHT_MOST;
+const MAX_QUEUED: usize = annulus_benches::drive::MAX_IN_FLIGHT;
 
 struct Append {
     key: Bytes,
