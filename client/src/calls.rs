@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use annulus_proto::calls::{Effect, KvRequest as _, Routing};
+use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::{ConvertError, Header};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -101,19 +101,17 @@ pub(crate) struct Prepared<'a, C> {
 impl<'a, C: Call> Prepared<'a, C> {
     pub(crate) fn new(call: &'a C) -> Self {
         let message = call.message();
-        let access = match message.spec().effect {
-            Effect::Read | Effect::Control => Access::Read,
-            _ if call.op().is_some() => Access::WriteWithId,
-            _ => Access::Write,
+        let access = match (message.spec().effect.is_mutation(), call.op()) {
+            (false, _) => Access::Read,
+            (true, None) => Access::Write,
+            (true, Some(_)) => Access::WriteWithId,
         };
         Self { call, message, access }
     }
 
     pub(crate) fn selector(&self, turn: usize) -> Selector {
-        match self.message.spec().routing {
-            Routing::Consistency => self.call.selector(turn),
-            _ => Selector::Leader,
-        }
+        let needs_leader = self.message.spec().routing.needs_leader();
+        if needs_leader { Selector::Leader } else { self.call.selector(turn) }
     }
 
     /// Reconstructs the lost reply of an applied mutation from its status. The result carries the status request's

@@ -3,6 +3,8 @@
 //! Clients decide from it how to route and retry a call. Nodes decide from it which keys to check and how to label
 //! metrics. Both generate their dispatch code from it with [`for_each_call!`](crate::for_each_call), so an RPC
 //! without a row does not compile, and neither does a row without an implementation.
+//!
+//! This module is shared by our client and server. It is not part of the stable interface.
 
 use annulus_types::{Token, token_of};
 use bytes::Bytes;
@@ -58,6 +60,25 @@ pub enum Effect {
     Control,
 }
 
+// Other crates use these methods instead of matching, so that a new variant must be classified here.
+impl Effect {
+    #[must_use]
+    pub fn uses_log(self) -> bool {
+        match self {
+            Self::Read => false,
+            Self::Mutation | Self::Control => true,
+        }
+    }
+
+    #[must_use]
+    pub fn is_mutation(self) -> bool {
+        match self {
+            Self::Mutation => true,
+            Self::Read | Self::Control => false,
+        }
+    }
+}
+
 /// Which replicas can execute a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -66,6 +87,16 @@ pub enum Routing {
     Leader,
     /// Any replica that satisfies the consistency in the request header.
     Consistency,
+}
+
+impl Routing {
+    #[must_use]
+    pub fn needs_leader(self) -> bool {
+        match self {
+            Self::Leader => true,
+            Self::Consistency => false,
+        }
+    }
 }
 
 /// The static properties of a call.

@@ -5,6 +5,7 @@
 //! decode buffer.
 
 mod admin_request;
+#[doc(hidden)]
 pub mod calls;
 pub mod convert;
 pub mod metadata;

@@ -145,6 +145,7 @@ pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<O
 /// # Errors
 /// `BadRequest` for an operation id on anything but a mutation, and for a session token on a mutation, which always
 /// sees the newest state.
+#[doc(hidden)]
 pub fn op_for(
     effect: Effect,
     header: &Header,
@@ -168,6 +169,7 @@ const TOKEN_FIELD: &str = "session_token";
 ///
 /// # Errors
 /// As [`header_of`].
+#[doc(hidden)]
 pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
     let Some(wire) = wire else { return Ok(Header::default()) };
     if wire.fence.is_some() {

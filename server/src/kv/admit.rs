@@ -91,10 +91,14 @@ pub(super) fn admit(
     call: Call,
 ) -> Result<Admitted, Error> {
     let id = check(context, op, &call)?;
-    let (spec, token) = (call.spec(), call.token());
+    let spec = call.spec();
+    let token = spec.effect.uses_log().then(|| call.token());
     Ok(match operation::validate(call, context.header.namespace)? {
         Work::Read(key) => Admitted::Read(key),
         Work::Propose { op, shard, answer } => {
+            // Clients retry by the table, so a wrong row could apply a mutation twice.
+            let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
+            let token = token.expect("the table of calls states the operation's effect");
             let body = id.map_or_else(|| op.encode(), |id| op.encode_with_id(id, token));
             Admitted::Write(Write { spec, token, shard, grows: op.grows(), body, answer })
         }

@@ -4,7 +4,7 @@
 
 use std::sync::OnceLock;
 
-use annulus_proto::calls::{CALLS, CallSpec, Effect};
+use annulus_proto::calls::{CALLS, CallSpec};
 use annulus_proto::v1;
 use annulus_types::Error;
 use prometheus::{
@@ -64,7 +64,7 @@ impl RequestMetrics {
         now: Instant,
     ) -> Timer {
         let mode = match header.map(v1::RequestHeader::consistency).unwrap_or_default() {
-            _ if spec.effect != Effect::Read => 0,
+            _ if spec.effect.uses_log() => 0,
             v1::Consistency::Linearizable if header.is_some_and(|header| header.strict) => 2,
             v1::Consistency::Linearizable => 1,
             v1::Consistency::Session => 3,

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::task::{self, Poll, ready};
 use std::time::Duration;
 
-use annulus_proto::calls::{Effect, KvRequest as _};
+use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposal};
@@ -140,10 +140,8 @@ impl Pipeline {
             self.open_calls += 1;
             self.open_bytes += bytes;
             // A read ignores its own operation id, and a write ignores the one in the shared header.
-            let (op, token) = match spec.effect {
-                Effect::Read => (header.and_then(|header| header.op), None),
-                _ => (op, Some(call.token())),
-            };
+            let token = spec.effect.uses_log().then(|| call.token());
+            let op = if token.is_some() { op } else { header.and_then(|header| header.op) };
             let started = match &mut context {
                 _ if is_full => Err(overloaded()),
                 _ if token.is_some_and(|token| batch.blocked.contains(&token)) => {
@@ -260,13 +258,14 @@ impl Pipeline {
     }
 
     fn poll_answers(&mut self, cx: &mut task::Context<'_>) {
+        let mut results = Vec::new();
         for (ticket, result) in self.outbox.take(cx.waker()) {
             let write = usize::try_from(ticket).ok().and_then(|key| self.writes.try_remove(key));
             if let (Some((open, pending)), Some(serving)) = (write, self.service.serving.peek()) {
-                let result = result.and_then(|applied| pending.finish(serving, applied));
-                self.finish([(open, result)]);
+                results.push((open, result.and_then(|applied| pending.finish(serving, applied))));
             }
         }
+        self.finish(results);
         // Stop at one full message, so that other tasks get their turn.
         while self.answers_bytes < PIPELINE_MESSAGE_BYTES
             && let Poll::Ready(Some((results, held))) = self.reads.poll_next(cx)

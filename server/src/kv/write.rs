@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use annulus_proto::calls::{CallSpec, Effect};
+use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
 use annulus_types::{Error, ErrorKind, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
@@ -100,7 +100,7 @@ impl PendingWrite {
             Outcome::NotHere => serving.stale_route(),
             Outcome::OpIdReused => Error::refused(ErrorKind::OpIdReused),
             Outcome::WriterExpired => Error::refused(ErrorKind::WriterExpired),
-            Outcome::OutsideWindow if self.spec.effect == Effect::Mutation => {
+            Outcome::OutsideWindow if self.spec.effect.is_mutation() => {
                 Error::bad_request("op.seq", "is outside the writer's window of sequence numbers")
             }
             Outcome::OutsideWindow => Error::bad_request(
