@@ -10,11 +10,11 @@ use std::process::Command;
 use std::thread::available_parallelism;
 
 const ARENA_MAX: &str = "MALLOC_ARENA_MAX";
-/// Larger buffers are mapped outside the arenas. A lower threshold doubles the time to read a log.
+/// glibc serves allocations above this size with `mmap`. A lower threshold doubles the time to read the Raft log.
 const MMAP_THRESHOLD: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "2097152");
 /// An arena is trimmed when this much memory is free at its end.
 const TRIM_THRESHOLD: (&str, &str) = ("MALLOC_TRIM_THRESHOLD_", "8388608");
-/// Prevents an exec loop: a privileged (setuid) process does not see the variables above.
+/// Marks the re-executed process. Without it, a setuid process would loop, because glibc hides the variables above.
 const REEXEC_MARKER: &str = "ANNULUS_BEGUN_AGAIN";
 
 /// Re-executes the process with these settings. Returns only if the allocator is already tuned or `exec` fails.

@@ -61,7 +61,6 @@ enum ConfigCommand {
     Docs,
 }
 
-/// Returns the command-line definition.
 #[must_use]
 pub fn command() -> clap::Command {
     Cli::command()
@@ -205,7 +204,7 @@ async fn start(config: Config) -> u8 {
     }
 }
 
-/// The soft limit to ask for: the hard limit up to `cap`, and never less than the current one. `None` is unlimited.
+/// The soft open-file limit to request: the hard limit up to `cap`, but at least the current one. `None` is unlimited.
 fn raised_soft_limit(limit: Rlimit, cap: Option<u64>) -> Option<u64> {
     let highest = limit.maximum.into_iter().chain(cap).min()?;
     Some(highest.max(limit.current?))
@@ -279,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_limit_is_raised_up_to_the_cap_and_never_lowered() {
+    fn open_file_limit_is_raised_up_to_the_cap_and_never_lowered() {
         for (current, maximum, cap, raised) in [
             (1_024, Some(524_288), None, 524_288),
             (256, None, Some(10_240), 10_240),

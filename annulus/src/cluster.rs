@@ -55,7 +55,7 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
 pub enum Port {
     Client,
     Peer,
-    /// Health checks and metrics.
+    /// The port for health checks and metrics.
     Http,
 }
 
@@ -91,7 +91,7 @@ pub struct Layout {
     pub port_base: u16,
     pub nodes: u32,
     pub engine: EngineKind,
-    /// Assigned to the nodes round-robin. May be empty.
+    /// Zone names, assigned to the nodes round-robin. May be empty.
     pub zones: Vec<String>,
 }
 
@@ -248,7 +248,7 @@ impl LocalCluster {
         self.env
             .disk
             .create_dir_all(&layout.data_dir(id))
-            .context("creating the data directory")?;
+            .context("cannot create the node's data directory")?;
         let started = start_child(disk, &layout.program, &layout.log(id), layout.args(id), true);
         let (child, process) = started.with_context(|| format!("cannot start node {id}"))?;
         self.children.insert(id, ChildProcess { child, process: process.clone() });
@@ -270,7 +270,7 @@ impl LocalCluster {
     pub async fn kill9(&mut self, id: u32) -> anyhow::Result<()> {
         let owned = self.children.remove(&id);
         let mut owned = owned.with_context(|| format!("node {id} is not running"))?;
-        owned.child.kill().await.with_context(|| format!("killing node {id}"))
+        owned.child.kill().await.with_context(|| format!("cannot kill node {id}"))
     }
 
     /// Returns the children that have exited since the last call.
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_follow_the_formula_and_must_fit() {
+    fn node_ports_are_derived_from_the_base_port_and_must_be_in_range() {
         let default_layout = layout(7400, &[]);
         assert_eq!(default_layout.addr(3, Port::Http).to_string(), "127.0.0.1:7422");
         assert_eq!(
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn grow_fails_when_ports_run_out() {
+    fn adding_a_node_fails_if_its_ports_would_be_out_of_range() {
         let env = Env::real().unwrap();
         let mut cluster = LocalCluster::new(&env, layout(65_513, &[]));
         let refused = cluster.grow().unwrap_err();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn only_usage_errors_exit_with_2() {
+    fn only_usage_errors_exit_with_code_2() {
         assert_eq!(exit_code(&UsageError("x".to_owned()).into()), 2);
         assert_eq!(exit_code(&anyhow!("x")), 3);
     }

@@ -270,7 +270,7 @@ pub struct Flags {
 
 impl Flags {
     fn apply(self, config: &mut Config) {
-        /// Destructures `self`, so that a forgotten flag is a compile error.
+        /// Copies each given flag into the configuration. Destructures `self`, so a forgotten flag is a compile error.
         macro_rules! set {
             ($($setting:ident),+ $(,)?) => {
                 let Self { config: _, insecure, $($setting),+ } = self;
@@ -317,7 +317,6 @@ pub struct Problem {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", lines(.problems))]
 pub struct ConfigErrors {
-    /// In no particular order.
     pub problems: Vec<Problem>,
 }
 
@@ -370,7 +369,7 @@ impl Config {
         flags.apply(&mut config);
 
         if file_was_read && let Err(broken) = config.validate() {
-            // Unparsable settings now have their defaults, and errors about those would mislead.
+            // Unparsable settings fell back to their defaults, so limit errors about them would mislead.
             let named: BTreeSet<String> =
                 problems.iter().map(|problem| problem.setting.clone()).collect();
             let others = broken.problems.into_iter();
@@ -431,12 +430,12 @@ impl Config {
         }
     }
 
-    /// How much of the log is read in full at startup.
+    /// How many bytes of the write-ahead log are read in full and verified at startup.
     fn checked_log_bytes(&self) -> u64 {
         annulus_wal::Options::default().checked_bytes.min(self.wal.budget.0 / 4)
     }
 
-    /// The timing in the form that the Raft host takes.
+    /// Converts the timing settings to the type that the Raft layer uses.
     fn timing(&self) -> annulus_peers::Timing {
         let Timing { heartbeat, election_min, lease, ping } = &self.timing;
         annulus_peers::Timing {
@@ -444,7 +443,7 @@ impl Config {
             election_min: election_min.get(),
             lease: lease.get(),
             ping: ping.get(),
-            // The remaining values are not configurable. Nodes need not agree on them.
+            // The other timing values are not configurable, and nodes need not agree on them.
             ..annulus_peers::Timing::default()
         }
     }

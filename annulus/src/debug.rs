@@ -1,11 +1,11 @@
 //! `annulus debug`: inspects the data directory of a stopped node.
 //!
-//! `debug find` lists the local replicas that hold a key. It locates shards by their stored records rather than a
+//! `debug find` lists the local replicas that hold a key. It locates shards by their stored metadata rather than a
 //! routing table, so it shows what this node would serve. It reads only the engine and does not see unapplied log
 //! entries.
 //!
 //! The directory is locked while it is read, so the command fails on a running node. The identity file is not changed,
-//! because an inspection is not a boot (N1). Opening the engine may repair it, as a start would.
+//! because an inspection does not count as a node start (N1). Opening the engine may repair it, as a start would.
 //!
 //! Exit codes: 1 if no replica holds the key, 2 for a usage error, 3 if the directory cannot be read.
 
@@ -26,7 +26,7 @@ use serde::Serialize;
 
 use crate::cluster::{UsageError, exit_code};
 
-/// Records per engine read.
+/// The number of rows fetched per engine scan.
 const PAGE_SIZE: usize = 1_000;
 
 // No doc comment here: clap would use it as the help of the enclosing command.
@@ -70,7 +70,6 @@ struct Replica {
     engine: &'static str,
     group: u64,
     shard: u64,
-    /// The shard's revision.
     revision: u64,
     found: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -115,7 +114,8 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
     if key.is_empty() {
         return Err(UsageError("the key must not be empty".to_owned()).into());
     }
-    let Some(identity) = Identity::read(disk, dir).with_context(|| format!("reading {place}"))?
+    let Some(identity) =
+        Identity::read(disk, dir).with_context(|| format!("cannot read {place}"))?
     else {
         return Err(UsageError(format!("{place} is not the data directory of a node")).into());
     };
@@ -124,7 +124,7 @@ fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
             bail!("{place} is in use by a running node; stop it first");
         }
-        Err(error) => return Err(error).with_context(|| format!("locking {place}")),
+        Err(error) => return Err(error).with_context(|| format!("cannot lock {place}")),
     };
     let mut replicas = Vec::new();
     let mut engines = 0;
@@ -183,15 +183,15 @@ fn find_in(engine: &dyn Engine, user_key: &[u8]) -> anyhow::Result<Vec<Found>> {
         let physical = data(head.prefix, NamespaceId::default(), token, user_key);
         let stored = engine.get(&[&physical])?.into_iter().next().flatten();
         let value = stored.map(Value::decode).transpose();
-        let value = value.with_context(|| format!("the value in shard {shard}"))?;
+        let value = value.with_context(|| format!("cannot decode the value in shard {shard}"))?;
         found.push(Found { group, shard, head, value });
     }
     Ok(found)
 }
 
-/// Reads the record head of every shard in every group. Skips group 0, whose record is the manager's state.
+/// Reads the metadata ([`ShardHead`]) of every shard. Skips group 0, which stores the manager's state instead.
 fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, ShardHead)>> {
-    // Scan the records of all possible data groups.
+    // Scan the metadata key range of all data groups.
     let mut from = key::records_range(GroupId::MANAGER).end;
     let end = key::records_range(GroupId(u64::MAX)).end;
     let mut heads = Vec::new();
@@ -201,7 +201,8 @@ fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, ShardHead
         let last = page.last().map(|(record, _)| record.clone());
         for (record, stored) in page {
             let Some((group, shard)) = head_of(&record) else { continue };
-            let head = ShardHead::decode(stored).with_context(|| format!("shard {shard}"))?;
+            let head = ShardHead::decode(stored)
+                .with_context(|| format!("cannot decode the metadata of shard {shard}"))?;
             heads.push((group, shard, head));
         }
         let Some(last) = last.filter(|_| !is_last) else { return Ok(heads) };
@@ -209,7 +210,7 @@ fn heads(engine: &dyn Engine) -> anyhow::Result<Vec<(GroupId, ShardId, ShardHead
     }
 }
 
-/// Returns the group and shard if `record` is the key of a record head.
+/// Returns the group and shard if `record` is the engine key of a [`ShardHead`].
 fn head_of(record: &Bytes) -> Option<(GroupId, ShardId)> {
     let number = |at: std::ops::Range<usize>| {
         let bytes: [u8; 8] = record.get(at)?.try_into().ok()?;
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn running_node_and_unrelated_directory_are_rejected() {
+    fn find_rejects_a_directory_that_is_in_use_or_not_a_data_directory() {
         let dir = node_dir("k");
         let env = Env::real().unwrap();
         let running = DataDir::open(&env, dir.path(), NodeId(3)).unwrap();

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 
 pub mod adopt;
 
-/// How long to wait for the nodes.
+/// How long to wait for starting nodes to respond.
 pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one connection attempt. Several fit into [`STARTUP_TIMEOUT`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "N", default_value_t = 4)]
     lanes: u32,
     /// Replicas per group, 1 to 7, limited by the number of storage nodes [default: 3]. With --adopt, the default comes
-    /// from the export. Without an export it is the most common number of voters per group (the smaller on a tie),
+    /// from the --from file. Without that file it is the most common number of voters per group (the smaller on a tie),
     /// raised to 3 if there are no more storage nodes than that number
     #[arg(long, value_name = "N")]
     replication: Option<u32>,
@@ -69,7 +69,7 @@ pub struct InitArgs {
 /// The parameters of a new cluster. The nodes validate them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// A power of two from 1 to 1,024.
+    /// The number of shards, a power of two from 1 to 1,024.
     pub shards: u32,
     /// Groups per node, 1 to 64.
     pub lanes: u32,
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_code_reflects_an_unknown_outcome() {
+    fn exit_code_shows_whether_the_cluster_may_have_been_created() {
         let not_yet = ErrorKind::NotReady { reason: String::new() };
         assert_eq!(exit_code(&Error::refused(not_yet.clone())), 3);
         assert_eq!(exit_code(&Error::unknown(not_yet.clone())), 4);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unreachable_nodes_time_out_with_nothing_created() {
+    async fn init_times_out_and_creates_nothing_if_no_node_is_reachable() {
         let env = Env::real().unwrap();
         // The port was free a moment ago, so nothing listens on it.
         let addr = {

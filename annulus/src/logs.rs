@@ -20,7 +20,7 @@ use crate::stderr;
 
 /// Initialises logging. Later calls have no effect.
 pub fn init(format: LogFormat, node: NodeId) {
-    // openraft logs each replayed chunk and each lost heartbeat.
+    // Filter openraft, which logs each chunk of replayed log entries and each lost heartbeat.
     let targets = Targets::new()
         .with_default(Level::INFO)
         .with_target("openraft", Level::ERROR)

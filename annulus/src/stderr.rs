@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
-/// About 1 MiB of typical lines.
+/// The queue's capacity, about 1 MiB of typical log lines.
 const MAX_QUEUED_LINES: usize = 4_096;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -47,12 +47,12 @@ struct Progress {
 
 #[derive(Default)]
 struct LineCounts {
-    /// Offered to the queue, including lines that did not fit.
+    /// Lines submitted to the queue, including those that did not fit.
     offered: u64,
-    /// Taken from the queue and written, successfully or not.
+    /// Lines that the worker has tried to write, successfully or not.
     finished: u64,
     failed: u64,
-    /// The value of `finished` when a drain last timed out.
+    /// The value of `finished` when [`LineQueue::drain`] last timed out.
     stalled_at: Option<u64>,
 }
 
@@ -64,8 +64,8 @@ impl LineQueue {
             .lossy(true)
             .thread_name("stderr")
             .finish(CountingWriter { output, progress: Arc::clone(&progress) });
-        // `drain` replaces the guard. If the queue is full, the guard's destructor prints to stdout, which is often
-        // the same blocked pipe.
+        // Skip the guard's destructor; `drain` does the flushing. If the queue is full, the destructor prints to
+        // stdout, which is often the same blocked pipe.
         std::mem::forget(guard);
         Self { sender, progress }
     }
@@ -87,8 +87,8 @@ impl LineQueue {
         self.overflowed() + self.progress.counts.lock().failed
     }
 
-    /// Waits for the lines queued so far. A stall costs only one timeout, so that repeated panics cannot tie up the
-    /// runtime's threads.
+    /// Waits until the queued lines are written. Returns at once if the output is still stuck since the last timeout,
+    /// so that repeated panics cannot tie up the runtime's threads.
     fn drain(&self, timeout: Duration) {
         let mut counts = self.progress.counts.lock();
         if counts.stalled_at == Some(counts.finished) {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_costs_one_timeout() {
+    fn drain_does_not_wait_again_while_the_output_stays_blocked() {
         let output = Output::default();
         let queue = LineQueue::spawn(output.clone());
         let _blocked = output.0.lock();

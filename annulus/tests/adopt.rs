@@ -28,7 +28,7 @@ use prost::Message as _;
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Long enough for a few replica replacements.
+/// The timeout for rebalancing, which replaces a few replicas.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
 /// The deadline of a client operation, which allows for an election.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 const LOAD_INTERVAL: Duration = Duration::from_millis(20);
 const KEYS: u32 = 100;
 const FILE_BYTES: u64 = 1 << 20;
-/// The bits of an id below the manager's incarnation.
+/// A replica id has a counter in these low bits, and the random id (incarnation) of its manager above them.
 const COUNTER_BITS: u32 = 32;
 
 fn program() -> &'static Path {
@@ -68,9 +68,9 @@ async fn export(client: &Client) -> Option<v1::ManagerState> {
     v1::ManagerState::decode(exported.state).ok()
 }
 
-/// Waits until the manager of `era` responds, and returns its state.
+/// Waits until the manager with number `era` responds, and returns its state.
 async fn wait_era(client: &Client, era: u64) -> v1::ManagerState {
-    wait_until("the manager of that era responds", TIMEOUT, || async {
+    wait_until("the manager of the expected era responds", TIMEOUT, || async {
         export(client).await.is_some_and(|state| state.era == era)
     })
     .await
@@ -163,7 +163,7 @@ fn backup(cluster: &Cluster, node: u16, era: u64) -> Option<v1::ManagerState> {
     v1::ManagerState::decode(bytes.as_slice()).ok()
 }
 
-/// Whether the node has a manager replica, and all its manager replicas belong to `incarnation`.
+/// Whether the node has replicas of the manager group, and all belong to the manager with the id `incarnation`.
 async fn holds_only(cluster: &Cluster, node: u16, incarnation: u32) -> bool {
     let Some(status) = own_status(cluster, node).await else { return false };
     let mut own = status.replicas.iter().filter(|replica| replica.group == 0).peekable();
@@ -184,7 +184,7 @@ async fn survey(cluster: &Cluster, node: u16) -> Option<v1::SurveyReply> {
     reply.ok().map(tonic::Response::into_inner)
 }
 
-/// The state of the working manager, if all of `nodes` follow it.
+/// The state of the working manager, if all of `nodes` accept it as their manager.
 async fn one_manager(
     cluster: &Cluster,
     client: &Client,
@@ -200,16 +200,16 @@ async fn one_manager(
     Some(state)
 }
 
-/// The adoption plan that node 1 has stored as coordinator.
+/// The plan for replacing the manager that node 1, the coordinator, has stored on disk.
 fn plan(cluster: &Cluster) -> Option<Vec<u8>> {
     read_file(&RealDisk, &cluster.data_dir(1).join("adoption"), FILE_BYTES).ok()
 }
 
-/// Waits until all nodes follow one manager of `era` or later, and node 1 has no plan for a different one.
+/// Waits until all nodes accept the same manager, of `era` or later, and node 1 is not creating another one.
 async fn wait_one_manager(cluster: &Cluster, client: &Client, era: u64) -> v1::ManagerState {
     let settled = || async {
         let state = one_manager(cluster, client, cluster.nodes()).await?;
-        // Skip the version and the checksum.
+        // The plan file starts with a format version and a checksum; skip both.
         let wanted = plan(cluster).and_then(|bytes| v1::Adoption::decode(bytes.get(5..)?).ok());
         let is_same = |it: v1::Adoption| (it.era, it.incarnation) == (state.era, state.incarnation);
         (state.era >= era && wanted.is_none_or(is_same)).then_some(state)
@@ -226,7 +226,7 @@ async fn wait_one_manager(cluster: &Cluster, client: &Client, era: u64) -> v1::M
     found.into_inner().unwrap()
 }
 
-/// Starts an adoption on node 1, and kills the node as soon as it has stored its plan.
+/// Starts `init --adopt` on node 1, and kills the node as soon as it has stored its plan.
 async fn kill_coordinator(cluster: &mut Cluster) {
     let here: &Cluster = cluster;
     let before = plan(here);
@@ -265,7 +265,7 @@ async fn assert_rejects_old_managers(cluster: &Cluster, state: &v1::ManagerState
 }
 
 #[tokio::test]
-async fn forced_adoption_keeps_serving_with_one_node_down() {
+async fn cluster_keeps_serving_while_a_working_manager_is_replaced_with_one_node_down() {
     let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt", 2).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
@@ -297,7 +297,7 @@ async fn forced_adoption_keeps_serving_with_one_node_down() {
     cluster.kill(3).unwrap();
     let served = Cell::new(0);
     let adopted = tokio::select! {
-        () = serve(&client, &served) => panic!("the load never finishes"),
+        () = serve(&client, &served) => panic!("the client load stopped unexpectedly"),
         adopted = adopt(&cluster, &["--yes", "--force"]) => adopted,
     };
     let output = text(&adopted.stdout);
@@ -324,8 +324,8 @@ async fn forced_adoption_keeps_serving_with_one_node_down() {
     // Node 3 returns with a replica of the old manager, and learns of the new one.
     cluster.start_node(3).unwrap();
     tokio::select! {
-        () = serve(&client, &served) => panic!("the load never finishes"),
-        // The new manager also adds it to the manager group.
+        () = serve(&client, &served) => panic!("the client load stopped unexpectedly"),
+        // The new manager also adds node 3 to the manager group.
         done = wait_until("node 3 has only a replica of the new manager", MOVES_TIMEOUT, || {
             holds_only(&cluster, 3, state.incarnation)
         }) => done.unwrap(),
@@ -343,7 +343,7 @@ async fn forced_adoption_keeps_serving_with_one_node_down() {
 }
 
 #[tokio::test]
-async fn adoption_after_quorum_loss_needs_a_manager_node_but_no_force() {
+async fn replacing_a_manager_without_quorum_needs_a_manager_role_node_but_not_force() {
     let roles = ["manager", "manager", "manager", "storage,manager", "storage", "storage"];
     let roles = roles.map(str::to_owned).to_vec();
     let layout = Layout { nodes: 6, lanes: 1, roles, ..Layout::default() };
@@ -363,7 +363,7 @@ async fn adoption_after_quorum_loss_needs_a_manager_node_but_no_force() {
     .unwrap();
     let served = Cell::new(0);
     let adopted = tokio::select! {
-        () = serve(&client, &served) => panic!("the load never finishes"),
+        () = serve(&client, &served) => panic!("the client load stopped unexpectedly"),
         adopted = adopt_at(&cluster, 4, &["--yes"]) => adopted,
     };
     let output = text(&adopted.stdout);
@@ -390,7 +390,7 @@ async fn adoption_after_quorum_loss_needs_a_manager_node_but_no_force() {
 }
 
 #[tokio::test]
-async fn wiped_node_unknown_to_its_peers_can_found_the_new_manager() {
+async fn wiped_node_can_join_the_new_manager_before_its_peers_know_of_the_wipe() {
     let mut cluster = Cluster::start_with_lanes(program(), 4, "adopt-wiped", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
@@ -424,7 +424,7 @@ async fn wiped_node_unknown_to_its_peers_can_found_the_new_manager() {
 }
 
 #[tokio::test]
-async fn crashed_coordinator_resumes_or_yields_to_another() {
+async fn interrupted_manager_replacement_is_resumed_or_superseded_by_another() {
     let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt-killed", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
@@ -434,7 +434,7 @@ async fn crashed_coordinator_resumes_or_yields_to_another() {
     cluster.start_node(1).unwrap();
     assert_eq!(wait_one_manager(&cluster, &client, 2).await.era, 2);
 
-    // Another coordinator does not wait for node 1. If both pick the same era, the incarnation decides.
+    // A second coordinator does not wait for node 1. If both pick the same era, the higher random manager id wins.
     kill_coordinator(&mut cluster).await;
     let adopted = adopt_at(&cluster, 2, &["--yes", "--force"]).await;
     assert!(adopted.status.success(), "{}", text(&adopted.stderr));
@@ -446,7 +446,7 @@ async fn crashed_coordinator_resumes_or_yields_to_another() {
 }
 
 #[tokio::test]
-async fn export_restores_settings_and_nodes_override_its_placement() {
+async fn new_manager_takes_settings_from_the_export_and_placement_from_the_nodes() {
     let mut cluster = Cluster::start_with_lanes(program(), 3, "adopt-from", 1).await.unwrap();
     let client = cluster.client().await.unwrap();
     write(&client).await;
@@ -459,7 +459,7 @@ async fn export_restores_settings_and_nodes_override_its_placement() {
             .unwrap();
     };
 
-    // An invalid export changes nothing.
+    // An invalid `--from` file changes nothing.
     store(b"no export");
     let refused = adopt(&cluster, &["--yes", "--force", "--from", name]).await;
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
@@ -470,7 +470,7 @@ async fn export_restores_settings_and_nodes_override_its_placement() {
     assert!(text(&refused.stderr).contains("from: is of cluster"), "{}", text(&refused.stderr));
     store(&exported.encode_to_vec());
 
-    // After the export, a node joins and gets replicas, and a setting changes.
+    // After the manager's state is exported, a node joins and gets replicas, and a setting changes.
     assert_eq!(cluster.add_node().unwrap(), 4);
     wait_until("the fourth node has replicas and no moves remain", MOVES_TIMEOUT, || async {
         let Some(state) = export(&client).await else { return false };
@@ -489,7 +489,7 @@ async fn export_restores_settings_and_nodes_override_its_placement() {
     let served = Cell::new(0);
     let flags = ["--yes", "--force", "--from", name];
     let adopted = tokio::select! {
-        () = serve(&client, &served) => panic!("the load never finishes"),
+        () = serve(&client, &served) => panic!("the client load stopped unexpectedly"),
         adopted = adopt(&cluster, &flags) => adopted,
     };
     let output = text(&adopted.stdout);
@@ -505,7 +505,7 @@ async fn export_restores_settings_and_nodes_override_its_placement() {
     assert_eq!(current_members(&client).await, before);
     check_keys(&client).await;
 
-    // A node's backup of the old manager also works as an export.
+    // `--from` also accepts a node's backup of the old manager's state.
     assert_eq!(backup(&cluster, 1, 1).unwrap().settings.unwrap().down_after_ms, 456_000);
     let copy = cluster.data_dir(1).join("manager-era-1.bak");
     let again = adopt(&cluster, &["--yes", "--force", "--from", copy.to_str().unwrap()]).await;

@@ -27,7 +27,7 @@ async fn keys_at(cluster: &Cluster, node: u16) -> u64 {
 }
 
 #[tokio::test]
-async fn readiness_status_and_can_stop_wait_for_a_restarted_node() {
+async fn restarted_node_is_not_reported_as_ready_or_healthy_until_it_has_caught_up() {
     // At this rate the snapshot of 24 MiB takes about nine seconds.
     let flags = vec!["--snapshot-rate=8MiB".to_owned()];
     let layout = Layout { lanes: 1, flags, ..Layout::with_log(1, 4) };
@@ -52,11 +52,11 @@ async fn readiness_status_and_can_stop_wait_for_a_restarted_node() {
     cluster.start_node(3).unwrap();
     let ready = async {
         wait_until("node 3 is ready", READY, || cluster.is_ready(3)).await.unwrap();
-        assert_eq!(keys_at(&cluster, 3).await, KEYS, "ready too soon");
+        assert_eq!(keys_at(&cluster, 3).await, KEYS, "ready before catching up");
     };
     let can_stop = async {
         assert_eq!(kvctl(&cluster, "node can-stop 2 --wait").await.1["can_stop"], true);
-        assert_eq!(keys_at(&cluster, 3).await, KEYS, "stoppable too soon");
+        assert_eq!(keys_at(&cluster, 3).await, KEYS, "can-stop passed before the catch-up");
     };
     let shown = wait_until("status shows node 3 catching up", READY, || async {
         let (_, status) = kvctl(&cluster, "status").await;

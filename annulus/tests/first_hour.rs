@@ -145,7 +145,7 @@ async fn transcript_matches_the_golden_file() {
 
     let session = std::fs::read_to_string(SESSION).unwrap();
     let lines: Vec<&str> = session.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
-    assert!(lines.len() >= MIN_COMMANDS, "{} lines", lines.len());
+    assert!(lines.len() >= MIN_COMMANDS, "the transcript has only {} commands", lines.len());
     let blocks: Vec<String> = lines
         .iter()
         .map(|line| format!("$ {line}\n{}", terminal.masked(&terminal.run(line))))
@@ -161,7 +161,7 @@ async fn transcript_matches_the_golden_file() {
     }
 }
 
-/// This happens with `annulus … | head`.
+/// Standard output closes early in a pipeline such as `annulus … | head`.
 #[test]
 fn closed_stdout_is_not_an_error() {
     for line in ["config docs", "version", "--help", "kvctl --help", "kvctl version"] {

@@ -19,12 +19,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the homes may take to become leaders of their groups.
+/// How long each group's preferred leader may take to become its leader.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const NODES: u16 = 5;
 const SHARDS: u32 = 128;
 const COPIES: usize = 128 * 3;
-/// Shifts a token to one of 128 slices.
+/// Shifting a key's 32-bit hash by this many bits gives its slice, one of 128.
 const SLICE_SHIFT: u32 = 25;
 const SEED: u64 = 0x0005_eed5;
 const MARKER: &str = "{marker}:1";
@@ -67,7 +67,7 @@ fn placement_of_five() -> Placement {
     placement
 }
 
-/// Keeps the home first and sorts the rest. Their order depends on whether the node that served the table is a member.
+/// Keeps the preferred leader first and sorts the other members, whose order depends on which node served the table.
 fn home_first(mut members: Vec<u32>) -> Vec<u32> {
     members[1..].sort_unstable();
     members
@@ -77,7 +77,7 @@ fn members_of(group: &GroupRoute) -> Vec<u32> {
     home_first(group.members.iter().map(|member| member.node.0).collect())
 }
 
-/// Everything that is derived from a key in this cluster.
+/// A key's hash and placement in this cluster.
 #[derive(Debug, PartialEq, Eq)]
 struct Address {
     token: u32,
@@ -85,7 +85,7 @@ struct Address {
     shard: u64,
     home: u32,
     lane: u32,
-    /// Home first, the others by id.
+    /// The preferred leader first, then the other members by node id.
     members: Vec<u32>,
     walk_from_token: Vec<u32>,
     walk_from_slice: Vec<u32>,
@@ -126,8 +126,8 @@ fn address_by_rules(key: &str, placement: &Placement, points: &[(u32, u32)]) -> 
     }
 }
 
-/// `MurmurHash3_x86_32` with seed 0. A tail of up to three bytes is zero-padded, and skips the rotation that follows a
-/// full word.
+/// `MurmurHash3_x86_32` with seed 0. The last one to three bytes are zero-padded, and are mixed in without the rotation
+/// that follows a full word.
 fn murmur3(bytes: &[u8]) -> u32 {
     let mut hash = 0_u32;
     for chunk in bytes.chunks(4) {
@@ -153,7 +153,7 @@ fn hashed_part(key: &str) -> &str {
     }
 }
 
-/// The virtual nodes of five nodes with the default weight, as (token, node).
+/// The hash ring of five nodes with the default weight, as (token, node).
 fn ring_points() -> Vec<(u32, u32)> {
     let of_node =
         |node: u32| (0..64).map(move |i| (murmur3(format!("server{node}-{i}").as_bytes()), node));
@@ -192,17 +192,17 @@ fn leaders(status: &StatusReply, group: u64) -> Vec<u32> {
     leads.filter_map(|node| Some(node.info.as_ref()?.id)).collect()
 }
 
-/// Whether every group is led by its home and every shard has all its replicas.
+/// Whether every group is led by its preferred leader and every shard has all its replicas.
 fn is_settled(status: &StatusReply) -> bool {
     let Some(table) = &status.table else { return false };
     let copies: usize = status.nodes.iter().map(|node| node.shards.len()).sum();
     copies == COPIES && table.groups.iter().all(|group| leaders(status, group.id) == [group.home])
 }
 
-/// Checks that the homes become leaders and the load is balanced.
+/// Checks that the preferred leaders take over and the load is balanced.
 async fn check_load(client: &Client) {
     let settled = RefCell::new(None);
-    wait_until("every group is led by its home", SETTLE_TIMEOUT, || async {
+    wait_until("every group is led by its preferred leader", SETTLE_TIMEOUT, || async {
         match client.status(false).await {
             Ok(status) if is_settled(&status) => {
                 *settled.borrow_mut() = Some(status);
@@ -312,7 +312,7 @@ async fn fresh_cluster_follows_the_placement_rules() {
 
     let keys = random_keys();
     let tagged = keys.iter().filter(|key| hashed_part(key) != key.as_str()).count();
-    assert!((100..=900).contains(&tagged), "{tagged} keys have a tag");
+    assert!((100..=900).contains(&tagged), "{tagged} keys have a hash tag");
     for (n, key) in keys.iter().enumerate() {
         let expected = address_by_rules(key, &placement, &points);
         assert_eq!(address_by_table(key, &table), expected, "{key:?}");
@@ -323,7 +323,7 @@ async fn fresh_cluster_follows_the_placement_rules() {
 
     let written = client.put(MARKER, VALUE).deadline(TIMEOUT).await.unwrap();
     let expected = address_by_rules(MARKER, &placement, &points);
-    wait_until("every member has applied the marker", TIMEOUT, || async {
+    wait_until("every member has applied the write of the marker key", TIMEOUT, || async {
         for node in &expected.members {
             let read = client.get(MARKER).consistency(Consistency::Any).from_node(NodeId(*node));
             let found = read.await.ok().and_then(|found| found.value);

@@ -17,7 +17,7 @@ use annulus_runtime::Env;
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Long enough for a whole plan: a few replica replacements, each of which waits for a few heartbeats.
+/// The timeout for a whole rebalance: a few replica replacements, each of which waits for a few heartbeats.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
 /// The interval between writes.
 const LOAD_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,7 +67,7 @@ fn settled_replica_counts(overview: &v1::OverviewReply) -> Option<Vec<(u32, u32)
     overview.moves.is_empty().then_some(seats)
 }
 
-/// Whether the nodes' replica counts and home counts each differ by at most one.
+/// Whether the nodes differ by at most one in replicas and in preferred leaderships.
 fn is_even(status: &StatusReply, overview: &v1::OverviewReply, nodes: &[u32]) -> bool {
     let (Some(seats), Some(table)) = (settled_replica_counts(overview), &status.table) else {
         return false;
@@ -93,7 +93,7 @@ fn is_even(status: &StatusReply, overview: &v1::OverviewReply, nodes: &[u32]) ->
 }
 
 async fn wait_even(client: &Client, nodes: &[u32]) {
-    wait_until("replicas and homes are balanced", MOVES_TIMEOUT, || async {
+    wait_until("replicas and preferred leaders are balanced", MOVES_TIMEOUT, || async {
         match status(client).await {
             Some((status, overview)) => is_even(&status, &overview, nodes),
             None => false,
@@ -191,7 +191,7 @@ async fn node_joins_and_another_leaves_under_write_load() {
     let client = cluster.client().await.unwrap();
     let acknowledged = RefCell::new(Vec::new());
     tokio::select! {
-        () = write(&client, &acknowledged) => panic!("the load never finishes"),
+        () = write(&client, &acknowledged) => panic!("the write load stopped unexpectedly"),
         () = join(&mut cluster, &client) => {}
     }
     assert!(!acknowledged.borrow().is_empty());
@@ -199,7 +199,7 @@ async fn node_joins_and_another_leaves_under_write_load() {
     let client = cluster.client().await.unwrap();
     let later = RefCell::new(Vec::new());
     tokio::select! {
-        () = write(&client, &later) => panic!("the load never finishes"),
+        () = write(&client, &later) => panic!("the write load stopped unexpectedly"),
         () = leave(&cluster, &client) => {}
     }
     assert!(!later.borrow().is_empty());

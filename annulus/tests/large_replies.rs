@@ -48,7 +48,7 @@ async fn concurrent_reads_of_a_large_value_stay_within_the_memory_limit() {
     }))
     .await;
     let peak_mib = cluster.peak_mib(1).unwrap();
-    assert!(peak_mib < 256, "{peak_mib} MiB");
+    assert!(peak_mib < 256, "the node's peak memory was {peak_mib} MiB");
 }
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn a_stock_client_with_gzip_pages_through_a_large_multi_get() {
     };
 
     let too_large = kv.multi_get(ask(&keys, 0)).await.unwrap_err();
-    assert_eq!(too_large.code(), Code::OutOfRange, "the default is 8 MiB: {too_large}");
+    assert_eq!(too_large.code(), Code::OutOfRange, "8 MiB must be too large: {too_large}");
     let tiny = kv.multi_get(ask(&keys, 1)).await.unwrap().into_inner();
     assert_eq!(tiny.results().filter(|it| *it == v1::KeyResult::Found).count(), 1);
 

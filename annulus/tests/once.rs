@@ -1,7 +1,7 @@
 //! An operation id identifies one mutation. A retry returns the first result, and a different mutation with the same id
 //! is rejected.
 //!
-//! This holds on the original leader, on its successor, after a full restart, and on a replica seeded from a snapshot.
+//! This holds on the original leader, on its successor, after a full restart, and on a replica built from a snapshot.
 //! The tests use raw gRPC calls, because the client library never reuses an id.
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -20,16 +20,16 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied, token_of};
 use tonic::transport::Channel;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Long enough for a few moves.
+/// The timeout for rebalancing, which moves a few replicas.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
 const KEY: &str = "{op}:counter";
-/// A key in the same shard.
+/// The key for filler writes, in the same shard as the counter.
 const FILLER: &str = "{op}:filler";
 /// The count and size of filler writes. They make the log larger than the state, so that a new replica gets a snapshot.
 const FILLINGS: (usize, usize) = (200, 10_000);
-/// Leadership may return to the home at any time, so the leader is looked up again up to this many times.
+/// Leadership may return to the preferred leader at any time, so the leader is looked up at most this many times.
 const MAX_LEADER_LOOKUPS: usize = 50;
-/// The increment of the writer's first mutation.
+/// The amount that the first `incr` adds.
 const DELTA: i64 = 5;
 
 fn program() -> &'static Path {
@@ -41,7 +41,7 @@ async fn kv(cluster: &Cluster, node: u16) -> KvClient<Channel> {
     KvClient::new(annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap())
 }
 
-/// Builds an increment with the writer's first operation id.
+/// Builds an `incr` request with the first operation id of `writer` (a client session).
 fn incr(writer: u64, attempt: u32, delta: i64) -> v1::IncrRequest {
     let op = v1::OpId { writer, seq: 1, lowest_unacked: 0, attempt };
     let header = v1::RequestHeader { op: Some(op), table_version: 1, ..Default::default() };
@@ -77,7 +77,7 @@ async fn at_leader(cluster: &Cluster, request: v1::IncrRequest) -> (u16, Result<
     panic!("the key's group has no stable leader");
 }
 
-/// Checks that the writer's first id still identifies its first mutation. Returns the node that replied.
+/// Checks that the shard still deduplicates the first operation id of `writer`. Returns the node that replied.
 async fn assert_remembered(cluster: &Cluster, writer: u64, attempt: u32, first: Added) -> u16 {
     let (_, other) = at_leader(cluster, incr(writer, attempt, DELTA + 1)).await;
     let refused = other.unwrap_err();
@@ -94,8 +94,8 @@ async fn is_up(client: &Client, node: u16) -> bool {
     nodes.any(|known| known.state() == NodeState::Up)
 }
 
-/// Adds a fourth node and drains the key's home, so that every group has a replica on the new node. Then makes the new
-/// node the leader of the key's group, and returns it.
+/// Adds a fourth node and drains the key's preferred leader, so that every group has a replica on the new node. Then
+/// makes the new node the leader of the key's group, and returns it.
 async fn lead_from_new_replica(cluster: &mut Cluster) -> u16 {
     let added = cluster.add_node().unwrap();
     let client = cluster.client().await.unwrap();
@@ -105,12 +105,12 @@ async fn lead_from_new_replica(cluster: &mut Cluster) -> u16 {
     let home = table.group(group).unwrap().home.0;
 
     let change = NodeChange { node: home, change: Some(NodeChangeKind::Draining(true)) };
-    wait_until("the manager drains the home", TIMEOUT, || async {
+    wait_until("the manager starts draining the preferred leader", TIMEOUT, || async {
         client.admin().change_node(change.clone(), false).await.is_ok()
     })
     .await
     .unwrap();
-    wait_until("the home is empty and no moves remain", MOVES_TIMEOUT, || async {
+    wait_until("the drained node is empty and no moves remain", MOVES_TIMEOUT, || async {
         let Ok(overview) = client.admin().overview().await else { return false };
         let mut nodes = overview.nodes.iter();
         overview.moves.is_empty() && nodes.any(|known| known.node == home && known.seats == 0)
@@ -143,12 +143,12 @@ async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
     assert_eq!((first.0, first.1), (v1::IncrResult::Done, DELTA));
     assert_remembered(&cluster, writer, 1, first).await;
 
-    // The record is replicated, so it survives a leader change.
+    // The stored result is replicated, so it survives a leader change.
     cluster.kill(first_leader).unwrap();
     let next = assert_remembered(&cluster, writer, 3, first).await;
     assert_ne!(next, first_leader);
 
-    // The record survives a full restart.
+    // The stored result survives a restart of all nodes.
     cluster.start_node(first_leader).unwrap();
     cluster.wait_ready().await.unwrap();
     cluster.kill_all().unwrap();
@@ -158,7 +158,7 @@ async fn retry_returns_the_first_result_and_id_reuse_is_rejected() {
     cluster.wait_ready().await.unwrap();
     assert_remembered(&cluster, writer, 5, first).await;
 
-    // The record is part of the snapshot that a new replica receives.
+    // The stored result is part of the snapshot that a new replica receives.
     let client = cluster.client().await.unwrap();
     for _ in 0..FILLINGS.0 {
         client.put(FILLER, vec![b'x'; FILLINGS.1]).deadline(TIMEOUT).await.unwrap();

@@ -115,7 +115,7 @@ async fn pipelined_calls_keep_their_order_and_fail_individually() {
     assert!(matches!(error(&answers[&300]).kind, ErrorKind::BadRequest { .. }));
     assert_eq!(error(&answers[&301]).may_have_applied, MayHaveApplied::No);
 
-    // After a rejected mutation, later calls with the same routing key are not queued.
+    // After a mutation is rejected, later calls on keys with the same hash tag are not executed.
     let large = vec![0; annulus_types::limits::VALUE_BYTES + 1];
     let first = line.send([put("order", "1"), put("order", large), put("order", "3"), get("n")]);
     let (answers, _) = line.answers(4).await;

@@ -8,7 +8,7 @@ use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_runtime::{Disk as _, Open, RealDisk};
 
-/// In log segments of 1 MiB.
+/// The log's size limit, in segments of 1 MiB.
 const BUDGET: usize = 4;
 
 fn segments(dir: &Path) -> usize {
@@ -16,7 +16,7 @@ fn segments(dir: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn log_is_purged_and_a_lost_engine_is_rebuilt() {
+async fn node_purges_its_log_and_rebuilds_an_empty_stale_or_corrupt_sled_engine() {
     let variables = [("SEGMENT_BYTES", 1), ("BUDGET", BUDGET)]
         .map(|(name, mib)| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB")))
         .to_vec();

@@ -94,7 +94,7 @@ async fn acknowledged_writes_survive_a_kill_and_rejected_writes_are_absent() {
 }
 
 #[tokio::test]
-async fn without_quorum_writes_are_rejected_and_any_reads_succeed() {
+async fn without_a_quorum_writes_are_rejected_but_stale_reads_succeed() {
     let mut cluster = Cluster::start(program(), 3, "minority").await.unwrap();
     let client = cluster.client().await.unwrap();
     put(&client, "k", "v").await;
@@ -183,7 +183,7 @@ async fn strict_reads_on_every_replica_see_acknowledged_writes() {
 }
 
 #[tokio::test]
-async fn key_expires_without_traffic_and_not_early() {
+async fn key_expires_on_an_idle_cluster_but_not_before_its_ttl() {
     let cluster = Cluster::start(program(), 3, "ttl").await.unwrap();
     let client = cluster.client().await.unwrap();
     let clock = Env::real().unwrap().clock;

@@ -54,7 +54,7 @@ fn detail(status: &Status) -> v1::ErrorDetail {
 }
 
 #[tokio::test]
-async fn any_node_serves_any_call_even_after_another_crashes() {
+async fn any_node_serves_any_call_even_after_another_node_crashes() {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     let mut cluster = Cluster::start(program, 3, "stock-grpc").await.unwrap();
     let env = Env::real().unwrap();

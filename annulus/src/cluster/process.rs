@@ -24,13 +24,13 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use self::state::{ProcessState, inspect};
 use super::POLL_INTERVAL;
 
-/// SIGKILL takes effect at once, unless the process is blocked on a disk.
+/// How long to wait after SIGKILL, which takes effect at once unless the process is blocked on a disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits on the log tail shown in errors.
 const TAIL_BYTES: u64 = 4096;
 const TAIL_LINES: usize = 8;
 
-/// A pid and the command line that it must have, without the program name.
+/// Identifies a process by its pid and its expected command line, without the program name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
     pub pid: u32,
@@ -40,9 +40,9 @@ pub struct Process {
 /// The result of stopping a set of processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StopOutcome {
-    /// Processes that needed SIGKILL.
+    /// The number of processes that needed SIGKILL.
     pub killed: usize,
-    /// Processes that survived SIGKILL.
+    /// The number of processes that survived SIGKILL.
     pub left: usize,
 }
 
@@ -58,8 +58,8 @@ impl Process {
         matches!(state, ProcessState::Running(shown) if shown.iter().eq(args))
     }
 
-    /// Waits up to a second for a new child to show its command line. The kernel resumes the parent slightly earlier,
-    /// and until then the child would not be recognised or signalled.
+    /// Waits up to a second until the OS reports a new child's command line. `spawn` returns slightly earlier, and
+    /// until then the child would not be recognised or signalled.
     fn wait_for_command_line(&self) {
         for _ in 0..1000 {
             if self.is_settled_by(&inspect(self.pid)) {
@@ -69,7 +69,7 @@ impl Process {
         }
     }
 
-    /// Whether the child shows its own command line or has exited. A new child briefly shows none, or its parent's.
+    /// Whether the child has its own command line or has exited. A new child briefly has none, or its parent's.
     fn is_settled_by(&self, state: &ProcessState) -> bool {
         self.matches(state) || *state == ProcessState::Exited
     }
@@ -105,8 +105,8 @@ pub fn start_child(
 ) -> anyhow::Result<(Child, Process)> {
     // The child needs a real file descriptor, so this bypasses `Disk`. Only `log_tail` reads the file.
     let file = OpenOptions::new().create(true).append(true).open(log);
-    let file = file.with_context(|| format!("opening {}", log.display()))?;
-    let messages = file.try_clone().with_context(|| format!("opening {}", log.display()))?;
+    let file = file.with_context(|| format!("cannot open {}", log.display()))?;
+    let messages = file.try_clone().with_context(|| format!("cannot open {}", log.display()))?;
     let mut command = std::process::Command::new(program);
     command.args(&args).stdin(Stdio::null()).stdout(file).stderr(messages).process_group(0);
     for (name, _) in std::env::vars_os() {
@@ -116,7 +116,7 @@ pub fn start_child(
     }
     let mut command = tokio::process::Command::from(command);
     let child = command.kill_on_drop(kill_on_drop).spawn();
-    let child = child.with_context(|| format!("running {}", program.display()))?;
+    let child = child.with_context(|| format!("cannot run {}", program.display()))?;
     let pid = child.id().with_context(|| {
         format!("the process exited immediately; last lines of its log:\n{}", log_tail(disk, log))
     })?;
@@ -125,7 +125,7 @@ pub fn start_child(
     Ok((child, process))
 }
 
-/// Sends `first` to all processes and waits up to `limit` for them to exit. Then kills the rest and waits again.
+/// Sends the signal `first` to all processes and waits up to `limit`. Then kills the survivors and waits again.
 pub async fn stop_processes(processes: &[Process], first: Signal, limit: Duration) -> StopOutcome {
     for process in processes {
         process.signal(first);
@@ -237,7 +237,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for turn in 0..300 {
             let (_child, process) = sleeper(dir.path());
-            assert!(process.is_running(), "child {turn}");
+            assert!(process.is_running(), "child {turn} was not recognised");
         }
     }
 
@@ -252,12 +252,12 @@ mod tests {
     }
 
     #[test]
-    fn starting_or_exiting_process_is_awaited() {
+    fn process_without_a_command_line_counts_as_neither_started_nor_gone() {
         let process = Process { pid: 7, args: vec!["600".to_owned(), String::new()] };
         let running = |arg: &str| ProcessState::Running(vec![arg.to_owned()]);
         for (state, is_settled, is_gone) in [
             (running("600"), true, false),
-            // The parent's command line before `exec`, or a process that reuses the id.
+            // A child that still has its parent's command line before `exec`, or another process that reuses the pid.
             (running("dev"), false, true),
             (ProcessState::StartingOrExiting, false, false),
             (ProcessState::Exited, true, true),

@@ -14,7 +14,7 @@ use super::POLL_INTERVAL;
 
 const MAX_CONCURRENT_PROBES: usize = 64;
 
-/// A ready cluster. Times are readings of the monotonic clock.
+/// When a starting cluster became writable, as readings of the monotonic clock.
 #[derive(Clone, Debug)]
 pub struct Ready {
     pub table: Arc<RoutingTable>,

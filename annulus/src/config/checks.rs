@@ -2,7 +2,7 @@
 //!
 //! It does not check whether addresses or directories are usable on this machine.
 //!
-//! Invariant: settings that pass also pass the Raft host's own timing validation.
+//! Invariant: settings that pass also pass the Raft layer's own timing validation.
 
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -14,28 +14,28 @@ use super::units::{ByteSize, Duration, Weight};
 use super::{Config, Problem, Timing, Wal};
 
 const MAX_ZONE_BYTES: usize = 64;
-/// The DNS limit.
+/// The maximum length of a DNS name.
 const MAX_HOST_BYTES: usize = 253;
-/// Keeps the number of virtual nodes per node between 1 and 6400.
+/// Keeps each node's number of virtual nodes on the hash ring between 1 and 6400.
 const WEIGHTS: RangeInclusive<Weight> = Weight(1)..=Weight(10_000);
-/// A longer lease would outlast the maximum deadline of any request that waits for it.
+/// The range of timing settings. A lease above one minute would outlast the longest request deadline.
 const TIMES: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(60_000);
-/// Longer delays would exceed most request deadlines without testing anything new.
+/// The range of `unsafe-slow-apply-ms`. Longer delays would only exceed most request deadlines.
 const SLOW_APPLIES_MS: RangeInclusive<u64> = 0..=10_000;
 /// The state machine versions that this release can apply.
 const MACHINE_VERSIONS: RangeInclusive<u16> = MIN_MACHINE_VERSION..=MAX_MACHINE_VERSION;
-/// Below this range, a maximum-size entry (W9) would always need its own segment. Above it, the default log budget
-/// would hold fewer than four segments.
+/// The range of log segment sizes. Below it, a maximum-size log entry (W9) would always need its own segment. Above it,
+/// the default log budget would hold fewer than four segments.
 const SEGMENTS: RangeInclusive<ByteSize> = ByteSize(1 << 20)..=ByteSize(128 << 20);
 
-/// Corruption that goes undetected for more than a day may reach a second replica.
+/// The range of `verify-every`. Corruption that goes undetected for more than a day may reach a second replica.
 const VERIFY_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(0)..=Duration::from_millis(24 * 60 * 60_000);
-/// With less, the caches are almost useless and large values do not fit into the queues.
+/// With less memory, the caches are almost useless and large values do not fit into the queues.
 const MEMORY: RangeInclusive<ByteSize> = ByteSize(64 << 20)..=ByteSize(1 << 40);
-/// With less, the pause after a chunk of large values is so long that the receiver times out.
+/// At a lower rate, the sender pauses so long after a chunk of large values that the receiver times out.
 const MIN_SNAPSHOT_RATE: ByteSize = ByteSize(8 << 20);
-/// With fewer, the log would be purged while followers still need it to catch up.
+/// With fewer segments, the log would be purged while followers still need it to catch up.
 const MIN_SEGMENTS_PER_BUDGET: u64 = 4;
 
 pub(super) fn problems(config: &Config) -> Vec<Problem> {
@@ -47,7 +47,7 @@ pub(super) fn problems(config: &Config) -> Vec<Problem> {
     checks.0
 }
 
-/// Collects violations.
+/// Collects the violated limits of a configuration.
 struct Checks(Vec<Problem>);
 
 impl Checks {
@@ -141,8 +141,8 @@ impl Config {
 }
 
 impl Timing {
-    /// Checks the inequalities that the Raft host requires. The maximum lease also bounds the heartbeat and the
-    /// election timeout.
+    /// Checks that the timeouts relate as Raft requires. The limit on the lease also bounds the heartbeat interval and
+    /// the election timeout.
     fn check(&self, checks: &mut Checks) {
         let Self { heartbeat, election_min, lease, ping } = *self;
         let min = *TIMES.start();

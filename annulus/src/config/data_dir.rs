@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_in_the_path_is_reported() {
+    fn data_dir_is_rejected_if_its_path_contains_a_regular_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = tempfile::NamedTempFile::new_in(&dir).unwrap();
         let problem = |data_dir: &Path| {

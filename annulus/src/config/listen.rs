@@ -10,7 +10,7 @@ use std::str::FromStr;
 /// An IP address or a resolved host name of this machine, with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenAddr {
-    /// The original text.
+    /// The address as the user wrote it.
     text: String,
     addr: SocketAddr,
 }
@@ -31,7 +31,6 @@ pub enum ListenAddrError {
 }
 
 impl ListenAddr {
-    /// The resolved address.
     #[must_use]
     pub const fn get(&self) -> SocketAddr {
         self.addr
@@ -83,11 +82,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_name_is_resolved() {
+    fn host_name_in_a_listen_address_is_resolved() {
         let named: ListenAddr = "localhost:7400".parse().unwrap();
         assert!(named.get().ip().is_loopback());
         assert_eq!((named.to_string().as_str(), named.get().port()), ("localhost:7400", 7400));
-        // `localhost` means a different machine to every peer.
+        // `localhost` is not advertised by name, because each peer would resolve it to itself.
         assert_eq!(named.name(), None);
         let plain: ListenAddr = "[::1]:1".parse().unwrap();
         assert_eq!((plain.to_string().as_str(), plain.name()), ("[::1]:1", None));

@@ -12,7 +12,7 @@ use super::{Config, Flags, Timing, Wal};
 pub(super) struct Setting {
     /// The keys of the enclosing tables, followed by the setting's own key.
     pub(super) path: Vec<String>,
-    /// The doc comment.
+    /// The setting's doc comment, which becomes its user documentation.
     text: &'static str,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn defaults() -> Table {
     Table::try_from(Config::default()).expect("every setting serialises to TOML")
 }
 
-/// See [`Config::docs`].
+/// Renders the Markdown table of all settings for [`Config::docs`].
 pub(super) fn docs() -> String {
     let defaults = defaults();
     // A setting whose default fails validation is required.

@@ -14,10 +14,10 @@ use toml::{Table, Value};
 use super::settings::{defaults, settings};
 use super::{Config, Problem};
 
-/// A file with every setting takes less than 2 KiB.
+/// The size limit of the configuration file. A file with every setting takes less than 2 KiB.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// A value from the file or from a variable.
+/// A setting's value from the configuration file or an environment variable.
 pub(super) struct SourcedValue {
     /// The keys of the enclosing tables, followed by the setting's own key.
     pub(super) path: Vec<String>,
@@ -94,7 +94,7 @@ pub(super) fn from_env(env: &BTreeMap<String, String>) -> Vec<SourcedValue> {
         else {
             continue;
         };
-        // Only the settings inside a table have variables.
+        // A TOML table has no environment variable of its own; only its settings do.
         if !default.is_table() {
             let value = value_of(text, default);
             given.push(SourcedValue { path: setting.path, value, origin: variable });

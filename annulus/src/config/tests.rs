@@ -89,7 +89,7 @@ fn serialised(config: &Config) -> BTreeMap<String, Value> {
 }
 
 #[test]
-fn precedence_is_flags_variables_file_defaults() {
+fn flags_override_variables_which_override_the_file_and_the_defaults() {
     let content = "\
         zone = 'file'\n weight = 2\n engine = 'sled'\n join = ['f:1']\n\
         [timing]\n lease = '1s'\n ping = '200ms'\n";
@@ -111,7 +111,7 @@ fn precedence_is_flags_variables_file_defaults() {
 }
 
 #[test]
-fn file_path_comes_from_argument_flag_or_variable() {
+fn config_file_path_comes_from_an_argument_a_flag_or_a_variable() {
     let (_a, argument) = file(b"zone = 'argument'");
     let (_b, flag) = file(b"zone = 'flag'");
     let (_c, variable) = file(b"zone = 'variable'");
@@ -129,7 +129,7 @@ fn file_path_comes_from_argument_flag_or_variable() {
 }
 
 #[test]
-fn printed_config_round_trips() {
+fn printed_config_loads_back_unchanged() {
     let config = non_default();
     assert_eq!(config.validate(), Ok(()));
     assert_eq!(load(&config.print(), &[], ""), Ok(config));
@@ -139,7 +139,7 @@ fn printed_config_round_trips() {
 }
 
 #[test]
-fn every_setting_has_a_variable() {
+fn every_setting_has_an_environment_variable() {
     let defaults = serialised(&Config::default());
     let mut env = Vec::new();
     for (name, value) in serialised(&non_default()) {
@@ -158,7 +158,7 @@ fn every_setting_has_a_variable() {
 }
 
 #[test]
-fn unknown_variables_are_ignored() {
+fn unknown_environment_variables_are_ignored() {
     let env = [
         ("ANNULUS_ENDPOINTS", "127.0.0.1:7400"),
         ("ANNULUS_PORT_7400_TCP", "tcp://10.0.0.1:7400"),
@@ -171,7 +171,7 @@ fn unknown_variables_are_ignored() {
 }
 
 #[test]
-fn list_variable_may_be_empty() {
+fn empty_environment_variable_clears_a_list_setting() {
     let env = [("ANNULUS_JOIN", ""), ("ANNULUS_ROLES", "manager")];
     let config = load("join = ['a:1']", &env, "--node-id 1 --data-dir data").unwrap();
     assert_eq!((config.join.len(), config.roles.as_slice()), (0, &[Role::Manager][..]));
@@ -230,7 +230,7 @@ fn all_problems_are_reported_at_once() {
 }
 
 #[test]
-fn each_limit_names_its_setting() {
+fn error_for_a_violated_limit_names_the_setting_and_the_limit() {
     let long = "z".repeat(65);
     for (content, name, limit) in [
         ("node-id = -1".to_owned(), "node-id", "u32"),
@@ -349,7 +349,7 @@ fn unreadable_file_is_named_in_the_error() {
 }
 
 #[test]
-fn file_may_have_bom_crlf_and_utf16() {
+fn config_file_may_use_a_bom_crlf_or_utf16() {
     let text = "\u{feff}node-id = 7\r\nzone = \"höhe\"\r\n";
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [text.as_bytes(), &wide] {
@@ -361,7 +361,7 @@ fn file_may_have_bom_crlf_and_utf16() {
 }
 
 #[test]
-fn non_utf8_data_dir_is_rejected_but_printable() {
+fn non_utf8_data_dir_is_rejected_but_can_still_be_printed() {
     use std::os::unix::ffi::OsStringExt as _;
     let data_dir = PathBuf::from(std::ffi::OsString::from_vec(b"d\xffr".to_vec()));
     let config = Config { data_dir, ..non_default() };
@@ -371,7 +371,7 @@ fn non_utf8_data_dir_is_rejected_but_printable() {
 }
 
 #[test]
-fn timing_validation_matches_the_raft_host() {
+fn timing_validation_agrees_with_that_of_the_raft_layer() {
     let ms = Duration::from_millis;
     let some = [0, 1, 2, 3, 4, 100, 133, 134, 299, 300, 400, 600, 60_000];
     let (mut good, mut bad) = (0, 0);
@@ -388,11 +388,11 @@ fn timing_validation_matches_the_raft_host() {
             }
         }
     }
-    assert!(good > 0 && bad > 0, "{good} good, {bad} bad");
+    assert!(good > 0 && bad > 0, "the cases must include both kinds: {good} valid, {bad} invalid");
 }
 
 #[test]
-fn defaults_match_those_of_the_components() {
+fn default_settings_match_the_defaults_of_raft_the_log_and_the_engine() {
     let node = Config::default().node_options();
     assert_eq!(
         (node.timing, node.engine),
@@ -409,7 +409,7 @@ fn defaults_match_those_of_the_components() {
 }
 
 #[test]
-fn flags_have_the_names_of_settings() {
+fn flags_have_the_same_names_as_their_settings() {
     use clap::CommandFactory as _;
     Cli::command().debug_assert();
     let command = Cli::command();
@@ -422,7 +422,7 @@ fn flags_have_the_names_of_settings() {
 }
 
 #[test]
-fn every_flag_is_applied() {
+fn every_flag_overrides_its_setting() {
     let line = "--node-id 7 --data-dir d --listen 10.0.0.7:1 --peer-listen [2001:db8::7]:2 \
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
@@ -488,7 +488,7 @@ fn docs_cover_every_setting() {
 }
 
 #[test]
-fn weights_are_exact_decimals() {
+fn weights_are_parsed_and_printed_without_rounding() {
     for (text, hundredths, written) in [
         ("1", 100, "1.0"),
         ("1.0", 100, "1.0"),

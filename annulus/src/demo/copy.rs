@@ -18,12 +18,10 @@ const LAG_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Imported {
-    /// The number of files sent, acknowledged or not. They are a prefix of the list.
+    /// The number of files sent, acknowledged or not. Files are sent in list order.
     pub(super) files: usize,
     pub(super) bytes: u64,
-    /// Duration in microseconds.
     pub(super) us: u64,
-    /// The number of retries.
     pub(super) retries: u64,
     /// One entry per failed file.
     pub(super) problems: Vec<String>,
@@ -79,15 +77,15 @@ async fn put(session: &Session, file: &SourceFile) -> Result<u64, String> {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadMode<'a> {
-    /// Must return the latest acknowledged value.
+    /// Reads from the leader, which must return the latest acknowledged value.
     Linearizable,
-    /// Any replica that has applied this session's writes.
+    /// Reads from any replica that has applied this session's writes.
     Session(&'a Session),
-    /// Any replica within this staleness bound. All files must have been acknowledged longer ago.
+    /// Reads from any replica within this staleness bound. All files must be older than the bound.
     Bounded(Duration),
-    /// Any replica, which may lag for a while.
+    /// Reads from any replica, which may return stale data.
     Any,
-    /// Like `Any`, but from one node.
+    /// Like `Any`, but reads only from this node.
     AnyFrom(NodeId),
 }
 
@@ -110,11 +108,10 @@ impl ReadMode<'_> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReadBack {
-    /// Files that matched.
+    /// The number of files that were read back unchanged.
     pub(super) equal: u64,
-    /// Files that matched only after a retry.
+    /// The number of files that were stale at first and matched after a retry.
     pub(super) late: u64,
-    /// Duration in microseconds.
     pub(super) us: u64,
     /// The highest staleness bound that a bounded read reported.
     pub(super) age_us_max: Option<u64>,
@@ -124,10 +121,10 @@ pub(super) struct ReadBack {
     pub(super) problems: Vec<String>,
 }
 
-/// A read that matched.
+/// A read that returned the file's exact contents.
 struct Equal {
     node: NodeId,
-    /// Whether it needed a retry.
+    /// Whether an earlier attempt returned stale data.
     is_late: bool,
     age_us: Option<u64>,
 }
@@ -209,7 +206,7 @@ async fn compare(
     }
 }
 
-/// Returns the receipt's staleness bound, or an error if it is missing or exceeds `limit`.
+/// Returns the staleness bound that a read reported, or an error if it is missing or exceeds `limit`.
 fn age_within(receipt: &Receipt, limit: Duration, key: &str) -> Result<u64, String> {
     match receipt.staleness_bound_us {
         Some(age_us) if u128::from(age_us) <= limit.as_micros() => Ok(age_us),

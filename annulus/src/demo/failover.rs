@@ -23,7 +23,7 @@ const WRITERS: u32 = 8;
 /// How long the writers run before the kill, and again after writes resume.
 const STEADY_PERIOD: Duration = Duration::from_secs(1);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longer than an election.
+/// The timeout of one put, which must outlast an election.
 const PUT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of one read from a node that may still be starting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,13 +39,13 @@ pub(super) struct Target {
     pub(super) term: u64,
 }
 
-/// Finds the leader of the group of `key`, from the receipt of a linearizable read.
+/// Finds the leader of the group that owns `key`, by checking which node serves a linearizable read.
 pub(super) async fn target(
     client: &Client,
     table: &RoutingTable,
     key: &str,
 ) -> anyhow::Result<Target> {
-    let receipt = client.get(key.to_owned()).await.context("finding the leader")?.receipt;
+    let receipt = client.get(key.to_owned()).await.context("cannot find the leader")?.receipt;
     let shard = table.shards.iter().find(|shard| shard.id == receipt.shard);
     let group = shard.with_context(|| format!("shard {} has no route", receipt.shard))?.group;
     Ok(Target { shard: receipt.shard, group, leader: receipt.node, term: receipt.term })
@@ -75,7 +75,7 @@ struct PutResults {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// All acknowledged puts.
+    /// The number of acknowledged puts.
     pub(super) acknowledged: u64,
     /// Acknowledged puts that started after the kill.
     pub(super) acknowledged_after: u64,
@@ -106,7 +106,7 @@ pub(super) async fn kill_leader(
             table.key_in(&prefix, |shard| shard.group == target.group)
         })
         .collect::<Option<Vec<String>>>()
-        .context("could not find a key in the group")?;
+        .context("cannot find a key that belongs to the target group")?;
     let results = Mutex::new(PutResults::default());
     let is_over = AtomicBool::new(false);
     let writers = join_all(tags.iter().map(|tag| write(env, client, tag, &results, &is_over)));
@@ -195,7 +195,7 @@ async fn kill_and_await_recovery(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    // On a timeout the outcome has no pause, which fails the check.
+    // If writes do not resume in time, `pause_us` stays `None`, which fails the check.
     if tokio::time::timeout(RECOVERY_TIMEOUT, writes_again).await.is_ok() {
         tokio::time::sleep(STEADY_PERIOD).await;
     }
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_the_longest_gap_that_ends_after_the_kill() {
+    fn write_pause_is_the_longest_gap_between_acks_that_ends_after_the_kill() {
         // The gap before the kill is longer, and concurrent writers record their acknowledgements out of order.
         let times = acks(&[(900, 1000), (0, 10), (1000, 1020), (1030, 1500), (1510, 1550)]);
         assert_eq!(longest_pause(&times, 1025), Some(480));

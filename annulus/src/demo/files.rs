@@ -15,7 +15,7 @@ use crate::cluster::UsageError;
 
 pub(super) const MAX_FILES: usize = 5_000;
 pub(super) const MAX_BYTES: u64 = 64 * 1024 * 1024;
-/// The limit on files visited to count the skipped ones.
+/// The scan stops after this many files, even if it has not counted all skipped files.
 const MAX_VISITED: u64 = 200_000;
 
 /// A file that is stored as a key and value.
@@ -26,14 +26,14 @@ pub(super) struct SourceFile {
     pub(super) data: Bytes,
 }
 
-/// Skipped files, by reason.
+/// The number of skipped files, by reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Skipped {
-    /// Larger than the maximum value size.
+    /// Files larger than the maximum value size.
     pub(super) too_large: u64,
-    /// Over the demo's file or byte limit.
+    /// Files beyond the demo's limit on file count or total size.
     pub(super) beyond: u64,
-    /// Unreadable, or the path is not a valid key.
+    /// Files that are unreadable, or whose path is not a valid key.
     pub(super) unreadable: u64,
     /// Whether the scan stopped early, so that the counts are lower bounds.
     pub(super) more: bool,
@@ -43,7 +43,7 @@ pub(super) struct Skipped {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selection {
     pub(super) root: PathBuf,
-    /// In path order.
+    /// Sorted by path.
     pub(super) files: Vec<SourceFile>,
     /// The total size of `files`.
     pub(super) bytes: u64,
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_selected_in_path_order_and_skips_are_counted() {
+    fn files_are_selected_in_path_order_and_skipped_files_are_counted() {
         let dir = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         for (name, len) in [("b/2", 20), ("b/1", 0), ("a", 1), ("c", VALUE_BYTES + 1)] {

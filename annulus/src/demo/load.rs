@@ -20,11 +20,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
-    /// Includes failed writes.
+    /// The number of writes, including failed ones.
     pub(super) writes: u64,
-    /// Includes failed reads.
+    /// The number of reads, including failed ones.
     pub(super) reads: u64,
-    /// The slowest write. Its key was unwritable for this long.
+    /// The latency of the slowest write, during which its key was unwritable.
     pub(super) write_us_max: u64,
     pub(super) read_us_max: u64,
     pub(super) problems: Vec<String>,

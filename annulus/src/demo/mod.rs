@@ -40,9 +40,9 @@ use self::tour::Tour;
 use crate::cluster::{Layout, LocalCluster, Signals, UsageError};
 
 const NODES: u32 = 3;
-/// Nodes that join later.
+/// The number of nodes that join during the demo.
 const JOINING: u32 = 1;
-/// Two minutes, minus the time that shutdown may take.
+/// The demo's limit of two minutes, minus the time that shutdown may take.
 const TOUR_TIMEOUT: Duration = Duration::from_secs(108);
 /// Keeps random seeds short enough to type.
 const SEED_RANGE: u64 = 1_000_000;
@@ -90,10 +90,10 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     let seed = seed.unwrap_or_else(|| env.random.below(SEED_RANGE));
     let disk = Arc::clone(&env.disk);
     let picking = tokio::task::spawn_blocking(move || files::pick(disk.as_ref(), from));
-    let picked = picking.await.context("selecting files")??;
+    let picked = picking.await.context("cannot select the files to import")??;
     let dir = tempfile::Builder::new().prefix("annulus-demo-").tempdir()?;
     let mut layout = Layout {
-        program: std::env::current_exe().context("locating the current executable")?,
+        program: std::env::current_exe().context("cannot locate the current executable")?,
         dir: dir.path().to_owned(),
         port_base: 1,
         // Also find ports for the nodes that join later.
@@ -113,7 +113,7 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     let stopped = cluster.stop_all().await;
     if stopped.killed > 0 || stopped.left > 0 {
         let slow = stopped.killed + stopped.left;
-        report.check("every node shuts down on SIGTERM", &[format!("{slow} did not exit in time")]);
+        report.check("every node shuts down on SIGTERM", &[format!("{slow} nodes timed out")]);
     }
     let took_us = env.clock.monotonic_us().saturating_sub(began_us);
     report.add_summary("took", text::seconds(took_us));
@@ -126,7 +126,7 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
         }
         TourEnd::Interrupted(name) => {
             println!("\nThe demo was stopped by {name}.");
-            // The data of an interrupted tour is of no interest.
+            // An interrupted demo has not failed, so there is no reason to keep its data.
             clean_up(dir, keep)?;
             return Ok(false);
         }
@@ -138,7 +138,7 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
 enum TourEnd {
     Completed,
     Failed(anyhow::Error),
-    /// Holds the name of the signal.
+    /// The named signal stopped the demo.
     Interrupted(&'static str),
 }
 
@@ -170,5 +170,5 @@ fn clean_up(dir: TempDir, keep: bool) -> anyhow::Result<()> {
         println!("Data and logs are kept in {}", dir.keep().display());
         return Ok(());
     }
-    dir.close().context("removing the temporary directory")
+    dir.close().context("cannot remove the temporary directory")
 }

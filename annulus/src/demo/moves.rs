@@ -1,7 +1,7 @@
 //! Watches the manager rebalance after a node joins.
 //!
 //! The moves are those that `kvctl moves --all` lists, and each node's share comes from the routing table. Rebalancing
-//! is complete when no moves remain and the nodes' replica counts and home counts each differ by at most one.
+//! is complete when no moves remain, and the nodes differ by at most one in replicas and in preferred leaderships.
 //!
 //! Failed requests are retried. If rebalancing takes too long, it is paused and the running moves get a short time to
 //! finish, so that the tour continues with a stable routing table.
@@ -29,9 +29,9 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node's share of the groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Share {
-    /// Voting replicas.
+    /// The number of voting replicas on the node.
     pub(super) replicas: u32,
-    /// Groups that the node should lead.
+    /// The number of groups whose preferred leader is this node.
     pub(super) homes: u32,
 }
 
@@ -60,9 +60,9 @@ fn is_balanced(shares: &BTreeMap<NodeId, Share>, nodes: usize) -> bool {
 pub(super) struct Joined {
     /// Time from the start of the process until the manager marked the node as up.
     pub(super) up_us: u64,
-    /// Time from then until the last move finished or rebalancing was paused.
+    /// Time from when the node was up until the last move finished or rebalancing was paused.
     pub(super) moving_us: u64,
-    /// Planned moves.
+    /// The number of planned moves.
     pub(super) moves: u64,
     /// Finished moves, including those that were rolled back.
     pub(super) finished: u64,
@@ -100,7 +100,7 @@ impl MoveTracker {
                 news.push(step);
             }
         }
-        // The list is bounded, so old moves may drop out of it.
+        // The manager keeps a bounded history, so old moves may drop out of the list.
         joined.moves = joined.moves.max(moves);
         joined.bytes = joined.bytes.max(bytes);
         joined.finished = self.finished.len() as u64;
@@ -138,7 +138,7 @@ fn line(step: &v1::Move) -> String {
     }
 }
 
-/// Watches one join.
+/// Watches the rebalancing that follows the addition of one node.
 pub(super) struct Join<'a> {
     pub(super) env: &'a Env,
     pub(super) client: &'a Client,

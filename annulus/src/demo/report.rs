@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn success_needs_a_passed_check_and_no_failures() {
+    fn demo_succeeds_only_if_a_check_passed_and_none_failed() {
         let mut report = Report::default();
         assert!(!report.is_success());
         report.check("a guarantee", &[]);

@@ -3,7 +3,7 @@
 use annulus_kvctl::output::progress_line;
 use indicatif::{HumanCount, ProgressBar};
 
-/// `1234567` as `1,234,567`.
+/// Adds thousands separators: `1234567` becomes `1,234,567`.
 pub(super) fn grouped(number: u64) -> String {
     HumanCount(number).to_string()
 }
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_rounded_and_grouped() {
+    fn numbers_are_rounded_and_get_thousands_separators() {
         assert_eq!(counted(1, "file") + ", " + &counted(2000, "file"), "1 file, 2,000 files");
         assert_eq!([49_999, 1_949_999, 61_000_000].map(seconds), ["0.0 s", "1.9 s", "61.0 s"]);
         assert_eq!(millis(812_499), "812 ms");

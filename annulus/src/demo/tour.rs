@@ -30,10 +30,9 @@ const MAX_JOIN_TIME: Duration = Duration::from_secs(60);
 const MIN_JOIN_TIME: Duration = Duration::from_secs(10);
 /// Time reserved for the steps after the join, excluding file reads.
 const RESERVED_TIME: Duration = Duration::from_secs(25);
-/// How often all files are read after the join, plus one pass as a margin.
+/// How many times all files are read after the join, plus one as a margin.
 const PASSES_LEFT: u64 = 5;
 
-/// The context of all steps.
 pub(super) struct Tour<'a> {
     pub(super) env: &'a Env,
     pub(super) cluster: &'a mut LocalCluster,
@@ -64,7 +63,7 @@ impl Tour<'_> {
         let count = state.files.len() as u64;
         let place = Random::seeded(self.seed).below(count);
         let chosen = usize::try_from(place).ok().and_then(|place| state.files.get(place));
-        let chosen = chosen.context("nothing was imported")?.key.clone();
+        let chosen = chosen.context("no file was imported")?.key.clone();
         Box::pin(self.read_in_every_mode(&mut state)).await;
         Box::pin(self.join(&mut state)).await?;
         Box::pin(self.read_after_the_join(&state)).await?;
@@ -86,10 +85,12 @@ impl Tour<'_> {
         let endpoints = layout.endpoints();
         let becoming = async {
             let created = init::create(env, &founder, settings, STARTUP_TIMEOUT).await;
-            let created = created.context("bootstrapping the cluster")?;
-            let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("connecting")?;
-            let ready =
-                wait_ready(env, &client, STARTUP_TIMEOUT).await.context("waiting for leaders")?;
+            let created = created.context("cannot bootstrap the cluster")?;
+            let client =
+                connect(env, &endpoints, STARTUP_TIMEOUT).await.context("cannot connect")?;
+            let ready = wait_ready(env, &client, STARTUP_TIMEOUT)
+                .await
+                .context("not every shard got a leader")?;
             anyhow::Ok((created, client, ready))
         };
         let (created, client, ready) = tokio::select! {
@@ -176,7 +177,7 @@ impl Tour<'_> {
         let keys: Vec<String> = keys.collect();
         let nodes = cluster.layout().nodes + 1;
         let watch = Join { env, client, report, nodes, limit };
-        let former = watch.listed().await.context("listing moves")?;
+        let former = watch.listed().await.context("cannot list the moves")?;
         let id = cluster.grow()?;
         report.note(&format!("starting node {id}, with one writer per group running throughout"));
         report.command("moves --all");

@@ -9,12 +9,12 @@ use annulus_client::{Client, RoutingTable};
 use annulus_proto::v1;
 use annulus_runtime::Env;
 
-/// Attempts per group.
+/// How many times the comparison of one group is attempted.
 const MAX_ATTEMPTS: u32 = 5;
 /// The timeout of each attempt.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The manager group is not in the routing table.
+/// The id of the manager group, which is not in the routing table.
 const MANAGER: u64 = 0;
 
 /// The result of comparing all groups.
@@ -24,7 +24,6 @@ pub(super) struct Comparison {
     pub(super) groups: u64,
     /// Replicas that match their leader, including the leaders.
     pub(super) equal: u64,
-    /// Duration in microseconds.
     pub(super) us: u64,
     /// Replicas that differ or could not be compared.
     pub(super) problems: Vec<String>,
@@ -65,7 +64,7 @@ async fn compare(client: &Client, group: u64) -> (u64, Vec<String>) {
     }
 }
 
-/// The verdicts in one reply.
+/// The results of comparing one group's replicas with its leader.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Verdicts {
     equal: u64,
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn different_and_unknown_replicas_are_reported_separately() {
+    fn differing_and_unverifiable_replicas_are_reported_separately() {
         let digest = |node, verdict: v1::Verdict| v1::ReplicaDigest {
             node,
             verdict: verdict.into(),

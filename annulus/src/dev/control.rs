@@ -22,7 +22,7 @@ use super::state::{DevDir, NodeRecord, State};
 use crate::cluster::{Layout, Port, STOP_TIMEOUT, log_tail, start_child, stop_processes};
 use crate::init::STARTUP_TIMEOUT;
 
-/// How long a node may take to respond. It must read its log first.
+/// How long a started node may take to respond, including the replay of its log.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -105,7 +105,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     let args = state.node(id)?.args.clone();
     let disk = env.disk.as_ref();
     // The user may have deleted the directory to watch the node recover.
-    disk.create_dir_all(&layout.data_dir(id)).context("creating the data directory")?;
+    disk.create_dir_all(&layout.data_dir(id)).context("cannot create the node's data directory")?;
     let started = start_child(disk, &layout.program, &log, args, false);
     let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
     state.set_pid(id, Some(process.pid));
@@ -145,7 +145,7 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
         free.with_context(|| format!("port {} of node {id} is not free", addr.port()))?;
     }
     let disk = env.disk.as_ref();
-    disk.create_dir_all(&layout.data_dir(id)).context("creating the data directory")?;
+    disk.create_dir_all(&layout.data_dir(id)).context("cannot create the node's data directory")?;
     let (log, args) = (layout.log(id), layout.args(id));
     let started = start_child(disk, &layout.program, &log, args.clone(), false);
     let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_is_up_when_the_manager_reports_it() {
+    fn node_counts_as_up_only_if_the_manager_reports_it_as_up() {
         let node = |node: u32, state: v1::NodeState| v1::NodeOverview {
             node,
             state: state.into(),
@@ -215,7 +215,7 @@ mod tests {
         let status = StatusReply { overview, ..StatusReply::default() };
         assert!(is_up(&status, 1));
         assert!(!is_up(&status, 2), "down");
-        assert!(!is_up(&status, 3), "unknown node");
-        assert!(!is_up(&StatusReply::default(), 1), "no overview");
+        assert!(!is_up(&status, 3), "the manager does not know node 3");
+        assert!(!is_up(&StatusReply::default(), 1), "the manager did not respond");
     }
 }

@@ -43,7 +43,7 @@ pub struct DevArgs {
     options: ClusterOptions,
 }
 
-// Options for a new or resumed cluster. This is not a doc comment, for the same reason as above.
+// Options for a new or resumed cluster. No doc comment: clap would use it as the help of the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 struct ClusterOptions {
     /// Number of nodes [default: 3, or as in the existing cluster]
@@ -88,7 +88,6 @@ enum Action {
     },
 }
 
-/// Runs the command and returns the exit code.
 pub async fn run(args: DevArgs) -> u8 {
     match Box::pin(dispatch(args)).await {
         Ok(()) => 0,

@@ -28,7 +28,7 @@ use crate::cluster::{Layout, Process, UsageError};
 const FILE: &str = "dev.json";
 const CONTROL: &str = "control";
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-/// An update takes milliseconds, unless it also starts a process.
+/// How long to wait for the lock on dev.json. An update holds it for milliseconds, unless it starts a process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -60,7 +60,7 @@ pub(super) struct State {
     /// Whether the cluster is still starting, which needs every node.
     #[serde(default)]
     pub(super) starting: bool,
-    /// Sorted by id.
+    /// Sorted by node id.
     pub(super) nodes: Vec<NodeRecord>,
 }
 
@@ -95,11 +95,11 @@ impl State {
         }
     }
 
-    /// The layout that the supervisor uses.
+    /// Rebuilds the cluster's layout (paths, ports and options) from this state.
     pub(super) fn layout(&self, dir: &Path) -> anyhow::Result<Layout> {
         let engine: EngineKind = self.engine.parse()?;
         Ok(Layout {
-            program: std::env::current_exe().context("locating the current executable")?,
+            program: std::env::current_exe().context("cannot locate the current executable")?,
             dir: dir.to_owned(),
             port_base: self.port_base,
             nodes: u32::try_from(self.nodes.len())?,
@@ -116,7 +116,7 @@ impl State {
         })
     }
 
-    /// An id that was never used, because records are never removed.
+    /// Returns an unused node id. Ids are never reused, because nodes are never removed from dev.json.
     pub(super) fn next_id(&self) -> u32 {
         self.nodes.iter().map(|node| node.id).max().unwrap_or(0) + 1
     }
@@ -141,13 +141,13 @@ pub(super) struct DevDir {
 }
 
 impl DevDir {
-    /// Does not touch the disk.
+    /// Makes `dir` absolute, without creating or reading the directory.
     pub(super) fn new(env: &Env, dir: &Path) -> anyhow::Result<Self> {
-        let dir = std::path::absolute(dir).with_context(|| format!("{}", dir.display()))?;
+        let dir = std::path::absolute(dir)
+            .with_context(|| format!("cannot resolve {}", dir.display()))?;
         Ok(Self { env: env.clone(), dir })
     }
 
-    /// The absolute path.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -156,7 +156,7 @@ impl DevDir {
     pub(super) fn create(&self) -> anyhow::Result<()> {
         let control = self.dir.join(CONTROL);
         let made = self.env.disk.create_dir_all(&control);
-        made.with_context(|| format!("creating {}", control.display()))
+        made.with_context(|| format!("cannot create {}", control.display()))
     }
 
     /// Tries to take the supervisor lock. Returns `None` if another process holds it.
@@ -164,14 +164,14 @@ impl DevDir {
         match self.env.disk.lock_dir(&self.dir) {
             Ok(lock) => Ok(Some(lock)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            Err(error) => Err(error).with_context(|| format!("locking {}", self.dir.display())),
+            Err(error) => Err(error).with_context(|| format!("cannot lock {}", self.dir.display())),
         }
     }
 
     /// Reads dev.json. Returns `None` if it does not exist.
     pub(super) fn load(&self) -> anyhow::Result<Option<State>> {
         let path = self.dir.join(FILE);
-        let place = || format!("reading {}", path.display());
+        let place = || format!("cannot read {}", path.display());
         if !self.env.disk.exists(&path).with_context(place)? {
             return Ok(None);
         }
@@ -195,7 +195,7 @@ impl DevDir {
                 }
             }
         };
-        let place = || format!("locking {}", control.display());
+        let place = || format!("cannot lock {}", control.display());
         match tokio::time::timeout(LOCK_TIMEOUT, locked).await {
             Ok(lock) => Ok(Control { dev_dir: self, _lock: lock.with_context(place)? }),
             Err(_) => {
@@ -230,7 +230,7 @@ impl Control<'_> {
         let DevDir { env, dir } = self.dev_dir;
         let text = serde_json::to_vec_pretty(state)?;
         let stored = replace_file(env.disk.as_ref(), dir, FILE, &text);
-        stored.with_context(|| format!("writing {}", dir.join(FILE).display()))
+        stored.with_context(|| format!("cannot write {}", dir.join(FILE).display()))
     }
 }
 
@@ -270,12 +270,12 @@ mod tests {
         assert_eq!(again, layout(dir.path()));
         assert!(merged.node(3).unwrap_err().to_string().contains("the nodes are 1, 2"));
         assert_eq!(merged.next_id(), 3);
-        // A copy does not inherit the original's pids.
+        // A copied directory does not inherit the pids of the original cluster.
         let copy = tempfile::tempdir().unwrap();
         std::fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
         let copied = DevDir::new(&env, copy.path()).unwrap().load().unwrap().unwrap();
         assert!(copied.pid.is_none() && copied.nodes.iter().all(|node| node.pid.is_none()));
-        // Whatever runs under these pids has a different command line.
+        // Any process that has one of these pids has a different command line, so it is not a node.
         assert_eq!(merged.running(), Vec::new());
     }
 

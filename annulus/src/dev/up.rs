@@ -69,12 +69,12 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
     drop(claim);
     if let Some(temporary) = temporary {
         let removed = temporary.close();
-        removed.context("removing the temporary directory")?;
+        removed.context("cannot remove the temporary directory")?;
     }
     outcome.and(stopped)
 }
 
-/// Builds the layout from the flags, then the existing cluster, then the defaults. The port base is not inherited.
+/// Builds the layout. Flags override the existing cluster's options (except its ports), which override the defaults.
 fn resolve_layout(
     options: &ClusterOptions,
     former: Option<&State>,
@@ -83,8 +83,10 @@ fn resolve_layout(
     let former = former.map(|state| state.layout(dir)).transpose()?;
     let nodes = match (options.nodes, former.as_ref().map(|former| former.nodes)) {
         (Some(requested), Some(held)) if requested != held => {
-            let why =
-                format!("{} contains a cluster of {held} nodes, not {requested}", dir.display());
+            let why = format!(
+                "{} contains a cluster of {held} nodes, not {requested}; omit --nodes",
+                dir.display()
+            );
             return Err(UsageError(why).into());
         }
         (requested, held) => requested.or(held).unwrap_or(NODES),
@@ -92,7 +94,7 @@ fn resolve_layout(
     let held_engine = former.as_ref().map(|former| former.engine);
     let held_zones = former.map(|former| former.zones);
     let layout = Layout {
-        program: std::env::current_exe().context("locating the current executable")?,
+        program: std::env::current_exe().context("cannot locate the current executable")?,
         dir: dir.to_owned(),
         port_base: options.port_base.unwrap_or(PORT_BASE),
         nodes,
@@ -153,7 +155,7 @@ impl Dev {
                 }
                 _ = ticker.tick() => {}
             }
-            // Outside the `select!`, so that an update of dev.json is not cancelled halfway.
+            // Poll outside the `select!`, so that an update of dev.json is not cancelled halfway.
             self.poll().await?;
         }
     }
@@ -290,10 +292,11 @@ async fn become_ready(
         replication: 3,
     };
     let created = init::create(env, &endpoints, settings, STARTUP_TIMEOUT).await;
-    let created = created.context("bootstrapping the cluster")?;
-    let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("connecting")?;
-    let ready = wait_ready(env, &client, STARTUP_TIMEOUT).await.context("waiting for leaders")?;
-    let status = client.status(false).await.context("fetching the cluster status")?;
+    let created = created.context("cannot bootstrap the cluster")?;
+    let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("cannot connect")?;
+    let ready =
+        wait_ready(env, &client, STARTUP_TIMEOUT).await.context("not every shard got a leader")?;
+    let status = client.status(false).await.context("cannot fetch the cluster status")?;
     Ok(Started { created, ready, answering: status.nodes.len() })
 }
 

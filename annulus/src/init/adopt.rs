@@ -1,4 +1,4 @@
-//! `annulus init --adopt`: creates a new manager, in a new era, for existing nodes.
+//! `annulus init --adopt`: creates a new manager for existing nodes. This increments the *era*, the manager's number.
 //!
 //! The first endpoint coordinates the adoption (see the node's `adoption` module). This module shows a dry run, asks
 //! for confirmation, runs the adoption and prints the result. Nodes may come and go between the two calls, so only the
@@ -9,8 +9,8 @@
 //! - A working manager is replaced only with `--force`.
 //! - User data is never touched.
 //!
-//! Exit code 3 means that no new era has started, and 4 that one may have. In both cases, run the command again. It
-//! starts another era, which supersedes the previous one.
+//! Exit code 3 means that no new manager was created, and 4 that one may have been. In both cases, run the command
+//! again. It starts another era, which supersedes the previous one.
 
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
@@ -27,7 +27,7 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use clap::Args;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The coordinator waits 2 s for unreachable nodes each time it learns of new ones.
+/// Allows for the coordinator, which waits 2 s for unreachable nodes each time it discovers more nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest deadline that a node accepts.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ pub struct AdoptArgs {
     #[arg(long, conflicts_with_all = ["shards", "lanes"])]
     pub adopt: bool,
     /// With --adopt: restore settings and history from a `kvctl manager export` file or a node's manager-era-N.bak.
-    /// Where it conflicts with the nodes, the nodes take precedence
+    /// Where the file conflicts with what the nodes report, the nodes take precedence
     #[arg(long, value_name = "FILE", requires = "adopt")]
     pub from: Option<PathBuf>,
     /// With --adopt: proceed even if a manager is working or a majority of the nodes is unreachable
@@ -59,7 +59,7 @@ pub struct AdoptArgs {
 }
 
 /// Creates the new manager, prints the result to standard output and returns the exit code. `replication` overrides the
-/// replication factor from the export or the groups.
+/// replication factor, which otherwise comes from the `--from` file or the existing groups.
 pub async fn run(
     env: &Env,
     endpoints: &[String],
@@ -156,7 +156,9 @@ async fn is_confirmed(era: u64) -> Result<bool, Error> {
         let message = "--adopt requires --yes when there is no terminal; use --dry-run to see what would be adopted";
         return Err(Error::bad_request("yes", message));
     }
-    eprint!("start era {era}? Commands from earlier managers will be rejected from then on [y/N] ");
+    eprint!(
+        "create a new manager (era {era})? Commands from earlier managers will be rejected from then on [y/N] "
+    );
     // If the prompt cannot be shown, the user will not confirm it.
     let _ = std::io::stderr().flush();
     let read = tokio::task::spawn_blocking(|| {
@@ -174,7 +176,7 @@ async fn is_confirmed(era: u64) -> Result<bool, Error> {
 /// Returns the exit code and a description of the outcome.
 fn verdict(error: &Error) -> (u8, &'static str) {
     if error.may_have_applied != MayHaveApplied::No {
-        return (EXIT_UNKNOWN, "a new era may have started; run the command again");
+        return (EXIT_UNKNOWN, "a new manager may have been created; run the command again");
     }
     let code = match error.kind {
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => EXIT_USAGE,
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_code_reflects_an_unknown_outcome() {
+    fn exit_code_shows_whether_a_new_manager_may_have_been_created() {
         let not_yet = ErrorKind::NotReady { reason: String::new() };
         assert_eq!(verdict(&Error::refused(not_yet.clone())).0, EXIT_UNAVAILABLE);
         assert_eq!(verdict(&Error::unknown(not_yet)).0, EXIT_UNKNOWN);
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn missing_export_is_rejected_before_contacting_a_node() {
+    async fn missing_export_file_is_rejected_before_any_node_is_contacted() {
         let env = Env::real().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let args = AdoptArgs {

@@ -121,7 +121,7 @@ Examples:
   kvctl put --hex 00ff c0ffee")]
     #[command(visible_alias = "set")]
     Put(Put),
-    /// Read one or more keys; exits with 1 if a key is absent
+    /// Read one or more keys; exits with 1 if a key does not exist
     #[command(
         visible_alias = "mget",
         after_help = "\
@@ -136,7 +136,7 @@ Examples:
   kvctl get report --raw > report.pdf"
     )]
     Get(Get),
-    /// Delete a key; succeeds even if the key is absent
+    /// Delete a key; succeeds even if the key does not exist
     #[command(after_help = "\
 Examples:
   kvctl delete user:1
@@ -145,7 +145,7 @@ Examples:
     Delete(Delete),
     /// Add to an integer value; exits with 1 if it is not an integer or the result is out of bounds
     #[command(after_help = "\
-The value must be a signed 64-bit integer in decimal. An absent key counts as 0.
+The value must be a signed 64-bit integer in decimal. A missing key counts as 0.
 
 Examples:
   kvctl incr visits
@@ -187,7 +187,7 @@ Examples:
     /// List nodes with their state, addresses, zone, weight and load
     #[command(after_help = "Example:\n  kvctl nodes")]
     Nodes,
-    /// List Raft groups with their home node, leader, members and replication lag
+    /// List Raft groups with their home (preferred leader), leader, members and replication lag
     #[command(after_help = "Example:\n  kvctl groups -o jsonl")]
     Groups,
     /// List shards with their token range, group, leader, revision, size and replicas
@@ -196,7 +196,7 @@ Examples:
   kvctl shards
   kvctl shards --node 2")]
     Shards(Shards),
-    /// Show how the token space is divided among the nodes
+    /// Show how the key hash range (token space) is divided among the nodes
     #[command(after_help = "Example:\n  kvctl ring show")]
     Ring(Ring),
     /// List replica and leadership moves with their progress, or cancel one
@@ -293,7 +293,7 @@ pub enum OpCommand {
     /// Check whether an operation with an unknown outcome was applied
     #[command(after_help = "\
 The result is final: if the operation has not been applied, the cluster rejects it from now on. Results are
-kept for ten minutes after the last use of the writer that sent the operation.
+kept for ten minutes after the last use of the client session that sent the operation.
 
 Exit codes:
   0  applied
@@ -325,7 +325,7 @@ pub struct Ring {
 
 #[derive(Debug, Subcommand)]
 pub enum RingCommand {
-    /// List every slice of the token space with its home node and replicas
+    /// List every slice of the token space with its home (preferred leader) and replicas
     #[command(after_help = "Example:\n  kvctl ring show -o json")]
     Show,
 }
@@ -387,14 +387,14 @@ pub enum ShellName {
 pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
     let mut cli = Cli::try_parse_from(line)?;
     if let Action::Put(put) = &mut cli.action {
-        // The value is the last positional argument, so if anything follows `--`, the value does.
+        // Detect whether a `put` value follows `--`. It is the last positional argument, so it does if anything does.
         let dashes = line.iter().position(|word| word == "--");
         put.is_literal = dashes.is_some_and(|place| place + 1 < line.len());
     }
     Ok(cli)
 }
 
-/// How the code shared by all commands treats one command.
+/// The properties of a command that the shared dispatch, timeout and error handling depend on.
 #[derive(Clone, Copy, Debug)]
 pub struct Properties<'a> {
     /// The command can change something, so a failure can leave its outcome unknown.
@@ -421,8 +421,7 @@ pub enum Input<'a> {
 }
 
 impl Action {
-    /// Classifies the command. The match has no wildcard, so an unclassified command does not
-    /// compile.
+    /// Classifies the command. The match has no wildcard, so an unclassified command does not compile.
     #[must_use]
     pub fn properties(&self) -> Properties<'_> {
         let read_only = Properties {

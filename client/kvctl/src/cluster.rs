@@ -1,10 +1,10 @@
 //! Builds the views for `status`, `nodes`, `groups` and `shards` from one [`StatusReply`](v1::StatusReply). Does no
 //! I/O.
 //!
-//! The reply combines two sources. The routing table gives the *intended* state: shards, groups, members and homes. The
-//! nodes' reports give the *observed* state: leaders, replica progress and shard sizes. A group therefore has a leader
-//! only if a replica reports that it leads with a valid lease (R1), whatever the table says. A member counts as running
-//! only if its node responded and runs that exact replica.
+//! The reply combines two sources. The routing table gives the *intended* state: shards, groups, members and preferred
+//! leaders. The nodes' reports give the *observed* state: leaders, replica progress and shard sizes. A group therefore
+//! has a leader only if a replica reports that it leads with a valid lease (R1), whatever the table says. A member
+//! counts as running only if its node responded and runs that exact replica.
 //!
 //! Unknown nodes, leaders and lags are `None`. Sizes are 0 for a node or shard without a report, because the JSON
 //! format promises numbers there; the node's `state` is then `down`.
@@ -36,7 +36,7 @@ pub struct StatusView {
     pub shards: ShardCounts,
 }
 
-/// The manager's group.
+/// The manager's Raft group, as `status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ManagerView {
     pub leader: Option<u32>,
@@ -57,7 +57,7 @@ pub struct NodeView {
     pub state: &'static str,
     /// Number of shards with a replica on this node.
     pub shards: usize,
-    /// Number of shards whose group has this node as its home.
+    /// Number of shards whose preferred leader is this node.
     pub homes: usize,
     /// Number of shards that this node leads.
     pub leaders: usize,
@@ -105,7 +105,7 @@ pub struct MemberView {
     pub node: u32,
     pub replica_id: u64,
     pub role: &'static str,
-    /// Applied entries behind the leader, or behind the most advanced replica if there is no leader.
+    /// How many applied log entries the member trails the leader by, or the most advanced replica if there is none.
     pub lag: Option<u64>,
     /// Whether the member's node is draining. Shown only in tables.
     #[serde(skip)]
@@ -121,7 +121,7 @@ pub struct ShardView {
     pub end: u32,
     pub epoch: u64,
     pub group: u64,
-    /// The group's home and lane, which form its short name. Shown only in tables.
+    /// The group's short name: its preferred leader and its number on that node. Shown only in tables.
     #[serde(skip)]
     pub lane: Option<(u32, u32)>,
     pub leader: Option<u32>,
@@ -143,7 +143,7 @@ pub struct Cluster<'a> {
     replicas: BTreeMap<(u64, u64), (u32, &'a v1::ReplicaStatus)>,
     /// Shard reports by shard and node id.
     shards: BTreeMap<(u64, u32), &'a v1::ShardStatus>,
-    /// The ids of each group's shards, in slice order.
+    /// The ids of each group's shards, sorted by token range.
     hosted: BTreeMap<u64, Vec<u64>>,
 }
 
@@ -200,7 +200,7 @@ impl<'a> Cluster<'a> {
         Ok(cluster)
     }
 
-    /// Like [`Cluster::new`], but counts voters behind `baseline` as catching up.
+    /// Like [`Cluster::new`], but voters that have not reached the log indexes in `baseline` count as catching up.
     pub fn since(reply: &'a v1::StatusReply, baseline: &Baseline) -> Result<Self, Error> {
         Ok(Self { baseline: baseline.clone(), ..Self::new(reply)? })
     }
@@ -275,8 +275,8 @@ impl<'a> Cluster<'a> {
         self.table.groups.iter().map(|group| self.group(group)).collect()
     }
 
-    /// Shards in slice order, limited to those with a replica on `node` if one is given. Fails with `BadRequest` for an
-    /// unknown node.
+    /// Lists the shards by token range, limited to those with a replica on `node` if one is given. Fails with
+    /// `BadRequest` for an unknown node.
     pub fn shards(&self, node: Option<u32>) -> Result<Vec<ShardView>, Error> {
         if let Some(id) = node {
             let known = self.table.nodes.iter().any(|info| info.id == id);
@@ -399,7 +399,7 @@ impl<'a> Cluster<'a> {
         let view = |member: &v1::MemberRoute| {
             let reported =
                 self.replicas.get(&(route.id, member.replica)).map(|(_, reported)| *reported);
-            // A halted replica does not report a meaningful position.
+            // A replica that has halted after a fatal error does not report a meaningful log index.
             let reported = reported.filter(|reported| reported.halted.is_empty());
             let role = if leader.is_some_and(|leader| leader.replica == member.replica) {
                 "leader"

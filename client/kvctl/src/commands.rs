@@ -42,7 +42,6 @@ use crate::values::Encoding;
 /// operation was applied, then arrives before the command's own timeout.
 const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 
-/// Runs the command that `action` names.
 pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
     match action {
         Action::Put(args) => data::put(context, args).await,
@@ -145,8 +144,8 @@ impl Context {
         Ok(client)
     }
 
-    /// Closes the client's writers, except one with an unknown outcome, which stays open for `op status`. Writers that
-    /// cannot be closed in time expire. Failures here do not affect the command's result.
+    /// Closes the client's writers (deduplication sessions), except one with an unknown outcome, which `op status`
+    /// needs. Writers that cannot be closed in time expire. Failures here do not affect the command's result.
     pub async fn close(&self) {
         if let Some(client) = self.client.get() {
             let _ = tokio::time::timeout(self.budget(), client.close()).await;
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_time_out_before_the_command() {
+    fn client_calls_time_out_before_the_whole_command_does() {
         let ms = Duration::from_millis;
         for (limit, passed, left) in
             [(5_000, 0, 4_900), (5_000, 1_000, 3_900), (200, 50, 140), (200, 500, 1), (1, 0, 1)]
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_trimmed_and_invalid_options_rejected() {
+    fn endpoints_are_trimmed_and_invalid_options_are_rejected() {
         let spaced = ["kvctl", "get", "k", "--endpoints", " a:1 ,,b:2"];
         let cli = Cli::try_parse_from(spaced).unwrap();
         let context_of = Context::new(&cli.global, Format::Json, None).unwrap();

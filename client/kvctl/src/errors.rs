@@ -19,7 +19,7 @@ use crate::output::{Answer, Format, json_line};
 pub mod exit {
     /// Success.
     pub const DONE: u8 = 0;
-    /// A negative result, such as an absent key or a failed condition.
+    /// A negative result, such as a missing key or a failed condition.
     pub const NO: u8 = 1;
     /// The command line or request is invalid.
     pub const USAGE: u8 = 2;
@@ -31,7 +31,6 @@ pub mod exit {
     pub const DENIED: u8 = 5;
 }
 
-/// The exit code for `error`.
 #[must_use]
 pub fn exit_code(error: &Error) -> u8 {
     if error.may_have_applied != MayHaveApplied::No {
@@ -69,7 +68,7 @@ pub fn exit_code(error: &Error) -> u8 {
 #[must_use]
 pub fn nothing_applied(error: Error) -> Error {
     let kind = match error.kind {
-        // Without a mutation, there is no outcome to be unknown.
+        // A call that changes nothing cannot have an unknown outcome.
         ErrorKind::OutcomeUnknown => {
             let reason = "the connection was lost before the response arrived".to_owned();
             ErrorKind::NotReady { reason }
@@ -181,7 +180,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         }
         ErrorKind::Unauthenticated | ErrorKind::Forbidden => "contact the cluster's administrator",
         ErrorKind::Unimplemented => "upgrade the cluster",
-        ErrorKind::Internal { .. } => "search the node logs for this id",
+        ErrorKind::Internal { .. } => "search the node logs for the id of this error",
     };
     match error.retry_after_ms {
         0 => advice.to_owned(),
@@ -218,11 +217,11 @@ fn document(error: &Error) -> String {
     })
 }
 
-/// The fields specific to `kind`. An absent node or version is null, and an unknown staleness bound is omitted.
+/// The JSON fields specific to `kind`. A missing node or version is null, and an unknown staleness bound is omitted.
 fn kind_fields(kind: &ErrorKind) -> Map<String, Value> {
     let pairs: Vec<(&str, Value)> = match kind {
         ErrorKind::NotLeader { leader } => vec![("leader", leader.map(|node| node.0).into())],
-        // Only routing clients need the table itself. Its version is enough for a user.
+        // Print only the routing table's version. A user has no need for the table itself.
         ErrorKind::StaleRoute { routes } => {
             vec![("table_version", routes.as_ref().map(|table| table.version.0).into())]
         }

@@ -5,7 +5,7 @@
 //! retries, and determines whether an operation may have been applied.
 //!
 //! Invariants:
-//! - `--timeout` bounds the whole command, including closing writers, and starts once the input has been read. For
+//! - `--timeout` bounds the whole command, including closing the client, and starts once the input has been read. For
 //!   `bench` and `--wait` it bounds each request instead.
 //! - This crate never exits the process. `main` does, with the code that [`run`] returns.
 
@@ -75,7 +75,7 @@ async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Er
     bounded(&context, &cli.action).await
 }
 
-/// Runs a command within `--timeout`, then uses the remaining time to close its writers.
+/// Runs a command within `--timeout`, then uses the remaining time to close the client.
 async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
     let properties = action.properties();
     // Boxed because this future contains those of all commands.

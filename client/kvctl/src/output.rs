@@ -15,7 +15,6 @@ use tabled::settings::{Alignment, Padding, Style};
 
 use crate::errors::exit;
 
-/// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Human-readable aligned columns
@@ -31,9 +30,7 @@ pub enum Format {
 /// A command's complete output and exit code.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Standard output.
     pub out: Vec<u8>,
-    /// Standard error.
     pub err: String,
     pub code: u8,
 }
@@ -45,7 +42,7 @@ impl Answer {
         Self { out: out.into_bytes(), ..Self::default() }
     }
 
-    /// Formats one item as JSON, or with `table`.
+    /// Formats one item as JSON, or by calling `table`.
     pub fn one<T: Serialize>(format: Format, view: &T, table: impl FnOnce(&T) -> String) -> Self {
         Self::text(match format {
             Format::Table | Format::Value => table(view),
@@ -53,7 +50,7 @@ impl Answer {
         })
     }
 
-    /// Formats a list as JSON, as JSON lines, or with `table`.
+    /// Formats a list as JSON, as JSON lines, or by calling `table`.
     pub fn list<T: Serialize>(
         format: Format,
         views: &[T],
@@ -138,7 +135,6 @@ pub struct Table<const N: usize> {
 }
 
 impl<const N: usize> Table<N> {
-    /// Creates an empty table.
     #[must_use]
     pub fn new(columns: [Column; N]) -> Self {
         Self { columns, rows: Vec::new() }
@@ -150,7 +146,6 @@ impl<const N: usize> Table<N> {
         Self { columns: columns.map(|(column, _)| column), rows }
     }
 
-    /// Adds a row.
     pub fn row(&mut self, cells: [String; N]) {
         self.rows.push(cells);
     }
@@ -211,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_align_their_values() {
+    fn name_value_pairs_are_printed_with_aligned_values() {
         assert_eq!(
             pairs(&[("key", "a".to_owned()), ("routing key", "b".to_owned())]),
             "key          a\nrouting key  b\n"
@@ -219,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn list_is_one_json_document_or_one_per_item() {
+    fn list_prints_as_one_json_document_or_as_one_line_per_item() {
         let table = |items: &[u32]| format!("{} items\n", items.len());
         let printed = |format| Answer::list(format, &[1, 2], table).out;
         assert_eq!(printed(Format::Table), b"2 items\n");

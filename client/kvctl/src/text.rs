@@ -7,7 +7,7 @@ use std::borrow::Cow;
 /// The error for a file that is neither UTF-8 nor UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotText {
-    /// 1-based.
+    /// The 1-based number of the line with the invalid bytes.
     line: usize,
     why: String,
 }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn decodes_utf8_and_utf16_with_or_without_bom() {
+    fn utf8_and_utf16_are_decoded_with_or_without_a_bom() {
         let marked = format!("\u{feff}{TEXT}");
         for bytes in [
             TEXT.as_bytes().to_vec(),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_text_is_rejected_with_its_line() {
+    fn invalid_text_is_rejected_with_its_line_number() {
         let latin = decode_text(b"one\ntwo\nZo\xeb").unwrap_err();
         assert_eq!(latin.to_string(), "line 3: the byte 0xeb is not UTF-8; save the file as UTF-8");
         assert_eq!(decode_text(b"one\rtwo\r\nZo\xeb").unwrap_err(), latin);

@@ -10,11 +10,11 @@ use bytesize::{GIB, KIB, MIB};
 
 /// The units that are printed, largest first. Older releases do not accept hours or days.
 const TIME_UNITS: &[(&str, u64)] = &[("m", 60_000), ("s", 1_000), ("ms", 1)];
-/// Largest first. `MB` and `M` are rejected because tools disagree on whether they mean `MiB`.
+/// Size units, largest first. `MB` and `M` are rejected because tools disagree on whether they mean `MiB`.
 const SIZE_UNITS: &[(&str, u64)] = &[("GiB", GIB), ("MiB", MIB), ("KiB", KIB), ("B", 1)];
 
-/// Excludes leading zeros. `humantime` panics if several terms add up to exactly 2^64 seconds,
-/// which takes more characters than this.
+/// The maximum length of a duration, excluding leading zeros. `humantime` panics if several terms add up to exactly
+/// 2^64 seconds, which takes more characters than this.
 const MAX_DURATION_CHARS: usize = 20;
 
 /// A whole number of milliseconds, written as `100ms`, `1.5s`, `1h30m` or `7d`.
@@ -37,7 +37,8 @@ impl FromStr for Duration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // `humantime` counts `ms` in nanoseconds, which overflow before our milliseconds do.
+        // Parse `ms` here: `humantime` converts them to nanoseconds, which overflow before a `u64` of milliseconds
+        // does.
         if let Some(millis) = parse_exact(text, &[("ms", 1)]) {
             return Ok(Self(millis));
         }
@@ -118,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_parse_and_print() {
+    fn durations_are_parsed_and_printed_with_units() {
         for (text, millis, printed) in [
             ("0m", 0, "0ms"),
             ("999ms", 999, "999ms"),
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_parse_and_print() {
+    fn sizes_are_parsed_and_printed_with_units() {
         for (text, bytes, printed) in [
             ("0GiB", 0, "0B"),
             ("1023B", 1023, "1023B"),
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_ambiguous_and_lossy_values() {
+    fn values_that_are_ambiguous_or_would_need_rounding_are_rejected() {
         let malformed = ["", "0", "1", "1.5", "1m30", "ms", "s1", "-1s", "+1ms", "1 5s", "1S"];
         let lossy = ["1M", "1y", "500us", "1.5ms", "1.0001s", "18446744073709552s"];
         for text in malformed.into_iter().chain(lossy).chain(["18446744073709551615s1000ms"]) {

@@ -67,7 +67,7 @@ impl Encoding {
         }
     }
 
-    /// Like [`Self::show`], for output that a newline follows. A trailing carriage return is harmless there.
+    /// Like [`Self::show`], for text that is printed before a newline, where a trailing carriage return is harmless.
     #[must_use]
     pub fn show_line(self, bytes: &[u8]) -> (String, bool) {
         match (self, bytes.strip_suffix(b"\r").and_then(printable)) {
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_standard_base64_and_hex_in_either_case() {
+    fn standard_base64_and_upper_or_lower_case_hex_are_decoded() {
         for (encoding, text, bytes) in [
             (Encoding::Base64, "", &b""[..]),
             (Encoding::Base64, "Zg==", b"f"),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_malformed_and_non_canonical_input() {
+    fn malformed_or_non_canonical_hex_and_base64_are_rejected() {
         for bad in ["Zg", "Zg=", "Z===", "====", "Zh==", "Zm9=", "Zg==Zg==", "Zm-v", "Zm v", "Zmé"]
         {
             assert!(Encoding::Base64.decode("value", bad).is_err(), "{bad}");
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn key_length_is_between_one_and_the_limit() {
+    fn empty_and_oversized_keys_are_rejected() {
         let longest = "k".repeat(limits::KEY_BYTES);
         assert_eq!(Encoding::Text.decode_key(&longest).map(|key| key.len()), Ok(4096));
         assert_eq!(Encoding::Hex.decode_key("ff00").as_deref(), Ok(&[255u8, 0][..]));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn describes_invisible_characters() {
+    fn invisible_characters_at_either_end_of_a_value_are_described() {
         for (bytes, word) in [
             ("5\r\n", "Windows"),
             ("5\n", "newline"),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn file_is_replaced_and_may_be_absent() {
+    async fn replaced_file_reads_back_and_a_missing_file_reads_as_empty() {
         use annulus_runtime::Disk;
 
         let dir = std::env::temp_dir().join(format!("annulus-values-{}", std::process::id()));

@@ -10,7 +10,7 @@ pub(super) use procfs::inspect;
 /// The state of the process that currently has a given id.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ProcessState {
-    /// Running with these arguments, without the program name. Empty arguments are left out, as sysinfo does.
+    /// The process is running with these arguments, without the program name. Like sysinfo, this omits empty ones.
     Running(Vec<String>),
     /// The process shows no command line, but may hold files and ports.
     StartingOrExiting,
@@ -74,7 +74,7 @@ mod procfs {
     }
 
     #[test]
-    fn process_has_exited_only_once_all_its_threads_have() {
+    fn process_counts_as_exited_only_after_all_its_threads_have_exited() {
         let stat = |state: &str, threads: u32| {
             Some(format!("7 (a) (b) {state} 1 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 {threads} 0 9"))
         };
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn both_variants_follow_a_child_from_start_to_exit() {
+    async fn procfs_and_sysinfo_report_the_same_state_from_start_to_exit() {
         let args = ["-c", "read line", "Zoë's data directory"];
         let mut child =
             Command::new("sh").args(args).arg("").stdin(Stdio::piped()).spawn().unwrap();
@@ -112,10 +112,10 @@ mod tests {
             let agree = || async { inspect(pid) == state && portable::inspect(pid) == state };
             wait_until(what, Duration::from_secs(30), agree).await.unwrap();
         };
-        expect("it runs", ProcessState::Running(args.map(str::to_owned).into())).await;
+        expect("the child is running", ProcessState::Running(args.map(str::to_owned).into())).await;
         child.kill().unwrap();
-        expect("it is a zombie", ProcessState::Exited).await;
+        expect("the killed child counts as exited", ProcessState::Exited).await;
         child.wait().unwrap();
-        expect("it is reaped", ProcessState::Exited).await;
+        expect("the reaped child counts as exited", ProcessState::Exited).await;
     }
 }

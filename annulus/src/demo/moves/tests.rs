@@ -4,7 +4,7 @@ use annulus_types::{GroupId, GroupRoute, MemberRoute, NodeInfo, ReplicaId};
 
 use super::*;
 
-/// A table with four nodes. Each group has three members, and the first is its home.
+/// A routing table with four nodes. Each group has three members, and the first is its preferred leader.
 fn table(groups: &[[u32; 3]]) -> RoutingTable {
     let member = |node: &u32| MemberRoute {
         node: NodeId(*node),
@@ -28,7 +28,7 @@ fn table(groups: &[[u32; 3]]) -> RoutingTable {
 }
 
 #[test]
-fn imbalance_is_detected() {
+fn uneven_replica_or_preferred_leader_counts_are_not_balanced() {
     let level = table(&[[1, 2, 3], [2, 3, 4], [3, 4, 1], [4, 1, 2]]);
     assert!(is_balanced(&shares(&level), 4));
     assert!(!is_balanced(&shares(&level), 5), "a node has not joined yet");
@@ -37,11 +37,11 @@ fn imbalance_is_detected() {
     let homeless = table(&[[1, 2, 3], [2, 3, 4], [3, 4, 1], [2, 4, 1], [1, 2, 4], [3, 4, 2]]);
     let share = shares(&homeless)[&NodeId(4)];
     assert_eq!(share, Share { replicas: 5, homes: 0 });
-    assert!(!is_balanced(&shares(&homeless), 4), "node 4 is not the home of any group");
+    assert!(!is_balanced(&shares(&homeless), 4), "node 4 is not the preferred leader of any group");
 }
 
 #[test]
-fn learner_does_not_count_towards_a_share() {
+fn learner_is_not_counted_among_the_replicas_of_a_node() {
     let mut table = table(&[[1, 2, 3]]);
     table.groups[0].members[2].role = MemberRole::Learner;
     assert_eq!(shares(&table)[&NodeId(3)].replicas, 0);
@@ -88,7 +88,7 @@ fn each_finished_move_is_reported_once() {
 }
 
 #[test]
-fn share_table_lists_every_node() {
+fn before_and_after_table_lists_every_node() {
     let before = BTreeMap::from([(NodeId(1), Share { replicas: 12, homes: 4 })]);
     let after = BTreeMap::from([
         (NodeId(1), Share { replicas: 9, homes: 3 }),

@@ -142,13 +142,13 @@ pub struct Leader {
 pub enum LeaderCommand {
     /// Transfer a group's leadership to a member, which keeps it until `leader balance`
     Move(LeaderMove),
-    /// Return each group's leadership to its home node
+    /// Return each group's leadership to its home node (preferred leader)
     Balance(Consent),
 }
 
 #[derive(Debug, Args)]
 pub struct LeaderMove {
-    /// Group id, or home/lane such as 2/0
+    /// Group id, or its short name from `kvctl groups`, such as 2/0
     #[arg(value_name = "GROUP")]
     pub group: GroupName,
     /// Id of the node to become leader; must be a voter in the group
@@ -232,7 +232,7 @@ pub struct ExplainId {
 
 #[derive(Debug, Args)]
 pub struct ExplainGroup {
-    /// Group id, or home/lane such as 2/0
+    /// Group id, or its short name from `kvctl groups`, such as 2/0
     #[arg(value_name = "GROUP")]
     pub group: GroupName,
 }
@@ -318,7 +318,7 @@ mod tests {
     use crate::args::Cli;
 
     #[test]
-    fn weights_parse_into_hundredths() {
+    fn weight_is_parsed_as_a_number_of_hundredths() {
         for (text, hundredths) in
             [("1", 100), ("1.0", 100), ("0.01", 1), ("1.5", 150), ("100", 10_000), ("2.25", 225)]
         {

@@ -3,9 +3,9 @@
 use annulus_benches::{Distribution, Workload, drive, space};
 use clap::{Args, ValueEnum};
 
-/// The benchmark keeps 24 bytes of state per key.
+/// The limit on `--keys`, because the benchmark keeps 24 bytes of state per key.
 pub const MAX_KEYS: u64 = 10_000_000;
-/// Longer runs yield no further information.
+/// The limit on `--seconds`. Longer runs yield no further information.
 const MAX_SECONDS: u64 = 3_600;
 
 #[derive(Debug, Args)]
@@ -108,7 +108,7 @@ fn seconds(text: &str) -> Result<u64, String> {
 
 fn value_bytes(text: &str) -> Result<usize, String> {
     let (min, max) = (space::MIN_VALUE_BYTES as u64, space::MAX_VALUE_BYTES as u64);
-    let remedy = "each value must identify its key and write, and fit the cluster's size limit";
+    let remedy = "a value needs room for its key and write number, and must fit the size limit";
     parse_in_range(text, min, max, remedy).map(|number| number as usize)
 }
 

@@ -16,7 +16,7 @@ pub struct Put {
     /// Value to store; - reads it verbatim from standard input (after --, it is a literal dash)
     #[arg(value_name = "V", allow_negative_numbers = true)]
     pub value: String,
-    /// The value follows `--`, so `-` does not mean standard input.
+    /// Whether the value follows `--`, in which case `-` does not mean standard input.
     #[arg(skip)]
     pub is_literal: bool,
     /// Write only if the key does not exist

@@ -1,4 +1,4 @@
-//! Group arguments: a group id, or the shorter `home/lane`.
+//! Group arguments: a group id, or `home/lane` (the preferred leader, and the group's number on that node).
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,7 +14,7 @@ pub enum GroupName {
 }
 
 impl GroupName {
-    /// Resolves the name to a group id. Fails with `BadRequest` if no group has this home and lane.
+    /// Resolves the name to a group id. Fails with `BadRequest` if no group has this name.
     pub fn id_in(self, table: &RoutingTable) -> Result<u64, Error> {
         let (home, lane) = match self {
             Self::Id(id) => return Ok(id),
@@ -40,7 +40,9 @@ impl FromStr for GroupName {
                 .zip(lane.parse().ok())
                 .map(|(home, lane)| Self::Lane { home, lane }),
         };
-        name.ok_or_else(|| "expected an id, or home/lane as in 2/0: see `kvctl groups`".to_owned())
+        name.ok_or_else(|| {
+            "expected a group id, or home/lane as in 2/0: see `kvctl groups`".to_owned()
+        })
     }
 }
 
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolves_by_id_or_by_home_and_lane() {
+    fn group_is_found_by_its_id_or_by_its_short_name() {
         let group = |id, home, lane| GroupRoute {
             id: GroupId(id),
             home: NodeId(home),

@@ -63,17 +63,17 @@ fn global_options_have_defaults() {
 #[test]
 fn put_takes_at_most_one_condition() {
     let Action::Put(put) = parse("kvctl put k - --if-version 7").unwrap().action else {
-        panic!("not a put");
+        panic!("expected a put command");
     };
     assert_eq!((put.key.as_str(), put.value.as_str()), ("k", "-"));
     assert_eq!((put.if_absent, put.if_version), (false, Some(7)));
     let Action::Put(put) = parse("kvctl put k -5 --if-absent").unwrap().action else {
-        panic!("not a put");
+        panic!("expected a put command");
     };
     assert_eq!((put.value.as_str(), put.if_absent, put.if_version), ("-5", true, None));
     assert_eq!(put.ttl, None);
     let Action::Put(put) = parse("kvctl put k v --if-absent --ttl 30s").unwrap().action else {
-        panic!("not a put");
+        panic!("expected a put command");
     };
     assert_eq!((put.if_absent, put.ttl), (true, Some(Duration::from_secs(30))));
     assert_eq!(parse("kvctl put k v --ttl 0s").unwrap_err().exit_code(), 2);
@@ -98,7 +98,9 @@ fn get_parses_every_consistency_mode() {
             Consistency::Bounded(Duration::from_millis(500)),
         ),
     ] {
-        let Action::Get(get) = parse(line).unwrap().action else { panic!("not a get") };
+        let Action::Get(get) = parse(line).unwrap().action else {
+            panic!("expected a get command")
+        };
         assert_eq!(get.mode(), expected, "{line}");
     }
     for mode in ["bounded", "bounded:", "bounded:5", "bounded:0ms", "strong", ""] {
@@ -144,7 +146,9 @@ fn dash_means_stdin_unless_it_follows_double_dash() {
         ("kvctl put -- k -", false),
         ("kvctl put k v", false),
     ] {
-        let Action::Put(put) = parse(line).unwrap().action else { panic!("not a put") };
+        let Action::Put(put) = parse(line).unwrap().action else {
+            panic!("expected a put command")
+        };
         assert_eq!(put.reads_input(), reads, "{line}");
     }
 }
@@ -184,7 +188,7 @@ fn op_status_requires_a_valid_id() {
         token: annulus_client::Token(9),
     };
     let Action::Op(op) = parse(&format!("kvctl op status {id}")).unwrap().action else {
-        panic!("not an op");
+        panic!("expected an op command");
     };
     let OpCommand::Status(status) = op.command;
     assert_eq!(status.id, id);
@@ -197,7 +201,7 @@ fn op_status_requires_a_valid_id() {
 #[test]
 fn batch_requires_a_file() {
     let Action::Batch(batch) = parse("kvctl batch -f -").unwrap().action else {
-        panic!("not a batch");
+        panic!("expected a batch command");
     };
     assert_eq!(batch.file, PathBuf::from("-"));
     assert_eq!(parse("kvctl batch").unwrap_err().exit_code(), 2);

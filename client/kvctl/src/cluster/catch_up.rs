@@ -19,7 +19,6 @@ use crate::output::commas;
 pub struct Baseline(BTreeMap<u64, u64>);
 
 impl Baseline {
-    /// Takes the baseline from a status reply.
     #[must_use]
     pub fn of(reply: &v1::StatusReply) -> Self {
         let mut applied = BTreeMap::new();
@@ -31,12 +30,12 @@ impl Baseline {
     }
 }
 
-/// A group that depends on the node that is to be stopped.
+/// A group that could become unavailable if the node were stopped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Blocker {
     pub group: u64,
     pub reason: String,
-    /// The group is too small to spare any voter, so waiting does not help.
+    /// Whether the group is too small to lose any voter, so that waiting does not help.
     pub permanent: bool,
 }
 
@@ -57,7 +56,7 @@ impl<'a> Cluster<'a> {
         (*node == member.node && replica.halted.is_empty()).then_some(*replica)
     }
 
-    /// Whether the member is a running voter that has not reached the baseline.
+    /// Whether the member is a running voter whose applied index is below the baseline.
     pub(super) fn is_catching_up(&self, group: u64, member: &v1::MemberRoute) -> bool {
         let target = self.baseline.0.get(&group).copied().unwrap_or(0);
         !member.learner && self.running(group, member).is_some_and(|it| it.applied_index < target)
@@ -99,7 +98,7 @@ impl<'a> Cluster<'a> {
         }
         let others: Vec<_> = members.iter().filter(|member| member.node != node).collect();
         let Some(spare) = others.len().checked_sub(members.len() / 2 + 1) else {
-            let reason = format!("only {} of the 3 replicas needed to spare one", members.len());
+            let reason = format!("too few replicas: has {}, needs at least 3", members.len());
             return Some(Blocker { group, reason, permanent: true });
         };
         let problem = |member: &v1::MemberRoute| {
@@ -122,7 +121,8 @@ mod tests {
     use super::*;
     use crate::cluster::tests::reply;
 
-    /// Every replica knows its leader. Node 3 is four entries behind, and the manager has two voters.
+    /// A status reply in which all replicas know their leader, node 3 lags by four entries and the manager has two
+    /// voters.
     fn connected() -> v1::StatusReply {
         let mut reply = reply();
         for replica in reply.nodes.iter_mut().flat_map(|node| &mut node.replicas) {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_at_the_baseline_is_caught_up_even_if_the_leader_advanced() {
+    fn follower_that_reaches_an_earlier_applied_index_of_its_leader_is_caught_up() {
         let mut reply = connected();
         let baseline = Baseline::of(&reply);
         let status = Cluster::since(&reply, &baseline).unwrap().status();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_voters_and_moves_block_a_stop() {
+    fn node_cannot_be_stopped_while_another_voter_is_unavailable_or_a_replica_moves() {
         let after = |change: fn(&mut v1::StatusReply)| {
             let mut reply = connected();
             change(&mut reply);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn manager_with_two_voters_can_spare_neither() {
+    fn node_cannot_be_stopped_if_it_is_one_of_only_two_manager_voters() {
         let reply = connected();
         let cluster = Cluster::new(&reply).unwrap();
         assert!(matches!(

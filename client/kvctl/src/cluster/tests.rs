@@ -89,7 +89,7 @@ fn replica(group: u64, node: u32, leads: bool) -> v1::ReplicaStatus {
     }
 }
 
-/// The reply without the report of node `id`.
+/// The sample status reply, without the report of node `id`.
 fn without(id: u32) -> v1::StatusReply {
     let mut reply = reply();
     reply.nodes.retain(|node| node.info.as_ref().is_none_or(|info| info.id != id));
@@ -186,7 +186,7 @@ fn shards_json_is_stable() {
             ],
         })
     );
-    // Node 2 has a higher revision of shard 0 too, but the leader's report wins.
+    // Node 2 reports a higher revision of shard 0, but the leader's report takes precedence.
     assert_eq!((shards.len(), shards[0].revision), (2, 100));
 }
 
@@ -217,7 +217,7 @@ fn unresponsive_node_is_down_and_its_groups_have_no_leader() {
 }
 
 #[test]
-fn verdict_reflects_availability() {
+fn cluster_is_degraded_without_a_follower_and_unavailable_without_a_leader() {
     let verdict = |reply: &v1::StatusReply| Cluster::new(reply).unwrap().status().verdict;
     assert_eq!(verdict(&without(3)), "degraded", "a follower is missing");
     assert_eq!(verdict(&without(2)), "unavailable", "group 11 has no leader");
@@ -251,7 +251,7 @@ fn halted_and_unknown_replicas_do_not_count_as_running() {
 }
 
 #[test]
-fn learner_marks_its_shards_as_moving() {
+fn shards_count_as_moving_while_their_group_has_a_learner() {
     let mut reply = reply();
     let table = reply.table.as_mut().unwrap();
     let learner = v1::MemberRoute { node: 3, replica: 777, learner: true };
@@ -278,13 +278,13 @@ fn node_filter_keeps_shards_with_a_replica_on_that_node() {
 }
 
 #[test]
-fn reply_without_a_routing_table_is_not_ready() {
+fn status_reply_without_a_routing_table_is_a_not_ready_error() {
     let kind = Cluster::new(&v1::StatusReply::default()).map(|_| ()).map_err(|error| error.kind);
     assert!(matches!(kind, Err(ErrorKind::NotReady { .. })), "{kind:?}");
 }
 
 #[test]
-fn manager_overview_determines_node_states() {
+fn node_states_come_from_the_manager_when_it_responds() {
     let node = |node, state: v1::NodeState, draining| v1::NodeOverview {
         node,
         state: state.into(),

@@ -97,7 +97,6 @@ fn change_answer(
     })
 }
 
-/// Runs `kvctl moves`.
 pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
     if let Some(MovesCommand::Cancel(args)) = &args.command {
         return submit_change(context, &AdminChange::Cancel(args.id), &args.consent).await;
@@ -107,7 +106,6 @@ pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
     Ok(Answer::list(context.format, &views, moves_table))
 }
 
-/// Runs `kvctl rebalance`.
 pub async fn rebalance(context: &Context, args: &Rebalance) -> Result<Answer, Error> {
     match &args.command {
         RebalanceCommand::Plan => {
@@ -126,7 +124,6 @@ pub async fn rebalance(context: &Context, args: &Rebalance) -> Result<Answer, Er
     }
 }
 
-/// Runs `kvctl node`.
 pub async fn node(context: &Context, args: &Node) -> Result<Answer, Error> {
     let consent = match &args.command {
         NodeCommand::CanStop(args) => return can_stop(context, args).await,
@@ -140,7 +137,6 @@ pub async fn node(context: &Context, args: &Node) -> Result<Answer, Error> {
     submit_change(context, &change, consent).await
 }
 
-/// Runs `kvctl leader`.
 pub async fn leader(context: &Context, args: &Leader) -> Result<Answer, Error> {
     let consent = match &args.command {
         LeaderCommand::Move(args) => &args.consent,
@@ -149,13 +145,12 @@ pub async fn leader(context: &Context, args: &Leader) -> Result<Answer, Error> {
     submit_change(context, &leader_change(args), consent).await
 }
 
-/// Runs `kvctl settings`.
 pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Error> {
     let name = match &args.command {
         SettingsCommand::Set(set) => {
             return match settings_change(args)? {
                 Some(change) => submit_change(context, &change, &set.consent).await,
-                None => Err(Error::bad_request("name", "nothing to set")),
+                None => Err(Error::bad_request("name", "no setting to change was given")),
             };
         }
         SettingsCommand::Get(args) => args.name,
@@ -280,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn shows_all_settings_or_one() {
+    fn settings_get_shows_all_settings_or_only_the_named_one() {
         let settings =
             v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
         let all = settings_view(&settings, None);

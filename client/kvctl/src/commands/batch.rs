@@ -30,11 +30,10 @@ struct KeyView {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    /// 0 if the key was deleted.
+    /// The key's new version, or 0 if the key was deleted.
     version: u64,
 }
 
-/// Runs `kvctl batch`.
 pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
     let steps: Vec<Step> = lines.iter().map(|(_, step)| step.clone()).collect();
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_one_step_per_line() {
+    fn batch_file_is_parsed_into_one_step_per_line() {
         let windows = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
         assert_eq!(
             parse(windows.as_bytes(), Encoding::Text),
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_line_is_rejected_with_its_number() {
+    fn invalid_line_is_rejected_with_its_line_number() {
         for (line, fragment) in [
             ("nonsense", "one JSON object per line"),
             ("{", "one JSON object per line"),
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn oversized_value_error_names_its_line() {
+    fn error_for_an_oversized_value_names_the_line_of_the_value() {
         let put = |value: &'static str| Step::Put(bytes("k"), bytes(value), None);
         let lines = [(1, put("a")), (3, put("long")), (4, Step::Delete(bytes("longer key")))];
         let message = |field| with_line(Error::bad_request(field, "has 5"), &lines).to_string();

@@ -32,7 +32,7 @@ const COLUMNS: usize = 80;
 /// JSON output of `bench`.
 #[derive(Debug, Serialize)]
 struct BenchView<'a> {
-    /// Omitted if nothing was measured.
+    /// The measurements; omitted if nothing was measured.
     #[serde(flatten)]
     report: Option<&'a Report>,
     value_bytes: usize,
@@ -96,7 +96,7 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
         }
     };
     progress.finish_and_clear();
-    // Writers that cannot be closed in time expire.
+    // Closing is best effort: the cluster expires client sessions (writers) that stay open.
     let _ = tokio::time::timeout(context.limit, client.close()).await;
     let cleanup = Cleanup { prefix, written: count, left, problem };
     let notes = cleanup.text(&run, keys);
@@ -175,7 +175,7 @@ fn metrics_addrs(table: &RoutingTable) -> Vec<String> {
     let usable = nodes.clone().all(|node| {
         !node.http_addr.is_empty() && (is_local(&node.addr) || !is_local(&node.http_addr))
     });
-    // A sum over only some nodes would be misleading.
+    // Use the metrics of all nodes or none, because a partial sum would mislead.
     if usable { nodes.map(|node| node.http_addr.clone()).collect() } else { Vec::new() }
 }
 
@@ -256,7 +256,7 @@ mod tests {
 
     fn args(line: &str) -> Bench {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Action::Bench(args) = cli.action else { panic!("not a bench") };
+        let Action::Bench(args) = cli.action else { panic!("expected a bench command") };
         args
     }
 
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn leftover_keys_message_includes_the_removal_command() {
+    fn message_about_leftover_keys_includes_the_command_to_remove_them() {
         let text = cleanup(9).text("00c0ffee", 9);
         let command = text.split('`').nth(1).unwrap();
         let again = args(command);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_code_without_a_measurement() {
+    fn run_without_a_measurement_succeeds_only_if_it_removed_all_keys_as_asked() {
         for (line, left, code) in [
             ("kvctl bench", 0, 3),
             ("kvctl bench --remove 00c0ffee", 0, 0),

@@ -25,7 +25,7 @@ pub enum AdminChange {
     Node(u32, Change),
     /// Transfers the group's leadership to the node.
     Leader(GroupName, u32),
-    /// Returns every leadership to its home.
+    /// Returns the leadership of every group to its preferred leader.
     Balance,
     /// Changes cluster settings.
     Settings(v1::SettingsChange),
@@ -78,7 +78,7 @@ pub fn leader_change(args: &Leader) -> AdminChange {
     }
 }
 
-/// Fails with `BadRequest` for an invalid value.
+/// The change that `settings set` requests. Fails with `BadRequest` for an invalid value.
 pub fn settings_change(args: &Settings) -> Result<Option<AdminChange>, Error> {
     let args = match &args.command {
         SettingsCommand::Get(_) => return Ok(None),
@@ -104,7 +104,7 @@ pub fn settings_change(args: &Settings) -> Result<Option<AdminChange>, Error> {
     Ok(Some(AdminChange::Settings(settings)))
 }
 
-/// Resolves a group name to its id, fetching the routing table for `home/lane`.
+/// Resolves a group name to its id. Fetches the routing table only for a short name such as `2/0`.
 pub async fn group_id(client: &Client, group: GroupName) -> Result<u64, Error> {
     match group {
         GroupName::Id(id) => Ok(id),

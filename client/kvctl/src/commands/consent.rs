@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_need_yes_or_a_terminal() {
+    fn change_requires_the_yes_flag_or_a_terminal_to_confirm_on() {
         for (dry_run, yes, can_prompt, expected) in [
             (false, false, false, Verdict::Reject),
             (false, false, true, Verdict::Prompt),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn only_y_and_yes_confirm() {
+    fn only_the_replies_y_and_yes_confirm_a_change() {
         assert!(is_yes("y\n") && is_yes(" YES \r\n"));
         assert!(!is_yes("") && !is_yes("\n") && !is_yes("yeah\n") && !is_yes("n\n"));
     }

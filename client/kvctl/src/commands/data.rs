@@ -1,6 +1,6 @@
 //! `put`, `get` and `delete`.
 //!
-//! An absent key is a result, not an error. The exit code is 1, with `found: false` in JSON or a message on standard
+//! A missing key is a result, not an error. The exit code is 1, with `found: false` in JSON or a message on standard
 //! error in other formats.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::errors::exit;
 use crate::output::{Answer, Format, or_dash, pairs};
 use crate::values::{Encoding, invisible_chars, json_forms};
 
-/// JSON form of a receipt.
+/// JSON form of a receipt, which says which replica served a request, and how.
 #[derive(Debug, Serialize)]
 pub struct ReceiptView {
     mode: &'static str,
@@ -80,7 +80,7 @@ struct WriteView {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
-    /// 0 if the key was deleted.
+    /// The key's new version, or 0 if the key was deleted.
     version: u64,
     receipt: ReceiptView,
 }
@@ -99,13 +99,12 @@ struct GetView {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
-    /// Remaining TTL in the state that was read; omitted if the key has no TTL.
+    /// The TTL that remained at the time of the read; omitted if the key has no TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_in_ms: Option<u64>,
     receipt: ReceiptView,
 }
 
-/// Runs `kvctl put`.
 pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let value = match &context.input {
@@ -132,7 +131,6 @@ pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
     Ok(put_answer(context.format, &key, written.version, &written.receipt))
 }
 
-/// Runs `kvctl delete`.
 pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
@@ -145,7 +143,6 @@ pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
     Ok(delete_answer(context.format, &key, written.version, &written.receipt))
 }
 
-/// Runs `kvctl get`.
 pub async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
     let [key] = args.keys.as_slice() else { return multi_get::get(context, args).await };
     let key = context.encoding.decode_key(key)?;
@@ -232,7 +229,7 @@ impl From<&Read<'_>> for GetView {
     }
 }
 
-/// The message for an absent key, with a hint if the key starts or ends with invisible characters.
+/// The message for a missing key, with a hint if the key starts or ends with invisible characters.
 fn absent(named: &str, key: &[u8]) -> String {
     match invisible_chars(key) {
         Some(what) => format!("{named} is absent; note that the key you gave {what}\n"),

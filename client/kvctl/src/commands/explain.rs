@@ -1,8 +1,8 @@
 //! `explain key`: shows where a key is stored and which placement rules apply.
 //!
-//! Everything is computed locally from the routing table: the token and slice from the key, the home from the ring
-//! walk, and the other members from zones and replica quotas. The rules describe placement only; `status` shows whether
-//! the nodes are up.
+//! Everything is computed locally from the routing table: the token and slice from the key, the preferred leader (home)
+//! from the hash ring, and the other members from zones and replica quotas. The rules describe placement only; `status`
+//! shows whether the nodes are up.
 
 use std::collections::BTreeSet;
 
@@ -31,19 +31,18 @@ struct KeyView {
     slice: u32,
     shard: u64,
     group: u64,
-    /// The group's lane. Shown only in tables.
+    /// The group's number among those with the same preferred leader. Shown only in tables.
     #[serde(skip)]
     lane: u32,
     home: u32,
     leader: Option<u32>,
-    /// Node ids, home first.
+    /// Node ids, with the preferred leader first.
     replicas: Vec<u32>,
-    /// The nodes in ring order from the slice's first token. This order determines the home.
+    /// The nodes in hash ring order from the slice's first token. This order determines the preferred leader.
     ring_walk: Vec<u32>,
     rules: Vec<String>,
 }
 
-/// Runs `kvctl explain key`.
 pub async fn key(context: &Context, args: &ExplainKey) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let table = context.connect().await?.routes().await?;

@@ -51,7 +51,7 @@ struct IncrView {
     /// The current value; omitted if it is not a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
-    /// Omitted if nothing changed.
+    /// The key's new version; omitted if nothing changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     /// Why the value is not a number.
@@ -60,7 +60,6 @@ struct IncrView {
     receipt: ReceiptView,
 }
 
-/// Runs `kvctl incr`.
 pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_the_new_value() {
+    fn incr_prints_the_new_value() {
         let done = counted(IncrResult::Done, -7);
         let json = answer(Format::Json, &done);
         let rest = json!({"result": "done", "value": -7, "version": 40});
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn reason_points_out_invisible_characters() {
+    fn error_for_a_non_numeric_value_points_out_invisible_characters() {
         for (value, fragment) in [
             ("5\n", "it ends with a newline; `kvctl put K 5` stores a clean value"),
             (

@@ -27,7 +27,6 @@ struct OpView {
     receipt: ReceiptView,
 }
 
-/// Runs `kvctl op status`.
 pub async fn status(context: &Context, args: &OpStatus) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let report = client.op_status(args.id).deadline(context.budget()).await?;
@@ -46,7 +45,7 @@ fn describe(state: OpState) -> (&'static str, &'static str, u8) {
             ("settled", "the client received the result, which is no longer stored", exit::UNKNOWN)
         }
         OpState::Ended => {
-            let meaning = "expired: it can no longer be applied, but whether it was is unknown";
+            let meaning = "expired: the operation can no longer be applied, but may have been applied earlier";
             ("ended", meaning, exit::UNKNOWN)
         }
     }
@@ -102,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn applied_operation_has_version_revision_and_value() {
+    fn applied_operation_is_shown_with_its_version_revision_and_value() {
         let json = answer(Format::Json, OpState::Applied);
         assert_eq!(
             document(&json),
@@ -127,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_has_a_name_and_exit_code() {
+    fn every_operation_state_has_a_name_and_an_exit_code() {
         for (state, word, code) in [
             (OpState::Applied, "applied", 0),
             (OpState::Failed, "failed", 1),
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn unapplied_operation_advises_a_retry() {
+    fn output_for_an_unapplied_operation_says_that_a_retry_is_safe() {
         assert_eq!(
             text(&answer(Format::Table, OpState::NotApplied)),
             "state    not_applied\n\

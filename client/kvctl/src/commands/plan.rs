@@ -43,7 +43,7 @@ pub struct StepView {
     pub rule: String,
 }
 
-/// A node's number of homes, replicas (`seats`) and shard copies.
+/// A node's number of preferred leaderships (`homes`), group replicas (`seats`) and shard copies.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct LoadView {
     pub homes: u32,
@@ -123,7 +123,7 @@ impl From<&v1::Move> for MoveView {
 
 impl From<&v1::Move> for StepView {
     fn from(step: &v1::Move) -> Self {
-        // Only a new replica needs a copy. Other steps take at most an election.
+        // Only a step that adds a replica copies data. Other steps take at most as long as an election.
         let copied =
             if step.kind() == v1::MoveKind::Reseat && step.to.is_some() { step.bytes } else { 0 };
         Self {

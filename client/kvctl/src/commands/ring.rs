@@ -20,7 +20,7 @@ struct RingNode {
     id: u32,
     zone: String,
     weight: f64,
-    /// Number of shards whose group has this node as its home.
+    /// Number of shards whose preferred leader is this node.
     homes: usize,
     /// Number of shards with a replica on this node.
     shards: usize,
@@ -34,13 +34,12 @@ struct SliceView {
     shard: u64,
     group: u64,
     home: Option<u32>,
-    /// The first node on the ring walk from `start`. Differs from the home if that node's quota was full.
+    /// The first node on the hash ring from `start`. It is the preferred leader unless its quota was full.
     walk_first: Option<u32>,
-    /// Node ids, home first.
+    /// Node ids, with the preferred leader first.
     replicas: Vec<u32>,
 }
 
-/// Runs `kvctl ring show`.
 pub async fn show(context: &Context) -> Result<Answer, Error> {
     let table = context.connect().await?.routes().await?;
     let view = ring_view(&table, |token| annulus_client::ring_walk(&table, token));
@@ -127,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slice_has_a_home_first_walk_node_and_replicas() {
+    fn json_lists_each_slice_with_its_token_range_and_placement() {
         let view = serde_json::to_value(ring_view(&table(), walk)).unwrap();
         assert_eq!(
             view["slices"][1],

@@ -17,8 +17,8 @@ use crate::units::human_bytes;
 const MAX_LAG: Duration = Duration::from_secs(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Samples the status until every voter has reached the first sample's positions, or [`MAX_LAG`] has passed. Returns
-/// the last sample that arrived within `limit`, and the baseline.
+/// Polls the status until every voter has reached the applied indexes of the first reply (the baseline), or [`MAX_LAG`]
+/// has passed. Returns the last reply that arrived within `limit`, and the baseline.
 ///
 /// # Errors
 /// Fails if the first request fails, or with `NotReady` if there is no cluster yet.
@@ -43,25 +43,21 @@ async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
     context.connect().await?.status(false).await
 }
 
-/// Runs `kvctl status`.
 pub async fn status(context: &Context) -> Result<Answer, Error> {
     let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
     Ok(Answer::one(context.format, &Cluster::since(&reply, &baseline)?.status(), status_table))
 }
 
-/// Runs `kvctl nodes`.
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
     let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
     Ok(Answer::list(context.format, &Cluster::since(&reply, &baseline)?.nodes(), nodes_table))
 }
 
-/// Runs `kvctl groups`.
 pub async fn groups(context: &Context) -> Result<Answer, Error> {
     let reply = fetch_status(context).await?;
     Ok(Answer::list(context.format, &Cluster::new(&reply)?.groups(), groups_table))
 }
 
-/// Runs `kvctl shards`.
 pub async fn shards(context: &Context, args: &Shards) -> Result<Answer, Error> {
     let reply = fetch_status(context).await?;
     let shards = Cluster::new(&reply)?.shards(args.node)?;
@@ -265,7 +261,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     }
 
     #[test]
-    fn down_follower_does_not_make_data_unavailable() {
+    fn data_is_reported_as_available_while_a_follower_is_down() {
         let mut reply = reply();
         reply.nodes.remove(2);
         let status = Cluster::new(&reply).unwrap().status();
@@ -275,7 +271,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     }
 
     #[test]
-    fn members_column_shows_lag_and_missing_reports() {
+    fn members_column_marks_lagging_and_unresponsive_replicas() {
         let mut reply = reply();
         reply.nodes.remove(1);
         let groups = Cluster::new(&reply).unwrap().groups();
@@ -288,7 +284,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     }
 
     #[test]
-    fn nodes_and_shards_print_one_row_each() {
+    fn node_and_shard_tables_have_one_row_per_item() {
         let reply = reply();
         let cluster = Cluster::new(&reply).unwrap();
         let nodes = nodes_table(&cluster.nodes());

@@ -21,7 +21,7 @@ use crate::commands::Context;
 use crate::errors::exit;
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
 
-/// The manager's group, which is not in the routing table.
+/// The id of the manager's group, which is not in the routing table.
 const MANAGER: u64 = 0;
 /// A group is skipped if less time than this remains.
 const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ struct GroupView {
     /// The log index at which the digests were computed.
     #[serde(skip_serializing_if = "Option::is_none")]
     index: Option<u64>,
-    /// The leader, then the other voters.
+    /// The result for each voter, with the leader first.
     members: Vec<MemberView>,
     /// Why the group could not be checked.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +85,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     Ok(answer(context.format, &views, args.shard))
 }
 
-/// The groups to check, manager first, each with its shards in slice order. With `shard`, only that shard's group.
+/// The groups to check, manager first, each with its shards. With `shard`, only that shard's group.
 fn groups_to_check(
     table: &RoutingTable,
     shard: Option<u64>,
@@ -144,7 +144,7 @@ fn member(
     let verdict = match (replica_digest.verdict(), shard) {
         (v1::Verdict::Unspecified | v1::Verdict::Unknown, _) => Verdict::Unknown,
         (v1::Verdict::Equal, _) => Verdict::Equal,
-        // The replica differs, but not in this shard. An empty digest would mean that its rows are unreadable.
+        // The replica differs only in other shards. This needs a digest: without one, its rows are unreadable.
         (v1::Verdict::Different, Some(id))
             if !replica_digest.digest.is_empty() && !different.contains(&id) =>
         {
@@ -168,7 +168,7 @@ fn member(
     }
 }
 
-/// The ids of the files (one per shard) that differ or exist on only one side. Empty if the replica sent no digest.
+/// The ids of the shards whose digests differ or that only one side has. Empty if the replica sent no digest.
 fn different_files(
     replica_digest: &v1::ReplicaDigest,
     leader: &v1::ReplicaDigest,

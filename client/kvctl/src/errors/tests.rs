@@ -64,14 +64,14 @@ fn table() -> Vec<(ErrorKind, u8, Value)> {
 }
 
 #[test]
-fn every_kind_has_its_exit_code() {
+fn every_error_kind_maps_to_the_expected_exit_code() {
     for (kind, code, _) in table() {
         assert_eq!(exit_code(&Error::refused(kind.clone())), code, "{kind:?}");
     }
 }
 
 #[test]
-fn possibly_applied_errors_exit_with_4() {
+fn error_exits_with_4_if_the_change_may_have_been_applied() {
     for (kind, _, _) in table() {
         assert_eq!(exit_code(&Error::unknown(kind.clone())), 4, "{kind:?}");
         let applied = Error { may_have_applied: MayHaveApplied::Yes, ..Error::refused(kind) };
@@ -88,7 +88,7 @@ fn reads_never_have_an_unknown_outcome() {
 }
 
 #[test]
-fn advice_uses_the_commands_check_hint() {
+fn error_advice_says_how_to_check_the_effect_of_the_failed_command() {
     let unknown = Error::unknown(ErrorKind::OutcomeUnknown);
     let text = answer(&unknown, Format::Table, &[], "check `kvctl nodes`").err;
     assert!(text.ends_with("; check `kvctl nodes` before retrying\n"), "{text}");
@@ -96,7 +96,7 @@ fn advice_uses_the_commands_check_hint() {
 }
 
 #[test]
-fn every_kind_is_one_json_document_with_its_own_fields() {
+fn every_error_kind_prints_as_one_json_document_with_its_own_fields() {
     for (kind, code, own) in table() {
         let mut error = Error::refused(kind);
         error.retry_after_ms = 40;
@@ -121,7 +121,7 @@ fn every_kind_is_one_json_document_with_its_own_fields() {
 }
 
 #[test]
-fn every_kind_is_one_line_with_endpoints_outcome_and_advice() {
+fn every_error_kind_prints_as_one_line_with_endpoints_outcome_and_advice() {
     let endpoints = ["a:1".to_owned(), "b:2".to_owned()];
     for (kind, _, _) in table() {
         let refused = Error::refused(kind.clone());
@@ -160,7 +160,7 @@ fn message_states_whether_the_change_was_applied() {
 }
 
 #[test]
-fn unknown_outcome_includes_the_op_status_command() {
+fn error_for_an_unknown_outcome_suggests_the_op_status_command() {
     let op = OpIdText {
         cluster: ClusterId([7; 16]),
         shard: ShardId(5),

@@ -16,10 +16,10 @@ fn answer(line: &str) -> String {
 }
 
 #[test]
-fn suggested_commands_parse() {
+fn every_suggested_command_is_a_valid_command_line() {
     let all = COMMANDS.iter().chain(OPTIONS).chain(PUT_WORDS);
     for (words, answer) in all {
-        // Every second part is inside backticks.
+        // After splitting at backticks, every second part is a quoted command or option.
         for line in answer.split('`').skip(1).step_by(2).filter(|line| line.starts_with("kvctl ")) {
             let parsed = Cli::try_parse_from(line.split_whitespace());
             assert!(parsed.is_ok(), "{words:?}: {line}");
@@ -28,7 +28,7 @@ fn suggested_commands_parse() {
 }
 
 #[test]
-fn listed_words_are_not_kvctl_commands() {
+fn commands_listed_for_other_tools_are_not_kvctl_commands() {
     let all = crate::command();
     for word in COMMANDS.iter().flat_map(|(words, _)| *words) {
         assert!(all.find_subcommand(word).is_none(), "{word}");
@@ -36,7 +36,7 @@ fn listed_words_are_not_kvctl_commands() {
 }
 
 #[test]
-fn typos_suggest_the_nearest_name() {
+fn typo_gets_the_nearest_command_or_option_as_a_suggestion() {
     for (line, near) in [
         ("kvctl stauts", "`kvctl status`"),
         ("kvctl gte k", "`kvctl get`"),
@@ -52,7 +52,7 @@ fn typos_suggest_the_nearest_name() {
 }
 
 #[test]
-fn commands_of_other_tools_suggest_the_equivalent() {
+fn redis_and_etcd_commands_get_their_kvctl_equivalent_as_a_suggestion() {
     for (line, part) in [
         ("kvctl keys *", "cannot list"),
         ("kvctl get --prefix foo", "kvctl get A B C"),

@@ -93,7 +93,7 @@ pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)
     Ok(parser.steps)
 }
 
-/// Reads a record of the form `["delete", "k"]`, which released versions accept, and returns its length.
+/// Parses an operation in the array form `["delete", "k"]`, which older releases accept. Also returns its length.
 fn positional(text: &str) -> Option<(Record, usize)> {
     let mut arrays = serde_json::Deserializer::from_str(text).into_iter::<Vec<serde_json::Value>>();
     let fields = arrays.next()?.ok().filter(|fields| fields.len() <= 4)?;
@@ -108,7 +108,7 @@ fn error_at(line: usize, why: &str) -> Error {
 
 struct Parser<'a> {
     rest: &'a str,
-    /// The 1-based position of `rest`. Columns count bytes, as in serde_json.
+    /// The 1-based line and column at which `rest` starts. Columns count bytes, as in serde_json.
     line: usize,
     column: usize,
     encoding: Encoding,
@@ -207,7 +207,7 @@ mod tests {
         choices[random.below(choices.len() as u64) as usize].clone()
     }
 
-    /// A step and its JSON object. Its strings are full of JSON syntax characters.
+    /// Generates a random step and its JSON object, with strings that are full of JSON syntax characters.
     fn random_step(random: &Random) -> (Step, Value) {
         let letters: Vec<char> = "aZ \r\n\"\\[]{},“ë🦀\u{feff}\u{2028}".chars().collect();
         let text = || (0..=random.below(6)).map(|_| pick(random, &letters)).collect::<String>();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn positional_records_are_still_accepted() {
+    fn operations_written_as_json_arrays_are_accepted_for_compatibility() {
         let file = br#"["put", "k", "v", null] ["expect_version", "k", 7]"#;
         let steps = parse(file, Encoding::from_flags(false, false).unwrap()).unwrap();
         let put = Step::Put("k".into(), "v".into(), None);

@@ -64,7 +64,7 @@ fn answer(format: Format, encoding: Encoding, reads: &[Read<'_>]) -> Answer {
             Answer { out: out.into_bytes(), err: missing(), code }
         }
         Format::Value => {
-            // An absent key prints an empty line, so that lines still match the arguments.
+            // A missing key prints an empty line, so that lines still match the arguments.
             let line = |read: &Read<'_>| {
                 let mut line = read.value.map(|value| value.to_vec()).unwrap_or_default();
                 line.push(b'\n');
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_a_result_and_an_absent_key_exits_with_1() {
+    fn get_reports_every_key_and_exits_with_1_if_one_is_missing() {
         let some = [Some("one"), None, Some("three")];
         let json = shown(Format::Json, some);
         let found: Vec<_> = document(&json).as_array().unwrap().clone();

@@ -100,7 +100,11 @@ fn get_shows_the_remaining_ttl() {
             receipt: &receipt,
         };
         let found = get_answer(Format::Json, Encoding::Text, &read, false);
-        assert_eq!(document(&found)["expires_in_ms"], json!(left_ms), "also when the TTL is zero");
+        assert_eq!(
+            document(&found)["expires_in_ms"],
+            json!(left_ms),
+            "a zero TTL must be shown too"
+        );
         assert_eq!(found.code, 0);
         let found = get_answer(Format::Table, Encoding::Text, &read, true);
         assert_eq!(text(&found).lines().nth(2), Some(line));
@@ -109,7 +113,7 @@ fn get_shows_the_remaining_ttl() {
 }
 
 #[test]
-fn absent_key_is_a_result_with_exit_code_1() {
+fn missing_key_is_not_an_error_but_exits_with_1() {
     let absent = answer(Format::Json, Encoding::Text, b"k", None, false);
     assert_eq!(
         document(&absent),
@@ -127,7 +131,7 @@ fn absent_key_is_a_result_with_exit_code_1() {
 }
 
 #[test]
-fn json_uses_base64_for_non_utf8_regardless_of_encoding() {
+fn json_uses_base64_for_non_utf8_bytes_whatever_the_encoding_flag() {
     for encoding in [Encoding::Text, Encoding::Hex] {
         let found = document(&answer(Format::Json, encoding, b"\xff", Some(b"\xfe"), false));
         assert_eq!(
@@ -148,7 +152,7 @@ fn unknown_staleness_bound_is_omitted() {
 }
 
 #[test]
-fn table_prints_only_the_value_without_receipt_flag() {
+fn table_output_is_only_the_value_unless_a_receipt_is_requested() {
     let found = answer(Format::Table, Encoding::Text, b"k", Some(b"Ada"), false);
     assert_eq!((text(&found), found.err.as_str()), ("Ada\n", ""));
     let found = answer(Format::Table, Encoding::Hex, b"k", Some(b"Ada"), false);
@@ -164,7 +168,7 @@ fn table_prints_only_the_value_without_receipt_flag() {
 }
 
 #[test]
-fn raw_prints_bytes_to_stdout_and_the_receipt_to_stderr() {
+fn raw_flag_prints_the_value_to_stdout_and_the_receipt_to_stderr() {
     let receipt = receipt(Mode::Linearizable, ServedBy::Lease);
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"\xff\n\x00"));
     let read = Read {
@@ -184,7 +188,7 @@ fn raw_prints_bytes_to_stdout_and_the_receipt_to_stderr() {
 }
 
 #[test]
-fn write_output_is_stable() {
+fn output_of_put_and_delete_is_stable() {
     let receipt = receipt(Mode::Write, ServedBy::Log);
     let key = Bytes::from_static(b"k");
     let put = put_answer(Format::Json, &key, Revision(40), &receipt);

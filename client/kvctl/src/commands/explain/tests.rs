@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::*;
 
-/// Two shards in groups 10 and 11, both with node 1 as home. Nodes 1 to 3 are in zones a, b and b.
+/// Two shards in groups 10 and 11, both with node 1 as preferred leader. Nodes 1 to 3 are in zones a, b and b.
 pub fn table() -> RoutingTable {
     let group = |id: u64, lane: u32, nodes: [u32; 3]| GroupRoute {
         id: GroupId(id),
@@ -110,7 +110,7 @@ fn explain_key_json_is_stable() {
 }
 
 #[test]
-fn home_rule_lists_the_skipped_nodes() {
+fn explanation_of_the_preferred_leader_lists_nodes_skipped_for_a_full_quota() {
     let table = table();
     let (shard, group) = (&table.shards[0], &table.groups[0]);
     for (walk, end) in [
@@ -128,7 +128,7 @@ fn home_rule_lists_the_skipped_nodes() {
 }
 
 #[test]
-fn rules_describe_leader_replicas_and_zones() {
+fn explanation_describes_the_leader_the_replicas_and_the_zones() {
     let mut table = table();
     table.nodes[0].zone.clear();
     let group = &mut table.groups[0];
@@ -159,7 +159,7 @@ fn binary_key_uses_the_chosen_encoding_in_tables_and_base64_in_json() {
 }
 
 #[test]
-fn missing_shard_or_group_is_not_ready() {
+fn explain_fails_as_not_ready_if_the_routing_table_lacks_the_shard_or_group() {
     let kind = |table: &RoutingTable| key_view(b"k", table, |_| Vec::new()).unwrap_err().kind;
     assert!(matches!(kind(&RoutingTable::default()), ErrorKind::NotReady { .. }));
     let mut no_groups = table();

@@ -69,7 +69,7 @@ fn compared(others: Vec<v1::ReplicaDigest>, shard: Option<u64>) -> GroupView {
 }
 
 #[test]
-fn checks_all_groups_or_only_the_shards_group() {
+fn verify_checks_all_groups_or_only_the_group_of_the_given_shard() {
     let table = routes();
     let group = |id: u64, shards: &[u64]| (id, shards.to_vec());
     let all = vec![group(0, &[]), group(10, &[0, 2]), group(11, &[1, 3])];
@@ -80,7 +80,7 @@ fn checks_all_groups_or_only_the_shards_group() {
 }
 
 #[test]
-fn equal_replicas_exit_with_0_and_json_is_stable() {
+fn equal_replicas_give_exit_code_0_and_stable_json() {
     let views = [compared(vec![replica(2, EQUAL, 9, [1, 2])], None)];
     let answer = answer(Format::Json, &views, None);
     assert_eq!(answer.code, 0);
@@ -105,7 +105,7 @@ fn equal_replicas_exit_with_0_and_json_is_stable() {
 }
 
 #[test]
-fn difference_names_its_shards_and_outranks_unknown() {
+fn differing_replica_lists_its_shards_and_takes_precedence_over_an_unchecked_one() {
     let differs = compared(vec![replica(2, DIFFERENT, 8, [1, 7]), silent(3)], None);
     assert_eq!(differs.verdict, Verdict::Different);
     assert_eq!(differs.members[1].different_shards, [2]);
