@@ -92,8 +92,7 @@ impl EngineError {
     }
 }
 
-/// Whether the error comes from the environment rather than from the directory's contents. The data may then be intact,
-/// so a quarantine would discard it without fixing anything.
+/// Whether the error comes from the environment, not the directory's contents. A quarantine would then fix nothing.
 pub(crate) fn is_environment_error(error: &io::Error) -> bool {
     // Too many open files, system-wide and per process. `ErrorKind` has no variant for these.
     const ENFILE: i32 = 23;
@@ -149,8 +148,8 @@ mod tests {
         let dir = Path::new("somewhere");
         let page = String::from("page");
         let plain: Result<(), _> = catch_open_panic(dir, || panic!("broken page"));
-        let made: Result<(), _> = catch_open_panic(dir, || panic!("broken {page}"));
-        for outcome in [plain, made] {
+        let created: Result<(), _> = catch_open_panic(dir, || panic!("broken {page}"));
+        for outcome in [plain, created] {
             let error = outcome.unwrap_err();
             assert!(matches!(error, EngineError::DoesNotOpen { .. }), "{error:?}");
             let text = "cannot open the engine in somewhere: panicked: broken page";

@@ -94,7 +94,6 @@ const DELETE_BACKLOG: usize = 16 * 1024 * 1024;
 /// On close, the engine abandons writes that take longer than this.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Memory and file size limits of a fjall engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FjallOptions {
     pub cache_bytes: u64,
@@ -258,8 +257,8 @@ impl FjallEngine {
         }
         let latest = self.shared.latest.read();
         if Arc::ptr_eq(&latest.tree, tree) {
-            let lasting = read.into_iter().filter(|(key, _)| !latest.buffer.is_closing(key));
-            lasting.for_each(|(key, value)| self.shared.rows.cache_row(key, value));
+            let cacheable = read.into_iter().filter(|(key, _)| !latest.buffer.is_closing(key));
+            cacheable.for_each(|(key, value)| self.shared.rows.cache_row(key, value));
         }
     }
 }
@@ -370,8 +369,7 @@ impl Engine for FjallEngine {
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.shared.drain()?;
-        // Recovered batches are durable only once they are flushed (see `journal`). The first write also waits for
-        // that.
+        // Recovered batches are durable only once flushed (see `journal`). The first write waits for that too.
         if self.shared.control.last_written() == 0 {
             let flushed = self.shared.wait_for_flush();
             flushed.map_err(|error| EngineError::failed("flush its recovered journal", error))?;
@@ -450,7 +448,6 @@ fn stored(
     })
 }
 
-/// Whether the error comes from the environment rather than from the directory's contents.
 fn is_environmental(error: &::fjall::Error) -> bool {
     match error {
         ::fjall::Error::Io(io) | ::fjall::Error::Storage(LsmError::Io(io)) => {

@@ -34,7 +34,6 @@ const DEADLINE_HEADER: usize = 21;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Prefix(pub u64);
 
-/// The key under which a value is stored.
 #[must_use]
 pub fn data(prefix: Prefix, namespace: NamespaceId, token: Token, key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(15 + key.len());
@@ -130,7 +129,6 @@ pub fn record(group: GroupId, shard: ShardId, part: u8, rest: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// All record keys of the shards of `group`.
 #[must_use]
 pub fn records_range(group: GroupId) -> Range<Bytes> {
     let mut start = BytesMut::with_capacity(9);
@@ -139,7 +137,6 @@ pub fn records_range(group: GroupId) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// All record keys of one shard of `group`.
 #[must_use]
 pub fn record_range(group: GroupId, shard: ShardId) -> Range<Bytes> {
     let mut start = BytesMut::with_capacity(17);
@@ -149,7 +146,6 @@ pub fn record_range(group: GroupId, shard: ShardId) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of a group's metadata.
 #[must_use]
 pub fn group(group: GroupId, part: u8, rest: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(10 + rest.len());
@@ -160,7 +156,6 @@ pub fn group(group: GroupId, part: u8, rest: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// All keys of a group's metadata.
 #[must_use]
 pub fn group_range(group: GroupId) -> Range<Bytes> {
     let mut start = BytesMut::with_capacity(9);
@@ -169,7 +164,6 @@ pub fn group_range(group: GroupId) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of the node's metadata.
 #[must_use]
 pub fn node(name: &str) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + name.len());

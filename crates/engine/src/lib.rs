@@ -67,7 +67,6 @@ pub enum EngineError {
     Failed { action: &'static str, reason: String },
 }
 
-/// A key and its value.
 pub type Row = (Bytes, Bytes);
 
 /// A read-only snapshot of a key range. Later writes never affect it, however long it is held.

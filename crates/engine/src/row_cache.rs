@@ -17,7 +17,6 @@ const ROW_OVERHEAD_BYTES: usize = 200;
 /// Estimated row size, from which the cache derives its shard count and how many evicted keys it tracks.
 const TYPICAL_ROW_BYTES: u64 = 400;
 
-/// A size-bounded cache from key to value or absence.
 pub(crate) struct RowCache(Cache<Bytes, Option<Bytes>, RowWeighter>);
 
 #[derive(Clone)]

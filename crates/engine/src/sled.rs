@@ -60,7 +60,6 @@ const DELETE_KEYS: usize = 256;
 const MAX_LOCK_ATTEMPTS: u32 = 50;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Memory limits of a sled engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SledOptions {
     /// Size of the page cache. sled uses two to three times as much.
@@ -152,15 +151,15 @@ impl Shared {
 
     /// Saves the values that `changes` will overwrite for every open view that lacks them. Requires the write lock.
     fn save_old_values(&self, changes: &LastChanges) -> ::sled::Result<()> {
-        let mut held = Vec::new();
+        let mut open_views = Vec::new();
         self.views.lock().retain(|view| match view.upgrade() {
             Some(view) => {
-                held.push(view);
+                open_views.push(view);
                 true
             }
             None => false,
         });
-        for view in held {
+        for view in open_views {
             for (key, _) in changes.range::<Bytes, _>(view.range().clone()) {
                 if view.lacks(key)? {
                     view.save(key, self.value_of(key)?)?;
@@ -182,7 +181,6 @@ impl Shared {
         Ok(rows)
     }
 
-    /// Builds deletes for the first `limit` keys of `range`.
     fn deletes(&self, range: Range<Bytes>, limit: usize) -> ::sled::Result<LastChanges> {
         let mut deletes = LastChanges::new();
         for key in self.tree.range(range).keys().take(limit) {

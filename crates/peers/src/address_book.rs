@@ -38,7 +38,6 @@ struct Entries {
 pub struct AddressBook(Mutex<Entries>);
 
 impl AddressBook {
-    /// Records the addresses that a node reported about itself.
     pub fn record_self_reported(&self, info: NodeInfo) {
         let id = info.id;
         self.0.lock().by_node.entry(id).or_default().reported = Some(info);
@@ -50,7 +49,6 @@ impl AddressBook {
         self.0.lock().distrusted.extend(addresses);
     }
 
-    /// Records the addresses from a routing table.
     pub fn record_from_table(&self, nodes: &[NodeInfo]) {
         let mut book = self.0.lock();
         for info in nodes {

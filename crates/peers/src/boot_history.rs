@@ -11,8 +11,8 @@
 //!    back;
 //! 4. in a pong, a lower position than was known for the same boot when the ping was sent: the machine was rolled back
 //!    together with its memory;
-//! 5. an incarnation other than the recorded or admitted one. The manager decides which is valid ([`BootHistory::admit`]);
-//!    until then, the first one seen is accepted;
+//! 5. an incarnation other than the recorded or admitted one. The manager decides which is valid
+//!    ([`BootHistory::admit`]); until then, the first one seen is accepted;
 //! 6. an incarnation that the manager once admitted and has since replaced.
 //!
 //! All cases but 5 are permanent: the directory is *dead*, and its node is notified. Cases 1 to 3 reject a single boot,
@@ -103,18 +103,15 @@ const FIRST_CHANGE: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {reason}")]
 pub struct UnreadableHistory {
-    /// The path of the history file.
     pub file: String,
     pub reason: String,
 }
 
-/// The reason why a peer is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum BootCheckError {
     /// The peer's report contradicts the boot history.
     #[error("{reason}")]
     Rejected {
-        /// A human-readable explanation.
         reason: String,
         /// Whether the rejection is permanent.
         dead: bool,
@@ -126,7 +123,6 @@ pub enum BootCheckError {
 
 struct State {
     history: History,
-    /// The number of changes to `history`.
     changes: u64,
     /// Per node, the latest change since startup that must be durable before the node is accepted.
     required: BTreeMap<NodeId, u64>,
@@ -153,14 +149,13 @@ impl State {
         verdict
     }
 
-    /// Calls [`History::admit`] for each node. Returns the change number that must be durable to cover these
-    /// admissions.
+    /// Calls [`History::admit`] for each node. Returns the change number that must become durable.
     fn admit(&mut self, admitted: &[(NodeId, u64)]) -> u64 {
         let mut needed = FIRST_CHANGE;
         for (node, incarnation) in admitted {
             if self.history.admit(*node, *incarnation) {
-                let folder = format!("{incarnation:016x}");
-                tracing::info!(peer = %node, folder, "admitted a peer's data directory");
+                let dir_id = format!("{incarnation:016x}");
+                tracing::info!(peer = %node, folder = dir_id, "admitted a peer's data directory");
                 self.changes += 1;
                 self.required.insert(*node, self.changes);
             }
@@ -223,11 +218,11 @@ impl BootHistory {
     #[must_use]
     pub fn accepted_incarnations(&self) -> Vec<(NodeId, u64)> {
         let state = self.state.lock();
-        let lives = state.history.0.iter().filter_map(|(node, past)| {
+        let accepted = state.history.0.iter().filter_map(|(node, past)| {
             let seen = past.known.map(|known| known.incarnation);
             Some((*node, past.admitted.or(seen)?))
         });
-        lives.collect()
+        accepted.collect()
     }
 
     /// Returns whether the manager has admitted a different incarnation of `node`. If so, further messages on an
@@ -251,8 +246,8 @@ impl BootHistory {
         if needed <= self.durable.load(Ordering::SeqCst) {
             return Ok(());
         }
-        let lives = Arc::clone(self);
-        self.env.blocking.run_io(move || lives.store(needed)).await
+        let boot_history = Arc::clone(self);
+        self.env.blocking.run_io(move || boot_history.store(needed)).await
     }
 
     /// Validates and records the boot that a peer reported in a ping. A new boot is durable on return. Cancel-safe: the
@@ -315,8 +310,8 @@ impl BootHistory {
             (needed, state.changes, is_due)
         };
         if needed > self.durable.load(Ordering::SeqCst) {
-            let lives = Arc::clone(self);
-            let stored = self.env.blocking.run_io(move || lives.store(needed)).await;
+            let boot_history = Arc::clone(self);
+            let stored = self.env.blocking.run_io(move || boot_history.store(needed)).await;
             return stored.map_err(BootCheckError::NotPersisted);
         }
         if is_due {
@@ -325,13 +320,12 @@ impl BootHistory {
         Ok(())
     }
 
-    /// Persists the history in a background task.
     fn persist_in_background(self: &Arc<Self>, change: u64) {
-        let lives = Arc::clone(self);
+        let boot_history = Arc::clone(self);
         self.env.tasks.spawn("peers file", OnEnd::Ignore, async move {
-            let storing = Arc::clone(&lives);
+            let storing = Arc::clone(&boot_history);
             // `store` logs failures, and the next write includes this change.
-            let _ = lives.env.blocking.run_io(move || storing.store(change)).await;
+            let _ = boot_history.env.blocking.run_io(move || storing.store(change)).await;
         });
     }
 

@@ -8,7 +8,6 @@ use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// A tonic connector backed by a [`Network`].
 #[derive(Clone, Debug)]
 struct Connector {
     network: Arc<dyn Network>,

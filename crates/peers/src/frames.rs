@@ -161,7 +161,6 @@ impl Assembler {
     }
 }
 
-/// Validates a frame header with [`check_sender`].
 pub fn check(frame: &v1::Frame, cluster: ClusterId) -> Result<(), Malformed> {
     check_sender(&frame.cluster_id, frame.protocol, cluster)
 }
@@ -193,15 +192,15 @@ mod tests {
         let (control_in, control) = mpsc::channel(8);
         let (bulk_in, bulk) = mpsc::channel(8);
         let sender = Sender { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: 2 };
-        let mut packer = FrameEncoder::new(sender, control, bulk);
+        let mut encoder = FrameEncoder::new(sender, control, bulk);
         bulk_in.send(envelope(1, 1_000_000)).await.unwrap();
-        let first = packer.next().await.unwrap();
+        let first = encoder.next().await.unwrap();
         control_in.send(envelope(2, 10)).await.unwrap();
         let mut assembler = Assembler::default();
         let mut order = Vec::new();
         drop((control_in, bulk_in));
         let mut frames = vec![first];
-        while let Some(frame) = packer.next().await {
+        while let Some(frame) = encoder.next().await {
             frames.push(frame);
         }
         for frame in frames {

@@ -1,11 +1,11 @@
 //! Node-to-node communication: addresses, connections, one link per peer, and the boot history of peers.
 //!
-//! This crate knows nothing about Raft. A link carries requests and replies for any caller. [`Options::about`] builds
+//! This crate knows nothing about Raft. A link carries requests and replies for any caller. [`Options::ping`] builds
 //! the self-description that a node sends with every ping.
 //!
 //! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), [`Link`] and
-//! [`Links`], [`BootHistory`] (rejects rolled-back peers), [`ManagerEpoch`] (identifies the current manager), `versions` (the
-//! capabilities of each node).
+//! [`Links`], [`BootHistory`] (rejects rolled-back peers), [`ManagerEpoch`] (identifies the current manager),
+//! `versions` (the capabilities of each node).
 
 mod address_book;
 mod boot_history;

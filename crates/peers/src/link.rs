@@ -44,7 +44,6 @@ use crate::versions::Capabilities;
 
 /// The maximum number of queued requests per lane.
 const QUEUE_CAPACITY: usize = 1024;
-/// The maximum number of requests awaiting a reply.
 const MAX_PENDING_CALLS: usize = 8192;
 /// The reason that a peer gives for a rejection is truncated to this many characters.
 const MAX_REASON_CHARS: usize = 1024;
@@ -88,13 +87,11 @@ impl PromisedCalls {
     }
 }
 
-/// The callbacks of a pending call.
 struct PendingCall {
     on_promise: Option<OnPromise>,
     on_reply: OnReply,
 }
 
-/// The source and target replica of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
     pub group: GroupId,
@@ -111,7 +108,6 @@ struct Queues {
     bulk: mpsc::Sender<v1::Envelope>,
 }
 
-/// The reason why a connection closed.
 enum CloseReason {
     /// The connection failed. Reconnecting may succeed immediately.
     Broken(&'static str),
@@ -126,7 +122,7 @@ pub struct Link {
     options: Arc<Options>,
     book: Arc<AddressBook>,
     wal: Wal,
-    lives: Arc<BootHistory>,
+    boot_history: Arc<BootHistory>,
     queues: Mutex<Option<Queues>>,
     pending: Mutex<BTreeMap<u64, PendingCall>>,
     promised: Mutex<PromisedCalls>,
@@ -154,7 +150,7 @@ impl Link {
         options: Arc<Options>,
         book: Arc<AddressBook>,
         wal: Wal,
-        lives: Arc<BootHistory>,
+        boot_history: Arc<BootHistory>,
     ) -> Arc<Self> {
         let link = Arc::new(Self {
             peer,
@@ -162,7 +158,7 @@ impl Link {
             options,
             book,
             wal,
-            lives,
+            boot_history,
             queues: Mutex::new(None),
             pending: Mutex::new(BTreeMap::new()),
             promised: Mutex::default(),
@@ -199,7 +195,6 @@ impl Link {
         self.is_up() && self.is_short_of_disk.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of frames sent.
     pub(crate) fn frames(&self) -> u64 {
         self.frames.load(Ordering::Relaxed)
     }
@@ -219,8 +214,7 @@ impl Link {
         self.call_for(route, lane, body, PendingCall { on_promise: None, on_reply });
     }
 
-    /// Like [`Self::call`], for a request whose reply may be preceded by a vote promise. `on_promise` is called at most
-    /// once.
+    /// Like [`Self::call`], but a vote promise may precede the reply. `on_promise` is called at most once.
     pub fn call_promised(
         &self,
         route: Route,
@@ -299,21 +293,21 @@ impl Link {
         let mut logged = None;
         while !self.env.tasks.is_stopping() {
             if let Some(channel) = self.connect().await {
-                let ended = self.serve(channel).await;
+                let close_reason = self.serve(channel).await;
                 let was_up = self.is_up();
                 self.disconnect();
-                let why = match ended {
-                    CloseReason::Broken(why) => {
+                let cause = match close_reason {
+                    CloseReason::Broken(cause) => {
                         wait = self.options.reconnect;
-                        why
+                        cause
                     }
-                    CloseReason::Refused(why) => why,
+                    CloseReason::Refused(cause) => cause,
                 };
                 // A link that cannot come up usually fails for the same reason on every retry. Log that reason once.
-                if was_up || logged != Some(why) {
-                    tracing::info!(peer = %self.peer, why, "peer link lost");
+                if was_up || logged != Some(cause) {
+                    tracing::info!(peer = %self.peer, why = cause, "peer link lost");
                 }
-                logged = Some(why);
+                logged = Some(cause);
             }
             // Add jitter, so that restarted nodes do not reconnect in lockstep.
             let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
@@ -339,13 +333,13 @@ impl Link {
     async fn serve(&self, channel: Channel) -> CloseReason {
         let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
         let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
-        let packer = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
+        let encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
         let sent = Arc::clone(&self.frames);
         let frames =
-            futures_util::stream::unfold((packer, sent), |(mut packer, sent)| async move {
-                let frame = packer.next().await?;
+            futures_util::stream::unfold((encoder, sent), |(mut encoder, sent)| async move {
+                let frame = encoder.next().await?;
                 sent.fetch_add(1, Ordering::Relaxed);
-                Some((frame, (packer, sent)))
+                Some((frame, (encoder, sent)))
             });
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(DECODE_BYTES)
@@ -383,7 +377,7 @@ impl Link {
                         return CloseReason::Broken("the peer's incarnation changed");
                     }
                     // Until the link is up, only ping replies are processed, and those are validated below.
-                    if self.is_up() && self.lives.is_replaced(self.peer, first) {
+                    if self.is_up() && self.boot_history.is_replaced(self.peer, first) {
                         return CloseReason::Refused("the manager admitted another incarnation of the peer");
                     }
                     let Some(pongs) = self.take(frame, &mut assembler) else {
@@ -391,11 +385,10 @@ impl Link {
                     };
                     for (call, body) in pongs {
                         match self.handle_pong(first, body, call, &mut pings).await {
-                            // Open the queues only now. An earlier request could have reached the wrong node or a
-                            // rejected one.
+                            // Open the queues only now: an earlier request could have reached a wrong or rejected node.
                             Ok(true) => self.mark_up(&control, &bulk),
                             Ok(false) => {}
-                            Err(ended) => return ended,
+                            Err(close_reason) => return close_reason,
                         }
                     }
                 }
@@ -445,16 +438,16 @@ impl Link {
         let Some(about) = about else {
             return Err(CloseReason::Broken("the peer did not identify itself"));
         };
-        let (boot, reign) =
+        let (boot, epoch) =
             (BootReport::from_ping(incarnation, &about), ManagerEpoch::from_ping(&about));
-        let abilities = Capabilities::from(&about);
+        let capabilities = Capabilities::from(&about);
         let other_lease = self.options.lease_mismatch(self.peer, about.lease_ms);
         let is_short_of_disk = about.is_short_of_disk;
         let Some(info) = about.info.map(NodeInfo::from) else { return Ok(false) };
         if info.id != self.peer {
             return Err(CloseReason::Broken("another node answered at this address"));
         }
-        match (self.lives.check_pong(self.peer, boot, known).await, refusal) {
+        match (self.boot_history.check_pong(self.peer, boot, known).await, refusal) {
             (Ok(()), None) if other_lease.is_some() => {
                 let reason = other_lease.unwrap_or_default();
                 if !self.is_rejection_logged.swap(true, Ordering::Relaxed) {
@@ -463,9 +456,9 @@ impl Link {
                 Err(CloseReason::Refused("the peer has a different timing.lease"))
             }
             (Ok(()), None) => {
-                self.options.observe_epoch(reign);
+                self.options.observe_epoch(epoch);
                 self.book.record_self_reported(info);
-                *self.capabilities.lock() = Some(abilities);
+                *self.capabilities.lock() = Some(capabilities);
                 self.is_short_of_disk.store(is_short_of_disk, Ordering::Relaxed);
                 let took_us = now.0.saturating_sub(sent_at.0);
                 let smoothed_us = (self.round_trip_us.load(Ordering::Relaxed) * 7 + took_us) / 8;
@@ -492,7 +485,7 @@ impl Link {
     async fn refused(&self, refused: v1::Refused) {
         let reason: String = refused.reason.chars().take(MAX_REASON_CHARS).collect();
         if refused.dead {
-            self.lives.on_declared_dead(self.peer, &reason).await;
+            self.boot_history.on_declared_dead(self.peer, &reason).await;
         } else if !self.is_rejection_logged.swap(true, Ordering::Relaxed) {
             // The link keeps reconnecting, so log only the first rejection.
             tracing::error!(peer = %self.peer, reason, "a peer rejected this node");
@@ -536,12 +529,11 @@ impl Link {
         Some(pongs)
     }
 
-    /// Queues a ping, and returns false if that fails. A full queue needs no ping: the queued requests will get
-    /// replies.
+    /// Queues a ping, and returns false if that fails. A full queue needs no ping: its requests will get replies.
     fn send_ping(&self, control: &mpsc::Sender<v1::Envelope>, pings: &mut PendingPings) -> bool {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         // Read this before sending the ping, so that it predates the pong.
-        let known = self.lives.known_boot(self.peer);
+        let known = self.boot_history.known_boot(self.peer);
         let body = Some(Body::Ping(self.options.ping(&self.wal)));
         let ping = v1::Envelope { call, body, ..Default::default() };
         let is_queued = control.try_send(ping).is_ok();

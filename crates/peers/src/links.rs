@@ -21,13 +21,11 @@ use crate::link::{Link, LinkError, Route};
 use crate::options::Options;
 use crate::versions::Capabilities;
 
-/// All peer links of a node.
 pub struct Links {
     env: Env,
     options: Arc<Options>,
     pub book: Arc<AddressBook>,
     wal: Wal,
-    /// The boot history of the peers.
     pub boot_history: Arc<BootHistory>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
@@ -43,15 +41,8 @@ impl Links {
         book: Arc<AddressBook>,
         wal: Wal,
     ) -> Result<Self, UnreadableHistory> {
-        let lives = BootHistory::open(&env, &options)?;
-        Ok(Self {
-            env,
-            options,
-            book,
-            wal,
-            boot_history: lives,
-            links: Mutex::new(BTreeMap::new()),
-        })
+        let boot_history = BootHistory::open(&env, &options)?;
+        Ok(Self { env, options, book, wal, boot_history, links: Mutex::new(BTreeMap::new()) })
     }
 
     /// Returns the link to `node`, starting it if necessary. Returns `None` for the local node and during shutdown.
@@ -91,8 +82,7 @@ impl Links {
         answer.await.unwrap_or(Err(LinkError::Down))
     }
 
-    /// Opens a dedicated connection to `node`, for transfers that would stall the link. Dropping the future cancels the
-    /// attempt.
+    /// Opens a dedicated connection to `node`, for transfers that would stall the link. Cancel-safe.
     pub async fn dial(&self, node: NodeId) -> Option<Channel> {
         let info = self.book.find(node)?;
         let connecting = connect::channel(&self.env, &info.peer_addr);
@@ -105,7 +95,6 @@ impl Links {
         self.options.ping(&self.wal)
     }
 
-    /// Returns this node's identity for frame headers.
     #[must_use]
     pub fn sender(&self) -> Sender {
         self.options.sender()
@@ -126,7 +115,6 @@ impl Links {
         live.map(|link| link.round_trip()).max().unwrap_or_default().min(self.options.timing.lease)
     }
 
-    /// Returns the total number of frames sent over all links.
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.links.lock().values().map(|link| link.frames()).sum()
@@ -146,7 +134,6 @@ impl Links {
         self.links.lock().get(&node).is_some_and(|link| link.is_short_of_disk())
     }
 
-    /// Returns the capabilities of this node.
     #[must_use]
     pub fn own_capabilities(&self) -> Capabilities {
         self.options.capabilities
@@ -161,7 +148,6 @@ impl Links {
         self.links.lock().get(&node)?.capabilities()
     }
 
-    /// Returns the nodes whose links are up.
     #[must_use]
     pub fn up(&self) -> BTreeSet<NodeId> {
         let links = self.links.lock();

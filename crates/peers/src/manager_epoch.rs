@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! - A node's epoch never decreases.
-//! - Every ping and pong carries the epoch (`Options::about`), so a returning node learns it before any other message.
+//! - Every ping and pong carries the epoch (`Options::ping`), so a returning node learns it before any other message.
 //!
 //! # Unknown epochs
 //!
@@ -47,7 +47,6 @@ impl fmt::Display for ManagerEpoch {
 }
 
 impl ManagerEpoch {
-    /// Extracts the sender's manager epoch from a ping.
     #[must_use]
     pub fn from_ping(ping: &v1::Ping) -> Self {
         Self { era: ping.era, incarnation: ping.manager_incarnation }
@@ -65,33 +64,35 @@ impl ManagerEpoch {
 #[derive(Debug)]
 pub(crate) struct Epochs {
     own: Mutex<ManagerEpoch>,
-    pub(crate) heard: watch::Sender<ManagerEpoch>,
+    pub(crate) highest_reported: watch::Sender<ManagerEpoch>,
 }
 
 impl Default for Epochs {
     fn default() -> Self {
-        Self { own: Mutex::default(), heard: watch::Sender::new(ManagerEpoch::default()) }
+        Self {
+            own: Mutex::default(),
+            highest_reported: watch::Sender::new(ManagerEpoch::default()),
+        }
     }
 }
 
 impl Epochs {
-    /// Returns the current epoch.
     pub(crate) fn own(&self) -> ManagerEpoch {
         *self.own.lock()
     }
 
     /// Advances to this epoch, ignoring an earlier one.
-    pub(crate) fn enter(&self, reign: ManagerEpoch) {
+    pub(crate) fn enter(&self, epoch: ManagerEpoch) {
         let mut own = self.own.lock();
-        *own = reign.max(*own);
+        *own = epoch.max(*own);
     }
 
     /// Records an epoch reported by an accepted peer.
-    pub(crate) fn hear(&self, reported: ManagerEpoch) {
-        self.heard.send_if_modified(|heard| {
-            let is_later = reported > *heard;
+    pub(crate) fn observe(&self, reported: ManagerEpoch) {
+        self.highest_reported.send_if_modified(|highest_reported| {
+            let is_later = reported > *highest_reported;
             if is_later {
-                *heard = reported;
+                *highest_reported = reported;
             }
             is_later
         });

@@ -98,7 +98,6 @@ impl fmt::Debug for OnDead {
 pub struct Options {
     /// Frames from other clusters are rejected.
     pub cluster: ClusterId,
-    /// The id, addresses and roles of this node.
     pub info: NodeInfo,
     /// The incarnation of the data directory (N1).
     pub incarnation: u64,
@@ -156,8 +155,8 @@ impl Options {
 
     /// Sets the initial manager epoch to the one stored in the data directory (H6).
     #[must_use]
-    pub fn with_manager_epoch(self, reign: ManagerEpoch) -> Self {
-        self.epochs.enter(reign);
+    pub fn with_manager_epoch(self, epoch: ManagerEpoch) -> Self {
+        self.epochs.enter(epoch);
         self
     }
 
@@ -178,22 +177,21 @@ impl Options {
     }
 
     /// Advances to this manager epoch, ignoring an earlier one. The caller must have persisted it.
-    pub fn enter_epoch(&self, reign: ManagerEpoch) {
-        self.epochs.enter(reign);
+    pub fn enter_epoch(&self, epoch: ManagerEpoch) {
+        self.epochs.enter(epoch);
     }
 
     /// Records a manager epoch reported by an accepted peer.
     pub fn observe_epoch(&self, reported: ManagerEpoch) {
-        self.epochs.hear(reported);
+        self.epochs.observe(reported);
     }
 
     /// Subscribes to the highest manager epoch reported by any peer.
     #[must_use]
     pub fn watch_peer_epoch(&self) -> watch::Receiver<ManagerEpoch> {
-        self.epochs.heard.subscribe()
+        self.epochs.highest_reported.subscribe()
     }
 
-    /// Returns this node's identity for frame headers.
     #[must_use]
     pub fn sender(&self) -> Sender {
         Sender { cluster: self.cluster, node: self.info.id, incarnation: self.incarnation }

@@ -32,7 +32,6 @@ pub const PEER_FORWARDING: u64 = 1 << 0;
 /// The bit set of peer features that this release supports.
 const FEATURES: u64 = PEER_FORWARDING;
 
-/// The capabilities of a node's release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
     /// The highest supported state machine version.
@@ -53,7 +52,6 @@ impl Capabilities {
     }
 }
 
-/// Converts a lease duration to milliseconds, as sent on the wire.
 #[must_use]
 pub fn lease_ms(lease: Duration) -> u64 {
     u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)

@@ -38,7 +38,6 @@ pub const HEADER_BYTES: usize = 22;
 /// Encoding overhead per operation, in bytes.
 pub const OPERATION_OVERHEAD: usize = 12;
 
-/// Encodes the first field of an entry.
 fn kind_and_version(kind: u16, version: u16) -> u16 {
     let later = if version > MIN_MACHINE_VERSION { LATER_VERSION } else { 0 };
     kind | later | (version & VERSION_BITS)
@@ -59,7 +58,6 @@ fn split(first: u16) -> Result<(u16, u16), Malformed> {
     }
 }
 
-/// One operation on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// The target shard. Apply rejects the operation if the group does not host it (W8).
@@ -68,7 +66,6 @@ pub struct Operation {
     pub body: Bytes,
 }
 
-/// A decoded entry with operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryBody {
     /// The state machine version under which the entry was proposed.
@@ -137,13 +134,11 @@ pub struct ControlEntry {
 }
 
 impl ControlEntry {
-    /// Encodes a digest entry.
     #[must_use]
     pub fn encode_digest(&self) -> Bytes {
         self.encode(kind_and_version(DIGEST, self.version))
     }
 
-    /// Encodes a version upgrade entry.
     #[must_use]
     pub fn encode_upgrade(&self) -> Bytes {
         self.encode(UPGRADE | (self.version & VERSION_BITS))
@@ -168,7 +163,6 @@ impl ControlEntry {
     }
 }
 
-/// An entry of any kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded {
     Operations(EntryBody),
@@ -270,9 +264,9 @@ mod tests {
     #[test]
     fn upgrade_and_later_entries_use_kinds_unknown_to_first_release() {
         let control = ControlEntry { version: 2, group_time_ms: 5, wall_ms: 6 };
-        let raise = control.encode_upgrade();
-        assert_eq!(raise.as_ref(), b"\x40\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
-        check_control_entry(&raise, &Decoded::Upgrade(control));
+        let upgrade = control.encode_upgrade();
+        assert_eq!(upgrade.as_ref(), b"\x40\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
+        check_control_entry(&upgrade, &Decoded::Upgrade(control));
         let digest = control.encode_digest();
         assert_eq!(digest.as_ref(), b"\x30\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
         check_control_entry(&digest, &Decoded::Digest(control));

@@ -5,7 +5,6 @@ use annulus_peers::{BadTiming, UnreadableHistory};
 use annulus_types::ReplicaId;
 use annulus_wal::WalError;
 
-/// The reason why a host or a replica failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     #[error("write-ahead log: {0}")]
@@ -16,7 +15,6 @@ pub enum HostError {
     Raft(String),
     #[error("reading the log: {0}")]
     Io(#[from] std::io::Error),
-    /// The timing settings are inconsistent.
     #[error("{0}")]
     BadTiming(#[from] BadTiming),
     /// The replica's log is corrupt (L5).

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use crate::entry::Operation;
 pub use crate::types::group_state::{group_time_of, state_key};
 
-/// The context of the entry being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyContext {
     pub group: GroupId,
@@ -55,8 +54,7 @@ pub trait Import: Send {
     fn switched(self: Box<Self>);
 }
 
-/// Interprets operations. Calls are sequential and in log order, except that [`Machine::export`] may be called at any
-/// time.
+/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`], which may run at any time.
 pub trait Machine: Send + Sync + 'static {
     /// Applies the operations of one entry, adding changes to `batch` and returning one reply per operation. A time
     /// entry has no operations (W5).

@@ -37,22 +37,22 @@ impl Group {
         self.replica.progress.applied().machine_version
     }
 
-    /// Upgrades the group's state machine version, unless it is already at least `version`. `may` is a final check, run
+    /// Upgrades the group's state machine version, unless it is already at least `version`. `precondition` runs
     /// while proposals are paused and all earlier ones are applied. Dropping the future does not cancel the upgrade.
     ///
     /// # Errors
-    /// The error of `may`, or `BadRequest` for an unsupported version. After `NotLeader`, `NoQuorum` or `NotReady`
-    /// nothing was proposed. After `OutcomeUnknown` the upgrade may have been applied.
+    /// The error of `precondition`, or `BadRequest` for an unsupported version. After `NotLeader`, `NoQuorum` or
+    /// `NotReady` nothing was proposed. After `OutcomeUnknown` the upgrade may have been applied.
     pub async fn upgrade_version(
         self: &Arc<Self>,
         version: u16,
-        may: impl FnOnce() -> Result<(), Error> + Send + 'static,
+        precondition: impl FnOnce() -> Result<(), Error> + Send + 'static,
     ) -> Result<(), Error> {
         let (done, answer) = oneshot::channel();
         let group = Arc::clone(self);
         self.env.tasks.spawn("version upgrade", OnEnd::Ignore, async move {
             // The caller may have stopped waiting.
-            let _ = done.send(Box::pin(group.propose_upgrade(version, may)).await);
+            let _ = done.send(Box::pin(group.propose_upgrade(version, precondition)).await);
         });
         answer.await.unwrap_or_else(|_| Err(Error::unknown(ErrorKind::OutcomeUnknown)))
     }
@@ -60,7 +60,7 @@ impl Group {
     async fn propose_upgrade(
         &self,
         version: u16,
-        may: impl FnOnce() -> Result<(), Error> + Send,
+        precondition: impl FnOnce() -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let newest = self.links.own_capabilities().machine_version;
         if version > newest {
@@ -77,7 +77,7 @@ impl Group {
         if tokio::time::timeout(DRAIN_TIMEOUT, self.batcher.idle()).await.is_err() {
             return Err(Error::refused(ErrorKind::NoQuorum));
         }
-        may()?;
+        precondition()?;
         let control = ControlEntry {
             version,
             // Reuse the applied time: an upgrade does not advance group time (W5).

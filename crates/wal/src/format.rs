@@ -16,7 +16,7 @@ use crc32fast::Hasher;
 
 /// The version of a new log, and the oldest supported one. Any format change requires a new version.
 pub(crate) const OLDEST_VERSION: u8 = 1;
-/// The newest supported version. Its layout equals version 1; see [`crate::GroupLog::raise_version`].
+/// The newest supported version. Its layout equals version 1; see [`crate::GroupLog::upgrade_version`].
 pub(crate) const NEWEST_VERSION: u8 = 2;
 
 /// The disk's atomic write unit, in bytes.

@@ -280,8 +280,8 @@ impl Index {
     ) -> Option<EntryId> {
         let entries = self.logs.get(&stream)?;
         let committed = self.ledger.streams.get(&stream)?.committed;
-        let sure = index_of(committed).max(index_of(entries.before));
-        entries.membership_up_to(sure.min(Some(after.index)))
+        let last_certain = index_of(committed).max(index_of(entries.before));
+        entries.membership_up_to(last_certain.min(Some(after.index)))
     }
 
     /// The stored membership entries, oldest first.
@@ -315,8 +315,8 @@ impl Index {
         if self.tail.order.len() > 2 * self.tail.payloads + 1024 {
             let logs = &self.logs;
             self.tail.order.retain(|(stream, id)| {
-                let held = logs.get(stream).and_then(|it| it.slots.payload(it.find(*id)?));
-                held.is_some()
+                let stored = logs.get(stream).and_then(|it| it.slots.payload(it.find(*id)?));
+                stored.is_some()
             });
         }
     }
@@ -333,8 +333,9 @@ impl Index {
     pub(crate) fn gaps(&self) -> Vec<(StreamId, String)> {
         let gap = |(stream, entries): (&StreamId, &Entries)| {
             let purged = self.ledger.streams.get(stream)?.purged;
-            let (held, dropped) = (show(entries.before), show(purged));
-            let reason = format!("entries are missing: held after {held}, dropped up to {dropped}");
+            let (stored, dropped) = (show(entries.before), show(purged));
+            let reason =
+                format!("entries are missing: held after {stored}, dropped up to {dropped}");
             (entries.before != purged).then_some((*stream, reason))
         };
         self.logs.iter().filter_map(gap).collect()
@@ -368,8 +369,8 @@ impl Index {
 
     /// Whether the entry is still stored at this location.
     pub(crate) fn is_at(&self, stream: StreamId, id: EntryId, location: Location) -> bool {
-        let held = self.logs.get(&stream).and_then(|it| it.slots.location(it.find(id)?));
-        held == Some(location)
+        let stored = self.logs.get(&stream).and_then(|it| it.slots.location(it.find(id)?));
+        stored == Some(location)
     }
 
     /// Selects consecutive entries from `range.start`, up to `max_bytes` but at least one.

@@ -117,7 +117,7 @@
 //! # Format, versions 1 and 2
 //!
 //! Version 2 has the same layout as version 1. A log starts at version 1 and is upgraded when it holds data that an
-//! older release would misinterpret ([`GroupLog::raise_version`]). It is never downgraded: a segment has at least the
+//! older release would misinterpret ([`GroupLog::upgrade_version`]). It is never downgraded: a segment has at least the
 //! version of its predecessor. A release that supports only version 1 finds an unknown version under a valid checksum,
 //! reports it and stops. The layout of a segment's first 37 bytes must therefore stay the same in all future versions.
 //!

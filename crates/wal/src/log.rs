@@ -248,8 +248,7 @@ impl std::fmt::Debug for GroupLog {
 }
 
 impl GroupLog {
-    /// Appends entries with consecutive indexes. They are readable on return, and `done` is called when they are
-    /// durable.
+    /// Appends entries with consecutive indexes. They are readable on return, and durable when `done` is called.
     pub fn append(&self, entries: Vec<Entry>, done: Completion) {
         self.submit(false, Some(done), |state| {
             let mut prev = state.index.ledger.last(self.stream);
@@ -257,9 +256,10 @@ impl GroupLog {
             for Entry { id, membership, payload } in entries {
                 let next = prev.is_none_or(|prev| prev.index.checked_add(1) == Some(id.index));
                 if !next || payload.len() > MAX_PAYLOAD_BYTES {
-                    let held = prev.map_or_else(|| "nothing".to_owned(), |prev| prev.to_string());
+                    let predecessor =
+                        prev.map_or_else(|| "nothing".to_owned(), |prev| prev.to_string());
                     let bytes = payload.len();
-                    let reason = format!("entry {id} of {bytes} bytes cannot follow {held}");
+                    let reason = format!("entry {id} of {bytes} bytes cannot follow {predecessor}");
                     return Err(WalError::Rejected { reason });
                 }
                 changes.push((Change::Entry { id, prev, membership }, payload));

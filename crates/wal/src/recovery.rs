@@ -40,7 +40,6 @@ const MAX_REWRITE_BYTES: u64 = 1 << 20;
 /// Maximum number of records cached from the first pass, about 20 MB. Small in tests, to exercise both paths.
 const MAX_CACHED_RECORDS: usize = if cfg!(test) { 12 } else { 100_000 };
 
-/// Read access to the log's files.
 pub(crate) trait Files {
     fn segment(&self, number: u64) -> Result<Vec<u8>, WalError>;
     /// Reads a segment's header blocks and file length, or returns `None` on any error.
@@ -97,7 +96,6 @@ impl Recovered {
     }
 }
 
-/// The state of a segment file's header.
 enum HeaderState {
     Valid(Header),
     Uninitialised,
@@ -181,7 +179,6 @@ pub(crate) struct Resume {
 pub(crate) struct Scanner {
     weakened: Weakened,
     segments: Vec<Recovered>,
-    /// Number of records cached in `segments`.
     cached_records: usize,
     seals: BTreeMap<u64, Seal>,
     /// Segments that a durable mark or a seal refers to, and that must therefore have content.
@@ -335,7 +332,6 @@ impl Scanner {
         }
     }
 
-    /// Advances the end of the log to at least this position.
     fn extend_end(&mut self, segment: u64, offset: u64) {
         self.end = self.end.max(Position { segment, offset });
     }
@@ -426,8 +422,8 @@ impl Scanner {
     fn rewrite_small_last_segment(&mut self) {
         let Some((last, before)) = self.segments.split_last() else { return };
         let end = |segment: &Recovered| segment.parts.last().map_or(HEADER_BYTES, Part::end);
-        let is_whole = last.parts.iter().all(|part| matches!(part, Part::Intact(_)));
-        if is_whole && self.lost.is_empty() && end(last) - HEADER_BYTES <= MAX_REWRITE_BYTES {
+        let all_intact = last.parts.iter().all(|part| matches!(part, Part::Intact(_)));
+        if all_intact && self.lost.is_empty() && end(last) - HEADER_BYTES <= MAX_REWRITE_BYTES {
             let before = before.last().map_or(Position::default(), |segment| Position {
                 segment: segment.header.number,
                 offset: end(segment),
@@ -480,22 +476,24 @@ impl Replay {
     }
 
     fn part(&mut self, number: u64, part: &Part) {
-        let spot =
+        let damage_here =
             |reason: String| Damage { file: file_name(number), offset: part.offset(), reason };
         match part {
             Part::Intact(batch) => {
                 for record in &batch.records {
                     let applied = self.apply(record.stream, &record.change, Some(record.location));
                     if let Err(reason) = applied {
-                        self.damage(record.stream, spot(reason));
+                        self.damage(record.stream, damage_here(reason));
                     }
                 }
             }
             Part::Bad(Bad { manifest: Some(manifest), .. }) => {
-                self.damage_listed(manifest, &spot("a batch fails its check".to_owned()));
+                self.damage_listed(manifest, &damage_here("a batch fails its check".to_owned()));
             }
             Part::Bad(_) => {
-                self.damage_all(&spot("a batch and its manifests are unreadable".to_owned()));
+                self.damage_all(&damage_here(
+                    "a batch and its manifests are unreadable".to_owned(),
+                ));
             }
         }
     }

@@ -32,7 +32,6 @@ const ZEROS: usize = 1 << 20;
 /// A larger segment index is ignored. An index is always smaller than its segment.
 const MAX_INDEX_BYTES: u64 = 128 << 20;
 
-/// Returns a function that wraps an I/O error with the action that failed.
 pub(crate) fn failed(action: &'static str) -> impl Fn(io::Error) -> WalError {
     move |error| WalError::Failed { action, reason: error.to_string() }
 }
@@ -112,7 +111,6 @@ impl Segment {
         }
     }
 
-    /// Closes the segment for writing, with its content ending at `end`.
     pub(crate) fn close(&self, end: u64) {
         *self.written.lock() = None;
         self.end.get_or_init(|| end);
@@ -176,7 +174,6 @@ impl Segment {
     }
 }
 
-/// Manages the files in the log directory.
 pub(crate) struct Store {
     directory: Arc<Directory>,
     salt: Box<dyn FnMut() -> u64 + Send>,

@@ -20,7 +20,6 @@ use crate::index::Index;
 use crate::segment::Segment;
 use crate::{Completion, StreamId, WalError, WalStats};
 
-/// The records and the completion of one operation.
 pub(crate) struct Request {
     pub(crate) records: Vec<Record>,
     pub(crate) done: Option<Completion>,
@@ -56,7 +55,6 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// Returns an error if the log has failed or is closed.
     fn check_open(&self) -> Result<(), WalError> {
         match &self.failed {
             Some(error) => Err(error.clone()),
@@ -85,9 +83,9 @@ impl State {
     ) -> Result<Vec<Record>, WalError> {
         let mut records = Vec::new();
         for (change, payload) in changes {
-            let held = matches!(change, Change::Entry { .. }).then(|| payload.clone());
+            let cached_payload = matches!(change, Change::Entry { .. }).then(|| payload.clone());
             self.index
-                .apply(stream, &change, held, None)
+                .apply(stream, &change, cached_payload, None)
                 .map_err(|reason| WalError::Rejected { reason })?;
             records.push(Record { stream, change, payload });
         }

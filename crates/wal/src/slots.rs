@@ -27,7 +27,6 @@ struct Run {
 /// The stored entries of one log, addressed by slot number (`nth`), starting at 0.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
-    /// Index of the first entry.
     first: u64,
     locations: VecDeque<Location>,
     runs: VecDeque<Run>,

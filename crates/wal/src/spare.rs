@@ -32,7 +32,7 @@ impl Spare {
     /// Spawns the thread, which exits when the handle is dropped.
     pub(crate) fn start(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Self> {
         let path = dir.join(NAME);
-        let ((requests, lengths), (made, ready)) = (sync_channel::<u64>(1), sync_channel(1));
+        let ((requests, lengths), (created, ready)) = (sync_channel::<u64>(1), sync_channel(1));
         let target = path.clone();
         let thread = thread::Builder::new().name("wal spare".to_owned()).spawn(move || {
             for len in lengths {
@@ -41,7 +41,7 @@ impl Spare {
                     tracing::debug!(%error, "could not preallocate a log segment");
                 }
                 // A length of 0 signals failure.
-                if made.send(outcome.map_or(0, |()| len)).is_err() {
+                if created.send(outcome.map_or(0, |()| len)).is_err() {
                     return;
                 }
             }
@@ -64,9 +64,9 @@ impl Spare {
 
     /// Returns the file's path, if it is ready and has this length.
     pub(crate) fn take(&mut self, len: u64) -> Option<&Path> {
-        let made = self.ready.try_recv().ok()?;
+        let created = self.ready.try_recv().ok()?;
         self.is_requested = false;
-        (made == len).then_some(&self.path)
+        (created == len).then_some(&self.path)
     }
 }
 
@@ -94,9 +94,9 @@ pub(crate) fn make(disk: &dyn Disk, path: &Path, len: u64) -> io::Result<()> {
         return Err(io::ErrorKind::StorageFull.into());
     }
     let file = disk.open(path, Open::CreateNew)?;
-    let made = zero(&*file, 0, len).and_then(|()| file.sync_data());
-    if made.is_err() {
+    let created = zero(&*file, 0, len).and_then(|()| file.sync_data());
+    if created.is_err() {
         disk.remove_file(path)?;
     }
-    made
+    created
 }

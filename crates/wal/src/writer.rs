@@ -308,7 +308,6 @@ fn complete(completions: impl Iterator<Item = Completion>, outcome: &Result<(), 
     }
 }
 
-/// Loads the payloads of the records to rewrite.
 fn load(
     rewrites: &[Rewrite],
     found: &BTreeMap<u64, Arc<Segment>>,

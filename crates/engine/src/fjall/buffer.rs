@@ -47,7 +47,6 @@ pub(super) struct Buffer {
     closed: u64,
 }
 
-/// The buffered changes within a key range.
 #[derive(Debug)]
 pub(super) struct Overlay {
     pub(super) changes: LastChanges,

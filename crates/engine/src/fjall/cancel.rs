@@ -53,7 +53,6 @@ impl Cancel {
         version.iter_tables().any(|table| table.id() >= self.first_output)
     }
 
-    /// Fails if the compaction is cancelled.
     pub(super) fn check(&self) -> io::Result<()> {
         if !(self.is_wanted)() {
             return Ok(());

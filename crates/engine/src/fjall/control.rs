@@ -98,7 +98,6 @@ impl WriterControl {
         Ok(())
     }
 
-    /// Returns an error if the engine has failed.
     pub(super) fn check(&self) -> Result<(), EngineError> {
         self.state.lock().check()
     }
@@ -148,7 +147,6 @@ impl WriterControl {
         !state.is_stopped()
     }
 
-    /// Whether the engine is closing or has failed.
     pub(super) fn is_stopped(&self) -> bool {
         self.state.lock().is_stopped()
     }

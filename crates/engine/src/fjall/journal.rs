@@ -57,22 +57,22 @@ pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
 /// Truncates a journal at its first bad batch, and returns the remaining length.
 fn truncate_torn(path: &Path) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let whole = intact_bytes(&mut BufReader::new(&file))?;
-    if whole < file.metadata()?.len() {
-        file.set_len(whole)?;
+    let intact_len = intact_bytes(&mut BufReader::new(&file))?;
+    if intact_len < file.metadata()?.len() {
+        file.set_len(intact_len)?;
         file.sync_all()?;
     }
-    Ok(whole)
+    Ok(intact_len)
 }
 
 /// The length of the journal's prefix of intact batches.
 fn intact_bytes(journal: &mut impl Read) -> io::Result<u64> {
-    let mut whole = 0;
+    let mut intact_len = 0;
     loop {
         match batch_bytes(journal) {
-            Ok(Some(bytes)) => whole += bytes,
-            Ok(None) => return Ok(whole),
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(whole),
+            Ok(Some(bytes)) => intact_len += bytes,
+            Ok(None) => return Ok(intact_len),
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(intact_len),
             Err(error) => return Err(error),
         }
     }
@@ -107,8 +107,8 @@ fn batch_bytes(journal: &mut impl Read) -> io::Result<Option<u64>> {
         bytes += item.len() as u64;
     }
     let [3, expected @ .., m0, m1, m2, m3] = read::<13>(journal)? else { return Ok(None) };
-    let is_whole = u64::from_le_bytes(expected) == sum.digest() && [m0, m1, m2, m3] == *END;
-    Ok(is_whole.then_some(bytes + 13))
+    let is_intact = u64::from_le_bytes(expected) == sum.digest() && [m0, m1, m2, m3] == *END;
+    Ok(is_intact.then_some(bytes + 13))
 }
 
 fn read<const N: usize>(journal: &mut impl Read) -> io::Result<[u8; N]> {

@@ -52,7 +52,7 @@ impl BatchNumbers {
         for row in snapshot.range(keyspace, rows) {
             let (key, value) = row.into_inner()?;
             let number = key.get(FAMILY.len()..).and_then(number_of);
-            let (Some(number), Some(begins)) = (number, number_of(&value)) else {
+            let (Some(number), Some(first_kept)) = (number, number_of(&value)) else {
                 return Ok(Err("a batch number row is malformed".to_owned()));
             };
             if let Some((last, _)) = kept.back()
@@ -60,7 +60,7 @@ impl BatchNumbers {
             {
                 return Ok(Err(format!("batches {} to {} are missing", last + 1, number - 1)));
             }
-            oldest = Some(begins);
+            oldest = Some(first_kept);
             kept.push_back((number, snapshot.seqno()));
         }
         let first = kept.front().map(|(number, _)| *number);

@@ -52,7 +52,6 @@ struct ThrottleState {
     /// Total number of rows that compactions have kept.
     rows: AtomicUsize,
     grace_s: AtomicU64,
-    /// Number of callers waiting for compactions to finish.
     waiting: AtomicUsize,
     free_permits: Mutex<u64>,
     permit_released: Condvar,

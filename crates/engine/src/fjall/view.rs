@@ -22,7 +22,6 @@ use crate::{EngineError, Row, View};
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 type Items = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 
-/// A point-in-time view of a key range.
 pub(super) struct FjallView {
     /// Buffered changes, which are newer than the rows of the tree.
     changes: LastChanges,

@@ -11,7 +11,6 @@ use annulus_engine::{
 use bytes::Bytes;
 use tempfile::TempDir;
 
-/// The engine configurations under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Variant {
     Memory,
@@ -99,7 +98,6 @@ pub fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A range that covers all keys used by the tests.
 pub fn everything() -> Range<Bytes> {
     Bytes::new()..Bytes::from_static(&[u8::MAX; 4])
 }

@@ -10,7 +10,6 @@ mod model;
 mod quarantine;
 mod suite;
 
-/// Runs each test on each variant.
 macro_rules! on {
     ($($module:ident $variant:ident: $($suite:ident::$test:ident)*;)*) => {
         $(mod $module {

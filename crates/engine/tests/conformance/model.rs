@@ -143,12 +143,15 @@ impl Run {
 
     fn check(&self) {
         assert_eq!(all(&*self.fixture.engine), expected(&self.model, &everything(), usize::MAX));
-        for held in &self.views {
-            let read = |range, limit| held.view.rows(range, limit).expect("rows");
-            let wanted = expected(&held.model, &held.range, usize::MAX);
-            assert_eq!(paged(everything(), 3, read), wanted, "a view of {:?}", held.range);
-            for key in self.model.keys().filter(|key| held.range.contains(*key)) {
-                assert_eq!(held.view.get(key).expect("get"), held.model.get(key).cloned());
+        for open_view in &self.views {
+            let read = |range, limit| open_view.view.rows(range, limit).expect("rows");
+            let wanted = expected(&open_view.model, &open_view.range, usize::MAX);
+            assert_eq!(paged(everything(), 3, read), wanted, "a view of {:?}", open_view.range);
+            for key in self.model.keys().filter(|key| open_view.range.contains(*key)) {
+                assert_eq!(
+                    open_view.view.get(key).expect("get"),
+                    open_view.model.get(key).cloned()
+                );
             }
         }
     }

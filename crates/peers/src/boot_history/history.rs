@@ -34,7 +34,6 @@ pub(super) const FILE: &str = "peers";
 pub(super) const VERSION: u8 = 1;
 /// The maximum number of previous incarnations kept per node. The oldest is dropped first.
 pub(super) const MAX_PREVIOUS_INCARNATIONS: usize = 64;
-/// The maximum encoded size of one node.
 const MAX_NODE_BYTES: usize = 4 + 8 + 1 + MAX_PREVIOUS_INCARNATIONS * 8 + 1 + 5 * 8;
 /// The maximum number of nodes. Bounds memory and file size, and is far above any real cluster size.
 pub(super) const MAX_NODES: usize = 4096;
@@ -48,7 +47,6 @@ pub struct BootReport {
     pub incarnation: u64,
     /// The number of times the data directory has been opened.
     pub boot_counter: u64,
-    /// The random id of this boot.
     pub boot_id: u64,
     /// The position up to which the log is durable.
     pub position: Position,
@@ -77,7 +75,6 @@ impl BootReport {
     }
 }
 
-/// The latest known boot of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownBoot {
     pub(super) incarnation: u64,
@@ -101,7 +98,6 @@ impl KnownBoot {
     }
 }
 
-/// The history of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NodeHistory {
     /// The incarnation admitted by the manager, if known. No other incarnation is accepted then.
@@ -112,12 +108,10 @@ pub(super) struct NodeHistory {
     pub(super) known: Option<KnownBoot>,
 }
 
-/// Formats a log position for messages.
 fn format_position(Position { segment, offset }: Position) -> String {
     format!("segment {segment}, byte {offset}")
 }
 
-/// The result of checking a boot report against the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The report contains nothing new.
@@ -196,7 +190,6 @@ impl NodeHistory {
     }
 }
 
-/// The reason why a history file cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DecodeError {
     Corrupt,
@@ -307,7 +300,6 @@ impl History {
         true
     }
 
-    /// Returns whether the manager has admitted a different incarnation of `node`.
     pub(super) fn is_replaced(&self, node: NodeId, incarnation: u64) -> bool {
         let admitted = self.0.get(&node).and_then(|past| past.admitted);
         admitted.is_some_and(|admitted| admitted != incarnation)

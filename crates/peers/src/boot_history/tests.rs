@@ -136,8 +136,8 @@ fn pong_below_the_position_known_at_ping_time_is_fatal() {
             assert!(matches!(verdict, Verdict::Refused { dead: true, .. }), "{verdict:?}");
         }
     }
-    let other_folder = history.check(NODE, boot(8, 1, 1, 1), None);
-    assert!(matches!(other_folder, Verdict::Refused { dead: false, .. }), "{other_folder:?}");
+    let other_dir = history.check(NODE, boot(8, 1, 1, 1), None);
+    assert!(matches!(other_dir, Verdict::Refused { dead: false, .. }), "{other_dir:?}");
 
     // A late pong from an earlier boot does not affect the newer boot.
     let mut history = history_with(sixth(at(20, 40_960)));
@@ -273,14 +273,14 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 #[test]
 fn corrupt_files_fail_to_decode() {
     let whole = history_with(boot(7, 5, 50, 20)).encode();
-    for place in 0..whole.len() {
+    for byte_index in 0..whole.len() {
         let mut flipped = whole.clone();
-        flipped[place] ^= 1;
-        assert_eq!(History::decode(&flipped), Err(DecodeError::Corrupt), "byte {place}");
+        flipped[byte_index] ^= 1;
+        assert_eq!(History::decode(&flipped), Err(DecodeError::Corrupt), "byte {byte_index}");
         assert_eq!(
-            History::decode(&whole[..place]),
+            History::decode(&whole[..byte_index]),
             Err(DecodeError::Corrupt),
-            "truncated at {place}"
+            "truncated at {byte_index}"
         );
     }
     // Valid checksums over a truncated node, an invalid boot flag, and too many previous incarnations.
@@ -351,16 +351,16 @@ impl TestNode {
 #[tokio::test(start_paused = true)]
 async fn new_boot_is_accepted_only_once_durable() {
     let node = TestNode::new();
-    let lives = node.open();
+    let boot_history = node.open();
     let reported = boot(7, 1, 10, 1);
     node.disk.fail_next_syncs(1);
-    let result = lives.check_ping(NODE, reported).await;
+    let result = boot_history.check_ping(NODE, reported).await;
     assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
     // Repeating the report changes nothing, but the boot is still not durable.
     node.disk.fail_next_syncs(1);
-    let result = lives.check_ping(NODE, reported).await;
+    let result = boot_history.check_ping(NODE, reported).await;
     assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
-    assert!(lives.check_ping(NODE, reported).await.is_ok());
+    assert!(boot_history.check_ping(NODE, reported).await.is_ok());
     node.disk.crash();
     assert_eq!(node.stored(), history_with(reported));
 
@@ -379,19 +379,19 @@ async fn new_boot_is_accepted_only_once_durable() {
 #[tokio::test(start_paused = true)]
 async fn admission_is_durable_before_the_incarnation_is_accepted() {
     let node = TestNode::new();
-    let lives = node.open();
-    lives.admit(&[(NODE, 7)]).await.unwrap();
-    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    let boot_history = node.open();
+    boot_history.admit(&[(NODE, 7)]).await.unwrap();
+    boot_history.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
     node.disk.fail_next_syncs(1);
-    lives.admit(&[(NODE, 8)]).await.unwrap_err();
-    assert!(lives.is_replaced(NODE, 7), "the admission applies despite the failed write");
+    boot_history.admit(&[(NODE, 8)]).await.unwrap_err();
+    assert!(boot_history.is_replaced(NODE, 7), "the admission applies despite the failed write");
     node.disk.fail_next_syncs(1);
-    let result = lives.check_ping(NODE, boot(8, 1, 20, 1)).await;
+    let result = boot_history.check_ping(NODE, boot(8, 1, 20, 1)).await;
     assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
     // Repeating the admission changes nothing, but must keep failing until it is durable.
     node.disk.fail_next_syncs(1);
-    lives.admit(&[(NODE, 8)]).await.unwrap_err();
-    lives.admit(&[(NODE, 8)]).await.unwrap();
+    boot_history.admit(&[(NODE, 8)]).await.unwrap_err();
+    boot_history.admit(&[(NODE, 8)]).await.unwrap();
     node.disk.crash();
 
     let started_again = node.open();
@@ -409,13 +409,13 @@ async fn admission_is_durable_before_the_incarnation_is_accepted() {
 #[tokio::test(start_paused = true)]
 async fn older_state_never_overwrites_newer_state() {
     let node = TestNode::new();
-    let lives = node.open();
-    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
-    let of_the_first = lives.durable.load(Ordering::SeqCst);
-    lives.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
+    let boot_history = node.open();
+    boot_history.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    let first_change = boot_history.durable.load(Ordering::SeqCst);
+    boot_history.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
     let before = node.disk.counters();
     // Simulate the first write being scheduled late.
-    lives.store(of_the_first).unwrap();
+    boot_history.store(first_change).unwrap();
     assert_eq!(node.disk.counters(), before, "a later write already covered this change");
     assert_eq!(node.stored().0.len(), 2);
 }
@@ -423,28 +423,28 @@ async fn older_state_never_overwrites_newer_state() {
 #[tokio::test(start_paused = true)]
 async fn positions_are_persisted_every_second_or_with_the_next_write() {
     let node = TestNode::new();
-    let lives = node.open();
-    lives.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
+    let boot_history = node.open();
+    boot_history.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
     let at_offset = |offset| BootReport { position: at(1, offset), ..boot(7, 1, 10, 1) };
     let written = |offset| node.stored() == history_with(at_offset(offset));
     let before = node.disk.counters();
     for block in 3..=9 {
-        lives.check_ping(NODE, at_offset(block * 4096)).await.unwrap();
+        boot_history.check_ping(NODE, at_offset(block * 4096)).await.unwrap();
     }
     assert_eq!(node.disk.counters(), before, "higher positions are only kept in memory at first");
     let set_back = BootReport { recovered: at(1, 8 * 4096), ..boot(7, 2, 20, 2) };
-    let set_back = lives.check_ping(NODE, set_back).await;
+    let set_back = boot_history.check_ping(NODE, set_back).await;
     assert!(matches!(set_back, Err(BootCheckError::Rejected { dead: true, .. })), "{set_back:?}");
 
     tokio::time::sleep(POSITION_FLUSH_INTERVAL).await;
-    lives.check_ping(NODE, at_offset(9 * 4096)).await.unwrap();
+    boot_history.check_ping(NODE, at_offset(9 * 4096)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(written(9 * 4096), "{:?}", node.stored());
-    lives.check_ping(NODE, at_offset(10 * 4096)).await.unwrap();
+    boot_history.check_ping(NODE, at_offset(10 * 4096)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(written(9 * 4096), "the interval has not elapsed yet");
 
-    lives.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
+    boot_history.check_ping(NodeId(4), boot(8, 1, 10, 1)).await.unwrap();
     let stored = node.stored().0.get(&NODE).and_then(|past| past.known);
     assert_eq!(stored, Some(KnownBoot::begin(at_offset(10 * 4096))));
 }
@@ -452,12 +452,12 @@ async fn positions_are_persisted_every_second_or_with_the_next_write() {
 #[tokio::test(start_paused = true)]
 async fn rollback_within_a_boot_is_persisted() {
     let node = TestNode::new();
-    let lives = node.open();
-    lives.check_ping(NODE, fifth(40_960)).await.unwrap();
-    let at_ping = lives.known_boot(NODE);
-    let late = lives.check_ping(NODE, fifth(36_864)).await;
+    let boot_history = node.open();
+    boot_history.check_ping(NODE, fifth(40_960)).await.unwrap();
+    let at_ping = boot_history.known_boot(NODE);
+    let late = boot_history.check_ping(NODE, fifth(36_864)).await;
     assert!(late.is_ok(), "pings may be reordered: {late:?}");
-    let answer = lives.check_pong(NODE, fifth(36_864), at_ping).await;
+    let answer = boot_history.check_pong(NODE, fifth(36_864), at_ping).await;
     assert!(matches!(answer, Err(BootCheckError::Rejected { dead: true, .. })), "{answer:?}");
     tokio::time::sleep(Duration::from_millis(1)).await;
     node.disk.crash();
@@ -472,8 +472,8 @@ async fn corrupt_file_is_treated_as_empty() {
     node.open().check_ping(NODE, reported).await.unwrap();
     node.disk.flip_byte(Path::new("/peers"), 9).unwrap();
     assert_eq!(node.stored(), History::default());
-    let lives = node.open();
-    assert!(lives.check_ping(NODE, boot(7, 4, 9, 4)).await.is_ok(), "the history is empty");
+    let boot_history = node.open();
+    assert!(boot_history.check_ping(NODE, boot(7, 4, 9, 4)).await.is_ok(), "the history is empty");
     assert_eq!(node.stored(), history_with(boot(7, 4, 9, 4)), "the file was rewritten");
 }
 
@@ -503,7 +503,6 @@ async fn unreadable_or_unsupported_file_prevents_startup() {
     assert!(endless.starts_with("/peers: "), "{endless}");
 }
 
-/// Counts warnings.
 struct Warnings(Arc<AtomicU64>);
 
 impl tracing::Subscriber for Warnings {
@@ -529,18 +528,18 @@ async fn rejected_boot_is_logged_once() {
     let warnings = Arc::new(AtomicU64::new(0));
     let _capturing = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let node = TestNode::new();
-    let lives = node.open();
+    let boot_history = node.open();
     let (original, wiped) = (boot(7, 1, 10, 1), boot(8, 1, 20, 1));
     for _ in 0..5 {
         // Both keep retrying. Accepting one must not cause the other to be logged again.
-        assert!(lives.check_ping(NODE, original).await.is_ok());
-        assert!(lives.check_ping(NODE, wiped).await.is_err());
+        assert!(boot_history.check_ping(NODE, original).await.is_ok());
+        assert!(boot_history.check_ping(NODE, wiped).await.is_err());
     }
     assert_eq!(warnings.load(Ordering::SeqCst), 1);
     let started_again = BootReport { boot_id: 21, ..wiped };
     for _ in 0..5 {
-        assert!(lives.check_ping(NODE, started_again).await.is_err());
-        assert!(lives.check_ping(NODE, wiped).await.is_err());
+        assert!(boot_history.check_ping(NODE, started_again).await.is_err());
+        assert!(boot_history.check_ping(NODE, wiped).await.is_err());
     }
     assert_eq!(warnings.load(Ordering::SeqCst), 2);
 }
@@ -549,10 +548,10 @@ async fn rejected_boot_is_logged_once() {
 async fn dead_callback_runs_once() {
     let node = TestNode::new();
     let reported = Arc::new(Mutex::new(Vec::new()));
-    let telling = Arc::clone(&reported);
-    let on_dead = OnDead::new(move |reason| telling.lock().push(reason.to_owned()));
-    let lives = node.try_open(on_dead).unwrap_or_else(|error| panic!("{error}"));
-    lives.on_declared_dead(NODE, "rolled back").await;
-    lives.on_declared_dead(NodeId(4), "rolled back, too").await;
+    let recorded = Arc::clone(&reported);
+    let on_dead = OnDead::new(move |reason| recorded.lock().push(reason.to_owned()));
+    let boot_history = node.try_open(on_dead).unwrap_or_else(|error| panic!("{error}"));
+    boot_history.on_declared_dead(NODE, "rolled back").await;
+    boot_history.on_declared_dead(NodeId(4), "rolled back, too").await;
     assert_eq!(*reported.lock(), ["rolled back"]);
 }

@@ -5,7 +5,6 @@ use openraft::RaftMetrics;
 
 use crate::types::{LogId, Membership, TypeConfig};
 
-/// A member of a group as a replica knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberView {
     pub replica: ReplicaId,
@@ -21,7 +20,6 @@ pub struct MemberView {
 pub struct MembershipView {
     /// The index of the membership entry; also 0 if there is none yet.
     pub index: u64,
-    /// Whether the membership is known to be committed.
     pub committed: bool,
     /// Whether the membership is joint, meaning that a voter change is in progress.
     pub joint: bool,
@@ -47,7 +45,7 @@ impl MembershipView {
             known.and_then(|known| known.get(replica).cloned().flatten()).map_or(0, |id| id.index)
         };
         let configs = membership.get_joint_config();
-        let seats = membership.nodes().map(|(replica, member)| MemberView {
+        let members = membership.nodes().map(|(replica, member)| MemberView {
             replica: ReplicaId(*replica),
             node: member.node,
             voter: configs.iter().any(|config| config.contains(replica)),
@@ -57,7 +55,7 @@ impl MembershipView {
             index: id.map_or(0, |id| id.index),
             committed,
             joint: configs.len() > 1,
-            members: seats.collect(),
+            members: members.collect(),
         }
     }
 }

@@ -72,9 +72,7 @@ pub struct GroupStatus {
     pub halted: Option<String>,
     /// The members, sorted by replica id.
     pub members: Vec<MemberView>,
-    /// Index of the membership entry.
     pub membership_index: u64,
-    /// Whether that membership is known to be committed.
     pub membership_committed: bool,
     /// Whether the membership is joint, meaning that a voter change is in progress.
     pub joint: bool,
@@ -86,7 +84,6 @@ impl Group {
         self.replica.group
     }
 
-    /// The id of this node's replica.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.replica.me
@@ -198,12 +195,12 @@ impl Group {
 
     /// Serves a strict read on a follower: fetches the leader's read index and waits until it is applied.
     async fn grant_from_leader(&self) -> Result<ReadGrant, Error> {
-        let asked = self.env.clock.boot();
+        let requested_at = self.env.clock.boot();
         let Some(index) = self.fetch_read_index().await else { return Err(self.not_leader()) };
         if !self.weaken.is(Weaken::ReadBeforeApplied) {
             self.replica.progress.wait_applied(index).await;
         }
-        let age = self.env.clock.boot().since(asked);
+        let age = self.env.clock.boot().since(requested_at);
         let (role, term) = self.role();
         Ok(ReadGrant {
             served_by: ServedBy::ReadIndex,
@@ -295,7 +292,7 @@ impl Group {
             let reason = format!("no link to node {to}");
             return Err(Error::not_ready(reason));
         }
-        let held = self.batcher.pause();
+        let pause_guard = self.batcher.pause();
         let ready = tokio::time::timeout(limit, async {
             self.batcher.idle().await;
             self.wait_flushed(target.replica).await;
@@ -306,9 +303,10 @@ impl Group {
         let revoked =
             self.replica.lease.change(|state| state.view().leading == Some(vote) && state.revoke());
         // Point of no return: either the transfer starts or the term is already over.
-        let told = revoked && self.raft.trigger().transfer_leader(target.replica.0).await.is_ok();
-        drop(held);
-        if !told {
+        let is_started =
+            revoked && self.raft.trigger().transfer_leader(target.replica.0).await.is_ok();
+        drop(pause_guard);
+        if !is_started {
             return Err(self.not_leader());
         }
         let mut view = self.replica.lease.watch();
@@ -353,8 +351,8 @@ impl Group {
     /// Whether a leader was heard from within `span`, even one that is not in this replica's membership.
     #[must_use]
     pub fn has_heard_leader(&self, span: Duration) -> bool {
-        let (now, heard) = (self.env.clock.boot(), self.replica.promises.heard());
-        heard.is_some_and(|heard| now.since(heard.at) <= span)
+        let (now, last_contact) = (self.env.clock.boot(), self.replica.promises.last_contact());
+        last_contact.is_some_and(|last_contact| now.since(last_contact.at) <= span)
     }
 
     pub(crate) fn not_leader(&self) -> Error {
@@ -422,7 +420,6 @@ impl Group {
         }
     }
 
-    /// This replica's role and term.
     #[must_use]
     pub fn role(&self) -> (Role, u64) {
         let metrics = self.raft.server_metrics().borrow_watched().clone();

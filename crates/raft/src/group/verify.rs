@@ -2,7 +2,7 @@
 //! own. `replica::digest` computes the digests.
 //!
 //! [`Group::verify`] checks one member before a move promotes it. [`Group::verify_voters`] checks all voters at one
-//! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] marks the others as distrusted:
+//! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] distrusts the others:
 //! they stop serving reads, give up leadership and are replaced.
 //!
 //! # Invariants
@@ -36,8 +36,7 @@ use crate::types::{Command, entry_id, log_id, log_id_from_wire, log_id_to_wire};
 
 /// The delay between requests for a pending digest.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a member may be unreachable before its verdict is unknown. A broken link reconnects within a few hundred
-/// milliseconds.
+/// How long a member may be unreachable before its verdict is unknown. A broken link reconnects well within this.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same limit during a move, where waiting is cheaper than computing another digest.
 const MOVE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,13 +55,11 @@ pub enum Verdict {
     Unknown,
 }
 
-/// One replica in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparedReplica {
     pub replica: ReplicaId,
     pub node: NodeId,
     pub verdict: Verdict,
-    /// The digest that the replica reported.
     pub digest: Option<Arc<Digest>>,
     /// Why there is no digest; empty when there is one.
     pub reason: String,
@@ -133,8 +130,8 @@ impl Group {
     async fn compare(&self, (replica, node): (ReplicaId, NodeId)) -> Result<bool, Error> {
         self.check_trusted()?;
         self.require_lease()?;
-        let mut seats = self.membership().members.into_iter();
-        let is_member = seats.any(|member| (member.replica, member.node) == (replica, node));
+        let mut members = self.membership().members.into_iter();
+        let is_member = members.any(|member| (member.replica, member.node) == (replica, node));
         if !is_member || replica == self.replica() {
             let message = format!("replica {replica} on node {node} is not another member");
             return Err(Error::bad_request("seat", message));
@@ -155,21 +152,21 @@ impl Group {
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `NotReady` if the leader's
     /// own digest is missing or late; a retry proposes a new entry.
     pub async fn verify_voters(&self, limit: Duration) -> Result<Comparison, Error> {
-        let began = self.env.clock.boot();
+        let started = self.env.clock.boot();
         let led = tokio::time::timeout(limit, Box::pin(self.lead_digest())).await;
         let Ok(led) = led else {
             return Err(Error::not_ready("the leader's own digest was not ready in time"));
         };
         let (at, own) = led?;
-        let took = self.env.clock.boot().since(began);
+        let took = self.env.clock.boot().since(started);
         // Followers have as much to hash as the leader. Cap the wait, in case one has stopped applying entries.
         let left = limit.saturating_sub(took).min(took * 4 + CATCH_UP_TIMEOUT);
         let mut others: Vec<MemberView> = self.membership().members;
         let mine = others.iter().find(|member| member.replica == self.replica()).copied();
         let Some(mine) = mine else { return Err(self.not_leader()) };
         others.retain(|member| member.voter && member.replica != mine.replica);
-        let asked = others.iter().map(|member| self.compare_other(*member, at, &own, left));
-        let others = join_all(asked).await;
+        let pending = others.iter().map(|member| self.compare_other(*member, at, &own, left));
+        let others = join_all(pending).await;
         let leader = ComparedReplica {
             replica: mine.replica,
             node: mine.node,
@@ -221,8 +218,8 @@ impl Group {
         limit: Duration,
     ) -> ComparedReplica {
         let (replica, node) = (member.replica, member.node);
-        let asked = Box::pin(self.digest_of(replica, node, at, UNREACHABLE_TIMEOUT));
-        let found = match tokio::time::timeout(limit, asked).await {
+        let pending = Box::pin(self.digest_of(replica, node, at, UNREACHABLE_TIMEOUT));
+        let found = match tokio::time::timeout(limit, pending).await {
             Ok(found) => found,
             Err(_) => Err(timeout_error(replica, node)),
         };
@@ -289,13 +286,13 @@ impl Group {
         }
     }
 
-    /// Polls another replica for its digest. Fails once the replica has been unreachable for `patience`.
+    /// Polls another replica for its digest. Fails once the replica has been unreachable for `unreachable_timeout`.
     async fn digest_of(
         &self,
         replica: ReplicaId,
         node: NodeId,
         at: EntryId,
-        patience: Duration,
+        unreachable_timeout: Duration,
     ) -> Result<Found, Error> {
         let route = Route { group: self.id(), from: self.replica(), to: replica };
         let entry = Some(log_id_to_wire(&log_id(at)));
@@ -314,7 +311,7 @@ impl Group {
                 }
                 Err(error) => {
                     let now = self.env.clock.boot();
-                    if now.since(*unreachable_since.get_or_insert(now)) >= patience {
+                    if now.since(*unreachable_since.get_or_insert(now)) >= unreachable_timeout {
                         let reason = format!("replica {replica} on node {node}: {error}");
                         return Err(Error::not_ready(reason));
                     }
@@ -342,7 +339,6 @@ impl Group {
         }
     }
 
-    /// Builds the reply to a leader's digest request.
     pub(crate) fn digest_reply(&self, request: v1::DigestRequest) -> Body {
         let Some(at) = request.entry.map(|entry| entry_id(&log_id_from_wire(entry))) else {
             let reason = "digest request without an entry id".to_owned();
@@ -388,17 +384,17 @@ mod tests {
 
     #[test]
     fn voters_that_differ_from_majority_are_outvoted() {
-        let judged = |states: &[u128]| {
+        let outvoted_among = |states: &[u128]| {
             let voters: Vec<ComparedReplica> =
                 (1..).zip(states).map(|(id, of)| voter(id, *of)).collect();
             let outvoted = outvoted(&voters.iter().collect::<Vec<_>>());
             outvoted.map(|replicas| replicas.into_iter().map(|id| id.0).collect::<Vec<_>>())
         };
-        assert_eq!(judged(&[5, 5, 5]), Some(vec![]));
-        assert_eq!(judged(&[5, 6, 5]), Some(vec![2]));
-        assert_eq!(judged(&[0, 6, 6]), Some(vec![1]));
-        assert_eq!(judged(&[5, 6, 7]), None);
-        assert_eq!(judged(&[5, 6]), None, "two differing voters have no majority");
+        assert_eq!(outvoted_among(&[5, 5, 5]), Some(vec![]));
+        assert_eq!(outvoted_among(&[5, 6, 5]), Some(vec![2]));
+        assert_eq!(outvoted_among(&[0, 6, 6]), Some(vec![1]));
+        assert_eq!(outvoted_among(&[5, 6, 7]), None);
+        assert_eq!(outvoted_among(&[5, 6]), None, "two differing voters have no majority");
         let away = ComparedReplica { verdict: Verdict::Unknown, ..voter(3, 0) };
         assert_eq!(outvoted(&[&voter(1, 5), &voter(2, 5), &away]), Some(vec![]));
         assert_eq!(outvoted(&[&voter(1, 5), &away]), None);

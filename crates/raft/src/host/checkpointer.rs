@@ -77,11 +77,9 @@ impl Pause {
     }
 }
 
-/// The schedule of one replica's next export.
 #[derive(Default)]
 struct Schedule {
-    /// The entry that the export must include. It does not advance with the log, or a slow replica would never reach
-    /// it.
+    /// The entry that the export must include. It stays fixed, or a slow replica would never reach it.
     target: Option<u64>,
     retry_delay: Duration,
     retry_at: Option<Instant>,
@@ -153,8 +151,7 @@ fn is_healthy(group: &Group) -> bool {
 }
 
 impl Host {
-    /// Verifies a replica's checkpoint files, if the engine needs any. Missing or corrupt files are rewritten in the
-    /// background.
+    /// Verifies a replica's checkpoint files, if the engine needs any. Bad or missing files are rewritten later.
     pub async fn verify_checkpoint(&self, group: &Group) {
         if self.engine.is_crash_safe() {
             return;

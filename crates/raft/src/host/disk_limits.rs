@@ -22,32 +22,31 @@ use crate::replica::disk_space::DiskSpace;
 const TRANSFER_RETRY_MS: u32 = 200;
 
 impl Host {
-    /// Reports the current free space of this node's disk.
-    pub fn set_disk_space(&self, room: DiskSpace) {
-        self.disk_room.set(room);
-        self.options.own.set_short_of_disk(room <= DiskSpace::Reserve);
+    pub fn set_disk_space(&self, space: DiskSpace) {
+        self.disk_space.set(space);
+        self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
     }
 
     /// The current size limit of the log, in bytes.
     pub(crate) fn log_budget(&self) -> u64 {
         let budget = self.options.log_budget;
-        if self.disk_room.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
+        if self.disk_space.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
     }
 
     /// Updates a replica's limits from the free space on its group's nodes.
     pub(crate) fn update_disk_limits(&self, group: &Group) {
         let replica = &group.replica;
-        let (own, seats) = (self.options.own.info.id, replica.members.all());
+        let (own, members) = (self.options.own.info.id, replica.members.all());
         let is_short = |node: NodeId| self.links.is_short_of_disk(node);
-        let is_any_short = seats.values().any(|node| is_short(*node));
+        let is_any_short = members.values().any(|node| is_short(*node));
         // While any node is short of space, an unreachable node counts as having none.
         let is_gone = |node: NodeId| is_any_short && node != own && !self.links.is_up(node);
         let has_room = |voter| {
-            let node = seats.get(&voter).copied();
+            let node = members.get(&voter).copied();
             u64::from(node.is_none_or(|node| !is_short(node) && !is_gone(node)))
         };
         let is_group_short = is_any_short && replica.lease.quorum(has_room) == Some(0);
-        let rejects_entries = self.disk_room.is_at_most(DiskSpace::None) && !is_group_short;
+        let rejects_entries = self.disk_space.is_at_most(DiskSpace::None) && !is_group_short;
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
     }

@@ -9,11 +9,11 @@ use crate::host::Host;
 impl Host {
     /// Tries to transfer every leadership to a reachable voter, allowing `limit` per group.
     pub async fn transfer_leaderships(&self, limit: Duration) {
-        let handed = self
+        let transferred = self
             .groups()
             .into_iter()
             .map(|group| async move { self.transfer_leadership(&group, limit).await });
-        futures_util::future::join_all(handed).await;
+        futures_util::future::join_all(transferred).await;
         let over = self.groups().into_iter().map(|group| async move {
             let mut view = group.replica.lease.watch();
             // Wait until a successor's vote ends the leadership, or until the timeout.
@@ -46,7 +46,6 @@ impl Host {
     }
 }
 
-/// Logs when this replica gains or loses leadership.
 pub(crate) async fn log_leadership_changes(group: Arc<Group>) {
     let (replica, id) = (group.replica(), group.id());
     let mut lease = group.replica.lease.watch();

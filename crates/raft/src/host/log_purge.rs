@@ -41,7 +41,6 @@ const MAX_RETENTION_BUDGETS: u64 = 8;
 /// The index up to which openraft was asked to purge each replica's log.
 type RequestedPurges = BTreeMap<StreamId, u64>;
 
-/// Spawns the task that keeps the log within its budget.
 pub(crate) fn spawn(host: &Arc<Host>) {
     let weak = Arc::downgrade(host);
     host.env.tasks.spawn_until_stop("log purger", async move {
@@ -192,13 +191,13 @@ impl Group {
             // The entries that a log reset dropped are now durable in the engines (L7).
             self.log.purge(purged);
         }
-        let held = self.log.last_below(segment)?;
+        let last_in_segments = self.log.last_below(segment)?;
         let slowest = if retain_for_followers {
             self.slowest(&membership, purged.map_or(0, |id| id.index))
         } else {
             u64::MAX
         };
-        let upto = held.min(max_purge_index).min(slowest);
+        let upto = last_in_segments.min(max_purge_index).min(slowest);
         if purged.is_some_and(|purged| purged.index >= upto) || upto == 0 {
             return None;
         }

@@ -30,7 +30,7 @@ use crate::host::registry::Registry;
 use crate::metrics::traffic::{Meter, MoveTraffic};
 use crate::metrics::work::WriteStats;
 use crate::proposal::batcher::QueueBudget;
-use crate::replica::disk_space::NodeDiskRoom;
+use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::long_work::LongWork;
 use crate::weaken::Weakened;
@@ -46,14 +46,12 @@ pub struct Host {
     pub(crate) long_work: Option<Arc<LongWork>>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) registry: Registry,
-    pub(crate) disk_room: NodeDiskRoom,
-    /// The memory budget for queued operations.
+    pub(crate) disk_space: NodeDiskSpace,
     pub(crate) queue_budget: Arc<QueueBudget>,
     pub(crate) weaken: Weakened,
 }
 
 impl Host {
-    /// The group, if this node has a replica of it.
     #[must_use]
     pub fn group(&self, id: GroupId) -> Option<Arc<Group>> {
         self.registry.group(id)
@@ -101,7 +99,6 @@ impl Host {
         self.meter.read()
     }
 
-    /// The write counters since the process started.
     #[must_use]
     pub fn write_stats(&self) -> WriteStats {
         self.meter.work.read(self.links.frames())
@@ -117,7 +114,6 @@ impl Host {
         &self.links.book
     }
 
-    /// Whether the link to `node` is up.
     #[must_use]
     pub fn is_linked(&self, node: NodeId) -> bool {
         self.links.is_up(node)
@@ -175,17 +171,17 @@ impl Host {
     /// Switches to this manager epoch unless it is older than the current one. Manager replicas of other epochs are no
     /// longer opened, and their messages are rejected (H6). The caller must have stored the epoch. [`Host::deposed`]
     /// lists the replicas left over from earlier epochs.
-    pub fn enter_manager_epoch(&self, reign: ManagerEpoch) {
-        self.options.own.enter_epoch(reign);
+    pub fn enter_manager_epoch(&self, epoch: ManagerEpoch) {
+        self.options.own.enter_epoch(epoch);
     }
 
     /// The manager replicas in the data directory that belong to another manager epoch.
     #[must_use]
     pub fn deposed(&self) -> Vec<ReplicaId> {
-        let reign = self.manager_epoch();
-        let held =
+        let epoch = self.manager_epoch();
+        let stored =
             self.stored_replicas().into_iter().filter(|(group, _)| *group == GroupId::MANAGER);
-        held.map(|(_, replica)| replica).filter(|replica| !reign.admits(*replica)).collect()
+        stored.map(|(_, replica)| replica).filter(|replica| !epoch.admits(*replica)).collect()
     }
 
     /// Stops every group. All leases are revoked first, so that no reads are served during shutdown.

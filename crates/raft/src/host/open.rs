@@ -37,11 +37,9 @@ use crate::types::group_state::GroupState;
 use crate::types::{MemberNode, Seeded, entry_id};
 use crate::weaken::Weaken;
 
-/// A replica to be opened.
 #[derive(Clone, Debug)]
 pub struct GroupSpec {
     pub group: GroupId,
-    /// The id of this node's replica.
     pub replica: ReplicaId,
     /// The initial members for bootstrapping a new group. If empty, the replica waits for a leader's log.
     pub initial_members: BTreeMap<ReplicaId, NodeId>,
@@ -82,20 +80,20 @@ impl Host {
         if self.wal.tombstones().contains(&stream) {
             return Err(HostError::Tombstone(spec.replica));
         }
-        let held = self.wal.streams().contains(&stream);
-        self.check_no_conflict(stream, held)?;
-        if !held {
+        let existed = self.wal.streams().contains(&stream);
+        self.check_no_conflict(stream, existed)?;
+        if !existed {
             let (done, durable) = oneshot::channel();
             self.wal.create(stream, Box::new(move |result| drop(done.send(result))));
             durable.await.map_err(|_| WalError::Closed)??;
         }
         self.check_log(stream)?;
-        let built = self.build(&spec, machine, held).await;
+        let built = self.build(&spec, machine, existed).await;
         // Corruption in old entries is detected only when they are read.
         let group = built.or_else(|error| self.check_log(stream).and(Err(error)))?;
         self.registry.opened(&group);
         Seeded::scope(self.env.random.u64(), async { group.raft.run() }).await;
-        self.spawn_replica_tasks(&group, held);
+        self.spawn_replica_tasks(&group, existed);
         Self::initialise(&group, &spec).await?;
         Ok(group)
     }
@@ -125,14 +123,14 @@ impl Host {
         &self,
         spec: &GroupSpec,
         machine: Arc<dyn Machine>,
-        held: bool,
+        existed: bool,
     ) -> Result<Arc<Group>, HostError> {
         let stream = StreamId { group: spec.group, replica: spec.replica };
         let log = self.wal.log(stream)?;
         if let Some((begins_after, reason)) = self.registry.absent(stream) {
             return Err(HostError::StateLost { begins_after, reason });
         }
-        self.claim(stream, held, &machine).await?;
+        self.claim(stream, existed, &machine).await?;
         let loaded =
             Box::pin(load_or_rebuild(&self.snapshots, &self.engine, stream, &log, &machine)).await;
         if let Err(HostError::StateLost { begins_after, reason }) = &loaded {
@@ -146,7 +144,7 @@ impl Host {
         let timing = self.options.own.timing;
         let lease_timing = LeaseTiming { promise: timing.lease, silence: timing.lease * 2 };
         let lease = LeaderLease::new(LeaseState::new(spec.replica, lease_timing, self.weaken));
-        let quarantined = held && !self.weaken.is(Weaken::NoQuarantine);
+        let quarantined = existed && !self.weaken.is(Weaken::NoQuarantine);
         let replica = ReplicaState::new(
             spec.group,
             spec.replica,
@@ -164,7 +162,7 @@ impl Host {
         let store = LogStore::open(log.clone(), Arc::clone(&replica), base)?;
         if state.is_upgraded() {
             // Normally a no-op, unless the engine's state was produced with another log.
-            store.raise_version().await?;
+            store.upgrade_version().await?;
         }
         let (engine, snapshots) = (Arc::clone(&self.engine), Arc::clone(&self.snapshots));
         let (own, applying) = (Arc::clone(&replica), Arc::clone(&machine));
@@ -257,19 +255,19 @@ impl Host {
         config.validate().map_err(|error| HostError::Raft(error.to_string()))
     }
 
-    /// Closes the group's halted or distrusted replica so that `newcomer` can replace it. The old replica is reported
-    /// as absent from then on. Does nothing if no other replica is open. Not cancel-safe.
+    /// Closes the group's halted or distrusted replica so that `new_replica` can replace it. The old replica is
+    /// reported as absent from then on. Does nothing if no other replica is open. Not cancel-safe.
     ///
     /// # Errors
     /// `Occupied` if the open replica is healthy, or if it does not stop in time; retry in that case.
     pub async fn close_failed_replica(
         &self,
         group: GroupId,
-        newcomer: ReplicaId,
+        new_replica: ReplicaId,
     ) -> Result<(), HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let mut failed = self.registry.closing_of(group);
-        if let Some(open) = self.group(group).filter(|open| open.replica() != newcomer) {
+        if let Some(open) = self.group(group).filter(|open| open.replica() != new_replica) {
             let replica = open.replica();
             let reason = open.replica.health.halted().or_else(|| open.replica.health.distrusted());
             // A replica that stops during node shutdown has not failed.
@@ -284,18 +282,22 @@ impl Host {
                 tracing::warn!(%group, %replica, %error, "cannot close a failed replica yet");
                 return Err(HostError::Occupied(replica));
             }
-            tracing::warn!(%group, %replica, %newcomer, "closed a failed replica for its replacement");
+            tracing::warn!(%group, %replica, newcomer = %new_replica, "closed a failed replica for its replacement");
         }
         Ok(())
     }
 
     /// Checks that no other replica of the group in this data directory conflicts with `stream`.
-    pub(crate) fn check_no_conflict(&self, stream: StreamId, held: bool) -> Result<(), HostError> {
-        if let Some(ending) = self.registry.closing_of(stream.group).into_iter().next() {
-            return Err(HostError::Occupied(ending));
+    pub(crate) fn check_no_conflict(
+        &self,
+        stream: StreamId,
+        existed: bool,
+    ) -> Result<(), HostError> {
+        if let Some(closing) = self.registry.closing_of(stream.group).into_iter().next() {
+            return Err(HostError::Occupied(closing));
         }
         let open = self.group(stream.group).map(|group| group.replica());
-        if held {
+        if existed {
             return open.map_or(Ok(()), |other| Err(self.mark_superseded(stream, other)));
         }
         let mut others = self.wal.streams().into_iter().filter(|other| {
@@ -315,12 +317,11 @@ impl Host {
         HostError::StateLost { begins_after: 0, reason }
     }
 
-    /// Makes `stream` the owner of its group's rows in the engine. An existing replica keeps the rows; a new one starts
-    /// empty.
+    /// Makes `stream` the owner of its group's engine rows. An existing replica keeps them; a new one starts empty.
     pub(crate) async fn claim(
         &self,
         stream: StreamId,
-        held: bool,
+        existed: bool,
         machine: &Arc<dyn Machine>,
     ) -> Result<(), HostError> {
         let StreamId { group, replica } = stream;
@@ -328,14 +329,14 @@ impl Host {
             return Ok(());
         }
         match ownership::owner(self.engine.as_ref(), group)? {
-            Some(found) if held && found == replica => return Ok(()),
-            Some(other) if held => return Err(self.mark_superseded(stream, other)),
+            Some(found) if existed && found == replica => return Ok(()),
+            Some(other) if existed => return Err(self.mark_superseded(stream, other)),
             _ => {}
         }
         let (engine, machine) = (Arc::clone(&self.engine), Arc::clone(machine));
         let claim = move || -> io::Result<()> {
             let mut batch = annulus_engine::Batch::default();
-            if !held {
+            if !existed {
                 machine.destroy(&mut batch);
                 ownership::clear(engine.as_ref(), group, &mut batch).map_err(io::Error::other)?;
             }

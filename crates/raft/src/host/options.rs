@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-/// The configuration of a [`Host`](crate::Host).
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This node's identity and the cluster's timing. The host owns the `snapshots` subdirectory of the data directory.
     pub own: annulus_peers::Options,
-    /// For tests: leaders delay each applied batch by a random time below this, so that followers get ahead. Normally
-    /// zero.
+    /// For tests: leaders delay each applied batch by a random time below this, so that followers get ahead.
     pub slow_apply: Duration,
-    /// The state machine version to which the manager upgrades the cluster (W8). [`annulus_peers::DEFAULT_MACHINE_VERSION`]
-    /// except in tests.
+    /// The state machine version to which the manager upgrades the cluster (W8). Only tests override
+    /// [`annulus_peers::DEFAULT_MACHINE_VERSION`].
     pub machine_goal: u16,
     /// The log size in bytes above which it is purged; `u64::MAX` disables purging.
     pub log_budget: u64,

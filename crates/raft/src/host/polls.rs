@@ -67,8 +67,8 @@ impl Group {
 
     /// The microseconds elapsed since a time returned by [`Group::current_as_of`].
     #[must_use]
-    pub fn age_us(&self, vouched: BootTime) -> u64 {
-        self.env.clock.boot().0.saturating_sub(vouched.0)
+    pub fn age_us(&self, as_of: BootTime) -> u64 {
+        self.env.clock.boot().0.saturating_sub(as_of.0)
     }
 
     /// The replica's staleness bound in microseconds; `None` if unknown (R4). For status reports; reads must follow the
@@ -81,12 +81,14 @@ impl Group {
 
 impl Host {
     /// Returns read indexes for the polled groups in which this node holds a valid lease.
-    pub(crate) fn answer_poll(&self, asker: NodeId, poll: &v1::Poll) -> v1::Polled {
+    pub(crate) fn answer_poll(&self, requester: NodeId, poll: &v1::Poll) -> v1::Polled {
         let items = poll.items.iter().take(MAX_POLL_ITEMS);
-        v1::Polled { items: items.filter_map(|item| self.answer_poll_item(asker, item)).collect() }
+        v1::Polled {
+            items: items.filter_map(|item| self.answer_poll_item(requester, item)).collect(),
+        }
     }
 
-    fn answer_poll_item(&self, asker: NodeId, item: &v1::PollItem) -> Option<v1::PolledItem> {
+    fn answer_poll_item(&self, requester: NodeId, item: &v1::PollItem) -> Option<v1::PolledItem> {
         let group = self.group(GroupId(item.group))?;
         let replica = &group.replica;
         if replica.me.0 != item.to {
@@ -101,7 +103,7 @@ impl Host {
         } else {
             return None;
         };
-        let is_member = replica.members.node_of(ReplicaId(item.from)) == Some(asker);
+        let is_member = replica.members.node_of(ReplicaId(item.from)) == Some(requester);
         is_member.then(|| {
             replica.progress.want_commit(index);
             replica.checkpoints.record_report(ReplicaId(item.from), item.checkpoint);
@@ -111,7 +113,6 @@ impl Host {
     }
 }
 
-/// Spawns the polling task.
 pub(crate) fn spawn(host: &Arc<Host>) {
     let asking = Arc::downgrade(host);
     let every = host.options.own.timing.poll;

@@ -58,7 +58,6 @@ impl Registry {
         self.closing.lock().remove(&stream);
     }
 
-    /// The replicas of `group` that are still closing.
     pub(crate) fn closing_of(&self, group: GroupId) -> Vec<ReplicaId> {
         let closing = self.closing.lock();
         let streams = closing.keys().filter(|stream| stream.group == group);

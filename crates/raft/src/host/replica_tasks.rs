@@ -15,8 +15,8 @@ use crate::replica::digest::DigestWorker;
 use crate::weaken::Weaken;
 
 impl Host {
-    /// Spawns the replica's tasks. `held` is set if the replica existed before this process opened it.
-    pub(crate) fn spawn_replica_tasks(&self, group: &Arc<Group>, held: bool) {
+    /// Spawns the replica's tasks. `existed` is set if the replica existed before this process opened it.
+    pub(crate) fn spawn_replica_tasks(&self, group: &Arc<Group>, existed: bool) {
         let (batcher, raft) = (Arc::clone(&group.batcher), group.raft.clone());
         let (replica, tasks) = (Arc::clone(&group.replica), self.env.tasks.clone());
         let pacer = ExpiryPacer {
@@ -24,10 +24,10 @@ impl Host {
             max_backlog_bytes: self.options.backlog_bytes,
         };
         self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
-            let packing = AssertUnwindSafe(batcher.run(raft, pacer)).catch_unwind();
+            let batching = AssertUnwindSafe(batcher.run(raft, pacer)).catch_unwind();
             tokio::select! {
                 // The node cannot work without the batcher, whether it returned or panicked.
-                _ = packing => tasks.request_stop("task batcher ended"),
+                _ = batching => tasks.request_stop("task batcher ended"),
                 // The replica is being destroyed.
                 () = replica.health.until_ended() => {}
             }
@@ -44,7 +44,7 @@ impl Host {
 
         group.replica.digests.begin();
         let worker = DigestWorker {
-            of: StreamId { group: group.id(), replica: group.replica() },
+            stream: StreamId { group: group.id(), replica: group.replica() },
             digests: Arc::clone(&group.replica.digests),
             store: Arc::clone(&self.snapshots),
             engine: Arc::clone(&self.engine),
@@ -59,7 +59,7 @@ impl Host {
             }
         });
 
-        if held {
+        if existed {
             let raft = group.raft.clone();
             let lease = self.options.own.timing.lease;
             self.env.tasks.spawn("vote quarantine", OnEnd::Ignore, async move {

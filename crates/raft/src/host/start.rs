@@ -13,15 +13,14 @@ use crate::host::options::Options;
 use crate::host::registry::Registry;
 use crate::host::{checkpointer, log_purge, polls, ticker};
 use crate::proposal::batcher::QueueBudget;
-use crate::replica::disk_space::NodeDiskRoom;
+use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::long_work::LongWork;
 use crate::storage::ownership;
 use crate::weaken::{Weaken, Weakened};
 
 impl Host {
-    /// Creates the host and spawns its background tasks. The caller runs the log's writer and opens the groups
-    /// afterwards.
+    /// Creates the host and spawns its background tasks. The caller then runs the log's writer and opens the groups.
     ///
     /// # Errors
     /// If the timing settings are inconsistent, or the stored boot history of other nodes cannot be read.
@@ -62,7 +61,7 @@ impl Host {
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
         let host = Arc::new(Self {
             env: env.clone(),
-            disk_room: NodeDiskRoom::default(),
+            disk_space: NodeDiskSpace::default(),
             queue_budget: Arc::new(QueueBudget::new(options.queue_bytes)),
             options,
             engine,

@@ -102,21 +102,22 @@ fn must_campaign(host: &Host, group: &Group) -> bool {
     if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
         return false;
     }
-    let Some(heard) = replica.promises.heard() else { return false };
-    let seats = replica.members.all();
-    let Some(leader) = seats.get(&heard.vote.leader) else { return false };
-    let has_resigned = replica.promises.has_resigned(heard) && replica.lease.honors_resignation();
+    let Some(last_contact) = replica.promises.last_contact() else { return false };
+    let members = replica.members.all();
+    let Some(leader) = members.get(&last_contact.vote.leader) else { return false };
+    let has_resigned =
+        replica.promises.has_resigned(last_contact) && replica.lease.honors_resignation();
     if !has_resigned && !host.links.is_suspected(*leader, now) {
         return false;
     }
-    let rivals = seats.keys().filter(|id| **id != heard.vote.leader);
+    let rivals = members.keys().filter(|id| **id != last_contact.vote.leader);
     let rank = rivals.take_while(|id| **id != replica.me).count();
     let election = host.links.round_trip() * 2;
-    let patience = host.options.own.timing.lease
+    let campaign_delay = host.options.own.timing.lease
         + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
     let voting =
         replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
-    now.since(heard.at) >= patience && !voting
+    now.since(last_contact.at) >= campaign_delay && !voting
 }
 
 fn ask_read_index(host: &Arc<Host>, group: &Arc<Group>) {

@@ -62,7 +62,6 @@ impl LeaseTiming {
 /// promises forever; a leader that depends on it can commit nothing and must let another leader be elected.
 const MAX_PROMISE_ONLY_PERIOD: Duration = Duration::from_secs(30);
 
-/// The leader's record of contact with one follower.
 #[derive(Clone, Copy, Debug, Default)]
 struct FollowerContact {
     /// The send time of the newest heartbeat that the follower confirmed, by a promise or a reply.
@@ -72,7 +71,7 @@ struct FollowerContact {
     /// The arrival time of the last reply to any request.
     replied: Option<BootTime>,
     /// The arrival time of the last message that keeps the leader sending.
-    heard: Option<BootTime>,
+    last_heard: Option<BootTime>,
 }
 
 #[derive(Debug)]
@@ -122,8 +121,7 @@ impl LeaseState {
         self.configs = configs;
     }
 
-    /// Call this before a vote is saved. This replica's own committed vote starts its leadership; any other vote ends
-    /// it.
+    /// Call this before saving a vote. This replica's own committed vote starts its leadership; any other ends it.
     pub(crate) fn vote_saved(&mut self, vote: Vote, now: BootTime) {
         if vote.committed && vote.leader == self.me {
             let same = self.leading.as_ref().is_some_and(|leading| leading.vote == vote);
@@ -176,7 +174,7 @@ impl LeaseState {
         let contact = leading.contact.entry(follower).or_default();
         let replied = contact.replied.map_or(leading.since, |at| at.max(leading.since));
         if now.since(replied) <= MAX_PROMISE_ONLY_PERIOD {
-            contact.heard = contact.heard.max(Some(now));
+            contact.last_heard = contact.last_heard.max(Some(now));
         }
         if !leading.revoked {
             contact.confirmed = contact.confirmed.max(Some(t0));
@@ -187,7 +185,7 @@ impl LeaseState {
     pub(crate) fn replied(&mut self, vote: Vote, follower: ReplicaId, now: BootTime) {
         if let Some(contact) = self.contact(vote, follower) {
             contact.replied = contact.replied.max(Some(now));
-            contact.heard = contact.heard.max(Some(now));
+            contact.last_heard = contact.last_heard.max(Some(now));
         }
     }
 
@@ -260,10 +258,10 @@ impl LeaseState {
     /// periodically; otherwise it would renew its followers' promises forever and block elections.
     pub(crate) fn may_send(&self, now: BootTime) -> bool {
         let Some(leading) = &self.leading else { return true };
-        let heard = self
-            .quorum_moment(|id| leading.contact.get(&id)?.heard)
+        let last_heard = self
+            .quorum_moment(|id| leading.contact.get(&id)?.last_heard)
             .map_or(leading.since, |moment| moment.max(leading.since));
-        let gap = now.since(heard);
+        let gap = now.since(last_heard);
         if gap <= self.timing.promise {
             return true;
         }
@@ -317,8 +315,7 @@ impl LeaderLease {
         }
     }
 
-    /// Updates the state and publishes the result. The atomics are stored under the lock, so that updates are published
-    /// in order.
+    /// Updates the state and publishes the result. The atomics are stored under the lock, to keep updates in order.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut LeaseState) -> T) -> T {
         let mut lease_state = self.lease_state.lock();
         let result = change(&mut lease_state);
@@ -348,8 +345,7 @@ impl LeaderLease {
         }
     }
 
-    /// Waits for the next [`LeaderLease::change`] after this call, even if it happens before the future is first
-    /// polled.
+    /// Waits for the next [`LeaderLease::change`] after this call, even one that precedes the future's first poll.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
     }
@@ -364,8 +360,7 @@ impl LeaderLease {
         self.lease_state.lock().unresponsive(vote, configs, since)
     }
 
-    /// The highest index that a majority of voters has reached, given each voter's index. `None` if no membership is
-    /// known.
+    /// The highest index that a majority of voters has reached, or `None` if no membership is known.
     pub(crate) fn quorum(&self, reached: impl Fn(ReplicaId) -> u64) -> Option<u64> {
         self.lease_state.lock().quorum(reached)
     }

@@ -57,9 +57,7 @@ mod tests;
 /// A requested membership change. Parts that are already in effect are skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change {
-    /// A replica to add as a learner.
     pub add_learner: Option<(ReplicaId, NodeId)>,
-    /// A learner to promote to voter.
     pub promote: Option<ReplicaId>,
     /// A voter or learner to remove.
     pub remove: Option<ReplicaId>,
@@ -149,7 +147,7 @@ impl Group {
     ) -> Result<MembershipView, Error> {
         let changing = Box::pin(self.apply_change(expected_index, change));
         match tokio::time::timeout(limit, changing).await {
-            Ok(made) => made,
+            Ok(changed_to) => changed_to,
             Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
         }
     }
@@ -217,9 +215,9 @@ impl Group {
         let configs: Vec<BTreeSet<ReplicaId>> =
             configs.map(|ids| ids.iter().copied().map(ReplicaId).collect()).collect();
         let lease = &self.replica.lease;
-        let asked = self.env.clock.boot();
+        let requested_at = self.env.clock.boot();
         let unresponsive =
-            || lease.unresponsive(vote, &configs, asked).ok_or_else(|| self.not_leader());
+            || lease.unresponsive(vote, &configs, requested_at).ok_or_else(|| self.not_leader());
         if self.raft.trigger().heartbeat().await.is_err() {
             return Err(self.not_leader());
         }
@@ -278,12 +276,12 @@ impl Group {
 
     /// Returns the effective membership and whether it is committed. Asks openraft's core, because its metrics lag.
     async fn effective_membership(&self) -> Result<(Arc<StoredMembership>, bool), Error> {
-        let look = self.raft.with_raft_state(|state| {
+        let query = self.raft.with_raft_state(|state| {
             let (now, settled) =
                 (state.membership_state.effective(), state.membership_state.committed());
             (Arc::clone(now), now.log_id() == settled.log_id())
         });
-        look.await.map_err(|_| self.stopped())
+        query.await.map_err(|_| self.stopped())
     }
 
     /// Converts openraft's error for a change that was conditional on membership `on`.
@@ -315,12 +313,10 @@ impl Group {
         }
     }
 
-    /// Builds the reply to a peer's membership request.
     pub(crate) fn membership_reply(&self) -> Body {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let MembershipView { index, committed, joint, members: seats } =
-            MembershipView::of(&metrics);
-        let seats = seats.into_iter().map(|member| v1::MemberSeat {
+        let MembershipView { index, committed, joint, members } = MembershipView::of(&metrics);
+        let members = members.into_iter().map(|member| v1::MemberSeat {
             replica: member.replica.0,
             node: member.node.0,
             voter: member.voter,
@@ -330,7 +326,7 @@ impl Group {
             index,
             committed,
             joint,
-            seats: seats.collect(),
+            seats: members.collect(),
             last_index: metrics.last_log_index,
         })
     }

@@ -19,8 +19,8 @@
 //!   abandoned early. Had its membership counted, it would have acknowledged that entry and would know.
 //! - A replica that lost its log or state cannot tell when it was a member. The caller must supply an index from which
 //!   the group is known to exclude it; otherwise the replica stays.
-//! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::ManagerEpoch`), because its
-//!   group is obsolete.
+//! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::ManagerEpoch`),
+//!   because its group is obsolete.
 //!
 //! # Steps
 //!
@@ -82,11 +82,10 @@ enum NoProof {
     NotAVoter,
 }
 
-/// Checks whether the membership reported by node `teller` proves the removal of a replica that was a member at index
-/// `member_at`.
+/// Checks whether the membership that `reporter` sent proves the removal of a replica that was a member at `member_at`.
 fn check_proof(
     reply: &v1::MembershipReply,
-    teller: NodeId,
+    reporter: NodeId,
     replica: ReplicaId,
     member_at: u64,
 ) -> Result<(), NoProof> {
@@ -102,9 +101,9 @@ fn check_proof(
     if reply.index <= member_at {
         return Err(NoProof::TooOld);
     }
-    let is_tellers =
-        |member: &v1::MemberSeat| member.node == teller.0 && member.replica == reply.replica;
-    if !reply.seats.iter().any(|member| member.voter && is_tellers(member)) {
+    let is_reporter =
+        |member: &v1::MemberSeat| member.node == reporter.0 && member.replica == reply.replica;
+    if !reply.seats.iter().any(|member| member.voter && is_reporter(member)) {
         return Err(NoProof::NotAVoter);
     }
     Ok(())
@@ -136,7 +135,6 @@ impl MembershipHistory {
     }
 }
 
-/// The reason why a replica could not be destroyed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DestroyError {
     #[error("openraft did not shut down in time")]
@@ -317,8 +315,8 @@ impl Host {
     ) -> Result<u64, String> {
         let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
         let request = Body::Membership(v1::MembershipRequest {});
-        let asked = self.links.request(node, route, request);
-        match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, asked).await {
+        let pending_reply = self.links.request(node, route, request);
+        match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, pending_reply).await {
             Ok(Ok(Body::MembershipReply(reply))) => {
                 let checked = check_proof(&reply, node, stream.replica, member_at);
                 checked.map(|()| reply.index).map_err(|why| why.to_string())
@@ -335,16 +333,16 @@ impl Host {
         let (done, destroyed) = oneshot::channel();
         let host = Arc::clone(self);
         self.env.tasks.spawn("destroy replica", OnEnd::Ignore, async move {
-            let ended = Box::pin(host.take_down(stream, unless_member)).await;
+            let outcome = Box::pin(host.take_down(stream, unless_member)).await;
             let StreamId { group, replica } = stream;
-            match &ended {
+            match &outcome {
                 Ok(()) => tracing::info!(%group, %replica, "replica destroyed"),
                 Err(error) => {
                     tracing::warn!(%group, %replica, %error, "cannot destroy replica yet");
                 }
             }
             // The caller may have stopped waiting.
-            let _ = done.send(ended);
+            let _ = done.send(outcome);
         });
         let reason = match destroyed.await {
             Ok(Ok(())) => return Ok(()),
@@ -393,12 +391,12 @@ impl Host {
         let Some(group) = self.registry.end(stream) else { return Ok(None) };
         group.replica.lease.change(LeaseState::revoke);
         group.replica.health.end();
-        let ended = async {
+        let outcome = async {
             // The Raft core is stopped even if this fails.
             let _ = group.raft.shutdown().await;
             group.replica.health.until_machine_ended().await;
         };
-        tokio::time::timeout(SHUTDOWN_TIMEOUT, ended)
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, outcome)
             .await
             .map_err(|_| DestroyError::StillRunning)?;
         self.registry.ended(stream);

@@ -9,11 +9,11 @@ fn config(ids: &[u64]) -> BTreeSet<u64> {
 }
 
 /// Builds a membership in which replica `n` is on node `10 * n`.
-fn membership(configs: &[&[u64]], seats: &[u64]) -> Membership {
+fn membership(configs: &[&[u64]], members: &[u64]) -> Membership {
     let configs = configs.iter().map(|ids| config(ids)).collect();
     let member = |id: &u64| (*id, MemberNode { node: node(*id) });
-    let seats: BTreeMap<u64, MemberNode> = seats.iter().map(member).collect();
-    Membership::new(configs, seats).expect("every voter has a node")
+    let members: BTreeMap<u64, MemberNode> = members.iter().map(member).collect();
+    Membership::new(configs, members).expect("every voter has a node")
 }
 
 fn node(replica: u64) -> NodeId {

@@ -32,7 +32,6 @@ pub struct MoveTraffic {
     pub log_needed: u64,
 }
 
-/// The counters of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     pub(crate) work: WorkMeter,

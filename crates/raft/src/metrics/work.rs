@@ -15,7 +15,6 @@ pub struct WriteStats {
     pub frames: u64,
 }
 
-/// The counters of a node.
 #[derive(Debug, Default)]
 pub(crate) struct WorkMeter {
     entries: AtomicU64,

@@ -68,7 +68,6 @@ type WriteResult = Result<
     RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
 >;
 
-/// A queued operation.
 struct QueuedOperation {
     operation: Operation,
     /// On the monotonic clock.
@@ -213,7 +212,6 @@ pub(crate) struct Batcher {
     wake: Notify,
     /// The number of active pauses, for a leadership transfer (H3) or a version upgrade (W8).
     pauses: AtomicUsize,
-    /// Whether an entry is in flight.
     in_flight: watch::Sender<bool>,
     weaken: Weakened,
 }
@@ -234,7 +232,7 @@ fn until_time_entry(
     wall_ms: u64,
     step_ms: u64,
 ) -> Option<Duration> {
-    let due_ms = applied.next_end_ms?;
+    let due_ms = applied.next_expiry_ms?;
     let last_entry_ms = applied.group_time_ms;
     // The wall time of the last entry.
     let last_entry_wall_ms = wall_ms.saturating_sub(now_ms.saturating_sub(last_entry_ms));
@@ -274,7 +272,6 @@ impl Batcher {
         }
     }
 
-    /// Pauses new proposals until the guard is dropped.
     pub(crate) fn pause(&self) -> PauseGuard<'_> {
         self.pauses.fetch_add(1, Ordering::SeqCst);
         PauseGuard(self)
@@ -288,7 +285,7 @@ impl Batcher {
     pub(crate) async fn idle(&self) {
         let mut in_flight = self.in_flight.subscribe();
         // The sender lives as long as `self`.
-        let _ = in_flight.wait_for(|flying| !flying).await;
+        let _ = in_flight.wait_for(|is_in_flight| !is_in_flight).await;
     }
 
     /// Proposes one operation and waits up to `limit` for its reply. Dropping the future does not cancel the operation.

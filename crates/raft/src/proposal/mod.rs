@@ -18,22 +18,18 @@ use tokio::sync::oneshot;
 pub struct Proposed {
     /// The machine's reply.
     pub reply: Bytes,
-    /// The term of the entry.
     pub term: u64,
 }
 
-/// The outcome of a proposal.
 pub type ProposalResult = Result<Proposed, Error>;
 
 /// Collects results for a caller with many operations. The group's task calls it, so it must not block.
 pub trait Outbox: Send + Sync {
-    /// Accepts the result for `ticket`.
-    fn put(&self, ticket: u64, fate: ProposalResult);
+    fn put(&self, ticket: u64, result: ProposalResult);
     /// Called after each batch of results.
     fn flush(&self);
 }
 
-/// An operation to propose on a shard.
 #[derive(Debug)]
 pub struct Proposal {
     pub shard: ShardId,
@@ -53,28 +49,26 @@ enum To {
 pub struct Answer(Option<To>);
 
 impl Answer {
-    /// Delivers the result over a oneshot channel.
     pub(crate) fn to_caller() -> (Self, oneshot::Receiver<ProposalResult>) {
         let (answer, answered) = oneshot::channel();
         (Self(Some(To::Caller(answer))), answered)
     }
 
-    /// Delivers the result to `outbox`, tagged with `ticket`.
     #[must_use]
     pub fn to_outbox(outbox: Arc<dyn Outbox>, ticket: u64) -> Self {
         Self(Some(To::Outbox(outbox, ticket)))
     }
 
     /// Returns the outbox to flush, if any.
-    fn deliver(&mut self, fate: ProposalResult) -> Option<Arc<dyn Outbox>> {
+    fn deliver(&mut self, result: ProposalResult) -> Option<Arc<dyn Outbox>> {
         match self.0.take()? {
             To::Caller(answer) => {
                 // The caller may have stopped waiting.
-                let _ = answer.send(fate);
+                let _ = answer.send(result);
                 None
             }
             To::Outbox(outbox, ticket) => {
-                outbox.put(ticket, fate);
+                outbox.put(ticket, result);
                 Some(outbox)
             }
         }
@@ -98,8 +92,8 @@ impl fmt::Debug for Answer {
 /// Delivers all results, then flushes each outbox once.
 pub(crate) fn give(answers: impl IntoIterator<Item = (Answer, ProposalResult)>) {
     let mut outboxes: Vec<Arc<dyn Outbox>> = Vec::new();
-    for (mut answer, fate) in answers {
-        if let Some(outbox) = answer.deliver(fate)
+    for (mut answer, result) in answers {
+        if let Some(outbox) = answer.deliver(result)
             && !outboxes.iter().any(|known| Arc::ptr_eq(known, &outbox))
         {
             outboxes.push(outbox);

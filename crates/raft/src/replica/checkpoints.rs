@@ -39,7 +39,6 @@ impl Checkpoints {
         self.own.load(Ordering::SeqCst)
     }
 
-    /// Advances this replica's own checkpoint.
     pub(crate) fn advance(&self, index: u64) {
         self.own.fetch_max(index, Ordering::SeqCst);
     }
@@ -84,8 +83,7 @@ impl Checkpoints {
         self.awaited.lock().insert(replica, (index, now.plus(RETENTION_GRACE)));
     }
 
-    /// The highest index that may be purged. If `retain_for_followers` is set, entries that snapshot receivers still
-    /// need are retained.
+    /// The highest index that may be purged. `retain_for_followers` keeps the entries that snapshot receivers need.
     pub(crate) fn max_purge_index(&self, now: BootTime, retain_for_followers: bool) -> u64 {
         self.max_local_purge_index(now, retain_for_followers).min(self.majority())
     }

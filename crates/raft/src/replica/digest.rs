@@ -49,7 +49,6 @@ const LATE_DIGEST_DELAY: Duration = Duration::from_millis(50);
 /// The hash of a replica's state at one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// The hash of the whole state.
     pub whole: u128,
     /// The hash of each snapshot file, by id. A storage group has one file per shard.
     pub files: Vec<(u64, u128)>,
@@ -93,7 +92,6 @@ pub(crate) enum Outcome {
     Unreadable(String),
 }
 
-/// A queued digest computation.
 #[derive(Debug)]
 struct Job {
     at: EntryId,
@@ -201,7 +199,7 @@ impl Digests {
 
 /// Computes a replica's digests one at a time.
 pub(crate) struct DigestWorker {
-    pub(crate) of: StreamId,
+    pub(crate) stream: StreamId,
     pub(crate) digests: Arc<Digests>,
     pub(crate) store: Arc<SnapshotStore>,
     pub(crate) engine: Arc<dyn Engine>,
@@ -224,7 +222,7 @@ impl DigestWorker {
                     Err(error) => Outcome::Unreadable(error.to_string()),
                 };
                 if let Outcome::Unreadable(reason) = &outcome {
-                    let StreamId { group, replica } = self.of;
+                    let StreamId { group, replica } = self.stream;
                     tracing::error!(%group, %replica, %reason, "digest failed: cannot read the replica's rows");
                 }
                 digests.note(at, outcome);

@@ -20,21 +20,21 @@ pub enum DiskSpace {
 
 /// The most recently reported free space of this node's disk.
 #[derive(Debug)]
-pub(crate) struct NodeDiskRoom(AtomicU8);
+pub(crate) struct NodeDiskSpace(AtomicU8);
 
-impl Default for NodeDiskRoom {
+impl Default for NodeDiskSpace {
     fn default() -> Self {
         Self(AtomicU8::new(DiskSpace::Ample as u8))
     }
 }
 
-impl NodeDiskRoom {
-    pub(crate) fn set(&self, room: DiskSpace) {
-        self.0.store(room as u8, Ordering::Relaxed);
+impl NodeDiskSpace {
+    pub(crate) fn set(&self, space: DiskSpace) {
+        self.0.store(space as u8, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_at_most(&self, room: DiskSpace) -> bool {
-        self.0.load(Ordering::Relaxed) <= room as u8
+    pub(crate) fn is_at_most(&self, space: DiskSpace) -> bool {
+        self.0.load(Ordering::Relaxed) <= space as u8
     }
 }
 

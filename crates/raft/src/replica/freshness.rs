@@ -40,8 +40,8 @@ impl Pending {
             return;
         }
         self.waiting.retain(|(other, since)| *other < index || *since > sent_at);
-        let place = self.waiting.partition_point(|(other, _)| *other < index);
-        self.waiting.insert(place, (index, sent_at));
+        let position = self.waiting.partition_point(|(other, _)| *other < index);
+        self.waiting.insert(position, (index, sent_at));
         if self.waiting.len() > MAX_WAITING {
             self.evict_one();
         }

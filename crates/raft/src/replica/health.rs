@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 #[derive(Debug)]
 pub(crate) struct Health {
-    of: StreamId,
+    stream: StreamId,
     halted: watch::Sender<Option<String>>,
     distrusted: Mutex<Option<String>>,
     /// The replica is being destroyed.
@@ -16,9 +16,9 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(super) fn new(of: StreamId) -> Self {
+    pub(super) fn new(stream: StreamId) -> Self {
         Self {
-            of,
+            stream,
             halted: watch::Sender::new(None),
             distrusted: Mutex::default(),
             ended: watch::Sender::new(false),
@@ -31,7 +31,7 @@ impl Health {
     pub(crate) fn distrust(&self, reason: &str) {
         let mut distrusted = self.distrusted.lock();
         if distrusted.is_none() {
-            tracing::error!(group = %self.of.group, replica = %self.of.replica, reason, "replica is distrusted");
+            tracing::error!(group = %self.stream.group, replica = %self.stream.replica, reason, "replica is distrusted");
             *distrusted = Some(reason.to_owned());
         }
     }
@@ -45,7 +45,7 @@ impl Health {
         self.halted.send_if_modified(|halted| {
             let first = halted.is_none();
             if first {
-                tracing::error!(group = %self.of.group, replica = %self.of.replica, reason, "replica halted");
+                tracing::error!(group = %self.stream.group, replica = %self.stream.replica, reason, "replica halted");
                 *halted = Some(reason.to_owned());
             }
             first

@@ -18,10 +18,10 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    pub(crate) fn set(&self, seats: BTreeMap<ReplicaId, NodeId>, learners: BTreeSet<ReplicaId>) {
+    pub(crate) fn set(&self, members: BTreeMap<ReplicaId, NodeId>, learners: BTreeSet<ReplicaId>) {
         self.has_learners.store(!learners.is_empty(), Ordering::Relaxed);
         *self.learners.lock() = learners;
-        *self.all.lock() = seats;
+        *self.all.lock() = members;
     }
 
     pub(crate) fn all(&self) -> BTreeMap<ReplicaId, NodeId> {

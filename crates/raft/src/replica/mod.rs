@@ -105,9 +105,9 @@ impl ReplicaState {
         let leader = match self.lease.view().leading {
             Some(vote) => vote.leader,
             None => {
-                let heard = self.promises.heard()?;
-                let is_fresh = self.clock.boot().since(heard.at) <= self.promise_duration;
-                is_fresh.then_some(heard.vote.leader)?
+                let last_contact = self.promises.last_contact()?;
+                let is_fresh = self.clock.boot().since(last_contact.at) <= self.promise_duration;
+                is_fresh.then_some(last_contact.vote.leader)?
             }
         };
         self.members.node_of(leader).map(|node| (leader, node))
@@ -132,12 +132,12 @@ impl ReplicaState {
 
     /// On a leader, recomputes the highest checkpoint that a majority of voters has reached.
     pub(crate) fn update_majority_checkpoint(&self) {
-        let of = |replica| {
+        let checkpoint_of = |replica| {
             let checkpoints = &self.checkpoints;
             if replica == self.me { checkpoints.own() } else { checkpoints.of(replica) }
         };
         if self.lease.view().leading.is_some()
-            && let Some(index) = self.lease.quorum(of)
+            && let Some(index) = self.lease.quorum(checkpoint_of)
         {
             self.checkpoints.set_majority(index);
         }
@@ -152,13 +152,13 @@ impl ReplicaState {
     /// Records the members and learners of a newly appended membership.
     pub(crate) fn set_members(
         &self,
-        seats: BTreeMap<ReplicaId, NodeId>,
+        members: BTreeMap<ReplicaId, NodeId>,
         learners: BTreeSet<ReplicaId>,
     ) {
-        if seats.contains_key(&self.me) && !learners.contains(&self.me) {
+        if members.contains_key(&self.me) && !learners.contains(&self.me) {
             self.catch_up.votes(&self.meter);
         }
-        self.members.set(seats, learners);
+        self.members.set(members, learners);
     }
 
     pub(crate) fn entry_applied(&self, at: AppliedAt) {

@@ -15,7 +15,7 @@ pub(crate) struct AppliedAt {
     pub(crate) id: EntryId,
     pub(crate) group_time_ms: u64,
     /// The group time of the next expiry (W5).
-    pub(crate) next_end_ms: Option<u64>,
+    pub(crate) next_expiry_ms: Option<u64>,
     /// The group's state machine version at this entry (W8).
     pub(crate) machine_version: u16,
 }
@@ -23,7 +23,7 @@ pub(crate) struct AppliedAt {
 impl Default for AppliedAt {
     fn default() -> Self {
         let (id, machine_version) = (EntryId::default(), MIN_MACHINE_VERSION);
-        Self { id, group_time_ms: 0, next_end_ms: None, machine_version }
+        Self { id, group_time_ms: 0, next_expiry_ms: None, machine_version }
     }
 }
 

@@ -47,7 +47,7 @@ impl Drop for PendingTransfer<'_> {
 #[derive(Debug)]
 pub(crate) struct Promises {
     clock: Clock,
-    heard: Mutex<Option<LeaderContact>>,
+    last_contact: Mutex<Option<LeaderContact>>,
     resigned: Mutex<Option<Vote>>,
     votes: Mutex<Votes>,
     /// The leader's vote of the last transfer that named this replica.
@@ -62,7 +62,7 @@ impl Promises {
         let quarantine_until = clock.boot().plus(quarantine);
         Self {
             clock,
-            heard: Mutex::default(),
+            last_contact: Mutex::default(),
             resigned: Mutex::default(),
             votes: Mutex::default(),
             transfer_from: Mutex::default(),
@@ -76,21 +76,19 @@ impl Promises {
     }
 
     pub(crate) fn record_leader_contact(&self, vote: Vote) {
-        *self.heard.lock() = Some(LeaderContact { at: self.clock.boot(), vote });
+        *self.last_contact.lock() = Some(LeaderContact { at: self.clock.boot(), vote });
     }
 
-    /// Records that the leader with this vote has resigned.
     pub(crate) fn leader_resigned(&self, vote: Vote) {
         *self.resigned.lock() = Some(vote);
     }
 
-    /// Whether the leader in `heard` has resigned.
-    pub(crate) fn has_resigned(&self, heard: LeaderContact) -> bool {
-        *self.resigned.lock() == Some(heard.vote)
+    pub(crate) fn has_resigned(&self, last_contact: LeaderContact) -> bool {
+        *self.resigned.lock() == Some(last_contact.vote)
     }
 
-    pub(crate) fn heard(&self) -> Option<LeaderContact> {
-        *self.heard.lock()
+    pub(crate) fn last_contact(&self) -> Option<LeaderContact> {
+        *self.last_contact.lock()
     }
 
     pub(crate) fn vote_saved(&self, vote: Vote, now: BootTime) {

@@ -41,7 +41,6 @@ const ROW_HEAD: usize = 6;
 /// Far above any value that a machine stores, but keeps a corrupt length from making a reader buffer 4 GiB.
 const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A file as the manifest describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileEntry {
     pub(crate) id: u64,
@@ -49,7 +48,6 @@ pub(crate) struct FileEntry {
     pub(crate) crc: u32,
 }
 
-/// Describes a snapshot: its group, Raft state and files.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Manifest {
     pub(crate) group: GroupId,
@@ -211,7 +209,6 @@ pub(crate) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Creates file `id` in `dir`.
     pub(crate) fn create(disk: &dyn Disk, dir: &Path, id: u64) -> io::Result<Self> {
         let file = disk.open(&dir.join(file_name(id)), Open::CreateNew)?;
         Ok(Self { file, bytes: 0, crc: crc32fast::Hasher::new() })
@@ -228,12 +225,10 @@ impl FileWriter {
         self.file.sync_data()
     }
 
-    /// Bytes written so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the file's manifest entry.
     pub(crate) fn finish(self, id: u64) -> FileEntry {
         FileEntry { id, bytes: self.bytes, crc: self.crc.finalize() }
     }
@@ -285,36 +280,36 @@ pub(crate) fn invalid(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) 
 
 /// A complete snapshot on disk. Dropping it deletes its directory.
 pub(crate) struct StoredSnapshot {
-    place: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     manifest: Manifest,
 }
 
 impl StoredSnapshot {
     /// Completes a snapshot by writing its manifest.
-    pub(crate) async fn seal(place: SnapshotDir, manifest: Manifest) -> io::Result<Self> {
-        let (disk, path) = (place.store().disk(), place.path().join(MANIFEST));
+    pub(crate) async fn seal(snapshot_dir: SnapshotDir, manifest: Manifest) -> io::Result<Self> {
+        let (disk, path) = (snapshot_dir.store().disk(), snapshot_dir.path().join(MANIFEST));
         let encoded = manifest.encode();
         let write = move || disk.open(&path, Open::CreateNew)?.write_all_at(&encoded, 0);
-        place.store().run(write).await?;
-        Ok(Self { place, manifest })
+        snapshot_dir.store().run(write).await?;
+        Ok(Self { snapshot_dir, manifest })
     }
 
     pub(crate) fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    pub(crate) fn place(&self) -> &SnapshotDir {
-        &self.place
+    pub(crate) fn snapshot_dir(&self) -> &SnapshotDir {
+        &self.snapshot_dir
     }
 
     /// Opens one file for reading. Blocks on the disk.
     pub(crate) fn read(&self, entry: FileEntry) -> io::Result<FileReader> {
-        FileReader::open(self.place.store().disk().as_ref(), self.place.path(), entry)
+        FileReader::open(self.snapshot_dir.store().disk().as_ref(), self.snapshot_dir.path(), entry)
     }
 
     /// Reads all files back and checks them against the manifest.
     pub(crate) async fn verify(&self) -> io::Result<()> {
-        verify(self.place.store(), self.place.path(), &self.manifest).await
+        verify(self.snapshot_dir.store(), self.snapshot_dir.path(), &self.manifest).await
     }
 }
 

@@ -29,7 +29,6 @@ use crate::types::group_state::GroupState;
 /// An import pauses while the engine buffers more than this many bytes, to leave room for applying entries.
 const MAX_BACKLOG_BYTES: usize = 16 << 20;
 
-/// The import of one file.
 struct FileImport {
     engine: Arc<dyn Engine>,
     import: Box<dyn Import>,
@@ -89,7 +88,7 @@ pub(crate) async fn stage(
         let mut file_import = store.run(begin).await?;
         let mut is_finished = false;
         while !is_finished {
-            let (before, syncs) = (file_import.bytes, period.holds());
+            let (before, syncs) = (file_import.bytes, period.is_active());
             let step =
                 move || file_import.step(syncs).map(|is_finished| (file_import, is_finished));
             (file_import, is_finished) = store.run(step).await?;
@@ -106,8 +105,7 @@ pub(crate) async fn stage(
     store.run(prepare).await
 }
 
-/// Durably switches the machine to the staged state and the group to `state`. After an error the engine may hold either
-/// state.
+/// Durably switches the machine to the staged state and the group to `state`. An error may leave either state.
 pub(crate) async fn switch(
     store: &SnapshotStore,
     engine: &Arc<dyn Engine>,

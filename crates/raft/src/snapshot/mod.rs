@@ -62,8 +62,7 @@ use crate::machine::Machine;
 use crate::types::TypeConfig;
 use crate::types::group_state::GroupState;
 
-/// The maximum number of rows per read from a view. It bounds memory for large values and amortizes the cost for small
-/// ones.
+/// The maximum number of rows per read from a view: bounds memory for large values and amortizes reads of small ones.
 const PAGE_ROWS: usize = 32;
 /// The first page is smaller; its row sizes determine the size of the next page.
 const FIRST_PAGE_ROWS: usize = 4;
@@ -100,7 +99,6 @@ impl fmt::Debug for SnapshotContent {
     }
 }
 
-/// The reason for an export.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// Throttled and not synced.
@@ -202,7 +200,7 @@ impl SnapshotView {
         self.check_space(self.min_bytes).await?;
         let stored = self.copy(Purpose::Checkpoint).await?;
         retained::sync(&stored).await?;
-        retained::read_back(&self.store, stored.place().path()).await?;
+        retained::read_back(&self.store, stored.snapshot_dir().path()).await?;
         Ok(stored)
     }
 
@@ -212,18 +210,18 @@ impl SnapshotView {
         let Some(views) = views else {
             return Err(io::Error::other("the snapshot's views are already released"));
         };
-        let place = self.store.place(self.group, self.last_index());
-        place.create().await?;
+        let snapshot_dir = self.store.reserve_dir(self.group, self.last_index());
+        snapshot_dir.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
         let period = match purpose {
             Purpose::Transfer => self.store.throttle.begin(),
             Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
         for part in &views.parts {
-            files.push(self.copy_part(&place, part, purpose, period).await?);
+            files.push(self.copy_part(&snapshot_dir, part, purpose, period).await?);
         }
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
-        let stored = StoredSnapshot::seal(place, manifest).await?;
+        let stored = StoredSnapshot::seal(snapshot_dir, manifest).await?;
         *self.views.lock() = None;
         // Closing a view may touch the disk.
         in_place(|| drop(views));
@@ -232,12 +230,12 @@ impl SnapshotView {
 
     async fn copy_part(
         &self,
-        place: &SnapshotDir,
+        snapshot_dir: &SnapshotDir,
         part: &Part,
         purpose: Purpose,
         period: ThrottlePeriod,
     ) -> io::Result<FileEntry> {
-        let (disk, dir, id) = (self.store.disk(), place.path().to_owned(), part.id);
+        let (disk, dir, id) = (self.store.disk(), snapshot_dir.path().to_owned(), part.id);
         let begin = move || -> io::Result<FileWriter> {
             let mut writer = FileWriter::create(disk.as_ref(), &dir, id)?;
             writer.write(&file_head()).map(|()| writer)

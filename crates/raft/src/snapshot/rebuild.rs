@@ -33,20 +33,19 @@ use crate::machine::Machine;
 use crate::types::entry_id;
 use crate::types::group_state::GroupState;
 
-/// The reason why a lost state cannot be rebuilt.
 #[derive(Debug, thiserror::Error)]
 enum RebuildError {
     #[error("there is no retained snapshot")]
     NoSnapshot,
     #[error("the retained snapshot ends at entry {0}")]
     TooOld(u64),
-    #[error("the retained snapshot in {folder} is unusable: {reason}")]
-    Unusable { folder: String, reason: io::Error },
+    #[error("the retained snapshot in {dir} is unusable: {reason}")]
+    Unusable { dir: String, reason: io::Error },
 }
 
 impl RebuildError {
     fn unusable(dir: &Path, reason: io::Error) -> Self {
-        Self::Unusable { folder: dir.display().to_string(), reason }
+        Self::Unusable { dir: dir.display().to_string(), reason }
     }
 }
 
@@ -99,12 +98,12 @@ async fn find_retained(
     log: &GroupLog,
 ) -> Result<(PathBuf, Manifest), RebuildError> {
     let root = store.dir();
-    let (disk, looked_in) = (store.disk(), root.to_owned());
-    let find = move || retained::find(disk.as_ref(), &looked_in, stream);
+    let (disk, search_dir) = (store.disk(), root.to_owned());
+    let find = move || retained::find(disk.as_ref(), &search_dir, stream);
     let found = store.run(find).await.map_err(|error| RebuildError::unusable(root, error))?;
     let Some(dir) = found else { return Err(RebuildError::NoSnapshot) };
-    let (disk, looked_in) = (store.disk(), dir.clone());
-    let loaded = store.run(move || Manifest::load(disk.as_ref(), &looked_in)).await;
+    let (disk, search_dir) = (store.disk(), dir.clone());
+    let loaded = store.run(move || Manifest::load(disk.as_ref(), &search_dir)).await;
     let fitting = loaded.and_then(|manifest| Ok((fits(&manifest, stream, log)?, manifest)));
     let (reach, manifest) = fitting.map_err(|error| RebuildError::unusable(&dir, error))?;
     if reach < purged.index {
@@ -120,7 +119,7 @@ fn fits(manifest: &Manifest, stream: StreamId, log: &GroupLog) -> io::Result<u64
     let settled = [state.purged, state.committed].into_iter().flatten().map(|id| id.index).max();
     // Committed entries never change, so a snapshot that disagrees with one belongs to another replica. The log must
     // not be reset for it (L7).
-    let differs = log.id_at(last.index).is_some_and(|held| held != last)
+    let differs = log.id_at(last.index).is_some_and(|logged| logged != last)
         && settled.is_some_and(|settled| last.index <= settled);
     if manifest.group != stream.group || differs {
         return Err(invalid("the files do not belong to this replica"));

@@ -36,7 +36,6 @@ use super::store::SnapshotStore;
 
 const RETAINED_PREFIX: &str = "kept-";
 
-/// The parsed name of a retained snapshot's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RetainedName {
     pub(super) stream: StreamId,
@@ -66,7 +65,6 @@ impl RetainedName {
         retained.filter(|retained| retained.stream == stream).max()
     }
 
-    /// The name for the replica's next retained snapshot.
     fn next(names: &[String], stream: StreamId) -> Self {
         let newest = Self::newest(names, stream);
         Self { stream, number: newest.map_or(1, |retained| retained.number.saturating_add(1)) }
@@ -74,18 +72,18 @@ impl RetainedName {
 }
 
 /// Syncs a snapshot's files in place.
-pub(crate) async fn sync(folder: &StoredSnapshot) -> io::Result<()> {
-    let (store, dir) = (folder.place().store(), folder.place().path().to_owned());
-    let (disk, manifest) = (store.disk(), folder.manifest().clone());
+pub(crate) async fn sync(snapshot: &StoredSnapshot) -> io::Result<()> {
+    let (store, dir) = (snapshot.snapshot_dir().store(), snapshot.snapshot_dir().path().to_owned());
+    let (disk, manifest) = (store.disk(), snapshot.manifest().clone());
     store.run(move || sync_files(disk.as_ref(), &dir, &manifest)).await
 }
 
 /// Durably makes a snapshot the replica's retained one. Call [`sync`] first. This renames the directory, so the
 /// snapshot must not be in use or sent afterwards.
-pub(crate) async fn retain(folder: &StoredSnapshot, stream: StreamId) -> io::Result<()> {
-    let store = folder.place().store();
+pub(crate) async fn retain(snapshot: &StoredSnapshot, stream: StreamId) -> io::Result<()> {
+    let store = snapshot.snapshot_dir().store();
     let (disk, root) = (store.disk(), store.dir().to_owned());
-    let dir = folder.place().path().to_owned();
+    let dir = snapshot.snapshot_dir().path().to_owned();
     store.run(move || retain_dir(disk.as_ref(), &root, &dir, stream)).await
 }
 
@@ -156,17 +154,21 @@ pub(super) fn find(disk: &dyn Disk, root: &Path, stream: StreamId) -> io::Result
     Ok(newest.map(|retained| root.join(retained.to_string())))
 }
 
-/// Removes the directories in `root` for which `stays` returns `false`; it gets `None` for temporary snapshots. Blocks
+/// Removes the directories in `root` that `should_keep` rejects; it gets `None` for temporary snapshots. Blocks
 /// on the disk. Failures only waste space and are logged.
-pub(super) fn clear(disk: &dyn Disk, root: &Path, stays: impl Fn(Option<RetainedName>) -> bool) {
+pub(super) fn clear(
+    disk: &dyn Disk,
+    root: &Path,
+    should_keep: impl Fn(Option<RetainedName>) -> bool,
+) {
     let names = list(disk, root).unwrap_or_else(|error| {
         tracing::warn!(folder = %root.display(), %error, "cannot list old snapshots");
         Vec::new()
     });
-    for name in names.iter().filter(|name| !stays(RetainedName::parse(name))) {
-        let folder = root.join(name);
-        if let Err(error) = disk.remove_dir_all(&folder) {
-            tracing::warn!(folder = %folder.display(), %error, "cannot remove old snapshot");
+    for name in names.iter().filter(|name| !should_keep(RetainedName::parse(name))) {
+        let dir = root.join(name);
+        if let Err(error) = disk.remove_dir_all(&dir) {
+            tracing::warn!(folder = %dir.display(), %error, "cannot remove old snapshot");
         }
     }
 }

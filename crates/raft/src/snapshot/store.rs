@@ -80,10 +80,10 @@ impl SnapshotStore {
 
     /// Deletes the retained snapshots of unknown replicas. Blocks on the disk.
     pub(crate) fn remove_orphans(&self, is_known: impl Fn(StreamId) -> bool) {
-        let stays = |retained: Option<retained::RetainedName>| {
+        let should_keep = |retained: Option<retained::RetainedName>| {
             retained.is_none_or(|retained| is_known(retained.stream))
         };
-        retained::clear(self.disk.as_ref(), &self.dir, stays);
+        retained::clear(self.disk.as_ref(), &self.dir, should_keep);
     }
 
     /// Deletes a replica's retained snapshot.
@@ -157,7 +157,7 @@ impl SnapshotStore {
     }
 
     /// Reserves a directory name for a snapshot of `group` at entry `index`, without creating it.
-    pub(crate) fn place(self: &Arc<Self>, group: GroupId, index: u64) -> SnapshotDir {
+    pub(crate) fn reserve_dir(self: &Arc<Self>, group: GroupId, index: u64) -> SnapshotDir {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{group}-{index}-{number}"));
         SnapshotDir { store: Arc::clone(self), path }
@@ -169,7 +169,6 @@ impl SnapshotStore {
         self.next.load(Ordering::Relaxed)
     }
 
-    /// Returns and clears the request to flip a bit.
     #[cfg(test)]
     pub(crate) fn take_corruption_request(&self) -> bool {
         self.corrupt_next.swap(false, Ordering::SeqCst)
@@ -180,13 +179,11 @@ impl SnapshotStore {
         false
     }
 
-    /// Flips a bit in the next part sent.
     #[cfg(test)]
     pub(crate) fn corrupt_next_part(&self) {
         self.corrupt_next.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the requested bit flip is still pending.
     #[cfg(test)]
     pub(crate) fn is_corruption_pending(&self) -> bool {
         self.corrupt_next.load(Ordering::SeqCst)

@@ -32,9 +32,8 @@ impl ThrottlePeriod {
     /// No throttling, for steps that must finish quickly.
     pub(crate) const NONE: Self = Self { until: None };
 
-    /// Whether the step is still throttled. A throttled step also syncs each chunk, because one large sync would stall
-    /// the log.
-    pub(crate) fn holds(self) -> bool {
+    /// Whether the step is still throttled. It then also syncs each chunk, because one large sync would stall the log.
+    pub(crate) fn is_active(self) -> bool {
         self.until.is_some_and(|until| Instant::now() < until)
     }
 }
@@ -44,17 +43,16 @@ impl Throttle {
         Self { rate, used_until: Mutex::new(None) }
     }
 
-    /// Starts the throttled period of a step.
     pub(crate) fn begin(&self) -> ThrottlePeriod {
         ThrottlePeriod { until: (self.rate > 0).then(|| Instant::now() + MAX_THROTTLE_PERIOD) }
     }
 
     /// Accounts for a chunk and waits for its turn. Cancel-safe.
     pub(crate) async fn pass(&self, bytes: u64, period: ThrottlePeriod) {
-        if !period.holds() {
+        if !period.is_active() {
             return;
         }
-        let pause = self.book(bytes);
+        let pause = self.reserve(bytes);
         // Timers have millisecond resolution. A shorter delay carries over to the next chunk.
         if pause >= Duration::from_millis(1) {
             sleep(pause).await;
@@ -62,7 +60,7 @@ impl Throttle {
     }
 
     /// Reserves time for a chunk and returns the delay until its turn.
-    fn book(&self, bytes: u64) -> Duration {
+    fn reserve(&self, bytes: u64) -> Duration {
         let (now, mut used_until) = (Instant::now(), self.used_until.lock());
         let turn = used_until.map_or(now, |until| until.max(now));
         *used_until = Some(turn + Duration::from_micros(bytes * 1_000_000 / self.rate));
@@ -76,20 +74,20 @@ mod tests {
 
     /// The seconds that a step with `pieces` chunks of 1,000 bytes takes.
     async fn step(throttle: &Throttle, pieces: u64, period: ThrottlePeriod) -> u64 {
-        let began = Instant::now();
+        let started = Instant::now();
         for _ in 0..pieces {
             throttle.pass(1_000, period).await;
         }
-        began.elapsed().as_secs()
+        started.elapsed().as_secs()
     }
 
     #[tokio::test(start_paused = true)]
     async fn steps_share_the_rate_and_idle_time_earns_no_credit() {
         let throttle = Throttle::new(1_000);
-        let usual = || step(&throttle, 10, throttle.begin());
-        assert_eq!(usual().await, 9);
+        let default_step = || step(&throttle, 10, throttle.begin());
+        assert_eq!(default_step().await, 9);
         tokio::time::advance(Duration::from_secs(100)).await;
-        let (one, other) = tokio::join!(usual(), usual());
+        let (one, other) = tokio::join!(default_step(), default_step());
         assert_eq!(one.max(other), 19);
     }
 

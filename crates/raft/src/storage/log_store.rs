@@ -47,7 +47,6 @@ fn failed(error: WalError) -> io::Error {
     io::Error::other(error)
 }
 
-/// Reads the membership stored in a log entry.
 pub(crate) fn membership_of(log: &GroupLog, id: EntryId) -> io::Result<Membership> {
     let found = log.entries(id.index..id.index + 1, FRAME_BYTES).map_err(failed)?;
     let entry = found.into_iter().next().map(entry_from_log).transpose();
@@ -78,12 +77,12 @@ impl LogStore {
     ) -> io::Result<Self> {
         let applied = base.as_ref().map(|(index, _)| *index);
         let mut memberships: Memberships = base.into_iter().collect();
-        let (state, held) = (log.state(), log.memberships());
+        let (state, logged) = (log.state(), log.memberships());
         // A healthy replica never fails this check. If the referenced entry is not in the log, it was purged. It is
         // also committed, because a reset (L7) or a purge after a snapshot drops references to entries that may have
         // been overwritten. So the state machine has applied it. A new group has no base and still holds every entry.
         if let Some(named) = state.membership
-            && !held.contains(&named)
+            && !logged.contains(&named)
             && Some(named.index) > applied
         {
             let reason = "which neither the log nor the engine has";
@@ -92,7 +91,7 @@ impl LogStore {
             )));
         }
         let (older, newer): (Vec<EntryId>, Vec<EntryId>) =
-            held.into_iter().partition(|id| Some(id.index) <= applied);
+            logged.into_iter().partition(|id| Some(id.index) <= applied);
         for id in newer {
             memberships.insert(id.index, membership_of(&log, id)?);
         }
@@ -123,11 +122,11 @@ impl LogStore {
             .iter()
             .map(|config| config.iter().copied().map(ReplicaId).collect())
             .collect();
-        let seats: BTreeMap<ReplicaId, NodeId> =
+        let members: BTreeMap<ReplicaId, NodeId> =
             newest.nodes().map(|(id, member)| (ReplicaId(*id), member.node)).collect();
         let votes = |replica: &ReplicaId| configs.iter().any(|config| config.contains(replica));
-        let learners = seats.keys().copied().filter(|replica| !votes(replica)).collect();
-        self.replica.set_members(seats, learners);
+        let learners = members.keys().copied().filter(|replica| !votes(replica)).collect();
+        self.replica.set_members(members, learners);
         self.replica
             .members
             .set_own_index(newest_with(&memberships, self.replica.me).or(self.member_at));
@@ -147,17 +146,17 @@ impl LogStore {
     }
 
     /// Durably marks the node's log so that releases that support only state machine version 1 refuse to open it.
-    pub(crate) async fn raise_version(&self) -> io::Result<()> {
+    pub(crate) async fn upgrade_version(&self) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
         self.log.upgrade_version(Box::new(move |result| drop(done.send(result))));
         durable.await.map_err(|_| failed(WalError::Closed))?.map_err(failed)
     }
 
-    fn read(&self, held: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        if held.is_empty() {
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        if range.is_empty() {
             return Ok(Vec::new());
         }
-        let entries = self.log.entries(held, max_bytes).map_err(failed)?;
+        let entries = self.log.entries(range, max_bytes).map_err(failed)?;
         entries.into_iter().map(|entry| entry_from_log(entry).map_err(io::Error::other)).collect()
     }
 }
@@ -167,7 +166,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        self.read(held(&self.log, range), usize::MAX)
+        self.read(clamp_to_log(&self.log, range), usize::MAX)
     }
 
     /// Streams entries for apply one frame at a time, because the backlog may not fit in memory.
@@ -176,7 +175,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
         let store = &*self;
-        let frames = stream::try_unfold(held(&store.log, range), move |left| async move {
+        let frames = stream::try_unfold(clamp_to_log(&store.log, range), move |left| async move {
             if left.is_empty() {
                 return Ok(None);
             }
@@ -198,7 +197,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(held(&self.log, start..end), FRAME_BYTES)
+        self.read(clamp_to_log(&self.log, start..end), FRAME_BYTES)
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
@@ -206,8 +205,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// A log reader that returns ids with blank payloads, so that openraft can find leader changes at startup without disk
-/// reads.
+/// Returns ids with blank payloads, so that openraft can find leader changes at startup without disk reads.
 struct BlankEntryReader(GroupLog);
 
 impl RaftLogReader<TypeConfig> for BlankEntryReader {
@@ -215,7 +213,7 @@ impl RaftLogReader<TypeConfig> for BlankEntryReader {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let ids = held(&self.0, range).map_while(|index| self.0.id_at(index));
+        let ids = clamp_to_log(&self.0, range).map_while(|index| self.0.id_at(index));
         Ok(ids.map(|id| Entry { log_id: log_id(id), payload: Payload::Blank }).collect())
     }
 
@@ -225,7 +223,7 @@ impl RaftLogReader<TypeConfig> for BlankEntryReader {
 }
 
 /// Clamps a range to the entries in the log. openraft expects missing entries at either end to be skipped.
-fn held(log: &GroupLog, range: impl RangeBounds<u64>) -> Range<u64> {
+fn clamp_to_log(log: &GroupLog, range: impl RangeBounds<u64>) -> Range<u64> {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index + 1,

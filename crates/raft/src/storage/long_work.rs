@@ -8,7 +8,6 @@ use std::thread::available_parallelism;
 use annulus_runtime::blocking::in_place;
 use tokio::sync::Semaphore;
 
-/// Limits concurrent CPU-bound work to the number of CPUs.
 pub(crate) struct LongWork(Semaphore);
 
 impl LongWork {

@@ -36,7 +36,6 @@ use crate::machine::Machine;
 
 /// The key part of the owner row.
 const OWNER: u8 = 1;
-/// The number of rows read per page during deletion.
 const PAGE_ROWS: usize = 256;
 
 pub(crate) fn owner_key(group: GroupId) -> Bytes {

@@ -59,7 +59,6 @@ impl ApplyLag {
 const LONG_OPERATIONS: usize = 32;
 const LONG_BYTES: usize = 64 * 1024;
 
-/// A decoded entry payload.
 enum DecodedPayload {
     Blank,
     Membership(Membership),
@@ -121,7 +120,7 @@ impl StateMachine {
             replica.entry_applied(AppliedAt {
                 id: entry_id(applied),
                 group_time_ms: state.group_time_ms,
-                next_end_ms: machine.next_expiry_ms(),
+                next_expiry_ms: machine.next_expiry_ms(),
                 machine_version: state.machine_version,
             });
         }
@@ -168,7 +167,6 @@ impl StateMachine {
         Builder { meta: self.described() }
     }
 
-    /// The snapshot metadata of the current state.
     fn described(&self) -> SnapshotMetaOf<TypeConfig> {
         SnapshotMetaOf::<TypeConfig> {
             last_log_id: self.state.applied,
@@ -204,7 +202,7 @@ impl StateMachine {
         let decoded = Decoded::read(command.0).map_err(io::Error::other)?;
         check_version(decoded.version(), self.newest)?;
         if matches!(decoded, Decoded::Upgrade(_)) && !self.state.is_upgraded() {
-            self.log.raise_version().await?;
+            self.log.upgrade_version().await?;
         }
         Ok(DecodedPayload::Ours(decoded))
     }
@@ -225,7 +223,7 @@ impl StateMachine {
     async fn apply_decoded(&mut self, id: LogId, opened: DecodedPayload) -> io::Result<Reply> {
         // While keys are overdue, even an empty entry expires a thousand of them.
         let last = self.replica.progress.applied();
-        let is_expiring = last.next_end_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
+        let is_expiring = last.next_expiry_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
         let long_work = self.long_work.clone().filter(|_| is_expiring || opened.is_long());
         match long_work {
             Some(long_work) => long_work.run(|| self.apply_one(id, opened)).await,
@@ -276,7 +274,7 @@ impl StateMachine {
         self.replica.entry_applied(AppliedAt {
             id,
             group_time_ms: self.state.group_time_ms,
-            next_end_ms: self.machine.next_expiry_ms(),
+            next_expiry_ms: self.machine.next_expiry_ms(),
             machine_version: self.state.machine_version,
         });
     }

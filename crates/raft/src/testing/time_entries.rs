@@ -17,11 +17,11 @@ use crate::weaken::Weakened;
 
 /// Makes the `EXPIRY` register expire `span_ms` after a new entry. Returns a time shortly before that entry.
 async fn expire_after(cluster: &TestCluster, span_ms: u64) -> Instant {
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.propose(1, "begun", 1, TIMEOUT).await.expect("the cluster works");
     let begun_ms = cluster.group(1).group_time_ms();
     cluster.propose(1, EXPIRY, begun_ms + span_ms, TIMEOUT).await.expect("the cluster works");
-    begun
+    started
 }
 
 fn has_expired(cluster: &TestCluster, nodes: &[u32]) -> bool {
@@ -42,11 +42,11 @@ async fn group_without_deadlines_proposes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn idle_group_expires_keys_with_few_entries() {
     let cluster = Box::pin(TestCluster::new(3, 302, Weakened::default())).await;
-    let begun = expire_after(&cluster, 25_000).await;
+    let started = expire_after(&cluster, 25_000).await;
     let first = cluster.applied(1).index;
     until("the register has expired on all nodes", || has_expired(&cluster, &[1, 2, 3])).await;
-    let lived = begun.elapsed();
-    assert!(lived >= ms(25_000) && lived < ms(26_000), "{lived:?}");
+    let lifetime = started.elapsed();
+    assert!(lifetime >= ms(25_000) && lifetime < ms(26_000), "{lifetime:?}");
     let entries = cluster.applied(1).index - first;
     assert!((3..=4).contains(&entries), "one entry every 8 s and one at the deadline: {entries}");
     let last = cluster.applied(1);
@@ -71,14 +71,14 @@ async fn expiry_backlog_paces_time_entries_but_not_writes() {
     let cluster = Box::pin(TestCluster::new(3, 308, Weakened::default())).await;
     cluster.propose(1, BACKLOG, 1, TIMEOUT).await.expect("the cluster works");
     expire_after(&cluster, 0).await;
-    let (first, begun) = (cluster.applied(1).index, Instant::now());
+    let (first, started) = (cluster.applied(1).index, Instant::now());
     cluster.group(1).replica.progress.wait_applied(first + 50).await;
-    let expiring = begun.elapsed();
+    let expiring = started.elapsed();
     for value in 0..50 {
         cluster.propose(1, "x", value, TIMEOUT).await.expect("the cluster works");
     }
     // These durations are simulated time.
-    let writing = begun.elapsed() - expiring;
+    let writing = started.elapsed() - expiring;
     assert!(expiring > 5 * writing, "50 time entries took {expiring:?}, 50 writes {writing:?}");
 }
 
@@ -103,11 +103,11 @@ async fn pausing_proposals_also_pauses_time_entries() {
     let cluster = Box::pin(TestCluster::new(3, 306, Weakened::default())).await;
     expire_after(&cluster, 5_000).await;
     let (group, last) = (cluster.group(1), cluster.applied(1));
-    let held = group.batcher.pause();
+    let pause_guard = group.batcher.pause();
     pass(ms(20_000)).await;
     assert!(cluster.has_lease(1), "the lease is still valid");
     assert_eq!((group.status().last_index, cluster.applied(1)), (last.index, last));
-    drop(held);
+    drop(pause_guard);
     until("the register has expired on all nodes", || has_expired(&cluster, &[1, 2, 3])).await;
 }
 
@@ -127,7 +127,7 @@ async fn leader_with_revoked_lease_proposes_no_time_entries() {
 /// Returns the actual lifetime of a register with a 40 s TTL if the leader dies after 35 s.
 async fn the_leader_dies_before_the_deadline(weaken: Weakened) -> Duration {
     let mut cluster = Box::pin(TestCluster::new(3, 305, weaken)).await;
-    let begun = expire_after(&cluster, 40_000).await;
+    let started = expire_after(&cluster, 40_000).await;
     pass(ms(35_000)).await;
     assert!(!has_expired(&cluster, &[1]));
     cluster.stop(1, Crash::Kill).await;
@@ -140,15 +140,15 @@ async fn the_leader_dies_before_the_deadline(weaken: Weakened) -> Duration {
     })
     .await;
     until("the register has expired", ended).await;
-    begun.elapsed()
+    started.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_change_delays_deadline_only_slightly() {
-    let lived = Box::pin(the_leader_dies_before_the_deadline(Weakened::default())).await;
+    let lifetime = Box::pin(the_leader_dies_before_the_deadline(Weakened::default())).await;
     // Expiry is late by at most 10 s plus the time without a leader.
-    assert!(lived >= ms(40_000) && lived < ms(52_000), "{lived:?}");
+    assert!(lifetime >= ms(40_000) && lifetime < ms(52_000), "{lifetime:?}");
     let weaken = Weakened::by(Weaken::NoTimeSteps);
-    let lived = Box::pin(the_leader_dies_before_the_deadline(weaken)).await;
-    assert!(lived >= ms(70_000), "{lived:?}");
+    let lifetime = Box::pin(the_leader_dies_before_the_deadline(weaken)).await;
+    assert!(lifetime >= ms(70_000), "{lifetime:?}");
 }

@@ -22,18 +22,18 @@ fn versions(cluster: &TestCluster, node: u32) -> (Vec<u16>, usize) {
     let ours = entries.filter(|entry| entry.payload[0] == 1);
     let read = |entry: annulus_wal::Entry| Decoded::read(entry.payload.slice(1..));
     let ours: Vec<Decoded> = ours.map(|entry| read(entry).expect("a valid entry")).collect();
-    let raise = ours.iter().position(|entry| matches!(entry, Decoded::Upgrade(_)));
-    (ours.iter().map(Decoded::version).collect(), raise.expect("the log has an upgrade entry"))
+    let upgrade = ours.iter().position(|entry| matches!(entry, Decoded::Upgrade(_)));
+    (ours.iter().map(Decoded::version).collect(), upgrade.expect("the log has an upgrade entry"))
 }
 
 /// The format version of each segment of a node's log, in order.
 fn log_formats(cluster: &TestCluster, node: u32) -> Vec<u8> {
-    let (disk, folder) = (cluster.disk(node), Path::new("/log"));
-    let mut names = disk.list(folder).expect("the directory exists");
+    let (disk, dir) = (cluster.disk(node), Path::new("/log"));
+    let mut names = disk.list(dir).expect("the directory exists");
     names.retain(|name| name.ends_with(".wal"));
     let format = |name: &String| {
         let mut head = [0; 9];
-        let file = disk.open(&folder.join(name), Open::Read).expect("a file");
+        let file = disk.open(&dir.join(name), Open::Read).expect("a file");
         file.read_exact_at(&mut head, 0).expect("a header");
         head[8]
     };
@@ -56,16 +56,16 @@ async fn entries_after_upgrade_use_new_version_across_restarts() {
         }
     });
     let digests = join_all((0..3).map(|_| group.verify_voters(TIMEOUT)));
-    let raise = group.upgrade_version(2, || Ok(()));
-    let (written, _, raised) = tokio::join!(join_all(writes), digests, raise);
+    let upgrade = group.upgrade_version(2, || Ok(()));
+    let (written, _, upgraded) = tokio::join!(join_all(writes), digests, upgrade);
     assert!(written.iter().all(Result::is_ok), "{written:?}");
-    raised.expect("all nodes support version 2");
+    upgraded.expect("all nodes support version 2");
     cluster.propose(1, "x", 2, TIMEOUT).await.expect("the cluster works");
     until("all replicas have applied the write", || cluster.everyone_holds("x", 2)).await;
     for node in 1..=3 {
-        let (versions, raise) = versions(&cluster, node);
-        assert!(versions[..raise].iter().all(|version| *version == 1), "{versions:?}");
-        assert!(versions[raise..].iter().all(|version| *version == 2), "{versions:?}");
+        let (versions, upgrade) = versions(&cluster, node);
+        assert!(versions[..upgrade].iter().all(|version| *version == 1), "{versions:?}");
+        assert!(versions[upgrade..].iter().all(|version| *version == 2), "{versions:?}");
         assert_eq!(cluster.group(node).machine_version(), 2);
         assert_eq!(log_formats(&cluster, node), [1, 2], "older releases cannot open the log");
     }
@@ -117,7 +117,10 @@ async fn older_replica_halts_at_upgrade_with_reason() {
     cluster.set_machine_version(3, 1);
     cluster.restart(3, Rows::Kept).await.expect("the replica reopens");
     until("node 3 reports version 1", || {
-        cluster.host(1).abilities(NodeId(3)).is_some_and(|told| told.machine_version == 1)
+        cluster
+            .host(1)
+            .abilities(NodeId(3))
+            .is_some_and(|capabilities| capabilities.machine_version == 1)
     })
     .await;
     cluster.group(1).upgrade_version(2, || Ok(())).await.expect("two of three are enough for Raft");
@@ -145,9 +148,9 @@ async fn seeded(machine_version: u16) -> Result<u64, Error> {
     cluster.set_machine_version(4, machine_version);
     cluster.start(4).await;
     until("the link is up again", || cluster.host(1).abilities(NodeId(4)).is_some()).await;
-    let newcomer = ReplicaId(99);
-    cluster.open_replica(4, newcomer).await.expect("a new replica opens");
-    let sent = cluster.group(1).seed((newcomer, NodeId(4)), TIMEOUT).await;
+    let new_replica = ReplicaId(99);
+    cluster.open_replica(4, new_replica).await.expect("a new replica opens");
+    let sent = cluster.group(1).seed((new_replica, NodeId(4)), TIMEOUT).await;
     if sent.is_ok() {
         assert_eq!(cluster.group(4).machine_version(), 2);
         assert_eq!(log_formats(&cluster, 4).last(), Some(&2), "older releases cannot open the log");

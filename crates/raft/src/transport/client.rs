@@ -59,8 +59,7 @@ use crate::types::{
 /// both ends. The last request may exceed the byte limit.
 const MAX_IN_FLIGHT: usize = 32;
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
-/// How long a commit notification waits to be piggybacked on entries. Without the delay every entry costs two calls per
-/// follower.
+/// How long a commit notification waits to be piggybacked on entries, which saves a call per entry and follower.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 /// A stream without a reply for this long is restarted, because an open stream keeps its entries from being purged.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,10 +131,9 @@ struct Replication<S> {
     ended: bool,
     stream: u64,
     unanswered: VecDeque<Sent>,
-    held: Option<DelayedCommit>,
+    delayed: Option<DelayedCommit>,
 }
 
-/// A delayed commit notification and its deadline.
 struct DelayedCommit {
     request: AppendRequest,
     until: Instant,
@@ -340,7 +338,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
             ended: false,
             stream,
             unanswered: VecDeque::new(),
-            held: None,
+            delayed: None,
         };
         let results = futures_util::stream::unfold(Some(state), next_result);
         Box::pin(async move { Ok(results.boxed()) })
@@ -350,10 +348,11 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
 impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
     /// Sends a request, or delays it if it has no entries. It supersedes any request that is already delayed.
     fn take(&mut self, request: AppendRequest) -> Result<(), Rpc> {
-        let held = self.held.take();
+        let delayed = self.delayed.take();
         if request.entries.is_empty() {
-            let until = held.map_or_else(|| Instant::now() + COMMIT_DELAY, |held| held.until);
-            self.held = Some(DelayedCommit { request, until });
+            let until =
+                delayed.map_or_else(|| Instant::now() + COMMIT_DELAY, |delayed| delayed.until);
+            self.delayed = Some(DelayedCommit { request, until });
             return Ok(());
         }
         self.send(request)
@@ -364,8 +363,8 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
         Ok(())
     }
 
-    fn send_held(&mut self) -> Result<(), Rpc> {
-        self.held.take().map_or(Ok(()), |held| self.send(held.request))
+    fn send_delayed(&mut self) -> Result<(), Rpc> {
+        self.delayed.take().map_or(Ok(()), |delayed| self.send(delayed.request))
     }
 
     /// Sends requests until the oldest in-flight one gets its reply. Returns `None` when the stream ends. Cancel-safe.
@@ -388,7 +387,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
                 }
             };
             let due = async {
-                match &self.held {
+                match &self.delayed {
                     Some(DelayedCommit { request, until }) => {
                         let commit = request.leader_commit.as_ref().map_or(0, |id| id.index);
                         let wanted = self.client.replica.progress.commit_is_wanted(commit);
@@ -409,10 +408,10 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
                     Some(request) => self.take(request),
                     None => {
                         self.ended = true;
-                        self.send_held()
+                        self.send_delayed()
                     }
                 },
-                () = due => self.send_held(),
+                () = due => self.send_delayed(),
             };
             if let Err(error) = sent {
                 return Some(Err(error));
@@ -435,8 +434,8 @@ where
     };
     let result = append_result(&sent, reply);
     // Anything but a full success invalidates the later requests and ends the stream.
-    let goes_on = matches!(&result, Ok(Ok(last)) if *last == sent.last);
-    Some((result, goes_on.then_some(state)))
+    let continues = matches!(&result, Ok(Ok(last)) if *last == sent.last);
+    Some((result, continues.then_some(state)))
 }
 
 impl NetVote<TypeConfig> for PeerClient {

@@ -44,13 +44,15 @@ const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Removes the entries up to `upto`, which the receiver already has, from a request. Returns whether any were removed.
 pub(crate) fn trim_seeded(request: &mut AppendRequest, upto: LogId) -> bool {
-    let held = request.entries.iter().take_while(|entry| entry.log_id.index <= upto.index).count();
-    let last = held.checked_sub(1).and_then(|at| request.entries.get(at)).map(|it| it.log_id);
+    let seeded_count =
+        request.entries.iter().take_while(|entry| entry.log_id.index <= upto.index).count();
+    let last =
+        seeded_count.checked_sub(1).and_then(|at| request.entries.get(at)).map(|it| it.log_id);
     let Some(last) = last else { return false };
     if last.index == upto.index && last != upto {
         return false;
     }
-    request.entries.drain(..held);
+    request.entries.drain(..seeded_count);
     request.prev_log_id = Some(last);
     true
 }

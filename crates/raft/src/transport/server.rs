@@ -48,13 +48,11 @@ use crate::weaken::Weaken;
 
 /// The reply queue capacity of one link. The peer's own windows keep the queue far shorter.
 const MAX_QUEUED_REPLIES: usize = 8192;
-/// The number of requests buffered per replication stream.
 const STREAM_BUFFER: usize = 64;
 
 type Replies = mpsc::Sender<v1::Envelope>;
 type Feeder = mpsc::Sender<(AppendRequest, v1::Envelope)>;
 
-/// The stream of reply frames of a link.
 pub type FrameStream = futures_util::stream::BoxStream<'static, Result<v1::Frame, Status>>;
 
 struct Inbound {
@@ -71,12 +69,12 @@ impl Host {
     pub fn accept_link(self: &Arc<Self>, frames: Streaming<v1::Frame>) -> FrameStream {
         let (replies, control) = mpsc::channel(MAX_QUEUED_REPLIES);
         let (_, bulk) = mpsc::channel(1);
-        let packer = FrameEncoder::new(self.options.own.sender(), control, bulk);
+        let encoder = FrameEncoder::new(self.options.own.sender(), control, bulk);
         let streams = BTreeMap::new();
         let inbound = Inbound { host: Arc::clone(self), replies, peer: None, streams };
         self.env.tasks.spawn("inbound link", OnEnd::Ignore, inbound.run(frames));
-        futures_util::stream::unfold(packer, |mut packer| async move {
-            packer.next().await.map(|frame| (Ok(frame), packer))
+        futures_util::stream::unfold(encoder, |mut encoder| async move {
+            encoder.next().await.map(|frame| (Ok(frame), encoder))
         })
         .boxed()
     }
@@ -149,8 +147,8 @@ impl Inbound {
             }
             body => body,
         };
-        let asks_anyone = envelope.to == 0 && matches!(body, Some(Body::Membership(_)));
-        let group = match self.addressee(from.0, &envelope, asks_anyone) {
+        let any_replica = envelope.to == 0 && matches!(body, Some(Body::Membership(_)));
+        let group = match self.addressee(from.0, &envelope, any_replica) {
             Ok(group) => group,
             Err(reason) => {
                 let body = Body::Undeliverable(v1::Undeliverable { reason: reason.to_owned() });
@@ -186,7 +184,7 @@ impl Inbound {
 
     /// Validates the boot history in a ping and replies (N1). Returns `false` if the link must close.
     async fn greet(&mut self, from: (NodeId, u64), ping: v1::Ping, envelope: v1::Envelope) -> bool {
-        let (life, reign) = (BootReport::from_ping(from.1, &ping), ManagerEpoch::from_ping(&ping));
+        let (boot, epoch) = (BootReport::from_ping(from.1, &ping), ManagerEpoch::from_ping(&ping));
         let info = ping.info.map(NodeInfo::from).filter(|info| info.id == from.0);
         let Some(info) = info else {
             tracing::warn!(peer = %from.0, "ping and frame name different nodes");
@@ -201,10 +199,10 @@ impl Inbound {
             reply(&self.replies, envelope, body).await;
             return false;
         }
-        match self.host.links.boot_history.check_ping(from.0, life).await {
+        match self.host.links.boot_history.check_ping(from.0, boot).await {
             Ok(()) => {
                 self.peer = Some(from);
-                self.host.options.own.observe_epoch(reign);
+                self.host.options.own.observe_epoch(epoch);
                 self.host.links.book.record_self_reported(info);
                 let about = Some(self.host.links.ping());
                 reply(&self.replies, envelope, Body::Pong(v1::Pong { about })).await;
@@ -230,13 +228,13 @@ impl Inbound {
         Body::Polled(self.host.answer_poll(from, poll))
     }
 
-    /// The group that an envelope addresses, or the reason why it is undeliverable. With `asks_anyone`, any local
+    /// The group that an envelope addresses, or the reason why it is undeliverable. With `any_replica`, any local
     /// replica of the group matches.
     fn addressee(
         &self,
         from: NodeId,
         envelope: &v1::Envelope,
-        asks_anyone: bool,
+        any_replica: bool,
     ) -> Result<Arc<Group>, &'static str> {
         let group = self.host.group(GroupId(envelope.group));
         if self.host.weaken.is(Weaken::TrustEveryFrame) {
@@ -249,7 +247,7 @@ impl Inbound {
         if envelope.group == GroupId::MANAGER.0 && !self.host.manager_epoch().admits(sender) {
             return Err("the sending replica does not belong to the current manager");
         }
-        let group = group.filter(|group| group.replica.me.0 == envelope.to || asks_anyone);
+        let group = group.filter(|group| group.replica.me.0 == envelope.to || any_replica);
         let group = group.ok_or("no such replica")?;
         // Unknown senders are allowed, because a new replica hears from its leader before it has a membership.
         let member = group.replica.members.node_of(sender);

@@ -42,7 +42,6 @@ use crate::weaken::Weaken;
 /// The transfer is aborted if no part arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The reason for rejecting a snapshot.
 #[derive(Debug, thiserror::Error)]
 enum ReceiveError {
     #[error(transparent)]
@@ -161,8 +160,8 @@ impl Host {
             return Err(ReceiveError::NoSuchReplica);
         }
         let member = group.replica.members.node_of(ReplicaId(header.from));
-        let sits_elsewhere = member.is_some_and(|member| member.0 != header.node);
-        if sits_elsewhere && !self.weaken.is(Weaken::TrustEveryFrame) {
+        let is_on_other_node = member.is_some_and(|member| member.0 != header.node);
+        if is_on_other_node && !self.weaken.is(Weaken::TrustEveryFrame) {
             return Err(ReceiveError::WrongNode);
         }
         if self.env.tasks.is_stopping() || group.replica.health.halted().is_some() {
@@ -174,10 +173,10 @@ impl Host {
             return Err(Malformed("snapshot of another group").into());
         }
         let (last, leads) = (entry_id(&manifest.last()?), wal_vote(&vote));
-        let is_leaders = leads.committed
+        let is_from_leader = leads.committed
             && leads.leader.0 == header.from
             && (last.term, last.leader) <= (leads.term, leads.leader);
-        if is_leaders { Ok((group, vote, manifest)) } else { Err(ReceiveError::Contradiction) }
+        if is_from_leader { Ok((group, vote, manifest)) } else { Err(ReceiveError::Contradiction) }
     }
 }
 
@@ -219,9 +218,8 @@ async fn install(
     Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&installed.vote)) })
 }
 
-/// A snapshot being received.
 struct IncomingSnapshot {
-    place: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     manifest: Manifest,
     /// The manifest position of the current file.
     at: usize,
@@ -232,12 +230,11 @@ struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
-    /// Creates the snapshot's directory.
     async fn begin(store: &Arc<SnapshotStore>, manifest: Manifest) -> Result<Self, ReceiveError> {
-        let place = store.place(manifest.group, manifest.last()?.index);
-        place.create().await?;
+        let snapshot_dir = store.reserve_dir(manifest.group, manifest.last()?.index);
+        snapshot_dir.create().await?;
         let period = store.throttle.begin();
-        Ok(Self { place, manifest, at: 0, writer: None, buffer: BytesMut::new(), period })
+        Ok(Self { snapshot_dir, manifest, at: 0, writer: None, buffer: BytesMut::new(), period })
     }
 
     async fn take(&mut self, data: v1::SnapshotData) -> Result<(), ReceiveError> {
@@ -261,10 +258,10 @@ impl IncomingSnapshot {
     }
 
     async fn flush(&mut self, id: u64) -> io::Result<()> {
-        let (store, data) = (Arc::clone(self.place.store()), self.buffer.split());
-        let (disk, dir) = (store.disk(), self.place.path().to_owned());
+        let (store, data) = (Arc::clone(self.snapshot_dir.store()), self.buffer.split());
+        let (disk, dir) = (store.disk(), self.snapshot_dir.path().to_owned());
         let writer = self.writer.take();
-        let syncs = data.len() >= CHUNK_BYTES && self.period.holds();
+        let syncs = data.len() >= CHUNK_BYTES && self.period.is_active();
         let write = move || -> io::Result<FileWriter> {
             let mut writer = match writer {
                 Some(writer) => writer,
@@ -303,7 +300,7 @@ impl IncomingSnapshot {
         if self.at < self.manifest.files.len() {
             return Err(ReceiveError::Incomplete);
         }
-        let stored = StoredSnapshot::seal(self.place, self.manifest).await?;
+        let stored = StoredSnapshot::seal(self.snapshot_dir, self.manifest).await?;
         stored.verify().await?;
         Ok(stored)
     }

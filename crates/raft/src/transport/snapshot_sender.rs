@@ -41,7 +41,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// code of its own, only after all other checks have passed.
 const LEGACY_PROBE_ACCEPTED: &str = "it ends early";
 
-/// The reason why a snapshot transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error("the peer cannot be reached")]
@@ -180,7 +179,7 @@ impl SnapshotSender {
             file: 0,
             reader: None,
             piece: Bytes::new(),
-            period: stored.place().store().throttle.begin(),
+            period: stored.snapshot_dir().store().throttle.begin(),
         };
         let reply = self.call(Box::pin(stream::unfold(parts, Parts::next))).await?;
         let vote = vote_from_wire(reply.vote)?;
@@ -253,7 +252,7 @@ impl Parts {
                 let piece = reader.chunk()?;
                 Ok((reader, piece))
             };
-            match self.stored.place().store().run(read).await {
+            match self.stored.snapshot_dir().store().run(read).await {
                 Ok((_, piece)) if piece.is_empty() => self.file += 1,
                 Ok((reader, piece)) => {
                     self.reader = Some(reader);
@@ -266,7 +265,7 @@ impl Parts {
             }
         }
         let data = self.piece.split_to(self.piece.len().min(PEER_PIECE_BYTES));
-        self.stored.place().store().throttle.pass(data.len() as u64, self.period).await;
+        self.stored.snapshot_dir().store().throttle.pass(data.len() as u64, self.period).await;
         self.replica.meter.state_sent(data.len());
         let data = v1::SnapshotData { file: u32::try_from(self.file).ok()?, data };
         Some(Part::Data(data))
@@ -274,7 +273,7 @@ impl Parts {
 
     /// Returns `piece` unchanged, unless a test has requested a bit flip.
     fn maybe_corrupt(&self, piece: Bytes) -> Bytes {
-        if !self.stored.place().store().take_corruption_request() {
+        if !self.stored.snapshot_dir().store().take_corruption_request() {
             return piece;
         }
         let mut wrong = BytesMut::from(&piece[..]);

@@ -72,13 +72,14 @@ fn decode_membership(bytes: &mut Bytes) -> Result<Membership, Malformed> {
         }
         configs.push(config);
     }
-    let mut seats = BTreeMap::new();
+    let mut members = BTreeMap::new();
     for _ in 0..bytes.try_get_u16().map_err(short)? {
         let replica = bytes.try_get_u64().map_err(short)?;
         let node = NodeId(bytes.try_get_u32().map_err(short)?);
-        seats.insert(replica, MemberNode { node });
+        members.insert(replica, MemberNode { node });
     }
-    Membership::new(configs, seats).map_err(|_| Malformed("membership has a voter without a node"))
+    Membership::new(configs, members)
+        .map_err(|_| Malformed("membership has a voter without a node"))
 }
 
 pub(crate) fn encode_log_id(id: Option<&LogId>, out: &mut BytesMut) {
@@ -119,9 +120,10 @@ mod tests {
     use super::*;
 
     fn joint() -> Membership {
-        let seats: BTreeMap<u64, MemberNode> =
+        let members: BTreeMap<u64, MemberNode> =
             (1..=4).map(|id| (id, MemberNode { node: NodeId(id as u32 * 10) })).collect();
-        Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], seats).unwrap()
+        Membership::new(vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])], members)
+            .unwrap()
     }
 
     #[test]

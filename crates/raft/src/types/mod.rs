@@ -17,7 +17,6 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 
 openraft::declare_raft_types!(
-    /// The type parameters of every group.
     pub TypeConfig:
         D = Command,
         R = Reply,

@@ -160,7 +160,6 @@ pub enum Action {
         from: usize,
         to: usize,
     },
-    /// The transfer message arrives.
     DeliverTransfer {
         replica: usize,
     },
@@ -404,12 +403,12 @@ impl State {
     }
 
     /// Drops irrelevant details, so that equivalent states compare equal.
-    fn tidy(&mut self, rule: &Rule) {
+    fn normalize(&mut self, rule: &Rule) {
         for replica in ALL {
             if self.frames[replica].is_some_and(|frame| !self.frame_matters(replica, frame, rule)) {
                 self.frames[replica] = None;
             }
-            self.tidy_request(replica);
+            self.normalize_request(replica);
             if let Role::Leader(leading) = &mut self.replicas[replica].role
                 && leading.revoked
             {
@@ -445,17 +444,17 @@ impl State {
 
     /// Drops a request that no voter can grant, or whose candidate has given up, unless it is a transfer's and so still
     /// lifts promises. A candidate that cannot be elected becomes a follower.
-    fn tidy_request(&mut self, candidate: usize) {
+    fn normalize_request(&mut self, candidate: usize) {
         let Some(request) = self.requests[candidate] else { return };
         let own = self.replicas[candidate];
-        let standing = own.role == Role::Candidate && own.ballot == request.ballot;
+        let is_campaigning = own.role == Role::Candidate && own.ballot == request.ballot;
         let grantable = others(candidate).any(|voter| {
             let voter = &self.replicas[voter];
             voter.ballot < request.ballot && voter.log <= request.log
         });
-        if !(grantable && (standing || request.transfer)) {
+        if !(grantable && (is_campaigning || request.transfer)) {
             self.requests[candidate] = None;
-            if standing {
+            if is_campaigning {
                 self.replicas[candidate].role = Role::Follower;
             }
         }
@@ -546,7 +545,7 @@ impl Model for Rule {
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut next = *last;
-        let happened = match action {
+        let is_allowed = match action {
             Action::Tick => {
                 next.tick();
                 true
@@ -573,8 +572,8 @@ impl Model for Rule {
                 true
             }
         };
-        next.tidy(self);
-        happened.then_some(next)
+        next.normalize(self);
+        is_allowed.then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {

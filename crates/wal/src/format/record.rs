@@ -190,7 +190,6 @@ impl Frames {
         self.bytes[start + 4..start + 8].copy_from_slice(&len.to_le_bytes());
     }
 
-    /// The range of each record in `bytes`.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<usize>> + '_ {
         let ends = self.starts.iter().skip(1).copied().chain([self.bytes.len()]);
         self.starts.iter().copied().zip(ends).map(|(start, end)| start..end)

@@ -61,7 +61,6 @@ impl SegmentIndex {
         }
     }
 
-    /// Appends the checksum and returns the file contents.
     pub(crate) fn finish(mut self, header: &Header) -> Vec<u8> {
         let crc = header.salt.crc(&self.0);
         self.0.put_u32_le(crc);

@@ -1,8 +1,8 @@
 //! Scrubbing: finds corruption in full segments before their entries are needed.
 //!
 //! Corruption found here does not mark any replica corrupt. The engine has usually applied such old entries already, so
-//! the node purges the log past the segment ([`Wal::corrupt_segment`]). A replica is affected only if it reads a corrupt entry
-//! before that.
+//! the node purges the log past the segment ([`Wal::corrupt_segment`]). A replica is affected only if it reads a
+//! corrupt entry before that.
 
 use super::Wal;
 use crate::recovery::is_intact;

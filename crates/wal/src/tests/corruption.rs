@@ -27,12 +27,12 @@ fn intact_or_reported(wal: &Wal, model: &Model) -> Result<(), String> {
             return Err(format!("destroyed replica {stream} lost its tombstone"));
         }
     }
-    let strange = |stream: &StreamId| {
+    let is_unexpected = |stream: &StreamId| {
         !model.logs.contains_key(stream)
             && !model.tombstones.contains(stream)
             && wal.damage(*stream).is_none()
     };
-    match wal.streams().into_iter().find(strange) {
+    match wal.streams().into_iter().find(is_unexpected) {
         Some(stream) => Err(format!("{stream} was never created")),
         None => Ok(()),
     }

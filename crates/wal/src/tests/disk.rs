@@ -53,8 +53,7 @@ struct Content {
 }
 
 impl Inner {
-    /// Counts an operation, and returns whether it takes effect and its result. The first failing one still takes
-    /// effect.
+    /// Counts an operation. Returns whether it takes effect, as the first failing one still does, and its result.
     fn operate(&mut self) -> (bool, io::Result<()>) {
         let nth = self.operations;
         self.operations += 1;
@@ -96,8 +95,8 @@ impl TestDisk {
         self.0.lock().fail_sync = true;
     }
 
-    pub(super) fn during_next_sync(&self, happens: impl Fn() + Send + Sync + 'static) {
-        self.0.lock().during_sync = DuringSync(Some(Arc::new(happens)));
+    pub(super) fn during_next_sync(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.0.lock().during_sync = DuringSync(Some(Arc::new(callback)));
     }
 
     pub(super) fn operations(&self) -> usize {
@@ -234,9 +233,9 @@ impl DiskFile for TestFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let happens = self.disk.0.lock().during_sync.0.take();
-        if let Some(happens) = happens {
-            happens();
+        let callback = self.disk.0.lock().during_sync.0.take();
+        if let Some(callback) = callback {
+            callback();
         }
         let mut inner = self.disk.0.lock();
         let (_, outcome) = inner.operate();

@@ -27,7 +27,6 @@ fn entries(term: u64, leader: u64, indexes: std::ops::Range<u64>, len: usize) ->
 type Outcome = Result<(), WalError>;
 type Outcomes = Arc<Mutex<Vec<(&'static str, Outcome)>>>;
 
-/// A completion that records its name and outcome.
 fn recording(outcomes: &Outcomes, name: &'static str) -> Completion {
     let outcomes = Arc::clone(outcomes);
     Box::new(move |outcome| outcomes.lock().push((name, outcome)))

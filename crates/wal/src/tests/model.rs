@@ -103,22 +103,22 @@ pub(super) struct ModelLog {
 
 impl ModelLog {
     fn end(&mut self) {
-        let held = self.entries.last_key_value().map(|(_, entry)| entry.id);
-        self.state.last = held.or(self.state.purged);
+        let stored = self.entries.last_key_value().map(|(_, entry)| entry.id);
+        self.state.last = stored.or(self.state.purged);
         let mut newest_first = self.entries.values().rev();
-        let held = newest_first.find(|entry| entry.membership).map(|entry| entry.id);
-        self.state.membership = held.or(self.membership_below);
+        let stored = newest_first.find(|entry| entry.membership).map(|entry| entry.id);
+        self.state.membership = stored.or(self.membership_below);
     }
 
     /// Drops the entries up to `upto`. If the log held `upto`, all dropped membership entries remain valid; otherwise
     /// only the committed ones do.
     fn begin_after(&mut self, upto: EntryId) {
         let kept = self.entries.split_off(&(upto.index + 1));
-        let was_held = self.entries.contains_key(&upto.index);
+        let was_stored = self.entries.contains_key(&upto.index);
         let committed = self.state.committed.map(|id| id.index);
         let dropped = std::mem::replace(&mut self.entries, kept);
         for entry in dropped.into_values() {
-            if entry.membership && (was_held || Some(entry.id.index) <= committed) {
+            if entry.membership && (was_stored || Some(entry.id.index) <= committed) {
                 self.membership_below = Some(entry.id);
             }
         }
@@ -172,7 +172,6 @@ impl Model {
     }
 }
 
-/// Reads one replica's state from the real log.
 pub(super) fn observe_log(wal: &Wal, stream: StreamId) -> Result<ModelLog, WalError> {
     let log = wal.log(stream)?;
     let entries =
@@ -188,7 +187,6 @@ pub(super) fn observe_log(wal: &Wal, stream: StreamId) -> Result<ModelLog, WalEr
     Ok(ModelLog { state: log.state(), entries, membership_below })
 }
 
-/// Reads the whole state of the real log.
 pub(super) fn observe(wal: &Wal) -> Result<Model, String> {
     let mut model = Model::default();
     for stream in wal.streams() {
@@ -326,8 +324,8 @@ pub(super) fn random_script(seed: u64, len: usize) -> Vec<Op> {
             continue;
         };
         let next = log.state.last.map_or(0, |last| last.index + 1);
-        let held: Vec<EntryId> = log.entries.values().map(|entry| entry.id).collect();
-        let one = held.get(below(held.len().max(1))).copied();
+        let stored: Vec<EntryId> = log.entries.values().map(|entry| entry.id).collect();
+        let one = stored.get(below(stored.len().max(1))).copied();
         let op = match (below(100), one) {
             (0..=9, _) => {
                 term += 1;

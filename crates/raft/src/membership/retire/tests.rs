@@ -75,11 +75,12 @@ fn floor_is_used_only_if_history_is_lost() {
 #[test]
 fn newest_membership_including_the_replica_counts() {
     let members = |ids: &[u64]| {
-        let seats: std::collections::BTreeMap<u64, crate::types::MemberNode> = ids
+        let members: std::collections::BTreeMap<u64, crate::types::MemberNode> = ids
             .iter()
             .map(|id| (*id, crate::types::MemberNode { node: NodeId(member(*id, true).node) }))
             .collect();
-        Membership::new(vec![ids.iter().copied().collect()], seats).expect("every voter has a node")
+        Membership::new(vec![ids.iter().copied().collect()], members)
+            .expect("every voter has a node")
     };
     let mut own = MembershipHistory::default();
     own.record(ME, 9, &members(&[11, 12]));

@@ -47,7 +47,7 @@ pub(crate) struct ExpiryPacer {
 impl ExpiryPacer {
     /// Schedules the successor of an entry that was proposed at `began_us` and is now applied.
     pub(super) fn after(&self, applied: AppliedAt, began_us: u64, now_us: u64) -> NotBefore {
-        if applied.next_end_ms.is_none_or(|due_ms| due_ms > applied.group_time_ms) {
+        if applied.next_expiry_ms.is_none_or(|due_ms| due_ms > applied.group_time_ms) {
             return NotBefore::default();
         }
         let fill = self.engine.backlog() as f64 / self.max_backlog_bytes.max(1) as f64;

@@ -78,8 +78,8 @@ async fn entry_time_is_read_after_dequeue() {
 
 #[test]
 fn time_entries_are_due_at_next_expiry_and_periodically() {
-    let at = |group_time_ms, next_end_ms| AppliedAt {
-        next_end_ms,
+    let at = |group_time_ms, next_expiry_ms| AppliedAt {
+        next_expiry_ms,
         group_time_ms,
         ..AppliedAt::default()
     };

@@ -29,8 +29,8 @@ fn log_id(term: u64, index: u64) -> LogId {
 }
 
 fn manifest(files: Vec<FileEntry>) -> Manifest {
-    let seats = BTreeMap::from([(7, MemberNode { node: NodeId(3) })]);
-    let membership = Membership::new(vec![BTreeSet::from([7])], seats).unwrap();
+    let members = BTreeMap::from([(7, MemberNode { node: NodeId(3) })]);
+    let membership = Membership::new(vec![BTreeSet::from([7])], members).unwrap();
     let state = GroupState {
         applied: Some(log_id(2, 40)),
         membership: StoredMembership::new(Some(log_id(1, 1)), membership),
@@ -50,20 +50,20 @@ fn store() -> (SimDisk, Arc<SnapshotStore>) {
 
 /// Writes a snapshot with one file, which contains `FILE_BYTES`.
 async fn stored(store: &Arc<SnapshotStore>) -> StoredSnapshot {
-    let place = store.place(GroupId(5), 40);
-    place.create().await.unwrap();
-    let mut writer = FileWriter::create(store.disk().as_ref(), place.path(), 3).unwrap();
+    let snapshot_dir = store.reserve_dir(GroupId(5), 40);
+    snapshot_dir.create().await.unwrap();
+    let mut writer = FileWriter::create(store.disk().as_ref(), snapshot_dir.path(), 3).unwrap();
     writer.write(&file_head()).unwrap();
     let mut rows = BytesMut::new();
     put_row(&mut rows, b"k", b"vw").unwrap();
     put_row(&mut rows, b"kk", b"").unwrap();
     writer.write(&rows).unwrap();
     let entry = writer.finish(3);
-    StoredSnapshot::seal(place, manifest(vec![entry])).await.unwrap()
+    StoredSnapshot::seal(snapshot_dir, manifest(vec![entry])).await.unwrap()
 }
 
 fn path_of(stored: &StoredSnapshot, name: &str) -> PathBuf {
-    stored.place().path().join(name)
+    stored.snapshot_dir().path().join(name)
 }
 
 #[test]
@@ -97,7 +97,7 @@ async fn file_encoding_is_stable_and_drop_deletes_files() {
     let entry = FileEntry { id: 3, bytes: FILE_BYTES.len() as u64, crc: FILE_CRC };
     assert_eq!(stored.manifest().files, [entry]);
     assert_eq!(disk.list(Path::new("/snapshots")).unwrap(), ["5-40-0"]);
-    assert_eq!(disk.list(stored.place().path()).unwrap(), ["3.rows", "manifest"]);
+    assert_eq!(disk.list(stored.snapshot_dir().path()).unwrap(), ["3.rows", "manifest"]);
     let read = |name| annulus_runtime::disk::read_file(&disk, &path_of(&stored, name), 1000);
     assert_eq!(read("3.rows").unwrap(), FILE_BYTES);
     assert_eq!(read("manifest").unwrap(), stored.manifest().encode());
@@ -133,7 +133,7 @@ async fn leftover_snapshots_are_deleted_at_startup() {
     let (disk, store) = store();
     let left = stored(&store).await;
     drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline, 0));
-    assert!(!disk.exists(left.place().path()).unwrap());
+    assert!(!disk.exists(left.snapshot_dir().path()).unwrap());
     // Dropping a snapshot whose directory is gone is harmless.
     drop(left);
 }

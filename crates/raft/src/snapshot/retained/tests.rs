@@ -27,11 +27,11 @@ async fn write_and_retain(
     stream: StreamId,
     index: u8,
 ) -> io::Result<()> {
-    let place = store.place(stream.group, u64::from(index));
-    place.create().await?;
+    let snapshot_dir = store.reserve_dir(stream.group, u64::from(index));
+    snapshot_dir.create().await?;
     let mut files = Vec::new();
     for id in [1, 2] {
-        let mut writer = FileWriter::create(store.disk().as_ref(), place.path(), id)?;
+        let mut writer = FileWriter::create(store.disk().as_ref(), snapshot_dir.path(), id)?;
         writer.write(&file_head())?;
         writer.write(&[index; 700])?;
         files.push(writer.finish(id));
@@ -39,7 +39,7 @@ async fn write_and_retain(
     let last = EntryId { term: 1, leader: ReplicaId(11), index: u64::from(index) };
     let state = GroupState { applied: Some(log_id(last)), ..GroupState::default() };
     let stored =
-        StoredSnapshot::seal(place, Manifest { group: stream.group, state, files }).await?;
+        StoredSnapshot::seal(snapshot_dir, Manifest { group: stream.group, state, files }).await?;
     sync(&stored).await?;
     retain(&stored, stream).await
 }

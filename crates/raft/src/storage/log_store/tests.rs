@@ -37,9 +37,9 @@ fn overruling() -> EntryId {
 }
 
 fn members(voters: [u64; 3]) -> Membership {
-    let seats: BTreeMap<u64, MemberNode> =
+    let members: BTreeMap<u64, MemberNode> =
         voters.into_iter().map(|voter| (voter, MemberNode { node: NodeId(1) })).collect();
-    Membership::new(vec![BTreeSet::from(voters)], seats).expect("every voter has a node")
+    Membership::new(vec![BTreeSet::from(voters)], members).expect("every voter has a node")
 }
 
 fn change(index: u64, voters: [u64; 3]) -> annulus_wal::Entry {

@@ -23,10 +23,10 @@ impl StateMachine {
         }
         check_version(manifest.state.machine_version, self.newest)?;
         if manifest.state.is_upgraded() && !self.state.is_upgraded() {
-            self.log.raise_version().await?;
+            self.log.upgrade_version().await?;
         }
         retained::sync(&stored).await?;
-        let (import, dir) = (Arc::clone(&self.machine).import(), stored.place().path());
+        let (import, dir) = (Arc::clone(&self.machine).import(), stored.snapshot_dir().path());
         let period = self.store.throttle.begin();
         let staged = stage(&self.store, &self.engine, dir, &manifest.files, import, period).await?;
         let (group, replica) = (self.replica.group, self.replica.me);

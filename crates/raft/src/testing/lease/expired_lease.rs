@@ -19,14 +19,15 @@ async fn propose_without_lease(weaken: Weakened) -> (Error, bool) {
     until("the lease has expired", || !cluster.has_lease(1)).await;
     // Use a short timeout: the partition must heal before the followers' promises expire, or a new leader would
     // truncate the entry.
-    let told = cluster.propose(1, "late", 1, ms(60)).await.expect_err("the leader is partitioned");
+    let outcome =
+        cluster.propose(1, "late", 1, ms(60)).await.expect_err("the leader is partitioned");
     cluster.heal(1, 2);
     cluster.heal(1, 3);
 
     let leader = cluster.leader_among(&[1, 2, 3]).await;
     cluster.propose(leader, "after", 1, TIMEOUT).await.expect("the cluster works again");
     until("all replicas have the write", || cluster.everyone_holds("after", 1)).await;
-    (told, cluster.everyone_holds("late", 1))
+    (outcome, cluster.everyone_holds("late", 1))
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,6 +57,6 @@ async fn operation_rejected_by_openraft_lease_is_retried() {
             cluster.heal(one, other);
         }
     };
-    let (told, ()) = tokio::join!(cluster.propose(1, "late", 1, TIMEOUT), healing);
-    told.expect("the partition has healed");
+    let (outcome, ()) = tokio::join!(cluster.propose(1, "late", 1, TIMEOUT), healing);
+    outcome.expect("the partition has healed");
 }

@@ -11,12 +11,12 @@ use crate::weaken::Weakened;
 async fn read_on_lagging_leader(weaken: Weakened) -> [Option<u64>; 2] {
     let cluster = TestCluster::new(3, 65, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
-    let held = cluster.hold_apply(1).await;
+    let apply_guard = cluster.hold_apply(1).await;
     let readers = async {
         until("a follower has applied the write", || cluster.register(2, "x") == Some(2)).await;
         assert!(cluster.has_lease(1));
         let early = cluster.read(1, "x", false, ms(50)).await.ok().flatten();
-        drop(held);
+        drop(apply_guard);
         let late = cluster.read(1, "x", true, TIMEOUT).await.expect("the cluster works");
         [early, late]
     };

@@ -19,8 +19,7 @@ use crate::types::MemberNode;
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-/// An upper bound on staleness in a healthy cluster, with polls every 50 ms, heartbeats every 100 ms and up to 3 ms of
-/// latency.
+/// An upper bound on staleness in a healthy cluster: polls every 50 ms, heartbeats every 100 ms, up to 3 ms of latency.
 const FRESH: Duration = Duration::from_millis(200);
 
 /// The staleness bound that a node's replica reports.
@@ -65,9 +64,9 @@ impl Acknowledged {
     fn check(&self, cluster: &TestCluster, node: u32) {
         // Get the bound before the data, as a reader does (R3).
         let age = age(cluster, node);
-        let held = cluster.register(node, "x").unwrap_or(0);
+        let value = cluster.register(node, "x").unwrap_or(0);
         let acknowledged = self.0.borrow();
-        let lacked = acknowledged.get(usize::try_from(held).expect("a small number"));
+        let lacked = acknowledged.get(usize::try_from(value).expect("a small number"));
         if let (Some(age), Some(lacked)) = (age, lacked) {
             let lacked = lacked.elapsed();
             assert!(
@@ -117,8 +116,8 @@ async fn a_follower_is_cut_off() {
     cluster.partition(1, 3);
     cluster.partition(2, 3);
     pass(ms(10)).await;
-    let (group, stands_at) = (cluster.group(3), cluster.group(3).current_as_of());
-    assert!(stands_at.is_some());
+    let (group, frozen_at) = (cluster.group(3), cluster.group(3).current_as_of());
+    assert!(frozen_at.is_some());
     for _ in 0..10 {
         let (began, before) =
             (group.env.clock.boot(), age(&cluster, 3).expect("the bound is known"));
@@ -126,7 +125,7 @@ async fn a_follower_is_cut_off() {
         pass(ms(1000)).await;
         let after = age(&cluster, 3).expect("the bound is known");
         assert_eq!(after - before, group.env.clock.boot().since(began));
-        assert_eq!(group.current_as_of(), stands_at);
+        assert_eq!(group.current_as_of(), frozen_at);
         acknowledged.check(&cluster, 3);
     }
     assert_eq!(cluster.register(3, "x"), Some(1));
@@ -154,7 +153,7 @@ async fn apply_is_held_back() {
     until("node 3 has the write", || cluster.register(3, "x") == Some(1)).await;
     until("node 3 is fresh", || is_fresh(&cluster, 3)).await;
 
-    let held = cluster.hold_apply(3).await;
+    let apply_guard = cluster.hold_apply(3).await;
     acknowledged.write(&cluster, 1).await;
     for _ in 0..2000 {
         pass(ms(1)).await;
@@ -162,7 +161,7 @@ async fn apply_is_held_back() {
     }
     assert!(age(&cluster, 3).is_some_and(|age| age >= ms(2000)));
     assert!(is_fresh(&cluster, 2));
-    drop(held);
+    drop(apply_guard);
     until("node 3 has applied the write", || cluster.register(3, "x") == Some(2)).await;
     assert!(is_fresh(&cluster, 3), "polls kept succeeding while apply was blocked");
 }
@@ -203,7 +202,7 @@ async fn a_new_leader_has_applied_nothing_of_its_term(weaken: Weakened) -> bool 
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
     pass(ms(100)).await;
-    let held = [cluster.hold_apply(2).await, cluster.hold_apply(3).await];
+    let apply_guard = [cluster.hold_apply(2).await, cluster.hold_apply(3).await];
     cluster.propose(1, "x", 2, TIMEOUT).await.expect("only apply is blocked");
     let acknowledged = Instant::now();
     cluster.stop(1, Crash::Kill).await;
@@ -216,7 +215,7 @@ async fn a_new_leader_has_applied_nothing_of_its_term(weaken: Weakened) -> bool 
         claimed |= survivors.iter().any(|node| claims(&cluster, *node, acknowledged));
     }
     assert!(survivors.iter().all(|node| cluster.register(*node, "x") == Some(1)));
-    drop(held);
+    drop(apply_guard);
     if !claimed {
         let all_claim = || survivors.iter().all(|node| claims(&cluster, *node, acknowledged));
         until("both bounds cover the write", all_claim).await;
@@ -225,7 +224,7 @@ async fn a_new_leader_has_applied_nothing_of_its_term(weaken: Weakened) -> bool 
     claimed
 }
 
-fn unsure() -> Weakened {
+fn polls_without_lease() -> Weakened {
     Weakened::by(Weaken::PollWithoutLease)
 }
 
@@ -233,7 +232,7 @@ fn unsure() -> Weakened {
 async fn leader_ignores_polls_until_own_entry_is_applied() {
     let scenario = a_new_leader_has_applied_nothing_of_its_term(Weakened::default());
     assert!(!Box::pin(scenario).await);
-    let scenario = a_new_leader_has_applied_nothing_of_its_term(unsure());
+    let scenario = a_new_leader_has_applied_nothing_of_its_term(polls_without_lease());
     assert!(Box::pin(scenario).await, "without the rule the bound hides the write of 2");
 }
 
@@ -266,11 +265,10 @@ async fn a_follower_asks_a_deposed_leader(weaken: Weakened) -> bool {
 #[tokio::test(start_paused = true)]
 async fn deposed_leader_provides_no_bound() {
     assert!(!Box::pin(a_follower_asks_a_deposed_leader(Weakened::default())).await);
-    let claimed = Box::pin(a_follower_asks_a_deposed_leader(unsure())).await;
+    let claimed = Box::pin(a_follower_asks_a_deposed_leader(polls_without_lease())).await;
     assert!(claimed, "without the rule the bound hides the write of 2");
 }
 
-/// A poll from replica `from` to replica `to`.
 fn request(from: u64, to: u64) -> v1::Envelope {
     let items = vec![v1::PollItem { group: GROUP.0, from, to, checkpoint: 0 }];
     v1::Envelope { call: 2, body: Some(Body::Poll(v1::Poll { items })), ..Default::default() }
@@ -302,8 +300,8 @@ async fn poll_from_various_senders() {
     let learner = group.raft.add_learner(14, MemberNode { node: NodeId(4) }, false);
     Box::pin(learner).await.expect("the cluster works");
     let (applied, (_, term)) = (group.applied_index(), group.role());
-    let told = poll_items(&mut caller, 14, leader).await;
-    let [item] = told.as_slice() else { panic!("{told:?}") };
+    let items = poll_items(&mut caller, 14, leader).await;
+    let [item] = items.as_slice() else { panic!("{items:?}") };
     assert_eq!((item.group, item.to, item.term), (GROUP.0, 14, term));
     assert!(item.index >= applied, "{item:?}, and {applied} is applied");
 
@@ -315,8 +313,8 @@ async fn poll_from_various_senders() {
         cluster.group(2).replica.members.all().contains_key(&replica_of(4))
     })
     .await;
-    let told = poll_items(&mut follower, 14, replica_of(2).0).await;
-    assert!(told.is_empty(), "node 2 is not the leader: {told:?}");
+    let items = poll_items(&mut follower, 14, replica_of(2).0).await;
+    assert!(items.is_empty(), "node 2 is not the leader: {items:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -339,7 +337,7 @@ async fn run_mixed_faults() {
             pass(ms(1)).await;
         }
     };
-    let happening = async {
+    let faults = async {
         pass(ms(300)).await;
         cluster.partition(1, 3);
         cluster.partition(2, 3);
@@ -349,13 +347,13 @@ async fn run_mixed_faults() {
         pass(ms(300)).await;
         cluster.group(1).transfer(NodeId(2), TIMEOUT).await.expect("node 2 is a voter with a link");
         pass(ms(300)).await;
-        let held = cluster.hold_apply(3).await;
+        let apply_guard = cluster.hold_apply(3).await;
         pass(ms(500)).await;
-        drop(held);
+        drop(apply_guard);
         pass(ms(300)).await;
         is_over.set(true);
     };
-    tokio::join!(writing, watching, happening);
+    tokio::join!(writing, watching, faults);
     assert!(acknowledged.count() > 50, "{}", acknowledged.count());
     until("all replicas are fresh", || (1..=3).all(|node| is_fresh(&cluster, node))).await;
     until("all replicas have the last write", || cluster.everyone_holds("x", acknowledged.count()))

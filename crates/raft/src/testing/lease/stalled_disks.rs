@@ -44,8 +44,7 @@ async fn leader_serves_reads_while_follower_disks_stall() {
     assert!(!Box::pin(the_disks_of_all_followers_stall(weaken)).await);
 }
 
-/// The behaviour of a partitioned leader that reaches a voter again while that voter is saving a vote for another
-/// candidate.
+/// The behaviour of a partitioned leader that reaches a voter again while it is saving a vote for another candidate.
 #[derive(Debug, PartialEq, Eq)]
 struct Observed {
     /// Its lease was still valid when another leader was elected.

@@ -140,9 +140,15 @@ async fn nobody_takes_over(weaken: Weakened) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn voters_campaign_early_if_transfer_finds_no_successor() {
-    let told = Box::pin(nobody_takes_over(Weakened::default())).await;
+    let with_resignation = Box::pin(nobody_takes_over(Weakened::default())).await;
     let weaken = Weakened::by(Weaken::IgnoreResignation);
-    let not_told = Box::pin(nobody_takes_over(weaken)).await;
-    assert!(told < ms(800), "expected one promise plus the rank delay, took {told:?}");
-    assert!(told + ms(200) < not_told, "openraft's own timers took {not_told:?}");
+    let without_resignation = Box::pin(nobody_takes_over(weaken)).await;
+    assert!(
+        with_resignation < ms(800),
+        "expected one promise plus the rank delay, took {with_resignation:?}"
+    );
+    assert!(
+        with_resignation + ms(200) < without_resignation,
+        "openraft's own timers took {without_resignation:?}"
+    );
 }

@@ -35,8 +35,7 @@ fn voters(view: &MembershipView) -> Vec<u32> {
     view.members.iter().filter(|member| member.voter).map(|member| member.node.0).collect()
 }
 
-/// Grows a group from one voter to three, partitions the first leader, and returns its read after a new leader has
-/// written.
+/// Grows a group from one voter to three, partitions the first leader, and returns its read after a new leader's write.
 async fn partition_leader_of_grown_group(weaken: Weakened) -> Option<u64> {
     let cluster = Box::pin(TestCluster::with_members(3, 1, 91, weaken)).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -134,7 +133,6 @@ async fn partitioned_leader_does_not_report_change_as_complete() {
     assert_eq!(answer, Err(Error::unknown(ErrorKind::OutcomeUnknown)));
 }
 
-/// The voter set of the replicas on `nodes`.
 fn config(nodes: [u32; 3]) -> BTreeSet<u64> {
     nodes.into_iter().map(|node| replica_of(node).0).collect()
 }
@@ -145,10 +143,10 @@ async fn leftover_joint_membership_is_finished_first() {
     cluster.open_again(4).await.expect("a new replica opens");
     change(&cluster, 1, join_4()).await;
     // Simulate a leader that died between the joint and the uniform entry.
-    let seats: BTreeMap<u64, MemberNode> =
+    let members: BTreeMap<u64, MemberNode> =
         (1..=4).map(|node| (replica_of(node).0, MemberNode { node: NodeId(node) })).collect();
     let configs = vec![config([1, 2, 3]), config([1, 2, 4])];
-    let joint = Membership::new(configs, seats).expect("every voter has a node");
+    let joint = Membership::new(configs, members).expect("every voter has a node");
     let group = cluster.group(1);
     let left = Box::pin(group.raft.append_membership(joint, Payload::Blank, Vec::new())).await;
     left.expect("all voters are reachable");
@@ -159,10 +157,11 @@ async fn leftover_joint_membership_is_finished_first() {
         Change { promote: Some(replica_of(4)), remove: Some(replica_of(3)), ..Change::default() };
     let refused = group.change_membership(observed.index - 1, swap, TIMEOUT).await;
     assert!(is_membership_mismatch(&refused.expect_err("the membership is now joint")));
-    let made = group.change_membership(observed.index, swap, TIMEOUT).await.expect("node 1 leads");
-    assert_eq!((made.joint, made.committed, voters(&made)), (false, true, vec![1, 2, 4]));
+    let changed =
+        group.change_membership(observed.index, swap, TIMEOUT).await.expect("node 1 leads");
+    assert_eq!((changed.joint, changed.committed, voters(&changed)), (false, true, vec![1, 2, 4]));
     assert_eq!(
-        (made.members.len(), made.index),
+        (changed.members.len(), changed.index),
         (3, observed.index + 1),
         "only the uniform entry was missing"
     );
@@ -183,8 +182,8 @@ async fn leader_must_transfer_leadership_before_its_removal() {
     assert_eq!(group.membership().index, index);
     group.transfer(NodeId(2), TIMEOUT).await.expect("node 2 is a voter with a link");
     until("node 2 leads", || cluster.has_lease(2)).await;
-    let made = change(&cluster, 2, leave).await;
-    assert_eq!(voters(&made), [2, 3]);
+    let changed = change(&cluster, 2, leave).await;
+    assert_eq!(voters(&changed), [2, 3]);
     cluster.propose(2, "x", 1, TIMEOUT).await.expect("the group works");
 }
 
@@ -214,8 +213,8 @@ async fn unresponsive_voters_are_not_proposed() {
 
     cluster.heal(1, 4);
     until("node 4 has caught up", || cluster.register(4, "x") == Some(1)).await;
-    let made = change(&cluster, 1, swap_4_for(2)).await;
-    assert_eq!((voters(&made), made.joint), (vec![1, 3, 4], false));
+    let changed = change(&cluster, 1, swap_4_for(2)).await;
+    assert_eq!((voters(&changed), changed.joint), (vec![1, 3, 4], false));
     cluster.propose(1, "x", 2, TIMEOUT).await.expect("the group works");
 }
 
@@ -238,8 +237,8 @@ async fn voters_with_stalled_disks_are_not_proposed_despite_promises() {
     cluster.stall_disk(3, false);
     cluster.stall_disk(4, false);
     until("node 4 has caught up", || cluster.register(4, "x") == Some(2)).await;
-    let made = change(&cluster, 1, swap_4_for(2)).await;
-    assert_eq!((voters(&made), made.joint), (vec![1, 3, 4], false));
+    let changed = change(&cluster, 1, swap_4_for(2)).await;
+    assert_eq!((voters(&changed), changed.joint), (vec![1, 3, 4], false));
 }
 
 #[tokio::test(start_paused = true)]
@@ -247,17 +246,17 @@ async fn joint_membership_is_finished_with_majority_of_both_configs() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 97, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     change(&cluster, 1, join_4()).await;
-    let seats: BTreeMap<u64, MemberNode> =
+    let members: BTreeMap<u64, MemberNode> =
         (1..=4).map(|node| (replica_of(node).0, MemberNode { node: NodeId(node) })).collect();
     let configs = vec![config([1, 2, 3]), config([1, 2, 4])];
-    let joint = Membership::new(configs, seats).expect("every voter has a node");
+    let joint = Membership::new(configs, members).expect("every voter has a node");
     let group = cluster.group(1);
     let left = Box::pin(group.raft.append_membership(joint, Payload::Blank, Vec::new())).await;
     left.expect("all voters are reachable");
     // Both the old and the new voter are unreachable.
     cluster.partition(1, 3);
     cluster.partition(1, 4);
-    let made = change(&cluster, 1, swap_4_for(3)).await;
-    assert_eq!((voters(&made), made.joint), (vec![1, 2, 4], false));
+    let changed = change(&cluster, 1, swap_4_for(3)).await;
+    assert_eq!((voters(&changed), changed.joint), (vec![1, 2, 4], false));
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the group works");
 }

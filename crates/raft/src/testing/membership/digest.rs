@@ -134,12 +134,12 @@ async fn voters_are_compared_per_file_at_one_entry() {
     let files = |of: &ComparedReplica| {
         of.digest.as_ref().expect("the replica reported a digest").files.clone()
     };
-    let (own, rotten) = (files(&found.leader), files(&found.others[1]));
+    let (own, corrupted) = (files(&found.leader), files(&found.others[1]));
     assert_eq!(files(&found.others[0]), own);
     // The names before "m" are in the first file, the others in the second.
     assert_eq!(own.len(), 2);
-    assert_ne!(own[0], rotten[0]);
-    assert_eq!(own[1], rotten[1]);
+    assert_ne!(own[0], corrupted[0]);
+    assert_eq!(own[1], corrupted[1]);
 }
 
 #[tokio::test(start_paused = true)]

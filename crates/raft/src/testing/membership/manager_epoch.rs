@@ -27,8 +27,8 @@ const CURRENT: ManagerEpoch = ManagerEpoch { era: 2, incarnation: 9 };
 /// A node that is in no membership.
 const STRANGER: u32 = 99;
 
-fn replica_in(reign: ManagerEpoch, counter: u32) -> ReplicaId {
-    ReplicaId(allocated_id(reign.incarnation, counter))
+fn replica_in(epoch: ManagerEpoch, counter: u32) -> ReplicaId {
+    ReplicaId(allocated_id(epoch.incarnation, counter))
 }
 
 /// Opens a replica of the manager's group on node 2.
@@ -54,12 +54,12 @@ async fn lead(cluster: &TestCluster, from: ReplicaId, to: ReplicaId) -> Option<B
 async fn pings_spread_later_epoch_and_epoch_never_goes_back() {
     let cluster = Box::pin(TestCluster::new(3, 131, Weakened::default())).await;
     cluster.host(1).enter_manager_epoch(CURRENT);
-    let has_heard = |node: u32| {
-        let heard = cluster.host(node).options().own.watch_peer_epoch();
-        let told = *heard.borrow();
-        told == CURRENT
+    let knows_current = |node: u32| {
+        let peer_epoch = cluster.host(node).options().own.watch_peer_epoch();
+        let reported = *peer_epoch.borrow();
+        reported == CURRENT
     };
-    until("the other nodes have learned the epoch", || has_heard(2) && has_heard(3)).await;
+    until("the other nodes have learned the epoch", || knows_current(2) && knows_current(3)).await;
     assert_eq!(
         cluster.host(2).manager_epoch(),
         ManagerEpoch::default(),
@@ -89,13 +89,16 @@ async fn higher_incarnation_wins_within_an_era() {
     let own = replica_in(CURRENT, 2);
     open(&cluster, own).await.expect("the rival manager is not known yet");
     cluster.host(1).enter_manager_epoch(rival);
-    let hears = |node: u32, reign: ManagerEpoch| {
-        let heard = cluster.host(node).options().own.watch_peer_epoch();
-        let told = *heard.borrow();
-        told == reign
+    let knows_epoch = |node: u32, epoch: ManagerEpoch| {
+        let peer_epoch = cluster.host(node).options().own.watch_peer_epoch();
+        let reported = *peer_epoch.borrow();
+        reported == epoch
     };
     // Node 3 learns of both managers, in either order.
-    until("all nodes have learned the rival's epoch", || hears(2, rival) && hears(3, rival)).await;
+    until("all nodes have learned the rival's epoch", || {
+        knows_epoch(2, rival) && knows_epoch(3, rival)
+    })
+    .await;
     host.enter_manager_epoch(rival);
     assert_eq!(host.deposed(), [own]);
     host.enter_manager_epoch(CURRENT);
@@ -108,19 +111,19 @@ async fn higher_incarnation_wins_within_an_era() {
 async fn previous_manager_replica_is_destroyed_without_proof_and_cannot_return() {
     let cluster = Box::pin(TestCluster::new(3, 132, Weakened::default())).await;
     let host = cluster.host(2);
-    let former = replica_in(FORMER, 2);
-    open(&cluster, former).await.expect("no later manager is known");
+    let previous = replica_in(FORMER, 2);
+    open(&cluster, previous).await.expect("no later manager is known");
     host.enter_manager_epoch(FORMER);
     assert!(host.deposed().is_empty());
-    assert!(host.depose(former).await.is_err(), "the replica belongs to the current manager");
+    assert!(host.depose(previous).await.is_err(), "the replica belongs to the current manager");
 
     host.enter_manager_epoch(CURRENT);
-    assert_eq!(host.deposed(), [former]);
+    assert_eq!(host.deposed(), [previous]);
     let other = open(&cluster, replica_in(FORMER, 3)).await;
     assert!(matches!(other, Err(HostError::Deposed(_))), "{other:?}");
-    assert_eq!(host.depose(former).await, Ok(()));
+    assert_eq!(host.depose(previous).await, Ok(()));
     assert!(host.deposed().is_empty() && host.group(GroupId::MANAGER).is_none());
-    let stream = StreamId { group: GroupId::MANAGER, replica: former };
+    let stream = StreamId { group: GroupId::MANAGER, replica: previous };
     assert!(host.wal().tombstones().contains(&stream));
     open(&cluster, replica_in(CURRENT, 2)).await.expect("the old replica is gone");
 }

@@ -17,7 +17,6 @@ use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, GROUP, Rows, replica_of};
 use crate::weaken::Weakened;
 
-/// The timeout of one attempt at a step.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +62,6 @@ async fn change(cluster: &TestCluster, change: Change) -> Result<(), Error> {
     group.change_membership(index, change, ATTEMPT_TIMEOUT).await.map(drop)
 }
 
-/// Tries a step once.
 async fn attempt(cluster: &TestCluster, step: Step) -> Result<(), String> {
     let describe = |error: Error| format!("{error:?}");
     match step {
@@ -168,8 +166,8 @@ async fn replace_node_1_with_node_4(seed: u64, kill_before: Option<usize>) {
         until("the node holds exactly the acknowledged writes", holds).await;
     }
     let view = cluster.group(leader(&cluster).await).membership();
-    let seats: Vec<(u32, bool)> = view.members.iter().map(|it| (it.node.0, it.voter)).collect();
-    assert_eq!((seats, view.joint), (vec![(2, true), (3, true), (4, true)], false));
+    let members: Vec<(u32, bool)> = view.members.iter().map(|it| (it.node.0, it.voter)).collect();
+    assert_eq!((members, view.joint), (vec![(2, true), (3, true), (4, true)], false));
 
     assert!(cluster.registers(1).is_empty());
     cluster.stop(1, Crash::PowerCut).await;

@@ -35,8 +35,7 @@ fn is_not_ready(refused: &Result<(), Error>) -> bool {
     matches!(refused, Err(error) if matches!(error.kind, ErrorKind::NotReady { .. }))
 }
 
-/// Whether a node has destroyed its replica. If so, asserts that no rows or files remain and that it cannot be
-/// reopened.
+/// Whether a node has destroyed its replica. If so, asserts that no rows or files remain and that reopening fails.
 async fn is_destroyed(cluster: &TestCluster, node: u32) -> bool {
     let host = cluster.host(node);
     if !host.wal().tombstones().contains(&stream_of(node)) {
@@ -63,11 +62,11 @@ async fn retire_current_member(weaken: Weakened) -> (bool, bool) {
     let mut cluster = holding_x(3, 111, weaken).await;
     pass(ms(20)).await;
     cluster.stop(3, Crash::Kill).await;
-    let asked = cluster.host(2).retire(GROUP, replica_of(2), &[], 0, ms(500)).await;
-    let is_there = cluster.try_group(2).is_some() && cluster.register(2, "x") == Some(1);
-    assert_eq!(is_not_ready(&asked), is_there, "{asked:?}");
+    let result = cluster.host(2).retire(GROUP, replica_of(2), &[], 0, ms(500)).await;
+    let survives = cluster.try_group(2).is_some() && cluster.register(2, "x") == Some(1);
+    assert_eq!(is_not_ready(&result), survives, "{result:?}");
     let is_written = cluster.propose(1, "y", 2, ms(3000)).await.is_ok();
-    (is_there, is_written)
+    (survives, is_written)
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,8 +259,8 @@ async fn destroyed_replica_stays_destroyed_after_restart() {
 async fn a_replica_that_failed_is_replaced_in_place() {
     let cluster = holding_x(3, 120, Weakened::default()).await;
     let (host, new) = (cluster.host(3), ReplicaId(33));
-    let sound = host.close_failed_replica(GROUP, new).await;
-    assert!(matches!(sound, Err(HostError::Occupied(id)) if id == replica_of(3)), "{sound:?}");
+    let healthy = host.close_failed_replica(GROUP, new).await;
+    assert!(matches!(healthy, Err(HostError::Occupied(id)) if id == replica_of(3)), "{healthy:?}");
     let applied = cluster.applied(3);
     cluster.group(3).distrust("a value does not match its checksum");
     host.close_failed_replica(GROUP, new).await.expect("the old replica is distrusted");
@@ -281,8 +280,8 @@ async fn a_replica_that_failed_is_replaced_in_place() {
     log.reset(applied, Box::new(move |result| drop(done.send(result))));
     durable.await.expect("the log writer is running").expect("the disk works");
     for unproved in [0, floor + 100] {
-        let asked = host.retire(GROUP, replica_of(3), &[NodeId(1)], unproved, ms(300)).await;
-        assert!(is_not_ready(&asked), "{asked:?}");
+        let result = host.retire(GROUP, replica_of(3), &[NodeId(1)], unproved, ms(300)).await;
+        assert!(is_not_ready(&result), "{result:?}");
         assert!(host.wal().tombstones().is_empty());
     }
     let retired = host.retire(GROUP, replica_of(3), &[NodeId(1)], floor, TIMEOUT).await;

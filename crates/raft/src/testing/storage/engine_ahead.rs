@@ -21,8 +21,8 @@ async fn a_power_cut_leaves_the_engine_ahead(weaken: Weakened) -> Result<(), Hos
     // Node 1 syncs an entry that no other node receives.
     cluster.partition(1, 2);
     cluster.partition(1, 3);
-    let told = cluster.propose(1, "lost", 1, ms(100)).await;
-    assert_eq!(told, Err(Error::unknown(ErrorKind::OutcomeUnknown)));
+    let outcome = cluster.propose(1, "lost", 1, ms(100)).await;
+    assert_eq!(outcome, Err(Error::unknown(ErrorKind::OutcomeUnknown)));
     let leader = cluster.leader_among(&[2, 3]).await;
 
     // Node 1's disk stalls once it has saved the new leader's vote. It then replaces the lost entry in memory, learns

@@ -38,13 +38,13 @@ fn holding(registers: &[(&str, u64)]) -> BTreeMap<String, u64> {
 
 #[tokio::test(start_paused = true)]
 async fn leader_that_lost_its_tail_does_not_resume_its_term() {
-    let held = Box::pin(registers_after_a_leader_lost_its_tail(Weakened::default())).await;
+    let values = Box::pin(registers_after_a_leader_lost_its_tail(Weakened::default())).await;
     let all = holding(&[("settled", 1), ("first", 2), ("second", 3)]);
-    assert_eq!(held, [all.clone(), all.clone(), all]);
+    assert_eq!(values, [all.clone(), all.clone(), all]);
 
     let weaken = Weakened::by(Weaken::LeaderRestore);
-    let held = Box::pin(registers_after_a_leader_lost_its_tail(weaken)).await;
+    let values = Box::pin(registers_after_a_leader_lost_its_tail(weaken)).await;
     let restored = holding(&[("settled", 1), ("second", 3)]);
     let others = holding(&[("settled", 1), ("first", 2)]);
-    assert_eq!(held, [restored, others.clone(), others], "without the rule the replicas diverge");
+    assert_eq!(values, [restored, others.clone(), others], "without the rule the replicas diverge");
 }

@@ -75,9 +75,9 @@ async fn purge_and_restart() {
     cluster.propose(leader, "after", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the last write", || cluster.everyone_holds("after", 1)).await;
     for node in 1..=3 {
-        let mut held = cluster.registers(node);
-        held.remove("after");
-        assert_eq!(held, expected, "node {node}");
+        let mut values = cluster.registers(node);
+        values.remove("after");
+        assert_eq!(values, expected, "node {node}");
     }
 }
 
@@ -121,8 +121,7 @@ async fn only_synced_entries_are_purged() {
     assert!(matches!(lost, Err(HostError::StateLost { .. })), "{lost:?}");
 }
 
-/// Returns a cluster with logs far below their budget, a stopped follower, and a corrupt segment of that follower's
-/// log.
+/// Returns a cluster with logs far below their budget, a stopped follower, and a corrupt segment of its log.
 async fn with_corrupt_segment(seed: u64) -> (TestCluster, u32, u64) {
     let (mut cluster, leader) =
         Box::pin(with_budgets(seed, 100 * BUDGET, Weakened::default())).await;

@@ -44,7 +44,6 @@ async fn node_3_began_with_a_snapshot(seed: u64) -> (TestCluster, u32) {
     (cluster, leader)
 }
 
-/// The directory of node 3's retained snapshot.
 fn retained_dir(cluster: &TestCluster) -> PathBuf {
     let names = cluster.disk(3).list(Path::new(SNAPSHOTS)).expect("the directory exists");
     let mut kept = names.iter().filter(|name| name.starts_with("kept-5-13-"));
@@ -55,11 +54,11 @@ fn retained_dir(cluster: &TestCluster) -> PathBuf {
 
 async fn an_engine_is_lost(caught_up: bool) {
     let (mut cluster, leader) = Box::pin(node_3_began_with_a_snapshot(80)).await;
-    let folder = retained_dir(&cluster);
+    let dir = retained_dir(&cluster);
     let disk = cluster.disk(3);
-    let mut manifest = Manifest::load(disk, &folder).expect("the snapshot was retained");
+    let mut manifest = Manifest::load(disk, &dir).expect("the snapshot was retained");
     manifest.state.caught_up = caught_up;
-    replace_file(disk, &folder, "manifest", &manifest.encode()).expect("the disk works");
+    replace_file(disk, &dir, "manifest", &manifest.encode()).expect("the disk works");
     for stranger in ["kept-5-99-1", "5-1-1"] {
         disk.create_dir_all(&Path::new(SNAPSHOTS).join(stranger)).expect("the disk works");
     }
@@ -81,7 +80,7 @@ async fn an_engine_is_lost(caught_up: bool) {
         caught_up,
         "the caught-up flag comes from the snapshot"
     );
-    assert_eq!(retained_dir(&cluster), folder);
+    assert_eq!(retained_dir(&cluster), dir);
     let names = cluster.disk(3).list(Path::new(SNAPSHOTS)).expect("the directory exists");
     assert_eq!(names.len(), 1, "{names:?}");
     let begins = cluster.log_state(3).purged;
@@ -107,7 +106,6 @@ async fn rebuilt_replica_takes_caught_up_flag_from_snapshot() {
     Box::pin(an_engine_is_lost(false)).await;
 }
 
-/// Extracts the reason why a replica stays absent.
 fn absent_because(opened: Result<(), HostError>) -> String {
     match opened {
         Err(HostError::StateLost { reason, .. }) => reason,
@@ -125,9 +123,9 @@ fn flip_last_byte(cluster: &TestCluster, path: &Path) {
 
 async fn corrupt_retained_snapshot() {
     let (mut cluster, _) = Box::pin(node_3_began_with_a_snapshot(81)).await;
-    let folder = retained_dir(&cluster);
+    let dir = retained_dir(&cluster);
     for name in ["1.rows", "2.rows", "manifest"] {
-        flip_last_byte(&cluster, &folder.join(name));
+        flip_last_byte(&cluster, &dir.join(name));
         let reason = absent_because(cluster.restart(3, Rows::Lost).await);
         assert!(reason.contains("checksum"), "{name}: {reason}");
         assert!(cluster.registers(3).is_empty(), "{name}");
@@ -138,7 +136,7 @@ async fn corrupt_retained_snapshot() {
         let leader = cluster.leader_among(&[1, 2]).await;
         cluster.propose(leader, name, 1, TIMEOUT).await.expect("two nodes are a majority");
         // The failure is cached until the next start, because a retry reads all files.
-        flip_last_byte(&cluster, &folder.join(name));
+        flip_last_byte(&cluster, &dir.join(name));
         let again = absent_because(cluster.open_again(3).await);
         assert_eq!(again, reason, "{name}");
         assert_eq!(cluster.host(3).absent().len(), 1, "{name}");
@@ -156,8 +154,8 @@ async fn replica_with_corrupt_retained_snapshot_stays_absent() {
 
 async fn outdated_retained_snapshot() {
     let (mut cluster, _) = Box::pin(node_3_began_with_a_snapshot(82)).await;
-    let folder = retained_dir(&cluster);
-    let manifest = Manifest::load(cluster.disk(3), &folder).expect("the snapshot was retained");
+    let dir = retained_dir(&cluster);
+    let manifest = Manifest::load(cluster.disk(3), &dir).expect("the snapshot was retained");
     let reach = manifest.last().expect("the snapshot has an applied entry").index;
     let begins = cluster.restart_purged(3).await;
     assert!(begins.index > reach, "entries were applied after the snapshot");
@@ -167,7 +165,7 @@ async fn outdated_retained_snapshot() {
     assert!(reason.contains(&format!("ends at entry {reach}")), "{reason}");
 
     cluster.stop(3, Crash::Kill).await;
-    cluster.disk(3).remove_dir_all(&folder).expect("the disk works");
+    cluster.disk(3).remove_dir_all(&dir).expect("the disk works");
     let reason = absent_because(cluster.restart(3, Rows::Lost).await);
     assert!(reason.contains("there is no retained snapshot"), "{reason}");
     let leader = cluster.leader_among(&[1, 2]).await;
@@ -182,19 +180,19 @@ async fn replica_with_outdated_retained_snapshot_stays_absent() {
 /// A received snapshot up to entry `index`, with one register.
 async fn received(machine: &StateMachine, index: u64) -> SnapshotContent {
     let (store, group) = (&machine.store, machine.replica.group);
-    let place = store.place(group, index);
-    place.create().await.expect("the disk works");
+    let snapshot_dir = store.reserve_dir(group, index);
+    snapshot_dir.create().await.expect("the disk works");
     let mut bytes = BytesMut::new();
     bytes.put_slice(&file_head());
     put_row(&mut bytes, b"x", index.to_string().as_bytes()).expect("a short row");
-    let writer = FileWriter::create(store.disk().as_ref(), place.path(), 1);
+    let writer = FileWriter::create(store.disk().as_ref(), snapshot_dir.path(), 1);
     let mut writer = writer.expect("the disk works");
     writer.write(&bytes).expect("the disk works");
     let last = EntryId { term: 1, leader: ReplicaId(0), index };
     let state = GroupState { applied: Some(log_id(last)), ..GroupState::default() };
     let manifest = Manifest { group, state, files: vec![writer.finish(1)] };
     SnapshotContent::Stored(Arc::new(
-        StoredSnapshot::seal(place, manifest).await.expect("the disk works"),
+        StoredSnapshot::seal(snapshot_dir, manifest).await.expect("the disk works"),
     ))
 }
 
@@ -213,8 +211,8 @@ async fn snapshot_is_not_installed_if_it_cannot_be_retained() {
         assert_eq!(installed.is_ok(), steps == RETAIN_STEPS, "{steps}: {installed:?}");
         let state = GroupState::load(machine.engine.as_ref(), machine.replica.group);
         assert_eq!(state.expect("the row is readable"), machine.state, "{steps}");
-        let held = registers::all(machine.engine.as_ref()).get("x").copied();
-        assert_eq!(held, installed.is_ok().then_some(5), "{steps}");
+        let stored_value = registers::all(machine.engine.as_ref()).get("x").copied();
+        assert_eq!(stored_value, installed.is_ok().then_some(5), "{steps}");
     }
     let content = received(&machine, 9).await;
     machine.install(&content).await.expect("the snapshot is newer and the disk works");

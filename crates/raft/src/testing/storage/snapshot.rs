@@ -62,11 +62,11 @@ async fn follower_catches_up() {
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
     until_node_3_catches_up(&cluster, leader).await;
     until("node 3 has installed a snapshot", || took_a_snapshot(&cluster, begin)).await;
-    let seats = |node: u32| {
+    let members_of = |node: u32| {
         let members = cluster.group(node).status().members.into_iter();
         members.map(|member| (member.replica, member.node, member.voter)).collect::<Vec<_>>()
     };
-    assert_eq!((seats(3), cluster.group(3).status().halted), (seats(leader), None));
+    assert_eq!((members_of(3), cluster.group(3).status().halted), (members_of(leader), None));
 
     cluster.propose(leader, "after", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("after", 1)).await;
@@ -174,8 +174,8 @@ async fn strangers_send_snapshots() {
     other.cluster_id = Bytes::from_static(&[8; 16]);
     let other = answer(&cluster, other).await;
     assert!(other.contains("another cluster"), "{other}");
-    let former = answer(&cluster, v1::SnapshotHeader { to: 8, ..header(&cluster) }).await;
-    assert!(former.contains("no such replica"), "{former}");
+    let previous = answer(&cluster, v1::SnapshotHeader { to: 8, ..header(&cluster) }).await;
+    assert!(previous.contains("no such replica"), "{previous}");
     let mut impossible = header(&cluster);
     impossible.vote = impossible.vote.map(|vote| v1::Vote { term: 0, ..vote });
     let impossible = answer(&cluster, impossible).await;
@@ -195,7 +195,7 @@ async fn misaddressed_or_inconsistent_snapshot_is_rejected() {
 /// incarnation, an earlier boot, or an unidentified sender.
 async fn others_send_snapshots(weaken: Weakened) -> [String; 4] {
     let mut answers: [String; 4] = Default::default();
-    for (nth, told) in answers.iter_mut().enumerate() {
+    for (nth, reply) in answers.iter_mut().enumerate() {
         // Each case needs its own cluster, because an accepted snapshot changes the vote.
         let cluster = cluster_with_a_write(79, weaken).await;
         let mut header = header(&cluster);
@@ -208,9 +208,9 @@ async fn others_send_snapshots(weaken: Weakened) -> [String; 4] {
             2 => header.about = Some(about(3, (0, 1), (9, 8192), (8, 8192))),
             _ => header.about = None,
         }
-        *told = answer(&cluster, header).await;
+        *reply = answer(&cluster, header).await;
         let is_accepted = cluster.log_state(2).vote.is_some_and(|vote| vote.term == 1000);
-        assert_eq!(is_accepted, *told == "accepted", "{told}");
+        assert_eq!(is_accepted, *reply == "accepted", "{reply}");
     }
     answers
 }
@@ -220,8 +220,8 @@ async fn snapshot_from_wrong_node_incarnation_or_boot_is_rejected() {
     let answers = Box::pin(others_send_snapshots(Weakened::default())).await;
     let reasons =
         ["on a different node", "is known with data directory", "this is boot 0", "sender"];
-    for (told, reason) in answers.iter().zip(reasons) {
-        assert!(told.contains(reason), "{told} for {reason}");
+    for (reply, reason) in answers.iter().zip(reasons) {
+        assert!(reply.contains(reason), "{reply} for {reason}");
     }
     let trusting = Weakened::by(Weaken::TrustEveryFrame);
     let answers = Box::pin(others_send_snapshots(trusting)).await;

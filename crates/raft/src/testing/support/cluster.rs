@@ -47,7 +47,6 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The log state of the replica on `node`.
 pub(crate) fn log_state(wal: &Wal, node: u32) -> LogState {
     let stream = StreamId { group: GROUP, replica: replica_of(node) };
     wal.log(stream).expect("the replica exists").state()
@@ -118,7 +117,6 @@ impl TestCluster {
         self.node(node).running()?.host.group(GROUP)
     }
 
-    /// Sets a register through [`Group::propose`].
     pub(crate) async fn propose(
         &self,
         node: u32,
@@ -157,7 +155,6 @@ impl TestCluster {
         }
     }
 
-    /// A linearizable read of one register.
     pub(crate) async fn read(
         &self,
         node: u32,
@@ -258,7 +255,6 @@ impl TestCluster {
         self.node(node).process().dead.lock().clone()
     }
 
-    /// The boot count of a node's data directory.
     pub(crate) fn boots(&self, node: u32) -> u64 {
         self.node(node).boots()
     }
@@ -268,7 +264,6 @@ impl TestCluster {
         self.node(node).image()
     }
 
-    /// Replaces the data directory and boot count of a stopped node.
     pub(crate) fn replace_data_dir(&mut self, node: u32, disk: SimDisk, boots: u64) {
         self.nodes.get_mut(&node).expect("the node exists").replace_data_dir(disk, boots);
     }
@@ -278,21 +273,18 @@ impl TestCluster {
         self.nodes.get_mut(&node).expect("the node exists").wipe();
     }
 
-    /// Copies a node's data directory to a new machine, without starting it. Other methods address the copy by that
-    /// machine number.
+    /// Copies a node's data directory to a new machine, without starting it. Other methods address it by `machine`.
     pub(crate) fn copy_data_dir(&mut self, node: u32, machine: u32) {
         let copy = self.node(node).copy_to(machine);
-        let former = self.nodes.insert(machine, copy);
-        assert!(former.is_none(), "the machine is already in use");
+        let previous = self.nodes.insert(machine, copy);
+        assert!(previous.is_none(), "the machine is already in use");
     }
 
-    /// Stops a node's process.
     pub(crate) async fn stop(&mut self, node: u32, how: Crash) {
         let ending = self.nodes.get_mut(&node).expect("the node exists");
         ending.stop(&self.world, how).await;
     }
 
-    /// Restarts a node and opens its replica.
     pub(crate) async fn restart(&mut self, node: u32, rows: Rows) -> Result<(), HostError> {
         let starting = self.nodes.get_mut(&node).expect("the node exists");
         match rows {

@@ -14,7 +14,6 @@ const SYNC: Duration = Duration::from_millis(1);
 
 type StallWhen = Box<dyn FnMut(&Wal) -> bool + Send>;
 
-/// Controls the stalling of one process's disk.
 #[derive(Default)]
 pub(crate) struct DiskSwitch {
     stalled: watch::Sender<bool>,
@@ -23,7 +22,6 @@ pub(crate) struct DiskSwitch {
 }
 
 impl DiskSwitch {
-    /// Stalls or resumes syncing.
     pub(crate) fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
     }

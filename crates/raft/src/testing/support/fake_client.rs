@@ -83,10 +83,10 @@ impl FakeClient {
     /// A ping for the given boot. Its log is durable up to `segment` and was recovered up to the segment before.
     pub(crate) fn ping(&self, boot_counter: u64, boot_id: u64, segment: u64) -> v1::Envelope {
         let recovered = (segment.saturating_sub(1), BEGIN);
-        self.tell(about(self.node, (boot_counter, boot_id), (segment, BEGIN), recovered))
+        self.ping_envelope(about(self.node, (boot_counter, boot_id), (segment, BEGIN), recovered))
     }
 
-    pub(crate) fn tell(&self, ping: v1::Ping) -> v1::Envelope {
+    pub(crate) fn ping_envelope(&self, ping: v1::Ping) -> v1::Envelope {
         v1::Envelope { call: 1, body: Some(Body::Ping(ping)), ..Default::default() }
     }
 }

@@ -48,7 +48,6 @@ pub(crate) fn info_of(node: u32) -> NodeInfo {
     NodeInfo { id: NodeId(node), peer_addr, ..NodeInfo::default() }
 }
 
-/// How a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Crash {
     /// The process dies, but the machine keeps running.
@@ -70,7 +69,6 @@ pub(crate) struct TestNode {
     number: u32,
     /// The machine number. Equal to `number`, unless this is a copy of another node.
     machine: u32,
-    /// The incarnation of the data directory.
     incarnation: u64,
     random: Random,
     disk: SimDisk,
@@ -80,7 +78,7 @@ pub(crate) struct TestNode {
     /// The boot count stored in the data directory.
     boots: u64,
     /// The versions and features that the next process supports.
-    abilities: Capabilities,
+    capabilities: Capabilities,
     /// The log budget of the next process.
     log_budget: u64,
     /// Whether the next process's engine claims never to lose synced data.
@@ -102,7 +100,7 @@ impl TestNode {
         let disk = SimDisk::new(random.clone());
         let rows = Arc::new(MemoryEngine::new());
         let (machine, incarnation) = (number, u64::from(number));
-        let (durable, abilities) = (Arc::default(), Capabilities::OWN);
+        let (durable, capabilities) = (Arc::default(), Capabilities::OWN);
         let (boots, log_budget, process) = (0, u64::MAX, None);
         Self {
             number,
@@ -113,7 +111,7 @@ impl TestNode {
             rows,
             durable,
             boots,
-            abilities,
+            capabilities,
             log_budget,
             trusts_engine: true,
             process,
@@ -122,14 +120,13 @@ impl TestNode {
 
     /// A node on another machine with a copy of this node's current data directory.
     pub(crate) fn copy_to(&self, machine: u32) -> Self {
-        let Self { number, incarnation, boots, abilities, log_budget, .. } = *self;
+        let Self { number, incarnation, boots, capabilities, log_budget, .. } = *self;
         let fresh = Self::new(number, self.random.u64());
-        Self { machine, incarnation, disk: self.image(), boots, abilities, log_budget, ..fresh }
+        Self { machine, incarnation, disk: self.image(), boots, capabilities, log_budget, ..fresh }
     }
 
-    /// Sets the highest state machine version that the next process supports.
     pub(crate) fn set_machine_version(&mut self, machine_version: u16) {
-        self.abilities.machine_version = machine_version;
+        self.capabilities.machine_version = machine_version;
     }
 
     pub(crate) fn set_log_budget(&mut self, bytes: u64) {
@@ -143,10 +140,10 @@ impl TestNode {
     /// A fully synced copy of the node's current data directory.
     pub(crate) fn image(&self) -> SimDisk {
         let copy = SimDisk::new(Random::seeded(self.random.u64()));
-        let mut folders = vec![PathBuf::from("/")];
-        while let Some(folder) = folders.pop() {
-            for name in self.disk.list(&folder).expect("the directory exists") {
-                let path = folder.join(name);
+        let mut dirs = vec![PathBuf::from("/")];
+        while let Some(dir) = dirs.pop() {
+            for name in self.disk.list(&dir).expect("the directory exists") {
+                let path = dir.join(name);
                 match self.disk.open(&path, Open::Read) {
                     Ok(file) => {
                         let len = file.len().expect("in-memory storage cannot fail");
@@ -158,17 +155,16 @@ impl TestNode {
                     }
                     Err(error) if error.kind() == ErrorKind::IsADirectory => {
                         copy.create_dir_all(&path).expect("the disk has space");
-                        folders.push(path);
+                        dirs.push(path);
                     }
                     Err(error) => panic!("{}: {error}", path.display()),
                 }
             }
-            copy.sync_dir(&folder).expect("in-memory storage cannot fail");
+            copy.sync_dir(&dir).expect("in-memory storage cannot fail");
         }
         copy
     }
 
-    /// Replaces the data directory and its boot count.
     pub(crate) fn replace_data_dir(&mut self, disk: SimDisk, boots: u64) {
         assert!(self.process.is_none(), "the data directory is in use");
         self.disk = disk;
@@ -241,19 +237,19 @@ impl TestNode {
         let peer_addr = addr_of(self.machine).to_string();
         let info = NodeInfo { peer_addr, ..info_of(self.number) };
         let dead = Arc::new(Mutex::new(Vec::new()));
-        let told = Arc::clone(&dead);
-        let on_dead = OnDead::new(move |reason| told.lock().push(reason.to_owned()));
-        let (timing, folder) = (Timing::default(), PathBuf::from("/"));
+        let recorded = Arc::clone(&dead);
+        let on_dead = OnDead::new(move |reason| recorded.lock().push(reason.to_owned()));
+        let (timing, dir) = (Timing::default(), PathBuf::from("/"));
         let mut own = annulus_peers::Options::new(
             CLUSTER,
             info,
             self.incarnation,
             boot,
             timing,
-            folder,
+            dir,
             on_dead,
         );
-        own.capabilities = self.abilities;
+        own.capabilities = self.capabilities;
         let (slow_apply, machine_goal) = (Duration::ZERO, DEFAULT_MACHINE_VERSION);
         let log_budget = self.log_budget;
         let (backlog_bytes, queue_bytes) = (64 << 20, 64 << 20);
@@ -328,13 +324,11 @@ impl TestNode {
         }
     }
 
-    /// Empties the engine.
     pub(crate) fn lose_rows(&mut self) {
         self.durable.lock().clear();
         self.lose_unsynced_rows();
     }
 
-    /// Rolls the engine back to its last sync.
     pub(crate) fn lose_unsynced_rows(&mut self) {
         assert!(self.process.is_none(), "the rows are in use");
         self.rows = Arc::new(holding(&self.durable.lock()));

@@ -19,7 +19,6 @@ pub(crate) struct ProcessEngine {
     ended: AtomicBool,
 }
 
-/// A range that covers all keys.
 fn everything() -> Range<Bytes> {
     Bytes::new()..Bytes::from_static(&[0xff; 64])
 }
@@ -49,7 +48,7 @@ impl ProcessEngine {
         self.ended.store(true, Ordering::SeqCst);
     }
 
-    fn living(&self, action: &'static str) -> Result<&MemoryEngine, EngineError> {
+    fn live_engine(&self, action: &'static str) -> Result<&MemoryEngine, EngineError> {
         if self.ended.load(Ordering::SeqCst) {
             let reason = "the process has ended".to_owned();
             return Err(EngineError::Failed { action, reason });
@@ -60,27 +59,27 @@ impl ProcessEngine {
 
 impl Engine for ProcessEngine {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
-        self.living("apply a batch")?.apply(batch)
+        self.live_engine("apply a batch")?.apply(batch)
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.living("get")?.get(keys)
+        self.live_engine("get")?.get(keys)
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        self.living("read rows")?.rows(range, limit)
+        self.live_engine("read rows")?.rows(range, limit)
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
-        self.living("take a view")?.view(range)
+        self.live_engine("take a view")?.view(range)
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
-        self.living("delete a range")?.delete_range(range)
+        self.live_engine("delete a range")?.delete_range(range)
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        let rows = self.living("make durable")?;
+        let rows = self.live_engine("make durable")?;
         rows.make_durable()?;
         *self.durable.lock() = rows.rows(everything(), usize::MAX)?;
         Ok(())

@@ -36,7 +36,6 @@ pub(crate) fn corrupt(engine: &dyn Engine, name: &str, value: u64) {
     engine.apply(batch).expect("in-memory storage cannot fail");
 }
 
-/// All registers that an engine holds.
 pub(crate) fn all(engine: &dyn Engine) -> BTreeMap<String, u64> {
     let rows =
         engine.rows(key::data_range(PREFIX), usize::MAX).expect("in-memory storage cannot fail");
@@ -57,8 +56,8 @@ fn text(bytes: &[u8]) -> String {
 
 impl Registers {
     fn ends_ms(&self) -> Result<Option<u64>, EngineError> {
-        let held = self.0.get(&[&row_of(EXPIRY.as_bytes())])?.into_iter().next().flatten();
-        Ok(held.map(|value| text(&value).parse().expect("a number")))
+        let stored_value = self.0.get(&[&row_of(EXPIRY.as_bytes())])?.into_iter().next().flatten();
+        Ok(stored_value.map(|value| text(&value).parse().expect("a number")))
     }
 }
 

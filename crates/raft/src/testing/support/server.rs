@@ -22,7 +22,6 @@ pub(crate) async fn serve(listener: Arc<dyn Listener>, host: Arc<Host>) {
     run(listener, Links::Host(host)).await;
 }
 
-/// Like [`serve`], for a fake peer.
 pub(crate) async fn serve_fake(listener: Arc<dyn Listener>, server: Arc<FakeServer>) {
     run(listener, Links::FakeServer(server)).await;
 }

@@ -16,7 +16,7 @@ use crate::testing::support::node::{Crash, GROUP, Rows, replica_of};
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-fn forgetful() -> Weakened {
+fn without_boot_history() -> Weakened {
     Weakened::by(Weaken::ForgetBootHistory)
 }
 
@@ -27,11 +27,10 @@ fn is_accepted(cluster: &TestCluster, machine: u32) -> bool {
     [1, 2].iter().any(|peer| answers(peer) || calls(peer))
 }
 
-/// Waits until the peers have accepted or rejected the node on `machine`.
 async fn until_accepted_or_rejected(cluster: &TestCluster, machine: u32) {
     let is_linked = |peer: &u32| cluster.host(machine).is_linked(NodeId(*peer));
-    let is_judged = || !cluster.dead_reasons(machine).is_empty() || [1, 2].iter().all(is_linked);
-    until("the peers have accepted or rejected the node", is_judged).await;
+    let is_decided = || !cluster.dead_reasons(machine).is_empty() || [1, 2].iter().all(is_linked);
+    until("the peers have accepted or rejected the node", is_decided).await;
     // Leave time for any further effects.
     pass(Timing::default().lease * 2).await;
 }
@@ -92,7 +91,7 @@ async fn is_refused_for(boots: u64, why: &str) {
     assert!(matches!(&observed.dead[..], [reason] if reason.contains(why)), "{observed:?}");
     assert!(!observed.is_accepted && !observed.is_counted, "{observed:?}");
 
-    let observed = Box::pin(roll_back_node_3(boots, forgetful())).await;
+    let observed = Box::pin(roll_back_node_3(boots, without_boot_history())).await;
     assert_eq!(
         observed,
         Observed { dead: Vec::new(), is_accepted: true, is_counted: true },
@@ -151,7 +150,7 @@ async fn directory_rolled_back_within_last_boot_is_dead() {
     assert!(!is_accepted);
     assert!(matches!(&dead[..], [why] if why.contains("recovered a log")), "{dead:?}");
 
-    let (is_accepted, dead) = Box::pin(roll_back_node_3_within_boot(forgetful())).await;
+    let (is_accepted, dead) = Box::pin(roll_back_node_3_within_boot(without_boot_history())).await;
     assert_eq!(
         (is_accepted, dead),
         (true, Vec::new()),
@@ -190,7 +189,7 @@ async fn copy_running_next_to_original_is_rejected() {
         "{dead:?}"
     );
 
-    let (is_accepted, dead) = Box::pin(a_copy_is_started_beside_it(forgetful())).await;
+    let (is_accepted, dead) = Box::pin(a_copy_is_started_beside_it(without_boot_history())).await;
     assert_eq!(
         (is_accepted, dead),
         (true, Vec::new()),
@@ -225,7 +224,8 @@ async fn outdated_copy_of_running_node_is_dead() {
     assert!(!is_accepted);
     assert!(matches!(&dead[..], [why] if why.contains("recovered a log")), "{dead:?}");
 
-    let (is_accepted, dead) = Box::pin(a_copy_of_a_running_node_is_started(forgetful())).await;
+    let (is_accepted, dead) =
+        Box::pin(a_copy_of_a_running_node_is_started(without_boot_history())).await;
     assert_eq!(
         (is_accepted, dead),
         (true, Vec::new()),
@@ -248,7 +248,7 @@ async fn node_3_is_wiped(weaken: Weakened) -> (bool, Vec<String>) {
 async fn new_directory_under_old_id_is_rejected_but_not_dead() {
     let observed = Box::pin(node_3_is_wiped(Weakened::default())).await;
     assert_eq!(observed, (false, Vec::new()), "only the manager decides which incarnation counts");
-    let observed = Box::pin(node_3_is_wiped(forgetful())).await;
+    let observed = Box::pin(node_3_is_wiped(without_boot_history())).await;
     assert_eq!(observed, (true, Vec::new()), "without the rule an empty voter is accepted");
 }
 
@@ -265,9 +265,9 @@ async fn admit(cluster: &TestCluster, machine: u32) {
 #[derive(Debug, PartialEq, Eq)]
 struct Replaced {
     /// Whether the new directory was accepted before and after its admission.
-    heard: [bool; 2],
+    accepted: [bool; 2],
     /// Whether the old directory is accepted when it returns, and its fatal rejections.
-    former: (bool, Vec<String>),
+    previous: (bool, Vec<String>),
 }
 
 /// Node 3 loses its directory, the manager admits a new one, and the old one returns on another machine.
@@ -292,24 +292,24 @@ async fn replace_node_3_directory(weaken: Weakened) -> Replaced {
 
     cluster.restart(4, Rows::Kept).await.expect("the log is intact");
     until_accepted_or_rejected(&cluster, 4).await;
-    let former = (is_accepted(&cluster, 4), cluster.dead_reasons(4));
+    let previous = (is_accepted(&cluster, 4), cluster.dead_reasons(4));
     // The new incarnation keeps working.
     until_linked(&cluster).await;
     assert_eq!(cluster.dead_reasons(3), Vec::<String>::new());
-    Replaced { heard: [before, after], former }
+    Replaced { accepted: [before, after], previous }
 }
 
 #[tokio::test(start_paused = true)]
 async fn admitting_new_incarnation_accepts_it_and_rejects_the_old_one() {
     let observed = Box::pin(replace_node_3_directory(Weakened::default())).await;
-    assert_eq!(observed.heard, [false, true], "{observed:?}");
-    let (is_accepted, dead) = &observed.former;
+    assert_eq!(observed.accepted, [false, true], "{observed:?}");
+    let (is_accepted, dead) = &observed.previous;
     assert!(!is_accepted);
     let why = "of node 3 has been replaced by another one";
-    assert!(matches!(&dead[..], [told] if told.contains(why)), "{dead:?}");
+    assert!(matches!(&dead[..], [dead_reason] if dead_reason.contains(why)), "{dead:?}");
 
-    let observed = Box::pin(replace_node_3_directory(forgetful())).await;
-    let both = Replaced { heard: [true, true], former: (true, Vec::new()) };
+    let observed = Box::pin(replace_node_3_directory(without_boot_history())).await;
+    let both = Replaced { accepted: [true, true], previous: (true, Vec::new()) };
     assert_eq!(observed, both, "without the rule two directories act as one node");
 }
 
@@ -331,7 +331,7 @@ async fn replace_linked_incarnation(weaken: Weakened) -> bool {
 async fn links_close_when_their_incarnation_is_replaced() {
     assert!(!Box::pin(replace_linked_incarnation(Weakened::default())).await);
     assert!(
-        Box::pin(replace_linked_incarnation(forgetful())).await,
+        Box::pin(replace_linked_incarnation(without_boot_history())).await,
         "the peers have no boot history"
     );
 }

@@ -12,7 +12,7 @@ use crate::testing::support::fake_server::{FAKE_NODE, FakeServer};
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-fn forgetful() -> Weakened {
+fn without_boot_history() -> Weakened {
     Weakened::by(Weaken::ForgetBootHistory)
 }
 
@@ -47,15 +47,16 @@ fn pong(offset: u64) -> Body {
 async fn roll_back_running_peer(weaken: Weakened) -> (bool, Option<Body>) {
     let cluster = TestCluster::new(3, 102, weaken).await;
     let offset = Arc::new(AtomicU64::new(20_000));
-    let says = Arc::clone(&offset);
+    let reported_offset = Arc::clone(&offset);
     let server =
-        FakeServer::of(&cluster, 1, move |_| Some(pong(says.load(Ordering::SeqCst)))).await;
+        FakeServer::of(&cluster, 1, move |_| Some(pong(reported_offset.load(Ordering::SeqCst))))
+            .await;
     until("the link is up", || cluster.host(1).is_linked(FAKE_NODE)).await;
     pass(ms(1000)).await;
     assert!(cluster.host(1).is_linked(FAKE_NODE) && server.calls() == 1);
     let mut caller = FakeClient::new(&cluster, 1, FAKE_NODE.0).await;
     let late = about(FAKE_NODE.0, (4, 1), (20, 12_288), (19, 8192));
-    let answer = caller.ask(caller.tell(late.clone())).await;
+    let answer = caller.ask(caller.ping_envelope(late.clone())).await;
     assert!(is_pong(&answer), "a ping may be older than the last pong: {answer:?}");
 
     offset.store(12_288, Ordering::SeqCst);
@@ -65,7 +66,7 @@ async fn roll_back_running_peer(weaken: Weakened) -> (bool, Option<Body>) {
     offset.store(50_000, Ordering::SeqCst);
     pass(ms(1000)).await;
     assert_eq!(cluster.host(1).is_linked(FAKE_NODE), is_accepted);
-    (is_accepted, caller.ask(caller.tell(late)).await)
+    (is_accepted, caller.ask(caller.ping_envelope(late)).await)
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,28 +76,28 @@ async fn process_rolled_back_with_its_memory_is_rejected() {
     let Some(Body::Refused(refused)) = answer else { panic!("{answer:?}") };
     assert!(refused.dead && refused.reason.contains("was rolled back"), "{refused:?}");
 
-    let (is_accepted, answer) = Box::pin(roll_back_running_peer(forgetful())).await;
+    let (is_accepted, answer) = Box::pin(roll_back_running_peer(without_boot_history())).await;
     assert!(is_accepted && is_pong(&answer), "{answer:?}");
 }
 
-/// A peer that node 1 knows at boot 5 rejects node 1 as dead, describing itself as `speaks`. Returns the fatal
+/// A peer that node 1 knows at boot 5 rejects node 1 as dead, describing itself as `description`. Returns the fatal
 /// rejections that node 1 accepts.
-async fn a_peer_refuses(speaks: Option<v1::Ping>) -> Vec<String> {
+async fn a_peer_refuses(description: Option<v1::Ping>) -> Vec<String> {
     let cluster = TestCluster::new(3, 103, Weakened::default()).await;
     let mut caller = FakeClient::new(&cluster, 1, FAKE_NODE.0).await;
     let greeted = caller.ask(caller.ping(5, 1, 9)).await;
     assert!(is_pong(&greeted), "{greeted:?}");
     let reason = "the directory was rolled back".to_owned();
-    let refused = v1::Refused { reason, dead: true, about: speaks };
+    let refused = v1::Refused { reason, dead: true, about: description };
     let server = FakeServer::of(&cluster, 1, move |_| Some(Body::Refused(refused.clone()))).await;
     until("the peer has rejected the node", || server.calls() >= 3).await;
     cluster.dead_reasons(1)
 }
 
 async fn rejections_from_valid_and_invalid_peers() {
-    let told =
+    let reasons =
         Box::pin(a_peer_refuses(Some(about(FAKE_NODE.0, (5, 1), (9, 8192), (8, 8192))))).await;
-    assert_eq!(told, ["the directory was rolled back"]);
+    assert_eq!(reasons, ["the directory was rolled back"]);
     let set_back = about(FAKE_NODE.0, (4, 1), (9, 8192), (8, 8192));
     assert_eq!(Box::pin(a_peer_refuses(Some(set_back))).await, Vec::<String>::new());
     let another = about(FAKE_NODE.0 + 1, (5, 1), (9, 8192), (8, 8192));

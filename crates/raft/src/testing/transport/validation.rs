@@ -46,7 +46,7 @@ fn is_moved(cluster: &TestCluster) -> bool {
 }
 
 fn is_undeliverable(answer: &Option<Body>, why: &str) -> bool {
-    matches!(answer, Some(Body::Undeliverable(told)) if told.reason.contains(why))
+    matches!(answer, Some(Body::Undeliverable(reported)) if reported.reason.contains(why))
 }
 
 /// Returns whether a frame for an earlier replica on node 2 affects the current one.
@@ -149,10 +149,10 @@ async fn node_with_different_lease_setting_is_rejected() {
 async fn link_reports_peer_abilities_and_requires_same_lease() {
     let cluster = Box::pin(TestCluster::new(1, 77, Weakened::default())).await;
     let lease = Arc::new(AtomicU64::new(lease_ms(Timing::default().lease)));
-    let told = Arc::clone(&lease);
+    let reported = Arc::clone(&lease);
     let server = FakeServer::of(&cluster, 1, move |_| {
         let mut about = about(FAKE_NODE.0, (1, 1), (1, 1), (0, 1));
-        about.lease_ms = Some(told.load(Ordering::SeqCst));
+        about.lease_ms = Some(reported.load(Ordering::SeqCst));
         (about.machine_version, about.features) = (9, 5);
         Some(Body::Pong(v1::Pong { about: Some(about) }))
     });
@@ -172,8 +172,8 @@ async fn link_reports_peer_abilities_and_requires_same_lease() {
 async fn frame_never_creates_replica() {
     // This holds even with validation disabled, because no code path creates a replica from a frame.
     let cluster = Box::pin(TestCluster::new(3, 73, trusting())).await;
-    let held = cluster.host(2).stored_replicas();
+    let stored = cluster.host(2).stored_replicas();
     let unknown = answer(&cluster, usurper(99, replica_of(3).0, 8)).await;
     assert!(matches!(unknown, Some(Body::Undeliverable(_))), "{unknown:?}");
-    assert_eq!((cluster.host(2).stored_replicas(), cluster.host(2).groups().len()), (held, 1));
+    assert_eq!((cluster.host(2).stored_replicas(), cluster.host(2).groups().len()), (stored, 1));
 }

@@ -1,5 +1,4 @@
-//! Tests of checkpoint files: with an engine like sled, the log is purged although the engine may be lost at any time
-//! (E1).
+//! Tests of checkpoint files (E1): the log is purged although an engine like sled may be lost at any time.
 
 use std::ops::Range;
 use std::path::PathBuf;
