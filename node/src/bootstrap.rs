@@ -148,8 +148,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         replication: or(request.replication, 3),
         nodes: nodes.into_values().collect(),
     };
-    // Validate the settings before the plan is persisted. Afterwards they would leave a bootstrap that can never
-    // finish.
+    // Validate the settings first: a persisted plan with invalid settings could never finish.
     table_of(&plan).map_err(|error| Error::bad_request("settings", error.to_string()))?;
     Ok(plan)
 }
@@ -220,8 +219,8 @@ pub(crate) async fn find_cluster_to_join(node: &Node) -> Result<Option<ClusterId
     }
     let others = node.options.join.iter().filter(|addr| **addr != node.info.peer_addr);
     let requests = others.map(|addr| describe(node, addr));
-    let answers = futures_util::future::join_all(requests).await;
-    let (reply, failures): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
+    let responses = futures_util::future::join_all(requests).await;
+    let (reply, failures): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
     let reply: Vec<v1::DescribeReply> = reply.into_iter().flatten().collect();
     if reply.is_empty() && !failures.is_empty() {
         let reasons = failures.into_iter().filter_map(Result::err).map(|error| match error.kind {
@@ -282,17 +281,14 @@ pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result
             node.book.record_from_table(&[info.clone().into()]);
         }
     }
-    let found = if request.initialise {
+    let initial_members = if request.initialise {
         let member = |m: &v1::MemberRoute| (ReplicaId(m.replica), NodeId(m.node));
         request.members.iter().map(member).collect()
     } else {
         BTreeMap::new()
     };
-    let spec = GroupSpec {
-        group: GroupId::MANAGER,
-        replica: ReplicaId(request.replica),
-        initial_members: found,
-    };
+    let spec =
+        GroupSpec { group: GroupId::MANAGER, replica: ReplicaId(request.replica), initial_members };
     node.open_replica(&host, spec).await.map_err(|error| Error::not_ready(error.to_string()))?;
     Ok(())
 }

@@ -17,7 +17,6 @@ pub trait LogDriver: Debug + Send + Sync {
     fn drive(&self, env: &Env, log: &Wal, writer: Writer) -> io::Result<()>;
 }
 
-/// Runs the log writer on a dedicated thread.
 #[derive(Clone, Copy, Debug)]
 pub struct LogThread;
 

@@ -10,7 +10,6 @@ use annulus_shard_manager::{Manager, ManagerMachine};
 use annulus_types::{GroupId, ReplicaId};
 use parking_lot::Mutex;
 
-/// The registry of open state machines.
 #[derive(Default)]
 pub(crate) struct Machines {
     shard_machine: Mutex<BTreeMap<GroupId, Arc<ShardMachine>>>,

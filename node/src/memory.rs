@@ -32,7 +32,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the default budget of 512 MiB.
+    /// The default: 512 MiB in total.
     #[must_use]
     pub fn default_budget() -> Self {
         Self::of(512 << 20)

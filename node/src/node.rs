@@ -20,7 +20,6 @@ use crate::machines::Machines;
 use crate::sizes::Sizes;
 use crate::{DataDir, Options};
 
-/// A running node.
 pub struct Node {
     pub(crate) env: Env,
     pub(crate) options: Options,
@@ -38,7 +37,6 @@ pub struct Node {
     pub(crate) change_lock: tokio::sync::Mutex<()>,
     /// The highest fences of the accepted manager commands.
     pub(crate) fences: Arc<Fences>,
-    /// The manager commands in progress.
     pub(crate) running: Arc<RunningCommands>,
     pub(crate) sizes: Sizes,
     /// The node that answered the last heartbeat as the manager's leader.
@@ -66,13 +64,11 @@ impl Node {
         &self.info
     }
 
-    /// Returns the shards stored on this node.
     #[must_use]
     pub fn shards(&self) -> &Arc<Shards> {
         &self.shards
     }
 
-    /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
@@ -102,11 +98,10 @@ impl Node {
         self.machines.manager()
     }
 
-    /// Locates the manager's leader.
     pub(crate) fn manager_leader(&self) -> ManagerLeader {
         let last_manager_leader =
             || self.last_manager_leader.lock().filter(|node| *node != self.info.id);
-        let told = match self.manager() {
+        let reported = match self.manager() {
             None => None,
             Some(manager) => match manager.leading() {
                 Ok(_) => return ManagerLeader::Here(manager),
@@ -114,22 +109,22 @@ impl Node {
                 Err(_) => None,
             },
         };
-        told.or_else(last_manager_leader).map_or(ManagerLeader::Unknown, ManagerLeader::At)
+        reported.or_else(last_manager_leader).map_or(ManagerLeader::Unknown, ManagerLeader::At)
     }
 
     /// Marks the data directory as dead and stops the node, after a permanent rejection (N1). The marker keeps restarts
     /// from raising the boot count until peers accept the directory again.
     pub(crate) fn mark_dead_and_stop(&self, reason: &str) {
-        let folder = self.options.data_dir.display();
+        let dir = self.options.data_dir.display();
         let marked = self.data_dir.lock().mark_dead(reason);
         match marked {
             Ok(()) => tracing::error!(
-                %folder, reason,
+                folder = %dir, reason,
                 "the data directory is dead: a peer has seen a newer state of this node; the node is stopping and \
                     must not be restarted with this directory"
             ),
             Err(error) => tracing::error!(
-                %folder, reason, %error,
+                folder = %dir, reason, %error,
                 "the data directory is dead, but writing the marker file failed: never start it again, even though \
                     nothing on disk prevents that"
             ),

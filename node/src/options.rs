@@ -16,7 +16,6 @@ use crate::{LogDriver, MemoryBudget};
 pub struct Options {
     /// Must be unique within the cluster, including past nodes.
     pub node_id: NodeId,
-    /// The directory for all of the node's data.
     pub data_dir: PathBuf,
     /// The listen address for clients.
     pub listen: SocketAddr,
@@ -41,7 +40,6 @@ pub struct Options {
     pub engine: EngineKind,
     /// The cluster-wide intervals and timeouts.
     pub timing: Timing,
-    /// The memory budget.
     pub memory: MemoryBudget,
     /// An already open engine, as used by simulations. If `None`, the engine in the data directory is opened.
     pub engine_override: Option<Arc<dyn Engine>>,
@@ -51,7 +49,6 @@ pub struct Options {
     pub log_budget: u64,
     /// The snapshot rate limit in bytes per second; 0 means unlimited.
     pub snapshot_rate: u64,
-    /// Runs the log writer.
     pub log_driver: Arc<dyn LogDriver>,
     /// The minimum interval between background replica comparisons; `None` disables them.
     pub verify_interval: Option<Duration>,

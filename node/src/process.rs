@@ -4,8 +4,7 @@ use std::sync::OnceLock;
 
 static DROPPED_LOG_LINES: OnceLock<fn() -> u64> = OnceLock::new();
 
-/// Registers the source of `annulus_log_dropped_lines_total`. As with the log subscriber, the first one in a process
-/// stays.
+/// Registers the source of `annulus_log_dropped_lines_total`. Only the first call in a process has an effect.
 pub fn export_dropped_log_lines(count: fn() -> u64) {
     DROPPED_LOG_LINES.get_or_init(|| count);
 }
@@ -14,7 +13,6 @@ pub(crate) fn dropped_log_lines() -> u64 {
     DROPPED_LOG_LINES.get().map_or(0, |count| count())
 }
 
-/// The resident set size.
 #[cfg(target_os = "macos")]
 pub(crate) fn resident_bytes() -> Option<u64> {
     use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
@@ -24,7 +22,6 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     Some(system.process(pid)?.memory())
 }
 
-/// The resident set size.
 #[cfg(not(target_os = "macos"))]
 pub(crate) fn resident_bytes() -> Option<u64> {
     // Reading procfs never waits for a disk.

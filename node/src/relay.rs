@@ -70,8 +70,7 @@ impl Node {
         Some(AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES))
     }
 
-    /// Adds four round trips to `limit`: enough to resolve, connect to and query another node, or to transfer
-    /// leadership.
+    /// Adds four round trips to `limit`: enough to resolve, connect to and query a node, or to transfer leadership.
     pub(crate) fn with_latency(&self, limit: Duration) -> Duration {
         limit + self.opening_host().map(|host| host.round_trip()).unwrap_or_default() * 4
     }

@@ -1,5 +1,4 @@
-//! The live data size of each group on this node. Sizes are only used for planning, so they are cached for a few
-//! seconds.
+//! The live data size of each group on this node. Only planning uses it, so it is cached for a few seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,7 +16,7 @@ use crate::{Node, Options};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
 const COMPACTION_BYTES: u64 = 768 << 20;
-/// Space is reclaimed again once the live data has shrunk by 1/N.
+/// Space is reclaimed again once the live data has shrunk by this fraction (1/16).
 const RECLAIM_SHRINK_DIVISOR: u64 = 16;
 /// Reclaiming is also retried after this time, because a reader may have pinned the deleted data, or the deletion may
 /// not have finished.
@@ -35,13 +35,13 @@ fn reserve(options: &Options, total: u64) -> u64 {
 /// Classifies the free space. Moving to a better level requires about an eighth more than its threshold, so that the
 /// level does not flap with every write.
 fn classify(was: DiskSpace, free: u64, reserve: u64) -> DiskSpace {
-    let room = |free: u64| match free {
+    let level_for = |free: u64| match free {
         free if free < reserve / 4 => DiskSpace::None,
         free if free < reserve => DiskSpace::Reserve,
         free if free < 2 * reserve => DiskSpace::Little,
         _ => DiskSpace::Ample,
     };
-    room(free).min(was.max(room(free - free / 8)))
+    level_for(free).min(was.max(level_for(free - free / 8)))
 }
 
 /// Decides when to ask the engine to reclaim space.
@@ -65,18 +65,18 @@ impl ReclaimSchedule {
 
 /// Monitors the disk until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
-    let (mut room, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
+    let (mut level, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
     while !node.env.tasks.is_stopping() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
         let Ok(Ok(space)) = node.env.blocking.run(move || disk.space(&dir)).await else { continue };
-        let now = classify(room, space.free, reserve(&node.options, space.total));
+        let now = classify(level, space.free, reserve(&node.options, space.total));
         host.set_disk_space(now);
-        if now != room && now.min(room) <= DiskSpace::Reserve {
+        if now != level && now.min(level) <= DiskSpace::Reserve {
             log_level_change(now, space.free);
         }
-        room = now;
-        if room > DiskSpace::Reserve {
+        level = now;
+        if level > DiskSpace::Reserve {
             schedule = ReclaimSchedule::default();
             continue;
         }
@@ -89,8 +89,8 @@ pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
     }
 }
 
-fn log_level_change(room: DiskSpace, free_bytes: u64) {
-    match room {
+fn log_level_change(level: DiskSpace, free_bytes: u64) {
+    match level {
         DiskSpace::None => {
             tracing::error!(free_bytes, "the disk is full: this node accepts no new data")
         }

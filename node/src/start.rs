@@ -31,7 +31,6 @@ use crate::{DataDir, Options, space};
 
 /// The time that a stopping node allows for transferring its leaderships.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
-/// The number of retries if the data directory is locked.
 const MAX_LOCK_RETRIES: u32 = 25;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The time that a stopping node waits for its tasks, which include connections that clients keep open.
@@ -55,8 +54,8 @@ impl Node {
         let mut since_us = env.clock.monotonic_us();
         let clock = env.clock.clone();
         let mut lap_ms = move || {
-            let began_us = std::mem::replace(&mut since_us, clock.monotonic_us());
-            (since_us - began_us) / 1_000
+            let started_us = std::mem::replace(&mut since_us, clock.monotonic_us());
+            (since_us - started_us) / 1_000
         };
         let dir = options.data_dir.clone();
         let id = options.node_id;
@@ -80,7 +79,7 @@ impl Node {
             storage: options.is_storage,
             manager: options.is_manager,
         };
-        let folder_ms = lap_ms();
+        let data_dir_ms = lap_ms();
         let log = stores::open_log(&env, &options)?;
         let log_ms = lap_ms();
         let tables = Arc::new(Tables::open(&env, &dir)?);
@@ -127,7 +126,14 @@ impl Node {
             let _change_guard = node.change_lock.lock().await;
             node.start_host(identity.cluster).await?;
         }
-        tracing::info!(folder_ms, log_ms, engine_ms, shards_ms, replicas_ms = lap_ms(), "opened");
+        tracing::info!(
+            folder_ms = data_dir_ms,
+            log_ms,
+            engine_ms,
+            shards_ms,
+            replicas_ms = lap_ms(),
+            "opened"
+        );
         node.env.tasks.spawn("discovery", OnEnd::StopNode, bootstrap::discover(Arc::clone(&node)));
         node.env.tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat::run(Arc::clone(&node)));
         if let Some(interval) = node.options.verify_interval {
@@ -246,29 +252,28 @@ async fn open_data_dir(env: &Env, dir: &Path, id: NodeId) -> anyhow::Result<Data
 }
 
 /// Returns the configured address to advertise, or the listen address if there is none.
-fn advertised_addr(advertised: &str, listened: SocketAddr) -> String {
+fn advertised_addr(advertised: &str, bound: SocketAddr) -> String {
     if !advertised.is_empty() {
         return advertised.to_owned();
     }
-    if listened.ip().is_unspecified() {
+    if bound.ip().is_unspecified() {
         tracing::warn!(
-            addr = %listened,
+            addr = %bound,
             "advertising a wildcard address that others cannot connect to; set advertise and peer-advertise"
         );
     }
-    listened.to_string()
+    bound.to_string()
 }
 
 /// Returns the address to advertise for another port. A wildcard listen address gets the advertised host.
-fn sibling_addr(advertised_addr: &str, listened: SocketAddr) -> String {
+fn sibling_addr(advertised_addr: &str, bound: SocketAddr) -> String {
     match advertised_addr.rsplit_once(':') {
-        Some((host, _)) if listened.ip().is_unspecified() => format!("{host}:{}", listened.port()),
-        _ => listened.to_string(),
+        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+        _ => bound.to_string(),
     }
 }
 
-/// Periodically deletes the unreferenced data left by replaced shard copies and interrupted snapshot installations (E3,
-/// E6).
+/// Periodically deletes data left behind by replaced shard copies and interrupted snapshot installations (E3, E6).
 async fn sweep(env: Env, shards: Arc<Shards>) {
     let mut ticker = tokio::time::interval(SWEEP_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -45,7 +45,7 @@ mod report;
 
 pub use report::{Orphan, Report, report};
 
-/// The default replication factor, as for a new cluster.
+/// The same default as for a new cluster.
 const DEFAULT_REPLICATION: u32 = 3;
 /// The low bits of an id that hold the counter. The manager's incarnation is above them.
 const COUNTER_BITS: u32 = 32;
@@ -58,7 +58,6 @@ const VERSION_GAP: u64 = 1 << 20;
 pub struct NodeSurvey {
     /// The heartbeat that the node would send to a manager.
     pub heartbeat: v1::HeartbeatRequest,
-    /// The node's routing table.
     pub table: Option<RoutingTable>,
     /// The admitted incarnations that the node remembers, by node id.
     pub incarnations: BTreeMap<u32, u64>,
@@ -67,7 +66,6 @@ pub struct NodeSurvey {
 /// The manager's state cannot be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptError {
-    /// No node responded.
     #[error("no node answered")]
     NoResponse,
     /// The nodes belong to different clusters.
@@ -94,8 +92,8 @@ pub enum AdoptError {
 
 /// The era for a new manager: higher than any era known to a node or the export (H6).
 #[must_use]
-pub fn next_era(told: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 {
-    let stored = told.iter().map(|told| told.heartbeat.era).max().unwrap_or(0);
+pub fn next_era(surveys: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 {
+    let stored = surveys.iter().map(|survey| survey.heartbeat.era).max().unwrap_or(0);
     stored.max(from.map_or(0, |from| from.era)) + 1
 }
 
@@ -104,20 +102,21 @@ pub fn next_era(told: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 {
 /// `from` is an earlier manager's export. `era` is the result of [`next_era`] from before the nodes stored it.
 /// `incarnation` is a new random 21-bit number.
 pub fn adopt(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     era: u64,
     incarnation: u32,
 ) -> Result<v1::ManagerState, AdoptError> {
-    let cluster_id = cluster_of_all(told)?;
-    check_incarnations(told, from)?;
-    let tables: Vec<&RoutingTable> = told.iter().filter_map(|told| told.table.as_ref()).collect();
+    let cluster_id = cluster_of_all(surveys)?;
+    check_incarnations(surveys, from)?;
+    let tables: Vec<&RoutingTable> =
+        surveys.iter().filter_map(|survey| survey.table.as_ref()).collect();
     let newest = tables.iter().max_by_key(|table| table.version).ok_or(AdoptError::NoTable)?;
     let shards = shards_of(&tables)?;
-    let groups = groups_of(told, &tables, &shards);
-    check_unused(told, &groups, from, incarnation)?;
+    let groups = groups_of(surveys, &tables, &shards);
+    check_unused(surveys, &groups, from, incarnation)?;
 
-    let nodes = nodes_of(told, newest, &groups, from);
+    let nodes = nodes_of(surveys, newest, &groups, from);
     let up = nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     let managers: Vec<NodeId> = up
         .filter_map(|node| node.info.as_ref())
@@ -156,22 +155,22 @@ pub fn adopt(
 /// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
 /// have an extra voter during a move. If the number of nodes caps the voter count, the result is at least the default.
 fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
-    let mut having: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut frequency: BTreeMap<usize, usize> = BTreeMap::new();
     for group in groups {
         let voters = group.members.iter().filter(|member| !member.learner).count();
-        *having.entry(voters).or_default() += 1;
+        *frequency.entry(voters).or_default() += 1;
     }
-    let common = having.iter().max_by_key(|(voters, groups)| (**groups, Reverse(**voters)));
+    let common = frequency.iter().max_by_key(|(voters, groups)| (**groups, Reverse(**voters)));
     let common = common
         .map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
     let has_few_nodes = u32::try_from(storage).is_ok_and(|storage| storage <= common);
     if has_few_nodes { common.max(DEFAULT_REPLICATION) } else { common }
 }
 
-fn cluster_of_all(told: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {
-    let first = told.first().ok_or(AdoptError::NoResponse)?;
+fn cluster_of_all(surveys: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {
+    let first = surveys.first().ok_or(AdoptError::NoResponse)?;
     let cluster = &first.heartbeat.cluster_id;
-    let other = told.iter().find(|told| told.heartbeat.cluster_id != *cluster);
+    let other = surveys.iter().find(|survey| survey.heartbeat.cluster_id != *cluster);
     match other {
         Some(other) => Err(AdoptError::OtherCluster(reporter_of(other))),
         None => Ok(cluster.clone()),
@@ -198,14 +197,15 @@ fn shards_of(tables: &[&RoutingTable]) -> Result<Vec<ShardRoute>, AdoptError> {
 
 /// Builds a record for every group that hosts a shard, from the newest information available.
 fn groups_of(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     tables: &[&RoutingTable],
     shards: &[ShardRoute],
 ) -> Vec<v1::GroupRecord> {
     let named: BTreeSet<u64> = shards.iter().map(|shard| shard.group.0).collect();
     let reports = |id: u64| {
-        told.iter()
-            .flat_map(|told| &told.heartbeat.groups)
+        surveys
+            .iter()
+            .flat_map(|survey| &survey.heartbeat.groups)
             .filter(move |report| report.group == id)
             .filter(|report| {
                 report.membership_committed && !report.joint && !report.seats.is_empty()
@@ -232,12 +232,12 @@ fn groups_of(
             record.membership_index = route.membership_index;
         }
         if let Some(report) = report.filter(|r| r.membership_index >= record.membership_index) {
-            let member = |seat: &v1::SeatReport| v1::MemberRoute {
-                node: seat.node,
-                replica: seat.replica,
-                learner: !seat.voter,
+            let to_route = |member: &v1::SeatReport| v1::MemberRoute {
+                node: member.node,
+                replica: member.replica,
+                learner: !member.voter,
             };
-            record.members = report.seats.iter().map(member).collect();
+            record.members = report.seats.iter().map(to_route).collect();
             record.membership_index = report.membership_index;
             record.bytes = report.bytes;
         }
@@ -252,17 +252,17 @@ fn groups_of(
 
 /// Rejects a manager incarnation that appears in a known id, because it would allocate ids twice (H5).
 fn check_unused(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     groups: &[v1::GroupRecord],
     from: Option<&v1::ManagerState>,
     incarnation: u32,
 ) -> Result<(), AdoptError> {
-    let reports = told
+    let reports = surveys
         .iter()
-        .flat_map(|told| told.heartbeat.groups.iter().chain(&told.heartbeat.absent))
+        .flat_map(|survey| survey.heartbeat.groups.iter().chain(&survey.heartbeat.absent))
         .flat_map(|report| {
-            let seats = report.seats.iter().map(|seat| seat.replica);
-            seats.chain([report.group, report.replica])
+            let members = report.seats.iter().map(|member| member.replica);
+            members.chain([report.group, report.replica])
         });
     let mut ids = reports.chain(groups.iter().flat_map(crate::state::ids_of));
     let is_used = ids.any(|id| id >> COUNTER_BITS == u64::from(incarnation));
@@ -273,34 +273,34 @@ fn check_unused(
 }
 
 /// The id of the reporting node, or the invalid id 0 if it is missing.
-fn reporter_of(told: &NodeSurvey) -> u32 {
-    told.heartbeat.info.as_ref().map_or(0, |info| info.id)
+fn reporter_of(survey: &NodeSurvey) -> u32 {
+    survey.heartbeat.info.as_ref().map_or(0, |info| info.id)
 }
 
 /// The version of the node's table, or 0 if it has none.
-fn version_of(told: &NodeSurvey) -> u64 {
-    told.table.as_ref().map_or(0, |table| table.version.0)
+fn version_of(survey: &NodeSurvey) -> u64 {
+    survey.table.as_ref().map_or(0, |table| table.version.0)
 }
 
 /// The admitted incarnations of `node` according to the export and then the other nodes, as `(table version,
 /// incarnation)`. The table version dates each entry: admissions arrive with a table, or just before a new manager's
 /// first table.
 fn remembered(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     node: u32,
 ) -> impl Iterator<Item = (u64, u64)> {
     let exported = from.and_then(|from| Some((from.table_version, from.node(node)?.incarnation)));
-    let peers = told.iter().filter(move |told| reporter_of(told) != node);
-    let by_peers =
-        peers.filter_map(move |told| Some((version_of(told), *told.incarnations.get(&node)?)));
-    exported.into_iter().chain(by_peers).filter(|(_, life)| *life != 0)
+    let peers = surveys.iter().filter(move |survey| reporter_of(survey) != node);
+    let by_peers = peers
+        .filter_map(move |survey| Some((version_of(survey), *survey.incarnations.get(&node)?)));
+    exported.into_iter().chain(by_peers).filter(|(_, incarnation)| *incarnation != 0)
 }
 
 /// The most recently admitted incarnation of `node`, or 0 if none is remembered.
-fn admitted_incarnation(told: &[NodeSurvey], from: Option<&v1::ManagerState>, node: u32) -> u64 {
-    let newest = remembered(told, from, node).max_by_key(|(version, _)| *version);
-    newest.map_or(0, |(_, life)| life)
+fn admitted_incarnation(surveys: &[NodeSurvey], from: Option<&v1::ManagerState>, node: u32) -> u64 {
+    let newest = remembered(surveys, from, node).max_by_key(|(version, _)| *version);
+    newest.map_or(0, |(_, incarnation)| incarnation)
 }
 
 /// Rejects a node that runs on a replaced data directory.
@@ -309,23 +309,24 @@ fn admitted_incarnation(told: &[NodeSurvey], from: Option<&v1::ManagerState>, no
 /// (The latest incarnation never holds a table from before its admission.) A directory with no table and no data is new
 /// and replaces a lost one. It may still hold a manager replica from an unfinished adoption.
 fn check_incarnations(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
 ) -> Result<(), AdoptError> {
-    for answering in told {
-        let (id, version) = (reporter_of(answering), version_of(answering));
-        let life = answering.heartbeat.incarnation;
-        let memories = remembered(told, from, id);
-        let newest = memories.max_by_key(|(version, admitted)| (*version, *admitted == life));
-        let is_other = |(known, admitted): (u64, u64)| admitted != life && known >= version;
+    for survey in surveys {
+        let (id, version) = (reporter_of(survey), version_of(survey));
+        let incarnation = survey.heartbeat.incarnation;
+        let candidates = remembered(surveys, from, id);
+        let newest =
+            candidates.max_by_key(|(version, admitted)| (*version, *admitted == incarnation));
+        let is_other = |(known, admitted): (u64, u64)| admitted != incarnation && known >= version;
         let exported = from.and_then(|from| from.node(id));
         // A removed node stays removed, so its incarnation does not matter.
         let exported = exported.filter(|node| node.state() != v1::NodeState::Removed);
-        let is_former = exported.is_some_and(|node| node.former.contains(&life));
-        let tells = &answering.heartbeat;
-        let mut held = tells.groups.iter().chain(&tells.absent);
-        let is_new = answering.table.is_none() && held.all(|it| it.group == GroupId::MANAGER.0);
-        if (!is_new && newest.is_some_and(is_other)) || is_former {
+        let was_replaced = exported.is_some_and(|node| node.former.contains(&incarnation));
+        let heartbeat = &survey.heartbeat;
+        let mut held = heartbeat.groups.iter().chain(&heartbeat.absent);
+        let is_new = survey.table.is_none() && held.all(|it| it.group == GroupId::MANAGER.0);
+        if (!is_new && newest.is_some_and(is_other)) || was_replaced {
             return Err(AdoptError::ReplacedDirectory(id));
         }
     }
@@ -334,7 +335,7 @@ fn check_incarnations(
 
 /// Builds the node records. Responding nodes are up; other known nodes are down.
 fn nodes_of(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     newest: &RoutingTable,
     groups: &[v1::GroupRecord],
     from: Option<&v1::ManagerState>,
@@ -342,33 +343,34 @@ fn nodes_of(
     let mut nodes: BTreeMap<u32, v1::NodeRecord> = BTreeMap::new();
     for info in newest.nodes.iter().map(v1::NodeInfo::from) {
         let mut record = new_node(info, 0);
-        record.incarnation = admitted_incarnation(told, from, id_of(&record));
+        record.incarnation = admitted_incarnation(surveys, from, id_of(&record));
         record.set_state(v1::NodeState::Down);
         record.down_since_ms = 1;
         nodes.insert(id_of(&record), record);
     }
-    let answers =
-        |id: u32| told.iter().any(|told| told.heartbeat.info.as_ref().is_some_and(|i| i.id == id));
+    let responded = |id: u32| {
+        surveys.iter().any(|survey| survey.heartbeat.info.as_ref().is_some_and(|i| i.id == id))
+    };
     for known in from.iter().flat_map(|from| &from.nodes) {
         let id = id_of(known);
         let listed = nodes.get(&id).and_then(|record| record.info.clone());
         let mut record = known.clone();
         if record.state() != v1::NodeState::Removed {
             let is_newer = from.is_some_and(|from| newest.version.0 > from.table_version);
-            if listed.is_none() && is_newer && !answers(id) {
+            if listed.is_none() && is_newer && !responded(id) {
                 record.set_state(v1::NodeState::Removed);
                 record.former.push(known.incarnation);
             } else {
                 record.set_state(v1::NodeState::Down);
                 record.down_since_ms = 1;
-                record.incarnation = admitted_incarnation(told, from, id);
+                record.incarnation = admitted_incarnation(surveys, from, id);
                 // The table has the changes made since the export.
                 record.info = listed.or(record.info);
             }
         }
         nodes.insert(id, record);
     }
-    for heartbeat in told.iter().map(|told| &told.heartbeat) {
+    for heartbeat in surveys.iter().map(|survey| &survey.heartbeat) {
         let Some(info) = &heartbeat.info else { continue };
         let record =
             nodes.entry(info.id).or_insert_with(|| new_node(info.clone(), heartbeat.incarnation));
@@ -395,8 +397,8 @@ fn nodes_of(
 fn lost_by(heartbeat: &v1::HeartbeatRequest, node: u32, groups: &[v1::GroupRecord]) -> Vec<u64> {
     let held: BTreeSet<u64> =
         heartbeat.groups.iter().chain(&heartbeat.absent).map(|report| report.replica).collect();
-    let seats = groups.iter().flat_map(|group| crate::state::members_on(group, node));
-    seats.map(|seat| seat.replica).filter(|replica| !held.contains(replica)).collect()
+    let members = groups.iter().flat_map(|group| crate::state::members_on(group, node));
+    members.map(|member| member.replica).filter(|replica| !held.contains(replica)).collect()
 }
 
 #[cfg(test)]

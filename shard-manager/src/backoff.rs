@@ -129,9 +129,9 @@ mod tests {
 
     #[test]
     fn delayed_step_blocks_later_steps_of_its_group() {
-        let seat = |node| Some(v1::MemberRoute { node, replica: 0, learner: false });
+        let member = |node| Some(v1::MemberRoute { node, replica: 0, learner: false });
         let step = |group, from: u32, to: u32| {
-            let (from, to) = (seat(from).filter(|_| from > 0), seat(to).filter(|_| to > 0));
+            let (from, to) = (member(from).filter(|_| from > 0), member(to).filter(|_| to > 0));
             v1::Move { group, from, to, ..Default::default() }
         };
         let steps = [step(7, 1, 3), step(7, 0, 4), step(7, 2, 0), step(8, 0, 4), step(8, 2, 0)];

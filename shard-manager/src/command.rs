@@ -27,11 +27,8 @@ use annulus_types::Error;
 
 use crate::state::{StateExt, check, is_ended};
 
-/// Maximum number of decisions kept in the history.
 pub const MAX_HISTORY: usize = 1_000;
-/// Maximum number of finished moves kept.
 pub const MAX_ENDED_MOVES: usize = 200;
-/// The lowest allowed value of the `down_after_ms` setting.
 const MIN_DOWN_AFTER_MS: u64 = 1_000;
 
 /// The result of an applied command.
@@ -43,13 +40,11 @@ pub struct Outcome {
     pub decisions: Vec<v1::Decision>,
 }
 
-/// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The cluster is already bootstrapped.
     #[error("the cluster already exists")]
     Exists,
-    /// The cluster is not bootstrapped yet.
     #[error("there is no cluster yet")]
     NotBootstrapped,
     /// The command is invalid in any state.
@@ -74,13 +69,13 @@ impl Rejection {
 }
 
 impl From<&Rejection> for Error {
-    fn from(refusal: &Rejection) -> Self {
-        match refusal {
+    fn from(rejection: &Rejection) -> Self {
+        match rejection {
             Rejection::Invalid { field, message } => Self::bad_request(field, message.clone()),
             Rejection::Exists
             | Rejection::NotBootstrapped
             | Rejection::Malformed(_)
-            | Rejection::Stale(_) => Self::not_ready(refusal.to_string()),
+            | Rejection::Stale(_) => Self::not_ready(rejection.to_string()),
         }
     }
 }
@@ -241,9 +236,9 @@ impl Change {
         let ended = self.state.moves.iter().filter(|step| is_ended(step.state())).count();
         let mut surplus = ended.saturating_sub(MAX_ENDED_MOVES);
         self.state.moves.retain(|step| {
-            let goes = surplus > 0 && is_ended(step.state());
-            surplus -= usize::from(goes);
-            !goes
+            let is_pruned = surplus > 0 && is_ended(step.state());
+            surplus -= usize::from(is_pruned);
+            !is_pruned
         });
         let history = &mut self.state.history;
         history.extend(self.outcome.decisions.iter().cloned());
@@ -265,7 +260,7 @@ fn forget_lost(state: &mut v1::ManagerState) {
         .all_groups()
         .flat_map(|group| group.members.iter().map(|member| member.replica))
         .collect();
-    named.extend(state.unfinished().filter_map(|step| step.to).map(|seat| seat.replica));
+    named.extend(state.unfinished().filter_map(|step| step.to).map(|member| member.replica));
     for node in &mut state.nodes {
         node.lost.retain(|replica| named.contains(replica));
     }

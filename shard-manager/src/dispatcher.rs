@@ -26,14 +26,11 @@ use crate::state::{StateExt as _, id_of, is_up};
 
 /// The connect timeout, unless `timing.election-min` is longer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout of a table push.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after a failed push: for a node that is up, and for one that is down.
 const PUSH_RETRY_MS: (u64, u64) = (500, 5_000);
-/// Maximum number of commands in flight.
 const MAX_COMMANDS_IN_FLIGHT: usize = 64;
 
-/// A node id and its incarnation.
 type NodeIncarnation = (u32, u64);
 
 #[derive(Default)]
@@ -41,7 +38,7 @@ struct PushState {
     /// The table version that the node last reported.
     held: u64,
     /// When the node last accepted a push.
-    taken_ms: u64,
+    accepted_ms: u64,
     is_busy: bool,
     /// The time and term of the last failed push.
     failed: Option<(u64, u64)>,
@@ -50,7 +47,7 @@ struct PushState {
 /// The manager that sends a command, for fencing (H6).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Issuer {
-    pub reign: ManagerEpoch,
+    pub epoch: ManagerEpoch,
     /// The term of the leader of group 0.
     pub term: u64,
 }
@@ -138,13 +135,13 @@ impl Manager {
 
     async fn call(&self, target: &NodeCommand, by: Issuer) -> Result<v1::CommandReply, Error> {
         let request = v1::CommandRequest {
-            era: by.reign.era,
+            era: by.epoch.era,
             term: by.term,
             generation: target.generation,
             node: target.node,
             incarnation: target.incarnation,
             group: target.group,
-            manager_incarnation: by.reign.incarnation,
+            manager_incarnation: by.epoch.incarnation,
             knows_under_way: true,
             command: Some(target.command),
         };
@@ -170,15 +167,15 @@ impl Manager {
             let (id, incarnation) = incarnation_of(node);
             let known = pushed.entry((id, incarnation)).or_default();
             if let Some((version, _)) =
-                reported.get(&id).filter(|(_, at_ms)| *at_ms > known.taken_ms)
+                reported.get(&id).filter(|(_, at_ms)| *at_ms > known.accepted_ms)
             {
                 known.held = *version;
             }
             let retry_ms = if is_up(node) { PUSH_RETRY_MS.0 } else { PUSH_RETRY_MS.1 };
-            let rests = known.failed.is_some_and(|(at_ms, in_term)| {
+            let is_backing_off = known.failed.is_some_and(|(at_ms, in_term)| {
                 in_term == term && now_ms.saturating_sub(at_ms) < retry_ms
             });
-            if known.is_busy || rests || known.held >= state.table_version {
+            if known.is_busy || is_backing_off || known.held >= state.table_version {
                 continue;
             }
             known.is_busy = true;
@@ -214,7 +211,7 @@ impl Manager {
         known.is_busy = false;
         match result {
             Ok(version) => {
-                (known.held, known.taken_ms) = (version, now_ms);
+                (known.held, known.accepted_ms) = (version, now_ms);
                 known.failed = None;
             }
             Err(_) => known.failed = Some((now_ms, term)),

@@ -105,12 +105,12 @@ impl Driver {
     }
 
     async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, schedule: &mut Schedule) {
-        let Ok(found) = self.evaluate(state, term, schedule) else { return };
-        self.manager.push_table(state, term, &found.reported, found.now.mono_ms);
+        let Ok(round_work) = self.evaluate(state, term, schedule) else { return };
+        self.manager.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
-            Issuer { reign: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
+            Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
         let mut skipped = BTreeSet::new();
-        for action in found.actions {
+        for action in round_work.actions {
             let group = group_of(state, &action);
             if group.is_some_and(|group| skipped.contains(&group)) {
                 continue;
@@ -124,7 +124,7 @@ impl Driver {
                 },
             }
         }
-        for command in found.proposals {
+        for command in round_work.proposals {
             if self.propose(command).await.is_err() {
                 schedule.mark_due();
                 return;

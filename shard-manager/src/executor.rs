@@ -110,7 +110,6 @@ const CONFIRMATION_TTL_MS: u64 = 3_000;
 pub enum Action {
     /// Propose a command to group 0. Proposals must keep their order.
     Propose(v1::ManagerCommand),
-    /// Send a command to a node.
     NodeCommand(NodeCommand),
 }
 
@@ -151,7 +150,6 @@ struct Round<'a> {
     actions: Vec<Action>,
 }
 
-/// The status of the node that a move targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TargetNode {
     /// The move has no target node.
@@ -173,8 +171,7 @@ enum CallStatus<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Proposes new memberships and sizes from leaders' reports. Returns the groups whose stored membership is about to
-    /// change.
+    /// Proposes memberships and sizes from leaders' reports. Returns the groups whose stored membership will change.
     fn observe(&mut self) -> BTreeSet<u64> {
         let mut groups = Vec::new();
         let mut observed = BTreeSet::new();
@@ -191,7 +188,7 @@ impl<'a> Round<'a> {
             if is_newer {
                 observed.insert(record.id);
             }
-            groups.push(sighting(record, report));
+            groups.push(observation_of(record, report));
         }
         if !groups.is_empty() {
             self.propose(Change::Observe(v1::ObserveGroups { groups }));
@@ -221,7 +218,7 @@ impl<'a> Round<'a> {
         if self.state.settings().paused {
             return;
         }
-        let mut taken: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
+        let mut busy_groups: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
         let mut load: BTreeMap<u32, usize> = BTreeMap::new();
         for step in self.state.running().filter(|step| self.leader(step.group).is_some()) {
             for node in self.loaded_nodes(step) {
@@ -232,7 +229,7 @@ impl<'a> Round<'a> {
         let mut planned: Vec<&'a v1::Move> = self.state.unfinished().filter(planned).collect();
         planned.sort_by_key(|step| (step.priority, step.id));
         for step in planned {
-            if !taken.insert(step.group) || observed.contains(&step.group) {
+            if !busy_groups.insert(step.group) || observed.contains(&step.group) {
                 continue;
             }
             if !self.is_ready(step) {
@@ -294,8 +291,9 @@ impl<'a> Round<'a> {
         let voters = record.members.iter().filter(|member| !member.learner).count();
         match (step.kind(), step.from, step.to) {
             (MoveKind::Transfer | MoveKind::Rehome, _, Some(to)) => {
-                let votes =
-                    |seat: v1::MemberRoute| !seat.learner && !self.state.is_lost(seat.replica);
+                let votes = |member: v1::MemberRoute| {
+                    !member.learner && !self.state.is_lost(member.replica)
+                };
                 if members_on(record, to.node).any(votes) {
                     return Ok(());
                 }
@@ -347,15 +345,14 @@ impl<'a> Round<'a> {
         self.observations.unsettled_ms(group, self.now.mono_ms) >= MOVE_TIMEOUT_MS
     }
 
-    /// How long the move has been in its current state.
     fn in_state_ms(&self, step: &v1::Move) -> u64 {
         self.now.group_ms.saturating_sub(self.state.entered_ms(step))
     }
 
     /// Whether a learner has stopped making progress.
-    fn has_stalled(&self, group: u64, seat: v1::SeatReport) -> bool {
-        let most_ms = if seat.matched == 0 { COPY_TIMEOUT_MS } else { STALL_TIMEOUT_MS };
-        self.observations.stalled_ms(group, seat.replica, self.now.mono_ms) >= most_ms
+    fn has_stalled(&self, group: u64, member: v1::SeatReport) -> bool {
+        let timeout_ms = if member.matched == 0 { COPY_TIMEOUT_MS } else { STALL_TIMEOUT_MS };
+        self.observations.stalled_ms(group, member.replica, self.now.mono_ms) >= timeout_ms
     }
 
     fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {
@@ -386,8 +383,7 @@ impl<'a> Round<'a> {
         None
     }
 
-    /// Aborts a move: rolls it back if it adds a replica, and cancels it otherwise. The new replica must not be a
-    /// voter.
+    /// Rolls a move back if it adds a replica, and cancels it otherwise. The new replica must not be a voter.
     fn abort(&mut self, step: &v1::Move, why: &str) {
         let adds = step.kind() == MoveKind::Reseat && step.to.is_some();
         let next = if adds { MoveState::Undo } else { MoveState::Cancelled };
@@ -471,17 +467,17 @@ impl<'a> Round<'a> {
 /// The nodes involved in a replica replacement.
 fn involved_nodes(step: &v1::Move) -> impl Iterator<Item = u32> {
     let nodes = if step.kind() == MoveKind::Reseat { [step.from, step.to] } else { [None, None] };
-    let in_place = nodes[0].map(|seat| seat.node) == nodes[1].map(|seat| seat.node);
-    nodes.into_iter().take(if in_place { 1 } else { 2 }).flatten().map(|seat| seat.node)
+    let in_place = nodes[0].map(|member| member.node) == nodes[1].map(|member| member.node);
+    nodes.into_iter().take(if in_place { 1 } else { 2 }).flatten().map(|member| member.node)
 }
 
-fn sighting(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::GroupSighting {
-    let member = |seat: &v1::SeatReport| v1::MemberRoute {
-        node: seat.node,
-        replica: seat.replica,
-        learner: !seat.voter,
+fn observation_of(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::GroupSighting {
+    let to_route = |member: &v1::SeatReport| v1::MemberRoute {
+        node: member.node,
+        replica: member.replica,
+        learner: !member.voter,
     };
-    let mut members: Vec<v1::MemberRoute> = report.seats.iter().map(member).collect();
+    let mut members: Vec<v1::MemberRoute> = report.seats.iter().map(to_route).collect();
     order_members(&mut members, record.home);
     v1::GroupSighting {
         group: record.id,
@@ -497,12 +493,12 @@ fn differs(known: u64, seen: u64) -> bool {
 }
 
 fn reported_member(report: &v1::GroupReport, replica: u64) -> Option<v1::SeatReport> {
-    report.seats.iter().find(|seat| seat.replica == replica).copied()
+    report.seats.iter().find(|member| member.replica == replica).copied()
 }
 
 /// Whether a member is within [`MAX_LAG`] entries of its leader.
-fn is_caught_up(report: &v1::GroupReport, seat: v1::SeatReport) -> bool {
-    seat.matched > 0 && report.last_index.saturating_sub(seat.matched) <= MAX_LAG
+fn is_caught_up(report: &v1::GroupReport, member: v1::SeatReport) -> bool {
+    member.matched > 0 && report.last_index.saturating_sub(member.matched) <= MAX_LAG
 }
 
 #[cfg(test)]

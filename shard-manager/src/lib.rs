@@ -9,9 +9,9 @@
 //! [`schedule`] and [`planner`] create new ones. All of these are pure. [`machine`] replicates the state in group 0,
 //! and [`manager`] and [`driver`] do the I/O.
 //!
-//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`] (commands
-//! to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`], [`manager`],
-//! `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
+//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
+//! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
+//! [`manager`], `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
 
 pub mod adopt;
 mod backoff;
@@ -60,5 +60,4 @@ pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId
     (1u32..).map(|n| ReplicaId(allocated_id(incarnation, n))).zip(nodes).collect()
 }
 
-/// The id of the manager's group.
 pub const GROUP: GroupId = GroupId::MANAGER;

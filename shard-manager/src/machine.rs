@@ -38,16 +38,12 @@ const STATE_VERSION: u8 = 2;
 const FILE: u64 = 0;
 const STATE_ROW: &[u8] = b"state";
 
-/// Encodes a command as a Raft operation.
 #[must_use]
 pub fn operation_of(command: &v1::ManagerCommand) -> Bytes {
     Bytes::from(command.encode_to_vec())
 }
 
-/// Decodes the state machine's reply to a command.
-///
-/// # Errors
-/// The command was rejected and changed nothing.
+/// Decodes the state machine's reply. An error means that the command was rejected and changed nothing.
 pub fn outcome_of(reply: Bytes) -> Result<Outcome, Error> {
     let Ok(outcome) = v1::ManagerOutcome::decode(reply) else {
         // Report success, because the reply came from an applied entry.
@@ -64,8 +60,8 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
         Ok(Outcome { id, decisions }) => {
             v1::ManagerOutcome { id: *id, decisions: decisions.clone(), refused: None }
         }
-        Err(refusal) => {
-            let refused = v1::ErrorDetail::from(&Error::from(refusal));
+        Err(rejection) => {
+            let refused = v1::ErrorDetail::from(&Error::from(rejection));
             v1::ManagerOutcome { refused: Some(refused), ..Default::default() }
         }
     };
@@ -79,7 +75,6 @@ fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejec
     outdated(node, admit.machine_version, version).map_or(Ok(()), |why| Err(Rejection::Stale(why)))
 }
 
-/// The state machine of the manager's group.
 pub struct ManagerMachine {
     state: watch::Sender<Option<Arc<v1::ManagerState>>>,
     next: Mutex<Option<Arc<v1::ManagerState>>>,
@@ -110,9 +105,6 @@ fn encode(state: &v1::ManagerState) -> Bytes {
 
 impl ManagerMachine {
     /// Loads the state from the engine.
-    ///
-    /// # Errors
-    /// The engine fails, or the stored state cannot be decoded.
     pub fn open(engine: &dyn Engine) -> Result<Arc<Self>, EngineError> {
         let stored = engine.get(&[&state_key()])?.into_iter().next().flatten();
         let state = stored.as_ref().map(decode).transpose()?.map(Arc::new);
@@ -125,7 +117,6 @@ impl ManagerMachine {
         self.state.borrow().clone()
     }
 
-    /// Subscribes to state changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Arc<v1::ManagerState>>> {
         self.state.subscribe()
@@ -133,8 +124,8 @@ impl ManagerMachine {
 
     fn apply_one(&self, body: &Bytes, at: &ApplyContext) -> Bytes {
         let result = self.try_one(body, at);
-        if let Err(refusal) = &result {
-            tracing::debug!(%refusal, "a manager command was rejected");
+        if let Err(rejection) = &result {
+            tracing::debug!(refusal = %rejection, "a manager command was rejected");
         }
         reply_of(&result)
     }
@@ -284,11 +275,11 @@ mod tests {
         replies.into_iter().map(outcome_of).collect()
     }
 
-    /// Creates an engine and a state machine, bootstrapped if `made` is set.
-    fn holding(made: bool) -> (MemoryEngine, Arc<ManagerMachine>) {
+    /// Creates an engine and a state machine, optionally bootstrapped.
+    fn open_machine(is_bootstrapped: bool) -> (MemoryEngine, Arc<ManagerMachine>) {
         let engine = MemoryEngine::new();
         let machine = ManagerMachine::open(&engine).unwrap();
-        if made {
+        if is_bootstrapped {
             assert!(entry(&engine, &machine, &[first()])[0].is_ok());
         }
         (engine, machine)
@@ -296,7 +287,7 @@ mod tests {
 
     #[test]
     fn commands_in_one_entry_see_each_other_and_persist() {
-        let (engine, machine) = holding(false);
+        let (engine, machine) = open_machine(false);
         let results = entry(&engine, &machine, &[paused(true), first(), first(), paused(true)]);
         let refused = |result: &Result<Outcome, Error>| match result {
             Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => reason.clone(),
@@ -313,7 +304,7 @@ mod tests {
 
     #[test]
     fn outdated_node_is_rejected_after_a_version_upgrade() {
-        let (engine, machine) = holding(true);
+        let (engine, machine) = open_machine(true);
         let admit = |id, machine_version| {
             let info = Some(crate::testing::node_of(id));
             let admit =
@@ -333,7 +324,7 @@ mod tests {
 
     #[test]
     fn undecodable_command_is_rejected_without_effect() {
-        let (engine, machine) = holding(true);
+        let (engine, machine) = open_machine(true);
         let before = machine.state();
         let operation = Operation { shard: ShardId(0), body: Bytes::from_static(b"\xff\xff") };
         let mut batch = Batch::default();
@@ -347,7 +338,7 @@ mod tests {
     #[test]
     fn destroy_removes_the_whole_state() {
         for state in [true, false] {
-            let (engine, machine) = holding(state);
+            let (engine, machine) = open_machine(state);
             let mut batch = Batch::default();
             machine.destroy(&mut batch);
             engine.apply(batch).unwrap();
@@ -359,8 +350,8 @@ mod tests {
     #[test]
     fn snapshot_replaces_any_existing_state() {
         for (source, target) in [(true, false), (false, true), (false, false)] {
-            let (from, exporting) = holding(source);
-            let (into, importing) = holding(target);
+            let (from, exporting) = open_machine(source);
+            let (into, importing) = open_machine(target);
             let mut import = Arc::clone(&importing).import();
             for FileSpec { id, ranges } in exporting.files() {
                 for range in ranges {

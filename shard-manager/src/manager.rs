@@ -46,17 +46,17 @@ pub(crate) struct LeaderState {
     pub term: u64,
     pub observations: ObservedState,
     /// The last reading of both clocks.
-    mark: Now,
+    last: Now,
 }
 
 impl LeaderState {
     /// Reads both clocks. Group time advances only with log entries, so between entries it is extrapolated with the
     /// leader's clock, as the next entry will do.
     fn read(&mut self, mono_ms: u64, applied_ms: u64) -> Now {
-        let passed_ms = mono_ms.saturating_sub(self.mark.mono_ms);
-        let group_ms = applied_ms.max(self.mark.group_ms.saturating_add(passed_ms));
-        self.mark = Now { mono_ms, group_ms };
-        self.mark
+        let elapsed_ms = mono_ms.saturating_sub(self.last.mono_ms);
+        let group_ms = applied_ms.max(self.last.group_ms.saturating_add(elapsed_ms));
+        self.last = Now { mono_ms, group_ms };
+        self.last
     }
 }
 
@@ -71,10 +71,7 @@ impl Manager {
         Self { env, host, group, machine, dispatcher, leader_state: Mutex::default() }
     }
 
-    /// The term in which this node leads group 0.
-    ///
-    /// # Errors
-    /// `NotLeader` if this node is not the leader.
+    /// The term in which this node leads group 0, or `NotLeader`.
     pub fn leading(&self) -> Result<u64, Error> {
         if let (Role::Leader, term) = self.group.role() {
             return Ok(term);
@@ -84,10 +81,7 @@ impl Manager {
         Err(Error::refused(ErrorKind::NotLeader { leader }))
     }
 
-    /// The locally applied state.
-    ///
-    /// # Errors
-    /// `NotReady` before bootstrap.
+    /// The locally applied state, or `NotReady` before bootstrap.
     pub fn state(&self) -> Result<Arc<v1::ManagerState>, Error> {
         self.machine.state().ok_or_else(|| Error::not_ready("the cluster is still bootstrapping"))
     }
@@ -103,8 +97,8 @@ impl Manager {
             return Err(Error::refused(ErrorKind::NotLeader { leader: None }));
         }
         if leader_state.term < term {
-            let mark = Now { mono_ms, group_ms: 0 };
-            *leader_state = LeaderState { term, observations: ObservedState::new(mono_ms), mark };
+            let last = Now { mono_ms, group_ms: 0 };
+            *leader_state = LeaderState { term, observations: ObservedState::new(mono_ms), last };
         }
         let now = leader_state.read(mono_ms, self.group.group_time_ms());
         Ok((leader_state, now))
@@ -225,14 +219,14 @@ impl Manager {
             return;
         }
         let manager = Arc::clone(self);
-        let is_known_still = move || {
+        let is_still_supported = move || {
             if manager.known_version(term)? >= version {
                 return Ok(());
             }
             let reason = "a node no longer reports support for the version".to_owned();
             Err(Error::not_ready(reason))
         };
-        match self.group.upgrade_version(version, is_known_still).await {
+        match self.group.upgrade_version(version, is_still_supported).await {
             Ok(()) => tracing::info!(version, "upgrading the cluster's state machine version"),
             Err(error) => {
                 tracing::info!(version, %error, "version upgrade of the manager's group failed; will retry")

@@ -13,22 +13,14 @@ use annulus_types::{Error, ErrorKind};
 /// The exact string is part of the peer protocol and must never change.
 pub const IN_PROGRESS_PREFIX: &str = "in progress";
 
-/// The kind of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CommandKind {
-    /// [`v1::CreateReplica`].
     Create,
-    /// [`v1::SeedReplica`].
     Seed,
-    /// [`v1::ChangeMembership`].
     Change,
-    /// [`v1::VerifyReplica`].
     Verify,
-    /// [`v1::TransferLeadership`].
     Transfer,
-    /// [`v1::RetireReplica`].
     Retire,
-    /// [`v1::CancelReplica`].
     Cancel,
 }
 
@@ -107,10 +99,9 @@ pub struct NodeCommand {
 }
 
 impl NodeCommand {
-    /// The key that identifies this command.
     #[must_use]
     pub fn key(&self) -> CommandKey {
-        let replica = |seat: Option<v1::Seat>| seat.map_or(0, |seat| seat.replica);
+        let replica = |member: Option<v1::Seat>| member.map_or(0, |member| member.replica);
         let (about, index) = match &self.command {
             Command::Create(create) => (create.replica, 0),
             Command::Seed(seed) => (replica(seed.to), 0),
@@ -161,8 +152,8 @@ mod tests {
 
     #[test]
     fn in_progress_is_recognized_from_every_release() {
-        let told = v1::CommandReply { under_way: true, ..Default::default() };
-        assert_eq!(Response::from(&Ok(told)), Response::InProgress);
+        let running = v1::CommandReply { under_way: true, ..Default::default() };
+        assert_eq!(Response::from(&Ok(running)), Response::InProgress);
         let reason = "in progress: seed of group 7 is under way already";
         assert_eq!(Response::from(&Err(Error::not_ready(reason))), Response::InProgress);
         assert_eq!(Response::from(&Err(Error::not_ready("no room"))), Response::Failed);
@@ -172,9 +163,9 @@ mod tests {
 
     #[test]
     fn released_error_prefix_means_in_progress() {
-        let answer = |reason: &str| Response::from(&Err(Error::not_ready(reason.to_owned())));
-        assert_eq!(answer("in progress"), Response::InProgress);
-        assert_eq!(answer("seed is in progress"), Response::Failed);
+        let response_to = |reason: &str| Response::from(&Err(Error::not_ready(reason.to_owned())));
+        assert_eq!(response_to("in progress"), Response::InProgress);
+        assert_eq!(response_to("seed is in progress"), Response::Failed);
         assert_eq!(
             IN_PROGRESS_PREFIX, "in progress",
             "managers of the first release match this prefix"

@@ -25,7 +25,6 @@ pub const HEARTBEAT_TIMEOUT_MS: u64 = 3_000;
 pub const INCARNATION_TIMEOUT_MS: u64 = 10_000;
 /// How long a report stays valid: four heartbeat intervals.
 pub const REPORT_TTL_MS: u64 = 2_000;
-/// How long a command's result is kept.
 const RESULT_TTL_MS: u64 = 60_000;
 
 /// The latest report of a replica.
@@ -49,14 +48,13 @@ struct NodeObservation {
     at_ms: u64,
     table_version: u64,
     /// The latest manager epoch that the node has accepted.
-    reign: ManagerEpoch,
+    epoch: ManagerEpoch,
     /// The highest state machine version that the node supports.
     machine_version: u16,
     /// Keyed by replica id.
     replicas: BTreeMap<u64, ReplicaObservation>,
 }
 
-/// The status of a command.
 #[derive(Clone, Debug)]
 pub enum CommandStatus<'a> {
     /// The command was never sent, or its result has expired.
@@ -79,10 +77,9 @@ struct CommandRecord {
     /// The time of the first of the consecutive failures.
     failing_since_ms: Option<u64>,
     /// The time and content of the latest response, or `None` while the command is in flight.
-    answer: Option<(u64, Response)>,
+    response: Option<(u64, Response)>,
 }
 
-/// A learner's replication progress.
 #[derive(Clone, Copy, Debug)]
 struct LearnerProgress {
     /// The term of the reporting leader.
@@ -130,7 +127,7 @@ impl ObservedState {
         }
         latest.at_ms = now_ms;
         latest.table_version = request.table_version;
-        latest.reign = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
+        latest.epoch = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
         latest.machine_version = Capabilities::from(request).machine_version;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
@@ -180,7 +177,7 @@ impl ObservedState {
     #[must_use]
     pub fn has_accepted_epoch(&self, state: &v1::ManagerState, node: u32) -> bool {
         let own = ManagerEpoch { era: state.era, incarnation: state.incarnation };
-        let latest = self.nodes.get(&node).filter(|latest| latest.reign >= own);
+        let latest = self.nodes.get(&node).filter(|latest| latest.epoch >= own);
         let known = state.node(node).map(|node| node.incarnation);
         latest.is_some_and(|latest| Some(latest.incarnation) == known)
     }
@@ -190,7 +187,7 @@ impl ObservedState {
     #[must_use]
     pub fn machine_version(&self, state: &v1::ManagerState, now_ms: u64) -> u16 {
         let admitted = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
-        let told = admitted.map(|node| {
+        let versions = admitted.map(|node| {
             let latest = self.nodes.get(&id_of(node));
             let latest = latest.filter(|latest| {
                 latest.incarnation == node.incarnation
@@ -198,7 +195,7 @@ impl ObservedState {
             });
             latest.map_or(MIN_MACHINE_VERSION, |latest| latest.machine_version)
         });
-        told.min().unwrap_or(MIN_MACHINE_VERSION)
+        versions.min().unwrap_or(MIN_MACHINE_VERSION)
     }
 
     /// A replica's latest report, if it is fresh.
@@ -266,22 +263,21 @@ impl ObservedState {
         leaders
     }
 
-    /// Records that a command was sent.
     pub fn sent(&mut self, key: CommandKey, now_ms: u64) {
         self.commands.retain(|_, run| {
-            let record_response = run.answer.as_ref().map(|(at_ms, _)| *at_ms);
+            let record_response = run.response.as_ref().map(|(at_ms, _)| *at_ms);
             record_response.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) < RESULT_TTL_MS)
         });
         if key.kind == CommandKind::Transfer {
             self.transfers.insert(key.group, now_ms);
         }
         let run = self.commands.entry(key);
-        run.or_insert(CommandRecord { failing_since_ms: None, answer: None }).answer = None;
+        run.or_insert(CommandRecord { failing_since_ms: None, response: None }).response = None;
     }
 
     /// Records a command's result. A report in the reply also updates the replica's state.
-    pub fn record_response(&mut self, key: CommandKey, answer: Response, now_ms: u64) {
-        if let Response::Done(v1::CommandReply { report: Some(report), .. }) = &answer
+    pub fn record_response(&mut self, key: CommandKey, response: Response, now_ms: u64) {
+        if let Response::Done(v1::CommandReply { report: Some(report), .. }) = &response
             && let Some(latest) = self.nodes.get_mut(&key.node)
         {
             let before = latest.replicas.get(&report.replica);
@@ -291,9 +287,9 @@ impl ObservedState {
             }
             latest.replicas.insert(report.replica, seen);
         }
-        let run = CommandRecord { failing_since_ms: None, answer: None };
+        let run = CommandRecord { failing_since_ms: None, response: None };
         let run = self.commands.entry(key).or_insert(run);
-        let fails = match &answer {
+        let fails = match &response {
             Response::Done(_) => false,
             // "In progress" is not a failure for a long command, which the node times out itself. A new leader of group
             // 0 gets this reply for its predecessor's command.
@@ -302,13 +298,13 @@ impl ObservedState {
         };
         let since_ms = run.failing_since_ms.unwrap_or(now_ms);
         run.failing_since_ms = fails.then_some(since_ms);
-        run.answer = Some((now_ms, answer));
+        run.response = Some((now_ms, response));
     }
 
     #[must_use]
     pub fn command_status(&self, key: &CommandKey) -> CommandStatus<'_> {
         let Some(run) = self.commands.get(key) else { return CommandStatus::New };
-        match &run.answer {
+        match &run.response {
             None => CommandStatus::Busy,
             Some((at_ms, Response::Done(reply))) => CommandStatus::Done(*at_ms, reply),
             Some((at_ms, Response::InProgress | Response::Failed)) => {
@@ -321,7 +317,7 @@ impl ObservedState {
     /// The number of commands in flight.
     #[must_use]
     pub fn busy(&self) -> usize {
-        self.commands.values().filter(|run| run.answer.is_none()).count()
+        self.commands.values().filter(|run| run.response.is_none()).count()
     }
 
     /// When a leadership transfer was last sent for this group.
@@ -343,15 +339,15 @@ fn note_group(
         settled.insert(group, now_ms);
     }
     let is_learner =
-        |replica: u64| report.seats.iter().any(|seat| !seat.voter && seat.replica == replica);
+        |replica: u64| report.seats.iter().any(|member| !member.voter && member.replica == replica);
     learners.retain(|(of, replica), _| *of != group || is_learner(*replica));
-    for seat in report.seats.iter().filter(|seat| !seat.voter) {
-        let now = LearnerProgress { term, matched: seat.matched, at_ms: now_ms };
-        let known = learners.entry((group, seat.replica)).or_insert(now);
+    for member in report.seats.iter().filter(|member| !member.voter) {
+        let now = LearnerProgress { term, matched: member.matched, at_ms: now_ms };
+        let known = learners.entry((group, member.replica)).or_insert(now);
         // A new leader must first probe the learner, so the timer restarts. A learner that has everything from the
         // previous report is not stalled; the group may just be idle.
-        let has_all = seen.previous_index > 0 && seat.matched >= seen.previous_index;
-        if known.term != term || seat.matched > known.matched || has_all {
+        let has_all = seen.previous_index > 0 && member.matched >= seen.previous_index;
+        if known.term != term || member.matched > known.matched || has_all {
             *known = now;
         }
     }
@@ -359,8 +355,8 @@ fn note_group(
 
 fn leads(seen: &ReplicaObservation) -> bool {
     let report = &seen.report;
-    let is_sound = report.halted.is_empty() && !seen.absent;
-    is_sound && report.role() == v1::Role::Leader && report.gate_open
+    let is_healthy = report.halted.is_empty() && !seen.absent;
+    is_healthy && report.role() == v1::Role::Leader && report.gate_open
 }
 
 fn is_fresh(seen: &ReplicaObservation, now_ms: u64) -> bool {

@@ -24,11 +24,11 @@ use crate::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
 fn drain_blocker(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
-    let takes = |other: &&v1::NodeRecord| {
+    let can_receive = |other: &&v1::NodeRecord| {
         let holds_data = other.info.as_ref().is_some_and(|info| info.storage);
         id_of(other) != node && is_up(other) && !other.draining && holds_data
     };
-    let (others, copies) = (state.nodes.iter().filter(takes).count(), state.replication);
+    let (others, copies) = (state.nodes.iter().filter(can_receive).count(), state.replication);
     (others < copies as usize).then(|| v1::Decision {
         what: format!("node {node} keeps its data and its vote for now"),
         why: format!(
@@ -57,7 +57,7 @@ impl Manager {
             let now_ms = self.leader_state(term)?.1.group_ms;
             let command = v1::ManagerCommand { command: Some(command) };
             let applied = apply(Some(state.as_ref()), &command, now_ms);
-            applied.map_err(|refusal| Error::from(&refusal))?.1
+            applied.map_err(|rejection| Error::from(&rejection))?.1
         } else {
             self.leading()?;
             self.propose(command).await?
@@ -71,13 +71,13 @@ impl Manager {
         let (leader_state, now) = self.leader_state(term)?;
         let node = |record: &v1::NodeRecord| {
             let id = id_of(record);
-            let seats =
+            let replicas =
                 state.groups.iter().map(|group| members_on(group, id).count()).sum::<usize>();
             v1::NodeOverview {
                 node: id,
                 state: record.state,
                 draining: record.draining,
-                seats: u32::try_from(seats).unwrap_or(u32::MAX),
+                seats: u32::try_from(replicas).unwrap_or(u32::MAX),
                 silent_ms: leader_state.observations.heartbeat_age_ms(record, now.mono_ms),
             }
         };
@@ -110,7 +110,6 @@ impl Manager {
         Ok(reply)
     }
 
-    /// The cluster settings.
     pub async fn settings(&self) -> Result<v1::ClusterSettings, Error> {
         Ok(self.read().await?.1.settings())
     }
@@ -135,8 +134,7 @@ impl Manager {
         Ok((state, planned))
     }
 
-    /// Computes a rebalance plan without starting it. The plan skips groups with an unfinished move and reports how
-    /// many.
+    /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.
     ///
     /// # Errors
     /// `NotReady` while every group has an unfinished move.
@@ -243,7 +241,7 @@ fn explain(state: &v1::ManagerState, about: Option<About>) -> Result<v1::Explain
         Some(About::Group(group)) => step.group == group,
         Some(About::MoveId(id)) => step.id == id,
         Some(About::Node(node)) => {
-            [step.from, step.to].into_iter().flatten().any(|seat| seat.node == node)
+            [step.from, step.to].into_iter().flatten().any(|member| member.node == node)
         }
     };
     let moves: Vec<v1::Move> = state.moves.iter().filter(touches).cloned().collect();
@@ -288,12 +286,12 @@ mod tests {
     fn explain_filters_decisions_by_subject() {
         let mut state = from_plan(&plan_of(3)).unwrap();
         let group = state.shards[5].group;
-        let seat = |node| Some(v1::MemberRoute { node, replica: 1, learner: false });
+        let member = |node| Some(v1::MemberRoute { node, replica: 1, learner: false });
         state.moves.push(v1::Move {
             id: 77,
             group,
-            from: seat(1),
-            to: seat(2),
+            from: member(1),
+            to: member(2),
             ..Default::default()
         });
         let decision = |what: &str| v1::Decision { what: what.to_owned(), ..Default::default() };

@@ -16,24 +16,18 @@ use annulus_types::{
 /// Counter values up to this one are reserved for the manager's own replicas.
 pub(crate) const FIRST_COUNTER: u32 = 16;
 
-/// A bootstrap plan is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     /// The nodes or settings allow no placement.
     #[error("{0}")]
     Placement(#[from] PlacementError),
-    /// A field is invalid.
     #[error("{0}")]
     Field(#[from] ConvertError),
-    /// A planned node has no `info`.
     #[error("a planned node has no description")]
     Node,
 }
 
-/// The nodes of a plan.
-///
-/// # Errors
-/// A node has no `info`.
+/// The nodes of a plan. Fails if one has no `info`.
 pub fn nodes_of(plan: &v1::Plan) -> Result<Vec<NodeInfo>, PlanError> {
     plan.nodes
         .iter()
@@ -41,10 +35,7 @@ pub fn nodes_of(plan: &v1::Plan) -> Result<Vec<NodeInfo>, PlanError> {
         .collect()
 }
 
-/// The first table of the cluster that `plan` describes.
-///
-/// # Errors
-/// The settings or nodes are out of range.
+/// The first table of the cluster that `plan` describes. Fails if the settings or nodes are out of range.
 pub fn table_of(plan: &v1::Plan) -> Result<RoutingTable, PlanError> {
     let nodes = nodes_of(plan)?;
     let candidates: Vec<PlacementNode> = nodes

@@ -48,9 +48,9 @@ pub fn plan(
     state: &v1::ManagerState,
     corrupt: &BTreeSet<u64>,
     now_ms: u64,
-    figures: WeightSource,
+    weight_source: WeightSource,
 ) -> v1::RebalancePlan {
-    let nodes = nodes_of(state, now_ms, figures);
+    let nodes = nodes_of(state, now_ms, weight_source);
     let groups = groups_of(state, corrupt);
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     let mut planned = plan_steps(&nodes, &groups, &rules);
@@ -74,11 +74,11 @@ pub fn plan(
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
 }
 
-fn nodes_of(state: &v1::ManagerState, now_ms: u64, figures: WeightSource) -> Vec<PlanNode> {
+fn nodes_of(state: &v1::ManagerState, now_ms: u64, weight_source: WeightSource) -> Vec<PlanNode> {
     let kept = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
     kept.filter_map(|node| {
         let info = node.info.as_ref().filter(|info| info.storage)?;
-        let (weight, zone) = match figures {
+        let (weight, zone) = match weight_source {
             WeightSource::Applied => (node.planned_weight, &node.planned_zone),
             WeightSource::Wanted => (info.weight, &info.zone),
         };
@@ -99,13 +99,13 @@ fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup
     for shard in &state.shards {
         *shards.entry(shard.group).or_default() += 1;
     }
-    let seats = |group: &v1::GroupRecord| {
+    let members = |group: &v1::GroupRecord| {
         let voters = group.members.iter().filter(|member| !member.learner);
-        let seat = |member: &v1::MemberRoute| Member {
+        let to_member = |member: &v1::MemberRoute| Member {
             node: NodeId(member.node),
             corrupt: is_corrupt(state, corrupt, member.replica),
         };
-        voters.map(seat).collect()
+        voters.map(to_member).collect()
     };
     state
         .groups
@@ -114,7 +114,7 @@ fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup
             id: GroupId(group.id),
             home: NodeId(group.home),
             lane: group.lane,
-            members: seats(group),
+            members: members(group),
             bytes: group.bytes,
             shards: shards.get(&group.id).copied().unwrap_or(0),
         })
@@ -183,14 +183,14 @@ fn outgoing_member(
 /// The plan id: a 32-bit FNV-1a hash, short enough to type.
 fn plan_id(table_version: u64, steps: &[v1::Move]) -> u64 {
     let mut hash: u32 = 0x811c_9dc5;
-    let mut eat = |bytes: &[u8]| {
+    let mut update = |bytes: &[u8]| {
         for byte in bytes {
             hash = (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
         }
     };
-    eat(&table_version.to_be_bytes());
+    update(&table_version.to_be_bytes());
     for step in steps {
-        eat(&step.encode_to_vec());
+        update(&step.encode_to_vec());
     }
     u64::from(hash.max(1))
 }
@@ -201,7 +201,7 @@ mod tests {
     use crate::state::from_plan;
     use crate::testing::plan_of;
 
-    fn shown(state: &v1::ManagerState) -> v1::RebalancePlan {
+    fn operator_plan(state: &v1::ManagerState) -> v1::RebalancePlan {
         plan(state, &BTreeSet::new(), 0, WeightSource::Wanted)
     }
 
@@ -218,58 +218,58 @@ mod tests {
     #[test]
     fn plan_id_depends_on_the_table_version_and_the_steps() {
         let state = heavier(100);
-        let first = shown(&state);
+        let first = operator_plan(&state);
         assert!(!first.steps.is_empty());
-        assert_eq!(shown(&state), first);
+        assert_eq!(operator_plan(&state), first);
         let newer = v1::ManagerState { table_version: 2, ..heavier(100) };
-        assert_ne!(shown(&newer).plan, first.plan);
-        assert_ne!(shown(&heavier(300)).plan, first.plan);
+        assert_ne!(operator_plan(&newer).plan, first.plan);
+        assert_ne!(operator_plan(&heavier(300)).plan, first.plan);
     }
 
     #[test]
     fn steps_name_the_outgoing_replicas_and_loads_add_up() {
         let state = heavier(100);
-        let shown = shown(&state);
-        for step in &shown.steps {
+        let proposed = operator_plan(&state);
+        for step in &proposed.steps {
             let group = state.group(step.group).unwrap();
             if let Some(from) = step.from {
                 assert!(group.members.contains(&from), "{step:?}");
             }
             assert!(!step.rule.is_empty());
         }
-        let seats = |loads: &[v1::NodeLoad]| loads.iter().map(|load| load.seats).sum::<u32>();
-        assert_eq!((seats(&shown.before), seats(&shown.after)), (36, 36));
-        assert_eq!(shown.after.iter().map(|load| load.seats).max(), Some(9));
+        let replicas = |loads: &[v1::NodeLoad]| loads.iter().map(|load| load.seats).sum::<u32>();
+        assert_eq!((replicas(&proposed.before), replicas(&proposed.after)), (36, 36));
+        assert_eq!(proposed.after.iter().map(|load| load.seats).max(), Some(9));
     }
 
     #[test]
     fn groups_with_a_move_are_skipped_without_affecting_others() {
         let mut state = heavier(100);
-        let all = shown(&state);
+        let all = operator_plan(&state);
         assert!(all.unmet.is_empty() && all.steps.len() > 1);
         let first = all.steps[0].clone();
         state.moves.push(v1::Move { id: 99, ..first.clone() });
-        let rest = shown(&state);
+        let rest = operator_plan(&state);
         let others = all.steps.iter().filter(|step| step.group != first.group).cloned();
         assert_eq!(rest.steps, others.collect::<Vec<_>>());
         assert_ne!(rest.plan, all.plan);
         assert!(rest.unmet[0].starts_with("skipped 1 of 12 groups"), "{:?}", rest.unmet);
         // The replica counts exclude the skipped steps.
-        let seats = |loads: &[v1::NodeLoad], node: u32| {
+        let replicas = |loads: &[v1::NodeLoad], node: u32| {
             loads.iter().find(|load| load.node == node).map_or(0, |load| load.seats)
         };
-        assert!(seats(&rest.after, 4) <= seats(&all.after, 4));
+        assert!(replicas(&rest.after, 4) <= replicas(&all.after, 4));
         state.moves[0].set_state(v1::MoveState::Done);
-        assert_eq!(shown(&state).steps, all.steps);
+        assert_eq!(operator_plan(&state).steps, all.steps);
     }
 
     #[test]
     fn removed_and_non_storage_nodes_get_no_replicas() {
         let mut state = heavier(100);
         state.nodes[3].info.as_mut().unwrap().storage = false;
-        assert!(shown(&state).steps.is_empty());
+        assert!(operator_plan(&state).steps.is_empty());
         let mut state = heavier(100);
         state.nodes[3].set_state(v1::NodeState::Removed);
-        assert!(shown(&state).steps.is_empty());
+        assert!(operator_plan(&state).steps.is_empty());
     }
 }

@@ -9,8 +9,8 @@
 //! and the old steps may no longer make sense. Moves that have started run to completion.
 //!
 //! Joins, drains and repairs start automatically. Weight and zone changes do not, because automatic plans use the
-//! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains start.
-//! Nothing is planned while moves are paused.
+//! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains
+//! start. Nothing is planned while moves are paused.
 //!
 //! A failed move is planned again after 30 s, with growing delays (see `backoff`). Until then only the earlier steps of
 //! its group are planned, because later ones may depend on it. A move that an operator cancelled is not planned again
@@ -34,7 +34,6 @@ use crate::voters;
 /// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0 and drain is 1.
 const REBALANCE: u32 = 2;
 
-/// The inputs that plans depend on.
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {
     /// Node records without irrelevant fields and without the fields tracked below.
@@ -44,7 +43,7 @@ struct PlanInputs {
     corrupt: BTreeSet<u64>,
     up: Vec<bool>,
     /// The applied weights and zones.
-    figures: Vec<(u32, String)>,
+    weights_and_zones: Vec<(u32, String)>,
     settings: v1::ClusterSettings,
     /// The id, home, lane and members of every group.
     groups: Vec<(u64, u32, u32, Vec<v1::MemberRoute>)>,
@@ -72,7 +71,8 @@ impl PlanInputs {
             }
         };
         let lost = state.nodes.iter().flat_map(|node| node.lost.iter().copied());
-        let figures = |node: &v1::NodeRecord| (node.planned_weight, node.planned_zone.clone());
+        let weights_and_zones =
+            |node: &v1::NodeRecord| (node.planned_weight, node.planned_zone.clone());
         let group =
             |group: &v1::GroupRecord| (group.id, group.home, group.lane, group.members.clone());
         Self {
@@ -80,7 +80,7 @@ impl PlanInputs {
             dead: state.nodes.iter().map(|node| is_dead(state, node, now_ms)).collect(),
             corrupt: corrupt.iter().copied().chain(lost).collect(),
             up: state.nodes.iter().map(is_up).collect(),
-            figures: state.nodes.iter().map(figures).collect(),
+            weights_and_zones: state.nodes.iter().map(weights_and_zones).collect(),
             settings: state.settings(),
             groups: state.all_groups().map(group).collect(),
         }
@@ -105,8 +105,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Returns the commands to propose now. `corrupt` holds the replicas reported as corrupt, and `now_ms` is group
-    /// time.
+    /// Returns the commands to propose at group time `now_ms`. `corrupt` holds the replicas reported as corrupt.
     #[must_use]
     pub fn next(
         &mut self,
@@ -185,8 +184,7 @@ fn has_waited(state: &v1::ManagerState, step: &v1::Move, now_ms: u64) -> bool {
     waits && now_ms.saturating_sub(state.entered_ms(step)) >= MOVE_TIMEOUT_MS
 }
 
-/// Cancels the unstarted moves of plans. It goes in reverse order, because cancelling an addition also cancels the
-/// moves after it.
+/// Cancels the unstarted moves of plans, last first, because cancelling an addition also cancels the moves after it.
 fn cancel_unstarted(state: &v1::ManagerState) -> Vec<v1::ManagerCommand> {
     let waiting = |step: &&v1::Move| step.state() == MoveState::Planned && step.plan != 0;
     let mut waiting: Vec<&v1::Move> = state.unfinished().filter(waiting).collect();

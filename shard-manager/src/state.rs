@@ -28,7 +28,6 @@ pub const DEFAULT_SETTINGS: v1::ClusterSettings =
 /// The low bits of an id that hold the counter. The manager's incarnation is above them.
 const COUNTER_BITS: u32 = 32;
 
-/// Queries on the manager's state.
 pub trait StateExt {
     /// The routing table: shards, groups, and the nodes that are not removed.
     fn table(&self) -> RoutingTable;
@@ -46,8 +45,7 @@ pub trait StateExt {
     fn unfinished(&self) -> impl Iterator<Item = &v1::Move>;
     /// The moves that have started but not finished, sorted by id.
     fn running(&self) -> impl Iterator<Item = &v1::Move>;
-    /// The group time at which a move entered its state. Falls back to its planning time if the history has been
-    /// pruned.
+    /// The group time at which a move entered its state, or its planning time if the history has been pruned.
     fn entered_ms(&self, step: &v1::Move) -> u64;
     /// Whether the replica was lost with a previous incarnation of its node.
     fn is_lost(&self, replica: u64) -> bool;
@@ -100,8 +98,8 @@ impl StateExt for v1::ManagerState {
     }
 
     fn entered_ms(&self, step: &v1::Move) -> u64 {
-        let told = self.history.iter().rev().find(|decision| decision.move_id == step.id);
-        told.map_or(step.planned_ms, |told| told.at_ms)
+        let latest = self.history.iter().rev().find(|decision| decision.move_id == step.id);
+        latest.map_or(step.planned_ms, |latest| latest.at_ms)
     }
 
     fn is_lost(&self, replica: u64) -> bool {
@@ -131,7 +129,6 @@ pub fn id_of(node: &v1::NodeRecord) -> u32 {
     node.info.as_ref().map_or(0, |info| info.id)
 }
 
-/// Whether the node is marked up.
 #[must_use]
 pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
@@ -145,10 +142,9 @@ pub fn is_ended(state: v1::MoveState) -> bool {
 
 /// A move's target node or, for a plain removal, the outgoing node.
 pub(crate) fn main_node(step: &v1::Move) -> u32 {
-    step.to.or(step.from).map_or(0, |seat| seat.node)
+    step.to.or(step.from).map_or(0, |member| member.node)
 }
 
-/// Finds a group's member by replica id.
 #[must_use]
 pub fn find_member(group: &v1::GroupRecord, replica: u64) -> Option<v1::MemberRoute> {
     group.members.iter().find(|member| member.replica == replica).copied()
@@ -239,10 +235,8 @@ pub(crate) fn ids_of(group: &v1::GroupRecord) -> impl Iterator<Item = u64> {
     std::iter::once(group.id).chain(group.members.iter().map(|member| member.replica))
 }
 
-/// Validates the invariants that readers rely on. It runs wherever a complete state enters the manager.
-///
-/// # Errors
-/// Names the first invalid field.
+/// Validates the invariants that readers rely on, wherever a complete state enters the manager. The error names the
+/// first invalid field.
 pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
     cluster_of(&state.cluster_id)?;
     let wrong = |field: &'static str, problem: String| Err(ConvertError { field, problem });

@@ -44,54 +44,58 @@ pub(crate) fn next_due(
 ) -> Option<v1::Move> {
     let is_due = |step: &v1::Move| !backoff.is_delayed(step, now_ms);
     let group = state.group(0)?;
-    let fit: Vec<&v1::NodeRecord> = state.nodes.iter().filter(|node| is_eligible(node)).collect();
-    let fresh: Vec<&v1::NodeRecord> = fit
+    let eligible: Vec<&v1::NodeRecord> =
+        state.nodes.iter().filter(|node| is_eligible(node)).collect();
+    let standbys: Vec<&v1::NodeRecord> = eligible
         .iter()
         .copied()
         .filter(|node| members_on(group, id_of(node)).next().is_none())
         .collect();
-    let able: Vec<&v1::NodeRecord> =
-        fresh.iter().copied().filter(|node| is_due(&step(None, Some(id_of(node)), ""))).collect();
+    let candidates: Vec<&v1::NodeRecord> = standbys
+        .iter()
+        .copied()
+        .filter(|node| is_due(&step(None, Some(id_of(node)), "")))
+        .collect();
     let voters: Vec<v1::MemberRoute> =
         group.members.iter().copied().filter(|member| !member.learner).collect();
-    let comes_later = |node: &v1::NodeRecord| {
-        let is_meant = has_role(node) && !node.draining;
-        let is_away = node.state() == v1::NodeState::Down && !is_dead(state, node, now_ms);
-        is_meant && is_away && members_on(group, id_of(node)).next().is_none()
+    let may_return = |node: &v1::NodeRecord| {
+        let is_candidate = has_role(node) && !node.draining;
+        let is_briefly_down = node.state() == v1::NodeState::Down && !is_dead(state, node, now_ms);
+        is_candidate && is_briefly_down && members_on(group, id_of(node)).next().is_none()
     };
-    let has_successor = !fresh.is_empty() || state.nodes.iter().any(comes_later);
-    let are_enough = voters.len() > MIN_VOTERS.min(state.replication as usize);
+    let has_successor = !standbys.is_empty() || state.nodes.iter().any(may_return);
+    let has_spare_voter = voters.len() > MIN_VOTERS.min(state.replication as usize);
     for from in &voters {
         let node = state.node(from.node);
         let is_bad = corrupt.contains(&from.replica) || state.is_lost(from.replica);
         let holds_data =
             || state.groups.iter().any(|it| members_on(it, from.node).next().is_some());
-        let goes_on = !has_successor
-            && !are_enough
+        let keeps_voting = !has_successor
+            && !has_spare_voter
             && node.is_some_and(|node| is_up(node) && has_role(node))
             && holds_data();
-        let is_wanted_off = !goes_on
+        let should_leave = !keeps_voting
             && node.is_none_or(|node| {
                 node.draining || !has_role(node) || is_dead(state, node, now_ms)
             });
-        if is_bad && (goes_on || node.is_some_and(is_eligible)) {
+        if is_bad && (keeps_voting || node.is_some_and(is_eligible)) {
             let in_place = step(Some(*from), Some(from.node), "the replica is corrupt or lost");
             if is_due(&in_place) {
                 return Some(in_place);
             }
             continue;
         }
-        if !is_bad && !is_wanted_off {
+        if !is_bad && !should_leave {
             continue;
         }
         let rest: Vec<u32> =
             voters.iter().filter(|voter| voter.replica != from.replica).map(|v| v.node).collect();
-        if let Some(to) = best(state, &able, &rest) {
+        if let Some(to) = best(state, &candidates, &rest) {
             let rule = "the voter's node is draining, dead, or no longer a manager";
             return Some(step(Some(*from), Some(to), rule));
         }
         // A dead voter stays, because it may return. An unwanted live voter leaves if another voter is up.
-        let leaves = !has_successor && is_wanted_off && node.is_some_and(is_up);
+        let leaves = !has_successor && should_leave && node.is_some_and(is_up);
         if leaves && rest.iter().any(|other| state.node(*other).is_some_and(is_up)) {
             let leaving =
                 step(Some(*from), None, "the voter's node is draining or no longer a manager");
@@ -100,17 +104,19 @@ pub(crate) fn next_due(
             }
         }
     }
-    if voters.len() < voter_count(fit.len()) {
+    if voters.len() < voter_count(eligible.len()) {
         let nodes: Vec<u32> = voters.iter().map(|voter| voter.node).collect();
-        let to = best(state, &able, &nodes)?;
-        let rule =
-            format!("the group has only {} of {} voters", voters.len(), voter_count(fit.len()));
+        let to = best(state, &candidates, &nodes)?;
+        let rule = format!(
+            "the group has only {} of {} voters",
+            voters.len(),
+            voter_count(eligible.len())
+        );
         return Some(step(None, Some(to), &rule));
     }
     None
 }
 
-/// Whether a node is eligible to vote.
 fn is_eligible(node: &v1::NodeRecord) -> bool {
     is_up(node) && !node.draining && has_role(node)
 }
@@ -120,13 +126,13 @@ fn has_role(node: &v1::NodeRecord) -> bool {
 }
 
 /// Picks the candidate whose zone has the fewest of the voters in `rest`. The lower id wins a tie.
-fn best(state: &v1::ManagerState, fresh: &[&v1::NodeRecord], rest: &[u32]) -> Option<u32> {
+fn best(state: &v1::ManagerState, candidates: &[&v1::NodeRecord], rest: &[u32]) -> Option<u32> {
     let others: Vec<&str> = rest.iter().filter_map(|node| state.node(*node)).map(zone_of).collect();
-    let crowd = |node: &v1::NodeRecord| {
+    let voters_in_zone = |node: &v1::NodeRecord| {
         let own = zone_of(node);
         (others.iter().filter(|other| **other == own).count(), id_of(node))
     };
-    fresh.iter().copied().map(crowd).min().map(|(_, id)| id)
+    candidates.iter().copied().map(voters_in_zone).min().map(|(_, id)| id)
 }
 
 fn zone_of(node: &v1::NodeRecord) -> &str {
@@ -156,7 +162,7 @@ mod tests {
 
     /// The outgoing and the incoming node, or 0 for none.
     fn nodes(step: &v1::Move) -> (u32, u32) {
-        let node = |seat: Option<v1::MemberRoute>| seat.map_or(0, |seat| seat.node);
+        let node = |member: Option<v1::MemberRoute>| member.map_or(0, |member| member.node);
         (node(step.from), node(step.to))
     }
 

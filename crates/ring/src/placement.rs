@@ -25,10 +25,9 @@ use crate::quota::{Candidate, quota};
 use crate::replicas::ReplicaAllocator;
 use crate::vnodes::{Ring, RingNode};
 
-/// Maximum number of lanes. It equals the shard limit, because every group hosts at least one shard.
+/// Equals the shard limit, because every group hosts at least one shard.
 pub const MAX_LANES: u32 = limits::SHARDS;
-/// Maximum replication factor. Seven replicas survive three failures; more would cost bandwidth on every write without
-/// a practical gain in safety.
+/// Seven replicas survive three failures. More would cost bandwidth on every write for no practical gain in safety.
 pub const MAX_REPLICATION: u32 = 7;
 /// Maximum node weight in hundredths: 100 times the default, or 6,400 points on the ring.
 pub const MAX_WEIGHT: u32 = 10_000;
@@ -50,7 +49,6 @@ impl Default for Settings {
     }
 }
 
-/// A setting is out of range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
     #[error("shards must be a power of two from 1 to {limit}, got {got}")]
@@ -60,10 +58,7 @@ pub enum SettingsError {
 }
 
 impl Settings {
-    /// Checks that every setting is in range.
-    ///
-    /// # Errors
-    /// Names the first invalid field and its limit.
+    /// Checks that every setting is in range. The error names the first invalid field and its limit.
     pub fn validate(&self) -> Result<(), SettingsError> {
         if !self.shards.is_power_of_two() || self.shards > limits::SHARDS {
             return Err(SettingsError::Shards { got: self.shards, limit: limits::SHARDS });
@@ -89,7 +84,6 @@ pub struct PlacementNode {
     pub zone: String,
 }
 
-/// The nodes or settings are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     #[error(transparent)]
@@ -189,16 +183,16 @@ fn share(
     nodes.iter().map(|node| node.id).zip(quota(total, &candidates)).collect()
 }
 
-/// Picks the home of every slice. `room` holds the number of shards that each node may take.
-fn find_homes(ring: &Ring, shards: u32, mut room: BTreeMap<NodeId, u64>) -> Vec<NodeId> {
+/// Picks the home of every slice. `remaining` holds the number of shards that each node may take.
+fn find_homes(ring: &Ring, shards: u32, mut remaining: BTreeMap<NodeId, u64>) -> Vec<NodeId> {
     let mut homes = Vec::with_capacity(shards as usize);
     for slice in 0..shards {
         let (first, _) = slice_bounds(slice, shards);
         let home = ring
             .walk(first)
-            .find(|node| room.get(node).is_some_and(|left| *left > 0))
+            .find(|node| remaining.get(node).is_some_and(|left| *left > 0))
             .expect("every weight is at least 1, so the quotas sum to the shard count");
-        room.entry(home).and_modify(|left| *left -= 1);
+        remaining.entry(home).and_modify(|left| *left -= 1);
         homes.push(home);
     }
     homes

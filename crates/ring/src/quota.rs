@@ -21,9 +21,7 @@ pub struct Candidate {
     pub id: u64,
     /// Relative to the other weights, in any unit.
     pub weight: u64,
-    /// The minimum share.
     pub low: u64,
-    /// The maximum share.
     pub high: u64,
 }
 
@@ -130,13 +128,13 @@ mod tests {
 
     #[test]
     fn extreme_values_neither_overflow_nor_lose_precision() {
-        let most = u64::MAX;
-        let near = [candidate(1, most - 1, 0, 9), candidate(2, most, 0, 9)];
+        let max = u64::MAX;
+        let near = [candidate(1, max - 1, 0, 9), candidate(2, max, 0, 9)];
         assert_eq!(quota(1, &near), [0, 1]);
         assert_eq!(quota(2, &near), [1, 1]);
-        let far = [candidate(1, most, most - 2, most), candidate(2, most, 0, 9)];
-        assert_eq!(quota(most, &far), [most - 2, 2]);
-        let over = [candidate(1, most, most - 2, most), candidate(2, most, most - 1, most)];
-        assert_eq!(quota(most, &over), [most - 2, most - 1]);
+        let far = [candidate(1, max, max - 2, max), candidate(2, max, 0, 9)];
+        assert_eq!(quota(max, &far), [max - 2, 2]);
+        let over = [candidate(1, max, max - 2, max), candidate(2, max, max - 1, max)];
+        assert_eq!(quota(max, &over), [max - 2, max - 1]);
     }
 }

@@ -86,12 +86,11 @@ pub(crate) struct ReplicaAllocator<'a> {
     capacities: BTreeMap<NodeId, Capacity<'a>>,
 }
 
-/// The remaining capacity of one node.
 struct Capacity<'a> {
     zone: &'a str,
     /// Quota left for groups with another home. Negative once the node exceeds its quota.
     free: i128,
-    /// The number of unplaced groups with another home, which compete for `free`.
+    /// The number of unplaced groups that have another home and therefore compete for `free`.
     contenders: i128,
 }
 

@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
-/// A node's id and weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingNode {
     pub id: NodeId,
@@ -28,7 +27,6 @@ pub struct Point {
     pub node: NodeId,
 }
 
-/// The virtual nodes of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ring {
     /// Sorted in ring order.
@@ -66,10 +64,10 @@ impl Ring {
     pub fn walk(&self, token: Token) -> impl Iterator<Item = NodeId> {
         let first = self.points.partition_point(|point| point.token < token);
         let (before, from) = self.points.split_at(first);
-        let mut met = BTreeSet::new();
+        let mut visited = BTreeSet::new();
         from.iter()
             .chain(before)
-            .filter_map(move |point| met.insert(point.node).then_some(point.node))
+            .filter_map(move |point| visited.insert(point.node).then_some(point.node))
             .take(self.nodes)
     }
 

@@ -83,7 +83,6 @@ impl Clock {
         }
     }
 
-    /// Reads the boot-time clock.
     #[must_use]
     pub fn boot(&self) -> BootTime {
         BootTime(match &self.0 {

@@ -25,18 +25,18 @@ where
     F: Future<Output = io::Result<T>>,
 {
     let mut addrs = addrs.into_iter().peekable();
-    let mut trying = FuturesUnordered::new();
+    let mut attempts = FuturesUnordered::new();
     let mut failure =
         io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no address");
     loop {
         match addrs.next() {
-            Some(addr) => trying.push(timeout(CONNECT_TIMEOUT, connect(addr))),
-            None if trying.is_empty() => return Err(failure),
+            Some(addr) => attempts.push(timeout(CONNECT_TIMEOUT, connect(addr))),
+            None if attempts.is_empty() => return Err(failure),
             None => {}
         }
         let has_next = addrs.peek().is_some();
         tokio::select! {
-            Some(tried) = trying.next() => match tried {
+            Some(tried) = attempts.next() => match tried {
                 Ok(Ok(connected)) => return Ok(connected),
                 Ok(Err(error)) => failure = error,
                 Err(_) => failure = io::ErrorKind::TimedOut.into(),
@@ -54,7 +54,7 @@ mod tests {
 
     /// Simulates dialing: port 1 hangs, port 2 fails immediately, port 3 fails after a second, and others connect.
     async fn dial(ports: &[u16]) -> (io::Result<u16>, Duration) {
-        let began = Instant::now();
+        let started = Instant::now();
         let addrs = ports.iter().map(|port| SocketAddr::from(([10, 0, 0, 1], *port)));
         let connected = first(addrs, |addr| async move {
             match addr.port() {
@@ -67,7 +67,7 @@ mod tests {
                 port => Ok(port),
             }
         });
-        (connected.await, began.elapsed())
+        (connected.await, started.elapsed())
     }
 
     #[tokio::test(start_paused = true)]

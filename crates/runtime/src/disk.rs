@@ -43,17 +43,15 @@ pub trait DiskLock: Send + Sync + Debug {}
 
 /// A file system. Paths are used as given, and directories are never created implicitly.
 pub trait Disk: Send + Sync + Debug {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>>;
+    fn open(&self, path: &Path, mode: Open) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a directory and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Returns the sorted names in a directory. May omit hidden files, which only other programs create.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> io::Result<bool>;
     /// Renames a file or directory, replacing an existing target file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a directory and all its contents.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Makes the entries of a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
@@ -75,10 +73,7 @@ pub struct Space {
     pub total: u64,
 }
 
-/// Reads a whole file.
-///
-/// # Errors
-/// Fails on I/O errors, and with `InvalidData` if the file is longer than `limit` bytes.
+/// Reads a whole file. Fails with `InvalidData` if it is longer than `limit` bytes.
 pub fn read_file(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
@@ -183,11 +178,11 @@ impl Disk for RealDisk {
         }
     }
 
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, path: &Path, mode: Open) -> io::Result<Arc<dyn DiskFile>> {
         let file = std::fs::OpenOptions::new()
             .read(true)
-            .write(how != Open::Read)
-            .create_new(how == Open::CreateNew)
+            .write(mode != Open::Read)
+            .create_new(mode == Open::CreateNew)
             .open(path)?;
         Ok(Arc::new(RealFile(file)))
     }

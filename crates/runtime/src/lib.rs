@@ -36,10 +36,7 @@ pub struct Env {
 }
 
 impl Env {
-    /// Creates an environment backed by the operating system.
-    ///
-    /// # Errors
-    /// Fails if the operating system provides no randomness.
+    /// Creates an environment backed by the operating system. Fails if that provides no randomness.
     pub fn real() -> std::io::Result<Self> {
         Ok(Self {
             clock: Clock::real(),

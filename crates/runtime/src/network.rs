@@ -20,7 +20,6 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// A connected byte stream, boxed.
 pub type Stream = Box<dyn ByteStream>;
 
 /// Accepts connections on one address.
@@ -33,7 +32,6 @@ pub trait Listener: Send + Sync + Debug {
 
 /// A real or simulated network.
 pub trait Network: Send + Sync + Debug {
-    /// Binds a listener to `addr`.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>>;
     /// Connects to `addr` (`host:port`). Dropping the future cancels the attempt.
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
@@ -48,7 +46,7 @@ struct RealListener {
     listener: tokio::net::TcpListener,
     addr: SocketAddr,
     /// Whether the last accept failed for lack of file descriptors or memory.
-    is_short: AtomicBool,
+    is_exhausted: AtomicBool,
 }
 
 /// The delay before retrying an accept that failed for lack of resources.
@@ -56,7 +54,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns whether an accept failed for lack of file descriptors or memory. The connection then stays in the listen
 /// backlog.
-fn is_shortage(error: &io::Error) -> bool {
+fn is_resource_exhaustion(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let short = [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM];
     error.raw_os_error().is_some_and(|code| short.iter().any(|one| one.raw_os_error() == code))
@@ -68,16 +66,16 @@ impl Listener for RealListener {
             loop {
                 let accepted = self.listener.accept().await;
                 if let Err(error) = &accepted
-                    && is_shortage(error)
+                    && is_resource_exhaustion(error)
                 {
-                    if !self.is_short.swap(true, Ordering::Relaxed) {
+                    if !self.is_exhausted.swap(true, Ordering::Relaxed) {
                         tracing::warn!(addr = %self.addr, %error, "cannot accept connections: raise the open file limit");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
                 let (stream, peer) = accepted?;
-                self.is_short.store(false, Ordering::Relaxed);
+                self.is_exhausted.store(false, Ordering::Relaxed);
                 // Frames are written in one piece, so Nagle's algorithm would only add latency.
                 stream.set_nodelay(true)?;
                 return Ok((Box::new(stream) as Stream, peer));
@@ -96,7 +94,7 @@ impl Network for RealNetwork {
         Box::pin(async move {
             let listener = tokio::net::TcpListener::bind(addr).await?;
             let addr = listener.local_addr()?;
-            let listener = RealListener { listener, addr, is_short: AtomicBool::new(false) };
+            let listener = RealListener { listener, addr, is_exhausted: AtomicBool::new(false) };
             Ok(Arc::new(listener) as Arc<dyn Listener>)
         })
     }

@@ -31,7 +31,6 @@ impl Random {
         Self(Arc::new(Mutex::new(fastrand::Rng::with_seed(seed))))
     }
 
-    /// Returns 64 random bits.
     #[must_use]
     pub fn u64(&self) -> u64 {
         self.0.lock().u64(..)
@@ -43,7 +42,7 @@ impl Random {
         if below == 0 { 0 } else { self.0.lock().u64(..below) }
     }
 
-    /// Returns 16 random bytes for an id. They have only the 64 bits of entropy of the seed.
+    /// Returns 16 random bytes for an id. Their entropy is limited to the seed's 64 bits.
     #[must_use]
     pub fn identity(&self) -> [u8; 16] {
         let mut rng = self.0.lock();

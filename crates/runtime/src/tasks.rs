@@ -171,8 +171,8 @@ impl Drop for EndGuard {
             tracing::error!(task = self.name, "a task panicked");
         }
         if self.on_end == OnEnd::StopNode && self.stop.borrow().is_none() {
-            let how = if panicked { "panicked" } else { "ended" };
-            request_stop(&self.stop, &format!("task {} {how}", self.name));
+            let outcome = if panicked { "panicked" } else { "ended" };
+            request_stop(&self.stop, &format!("task {} {outcome}", self.name));
         }
     }
 }
@@ -198,9 +198,9 @@ mod tests {
         tasks.request_stop("enough");
         // If the task were not cancelled, this would wait for the full hour.
         tokio::time::pause();
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         tasks.wind_down(Duration::from_secs(3600)).await;
-        assert!(began.elapsed() < Duration::from_secs(1));
+        assert!(started.elapsed() < Duration::from_secs(1));
         tasks.spawn_until_stop("early", async {});
         assert_eq!(tasks.stop_requested().await, "enough", "the first reason is kept");
     }

@@ -104,8 +104,8 @@ fn reads_beyond_the_end_fail(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 
 fn opening_follows_the_mode(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let path = dir.join("file");
-    for how in [Open::Read, Open::Write] {
-        assert_eq!(kind(disk.open(&path, how)), Some(io::ErrorKind::NotFound));
+    for mode in [Open::Read, Open::Write] {
+        assert_eq!(kind(disk.open(&path, mode)), Some(io::ErrorKind::NotFound));
     }
     disk.open(&path, Open::CreateNew)?.write_all_at(b"abc", 0)?;
     assert_eq!(kind(disk.open(&path, Open::CreateNew)), Some(io::ErrorKind::AlreadyExists));

@@ -40,8 +40,7 @@ id!(
     GroupId(u64)
 );
 id!(
-    /// Identifies one replica of one group, and serves as openraft's node id. A node that rejoins a group gets a new
-    /// replica id.
+    /// Identifies one replica of one group, and is openraft's node id. A node that rejoins a group gets a new one.
     ReplicaId(u64)
 );
 id!(

@@ -83,7 +83,6 @@ words!(ServedBy { Lease => "lease", ReadIndex => "read_index", Local => "local",
 /// Describes which replica served a request, how, and from which state. A message has one receipt per shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The mode in which the request was served.
     pub mode: Mode,
     /// The shard that was read or changed.
     pub shard: ShardId,
@@ -93,9 +92,7 @@ pub struct Receipt {
     pub node: NodeId,
     /// The replica that served the request.
     pub replica: ReplicaId,
-    /// The replica's Raft role.
     pub role: Role,
-    /// The mechanism that guarantees the consistency of the response.
     pub served_by: ServedBy,
     /// The group's Raft term.
     pub term: u64,

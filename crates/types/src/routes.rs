@@ -20,10 +20,8 @@ pub enum MemberRole {
     Learner,
 }
 
-/// One member of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRoute {
-    /// The node that hosts the replica.
     pub node: NodeId,
     pub replica: ReplicaId,
     pub role: MemberRole,

@@ -53,7 +53,7 @@ pub enum SessionError {
         other: ClusterId,
     },
     /// There is no room for another shard.
-    #[error("the session token is full: it can track at most {most} shards", most = MAX_SHARDS)]
+    #[error("the session token is full: it can track at most {max} shards", max = MAX_SHARDS)]
     Full,
 }
 
@@ -61,7 +61,7 @@ pub enum SessionError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSessionToken {
     /// The token exceeds the maximum size.
-    #[error("must be at most {most} bytes, got {0}", most = SESSION_TOKEN_BYTES)]
+    #[error("must be at most {max} bytes, got {0}", max = SESSION_TOKEN_BYTES)]
     TooLong(usize),
     /// The token has an invalid length.
     #[error("is truncated")]
@@ -86,13 +86,11 @@ pub struct SessionToken {
 }
 
 impl SessionToken {
-    /// Creates an empty token.
     #[must_use]
     pub fn new(cluster: ClusterId) -> Self {
         Self { cluster, seen: BTreeMap::new() }
     }
 
-    /// Returns the cluster that the token belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster

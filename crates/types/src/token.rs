@@ -39,7 +39,6 @@ pub fn hash(bytes: &[u8]) -> u32 {
     murmur3::murmur3_32(&mut reader, 0).unwrap_or_default()
 }
 
-/// The token of `key`.
 #[must_use]
 pub fn token_of(key: &[u8]) -> Token {
     Token(hash(routing_key(key)))

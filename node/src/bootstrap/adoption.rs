@@ -71,7 +71,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of attempts to generate an unused incarnation. About one adoption in a million needs a second.
 const MAX_INCARNATION_ATTEMPTS: usize = 8;
 
-/// The reason why an attempt failed.
 enum AttemptError {
     /// A retry may succeed.
     Retryable(Error),
@@ -100,8 +99,7 @@ enum Progress {
     Failed(Error),
 }
 
-/// Persists the adoption. On failure the outcome is unknown: the write may still have reached the disk, and the
-/// adoption then resumes at the next start.
+/// Persists the adoption. A failed write may still have reached the disk; the adoption then resumes at the next start.
 fn store(node: &Node, adoption: &v1::Adoption) -> Result<(), Error> {
     let stored = node.data_dir.lock().store_adoption(adoption);
     stored.map_err(|error| {
@@ -139,7 +137,6 @@ pub(crate) fn resume(node: &Arc<Node>) {
     node.env.tasks.spawn("adoption", OnEnd::Ignore, task);
 }
 
-/// Distinguishes a new adoption from a resumed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     New,
@@ -159,7 +156,7 @@ pub(crate) async fn adopt_nodes(
             "this node belongs to no cluster yet; send the request to a cluster member",
         ));
     };
-    let began_us = node.env.clock.monotonic_us();
+    let started_us = node.env.clock.monotonic_us();
     let cluster = host.options().own.cluster;
     check_replication(request.replication)?;
     let from = read_export(&request.from, cluster)?;
@@ -180,14 +177,14 @@ pub(crate) async fn adopt_nodes(
     if request.dry_run {
         return Ok(v1::AdoptNodesReply { unknown, ..planned });
     }
-    let answered = replies.values().filter_map(|reply| reply.heartbeat.as_ref()?.info.as_ref());
-    let answered = answered.map(|info| info.peer_addr.clone());
+    let responders = replies.values().filter_map(|reply| reply.heartbeat.as_ref()?.info.as_ref());
+    let responders = responders.map(|info| info.peer_addr.clone());
     let adoption = v1::Adoption {
         cluster_id: cluster_bytes(cluster),
         era,
         incarnation: state.incarnation,
         maker: node.info.id.0,
-        peers: peers.into_iter().chain(answered).collect::<BTreeSet<_>>().into_iter().collect(),
+        peers: peers.into_iter().chain(responders).collect::<BTreeSet<_>>().into_iter().collect(),
         from,
         forced: request.force,
         state: None,
@@ -199,7 +196,7 @@ pub(crate) async fn adopt_nodes(
     let task = run_adoption(Arc::clone(node), adoption, working, Origin::New);
     node.env.tasks.spawn("adoption", OnEnd::Ignore, task);
 
-    let spent = Duration::from_micros(node.env.clock.monotonic_us().saturating_sub(began_us));
+    let spent = Duration::from_micros(node.env.clock.monotonic_us().saturating_sub(started_us));
     let is_over = |progress: &Progress| !matches!(progress, Progress::Working(_));
     let ended = async { progress.wait_for(is_over).await.is_ok() };
     // Whether the adoption finished, the deadline expired or the node is stopping, `progress` holds the reply.
@@ -221,8 +218,7 @@ pub(crate) async fn adopt_nodes(
     }
 }
 
-/// Builds the new manager's state. `replication` overrides the replication factor derived from the nodes and the
-/// export.
+/// Builds the new manager's state. `replication` overrides the factor derived from the nodes and the export.
 fn state_of(
     reports: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
@@ -258,13 +254,13 @@ fn reply_of(
     from: Option<&v1::ManagerState>,
     state: &v1::ManagerState,
 ) -> v1::AdoptNodesReply {
-    let Report { orphans: strays, taken, overruled } = report(reports, from, state);
+    let Report { orphans, taken, overruled } = report(reports, from, state);
     let ids = |wanted: v1::NodeState| {
         let nodes = state.nodes.iter().filter(|node| node.state() == wanted);
         nodes.map(id_of).collect::<Vec<u32>>()
     };
     let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
-    let stray =
+    let to_wire =
         |it: Orphan| v1::StrayReplica { group: it.group, replica: it.replica, node: it.node };
     v1::AdoptNodesReply {
         cluster_id: state.cluster_id.clone(),
@@ -275,7 +271,7 @@ fn reply_of(
         unknown: Vec::new(),
         groups: count(state.groups.len()),
         shards: count(state.shards.len()),
-        strays: strays.into_iter().map(stray).collect(),
+        strays: orphans.into_iter().map(to_wire).collect(),
         manager: state.manager.as_ref().map(|group| group.members.clone()).unwrap_or_default(),
         taken,
         overruled,
@@ -288,8 +284,8 @@ fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<NodeSurvey
     for reply in replies.values() {
         let Some(heartbeat) = reply.heartbeat.clone() else { continue };
         let table = reply.table.clone().map(RoutingTable::try_from).transpose()?;
-        let lives = reply.admitted.iter().map(|it| (it.node, it.incarnation)).collect();
-        reports.push(NodeSurvey { heartbeat, table, incarnations: lives });
+        let incarnations = reply.admitted.iter().map(|it| (it.node, it.incarnation)).collect();
+        reports.push(NodeSurvey { heartbeat, table, incarnations });
     }
     Ok(reports)
 }

@@ -40,19 +40,18 @@ use crate::Node;
 /// The maximum time that a leadership transfer may block proposals, excluding network latency.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
 
-/// The commands in progress: at most one of each kind per group. Creating and destroying a replica count as the same
-/// kind.
+/// The commands in progress: at most one of each kind per group. Creating and destroying a replica count as one kind.
 #[derive(Debug, Default)]
 pub(crate) struct RunningCommands(Mutex<BTreeSet<(GroupId, CommandKind)>>);
 
 impl RunningCommands {
     /// Claims the slot for a command until the guard is dropped. Returns `None` if the slot is taken.
-    fn begin(self: &Arc<Self>, group: GroupId, act: CommandKind) -> Option<SlotGuard> {
+    fn begin(self: &Arc<Self>, group: GroupId, kind: CommandKind) -> Option<SlotGuard> {
         let is_lifecycle =
-            matches!(act, CommandKind::Create | CommandKind::Retire | CommandKind::Cancel);
-        let slot = (group, if is_lifecycle { CommandKind::Create } else { act });
-        let begun = self.0.lock().insert(slot);
-        begun.then(|| SlotGuard { running: Arc::clone(self), slot })
+            matches!(kind, CommandKind::Create | CommandKind::Retire | CommandKind::Cancel);
+        let slot = (group, if is_lifecycle { CommandKind::Create } else { kind });
+        let is_claimed = self.0.lock().insert(slot);
+        is_claimed.then(|| SlotGuard { running: Arc::clone(self), slot })
     }
 }
 
@@ -95,18 +94,18 @@ pub(crate) async fn run(
     let fence =
         Fence { epoch: ManagerEpoch { era, incarnation: manager_incarnation }, term, generation };
     accept(node, id, fence).await?;
-    let act = CommandKind::from(&command);
-    let Some(_slot) = node.running.begin(id, act) else {
+    let kind = CommandKind::from(&command);
+    let Some(_slot) = node.running.begin(id, kind) else {
         if request.knows_under_way {
             return Ok(v1::CommandReply { under_way: true, ..Default::default() });
         }
-        let reason = format!("{IN_PROGRESS_PREFIX}: {act} of group {id} is already in progress");
+        let reason = format!("{IN_PROGRESS_PREFIX}: {kind} of group {id} is already in progress");
         return Err(Error::not_ready(reason));
     };
     node.fences.check(id, fence).map_err(|error| rejection(&error))?;
-    let limit = limit.unwrap_or_else(|| act.timeout());
+    let limit = limit.unwrap_or_else(|| kind.timeout());
     let outcome = Box::pin(execute(node, &host, (id, fence), command, limit)).await?;
-    tracing::info!(group = %id, %act, era, term, generation, "executed a manager command");
+    tracing::info!(group = %id, act = %kind, era, term, generation, "executed a manager command");
     let report = host.group(id).map(|group| {
         let membership = outcome.membership.unwrap_or_else(|| group.membership());
         node.report(&group, membership)
@@ -131,9 +130,9 @@ pub(crate) fn rejection(error: &FenceError) -> Error {
     }
 }
 
-fn member_of(seat: Option<v1::Seat>, field: &str) -> Result<(ReplicaId, NodeId), Error> {
-    let seat = seat.ok_or_else(|| Error::bad_request(field, "is missing"))?;
-    Ok((ReplicaId(seat.replica), NodeId(seat.node)))
+fn member_of(member: Option<v1::Seat>, field: &str) -> Result<(ReplicaId, NodeId), Error> {
+    let member = member.ok_or_else(|| Error::bad_request(field, "is missing"))?;
+    Ok((ReplicaId(member.replica), NodeId(member.node)))
 }
 
 async fn execute(
@@ -163,8 +162,8 @@ async fn execute(
             outcome.membership = Some(changed);
         }
         Command::Verify(wanted) => {
-            let seat = member_of(wanted.seat, "seat")?;
-            outcome.equal = Box::pin(group()?.verify(seat, limit)).await?;
+            let member = member_of(wanted.seat, "seat")?;
+            outcome.equal = Box::pin(group()?.verify(member, limit)).await?;
         }
         Command::Transfer(wanted) => {
             let group = group()?;
@@ -218,8 +217,8 @@ async fn transfer_leadership(group: &Group, to: NodeId, limit: Duration) -> Resu
 }
 
 fn change_of(wanted: &v1::ChangeMembership) -> Result<Change, Error> {
-    let replica = |seat: Option<v1::Seat>| seat.map(|seat| ReplicaId(seat.replica));
-    let add_learner = wanted.add_learner.map(|seat| member_of(Some(seat), "add_learner"));
+    let replica = |member: Option<v1::Seat>| member.map(|member| ReplicaId(member.replica));
+    let add_learner = wanted.add_learner.map(|member| member_of(Some(member), "add_learner"));
     let change = Change {
         add_learner: add_learner.transpose()?,
         promote: replica(wanted.promote),
@@ -286,7 +285,7 @@ mod tests {
         assert!(running.begin(GroupId(2), CommandKind::Seed).is_some(), "another group");
         drop(first);
         assert!(running.begin(GroupId(1), CommandKind::Seed).is_some());
-        let _ends = running.begin(GroupId(1), CommandKind::Retire).unwrap();
+        let _retire = running.begin(GroupId(1), CommandKind::Retire).unwrap();
         assert!(
             running.begin(GroupId(1), CommandKind::Create).is_none(),
             "create conflicts with retire"
@@ -318,11 +317,11 @@ mod tests {
 
     #[test]
     fn membership_change_is_decoded_and_must_not_be_empty() {
-        let seat = |replica, node| Some(v1::Seat { replica, node });
+        let member = |replica, node| Some(v1::Seat { replica, node });
         let wanted = v1::ChangeMembership {
             membership_index: 9,
-            promote: seat(14, 4),
-            remove: seat(11, 1),
+            promote: member(14, 4),
+            remove: member(11, 1),
             ..Default::default()
         };
         let change = Change {
@@ -331,7 +330,7 @@ mod tests {
             ..Change::default()
         };
         assert_eq!(change_of(&wanted).unwrap(), change);
-        let learner = v1::ChangeMembership { add_learner: seat(14, 4), ..Default::default() };
+        let learner = v1::ChangeMembership { add_learner: member(14, 4), ..Default::default() };
         let added = change_of(&learner).unwrap().add_learner;
         assert_eq!(added, Some((ReplicaId(14), NodeId(4))));
         assert!(change_of(&v1::ChangeMembership::default()).is_err());

@@ -43,7 +43,6 @@ const VERSION: u8 = 2;
 const VERSION_WITHOUT_INCARNATION: u8 = 1;
 /// Version, era, incarnation, checksum.
 const FRAME_BYTES: usize = 1 + 8 + 4 + 4;
-/// The encoded size of one group.
 const GROUP_BYTES: usize = 32;
 /// The maximum number of groups in a file, far above that of any real cluster.
 const MAX_GROUPS: usize = 65_536;
@@ -95,7 +94,6 @@ impl FenceError {
     }
 }
 
-/// The in-memory fences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FenceState {
     epoch: ManagerEpoch,
@@ -211,7 +209,6 @@ impl FenceState {
     }
 }
 
-/// The persistent fences of a node.
 #[derive(Debug)]
 pub struct Fences {
     disk: Arc<dyn Disk>,
@@ -225,10 +222,7 @@ pub struct Fences {
 }
 
 impl Fences {
-    /// Loads the fences from `dir`. Blocking.
-    ///
-    /// # Errors
-    /// Fails if copies exist but none is readable, or on an I/O error.
+    /// Loads the fences from `dir`. Blocking. Fails if copies exist but none is readable.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, FenceError> {
         let limit = (FRAME_BYTES + MAX_GROUPS * GROUP_BYTES) as u64;
         let mut found = false;

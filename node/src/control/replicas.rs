@@ -28,11 +28,11 @@ impl Node {
     ) -> anyhow::Result<()> {
         let table = self.tables.current();
         for (group, replica) in host.stored_replicas().into_iter().rev() {
-            let found = table
+            let initial_members = table
                 .as_ref()
                 .map(|table| initial_members_if_home(table, group, self.info.id, replica))
                 .unwrap_or_default();
-            let spec = GroupSpec { group, replica, initial_members: found };
+            let spec = GroupSpec { group, replica, initial_members };
             match self.open_replica(host, spec).await {
                 Ok(_) => {}
                 Err(
@@ -143,11 +143,14 @@ pub(crate) fn initial_members_if_home(
     node: NodeId,
     replica: ReplicaId,
 ) -> BTreeMap<ReplicaId, NodeId> {
-    let as_founded = table.group(group).filter(|route| {
-        let is_founder = |member: &MemberRoute| (member.node, member.replica) == (node, replica);
-        route.home == node && route.membership_index == 0 && route.members.iter().any(is_founder)
+    let initial_route = table.group(group).filter(|route| {
+        let is_this_replica =
+            |member: &MemberRoute| (member.node, member.replica) == (node, replica);
+        route.home == node
+            && route.membership_index == 0
+            && route.members.iter().any(is_this_replica)
     });
-    let Some(route) = as_founded else { return BTreeMap::new() };
+    let Some(route) = initial_route else { return BTreeMap::new() };
     route.members.iter().map(|member| (member.replica, member.node)).collect()
 }
 
@@ -226,13 +229,13 @@ mod tests {
             membership_index,
         };
         let table = RoutingTable { groups: vec![group(7, 0), group(8, 5)], ..Default::default() };
-        let founders = |group: u64, node: u32, replica: u64| {
+        let initial_members = |group: u64, node: u32, replica: u64| {
             initial_members_if_home(&table, GroupId(group), NodeId(node), ReplicaId(replica)).len()
         };
-        assert_eq!(founders(7, 2, 12), 2);
-        assert_eq!(founders(7, 1, 11), 0, "not the home");
-        assert_eq!(founders(7, 2, 99), 0, "not an original replica");
-        assert_eq!(founders(8, 2, 12), 0, "the group already has a membership");
-        assert_eq!(founders(9, 2, 12), 0, "no such group");
+        assert_eq!(initial_members(7, 2, 12), 2);
+        assert_eq!(initial_members(7, 1, 11), 0, "not the home");
+        assert_eq!(initial_members(7, 2, 99), 0, "not an original replica");
+        assert_eq!(initial_members(8, 2, 12), 0, "the group already has a membership");
+        assert_eq!(initial_members(9, 2, 12), 0, "no such group");
     }
 }

@@ -46,8 +46,9 @@ pub(crate) async fn handle_push(
     {
         let own = route.members.iter().find(|member| member.node == node.info.id);
         let Some(own) = own else { continue };
-        let found = replicas::initial_members_if_home(&table, route.id, node.info.id, own.replica);
-        let spec = GroupSpec { group: route.id, replica: own.replica, initial_members: found };
+        let initial_members =
+            replicas::initial_members_if_home(&table, route.id, node.info.id, own.replica);
+        let spec = GroupSpec { group: route.id, replica: own.replica, initial_members };
         match node.open_replica(&host, spec).await {
             Ok(_) => {}
             // Heartbeats report this replica. The rest of the table is still valid.
@@ -73,11 +74,11 @@ pub(crate) async fn handle_push(
 }
 
 /// Accepts only these incarnations of their nodes from now on (N1). The caller must hold `change_lock`.
-pub(crate) async fn admit(host: &Host, lives: &[v1::AdmittedLife]) -> Result<(), Error> {
-    let lives: Vec<_> = lives.iter().map(|life| (NodeId(life.node), life.incarnation)).collect();
-    let admitted = host.admit(&lives).await;
-    admitted
-        .map_err(|error| Error::not_ready(format!("storing the admitted incarnations: {error}")))
+pub(crate) async fn admit(host: &Host, admitted: &[v1::AdmittedLife]) -> Result<(), Error> {
+    let admitted: Vec<_> =
+        admitted.iter().map(|entry| (NodeId(entry.node), entry.incarnation)).collect();
+    let result = host.admit(&admitted).await;
+    result.map_err(|error| Error::not_ready(format!("storing the admitted incarnations: {error}")))
 }
 
 /// Rejects a push from a stale manager epoch or term (H6). The caller must hold `change_lock`.

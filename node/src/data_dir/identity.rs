@@ -45,16 +45,13 @@ pub struct Identity {
     pub boot_id: u64,
 }
 
-/// The reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Another process holds the lock.
     #[error("{0} is in use by another process")]
     InUse(PathBuf),
-    /// The directory belongs to another node.
     #[error("{directory} belongs to node {actual}, not to node {requested}")]
     OtherNode { directory: PathBuf, actual: NodeId, requested: NodeId },
-    /// The directory belongs to another cluster.
     #[error("this node belongs to cluster {0}")]
     OtherCluster(ClusterId),
     /// Neither copy is readable, so the directory's identity is unknown.
@@ -103,10 +100,7 @@ impl Identity {
         })
     }
 
-    /// Reads the newest intact copy in `dir`. Returns `None` for a new directory.
-    ///
-    /// # Errors
-    /// Fails if copies exist but none is readable.
+    /// Reads the newest intact copy in `dir`, or `None` for a new directory. Fails if no existing copy is readable.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let mut found = false;
         let mut newest: Option<Self> = None;
@@ -141,7 +135,6 @@ impl Identity {
     }
 }
 
-/// A safety rule that a test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Weaken {
     /// N1: a directory that another process has locked is not opened.
@@ -230,10 +223,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Persists the cluster id. Idempotent.
-    ///
-    /// # Errors
-    /// Returns `OtherCluster` if the directory belongs to another cluster, or an I/O error.
+    /// Persists the cluster id. Idempotent. Fails with `OtherCluster` if the directory belongs to another cluster.
     pub fn join(&mut self, cluster: ClusterId) -> Result<(), IdentityError> {
         if self.identity.cluster == cluster {
             return Ok(());
@@ -273,13 +263,13 @@ mod tests {
         drop(first);
         let wrong = DataDir::open(&env, directory.path(), NodeId(2)).unwrap_err();
         assert!(matches!(wrong, IdentityError::OtherNode { .. }));
-        let again = DataDir::open(&env, directory.path(), NodeId(1)).unwrap().identity();
-        let (boot_counter, boot_id) = (original.boot_counter + 1, again.boot_id);
-        assert_eq!(again, Identity { boot_counter, boot_id, ..original });
+        let reopened = DataDir::open(&env, directory.path(), NodeId(1)).unwrap().identity();
+        let (boot_counter, boot_id) = (original.boot_counter + 1, reopened.boot_id);
+        assert_eq!(reopened, Identity { boot_counter, boot_id, ..original });
         assert_ne!(boot_id, original.boot_id, "each boot gets a new id");
         for copy in COPIES {
             let bytes = read_file(env.disk.as_ref(), &directory.path().join(copy), 4096).unwrap();
-            assert_eq!(Identity::decode(&bytes), Some(again), "{copy}");
+            assert_eq!(Identity::decode(&bytes), Some(reopened), "{copy}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Persists the bootstrap plan and the adoption record, so that both can resume after a crash.
 //!
 //! ```text
-//! file `bootstrap`      version u8 = 1 | crc32 of the rest u32 | Plan (protobuf)
+//! file `bootstrap`  version u8 = 1 | crc32 of the rest u32 | Plan (protobuf)
 //! file `adoption`   version u8 = 1 | crc32 of the rest u32 | Adoption (protobuf)
 //! ```
 //!
@@ -29,7 +29,6 @@ impl DataDir {
         (cluster.is_unset() || plan.cluster_id.as_ref() == cluster.0).then_some(plan)
     }
 
-    /// Durably stores the bootstrap plan.
     pub(crate) fn store_plan(&self, plan: &v1::Plan) -> io::Result<()> {
         self.store_message(PLAN_FILE, plan)
     }
@@ -40,7 +39,6 @@ impl DataDir {
         (adoption.cluster_id.as_ref() == self.identity().cluster.0).then_some(adoption)
     }
 
-    /// Durably stores an adoption.
     pub(crate) fn store_adoption(&self, adoption: &v1::Adoption) -> io::Result<()> {
         self.store_message(ADOPTION_FILE, adoption)
     }

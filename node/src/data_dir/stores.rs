@@ -10,7 +10,6 @@ use anyhow::Context as _;
 
 use crate::Options;
 
-/// Opens the shared log.
 pub(crate) fn open_log(env: &Env, options: &Options) -> anyhow::Result<(Wal, Writer)> {
     let random = env.random.clone();
     let dir = options.data_dir.join("log");
@@ -43,9 +42,9 @@ pub(crate) fn open_engine(
     let opened =
         annulus_engine::open_or_quarantine(env.disk.as_ref(), options.engine, &dir, memory);
     let opened = opened.with_context(|| dir.display().to_string())?;
-    if let Some(aside) = opened.quarantined {
+    if let Some(quarantined) = opened.quarantined {
         tracing::warn!(
-            folder = %aside.display(),
+            folder = %quarantined.display(),
             "the engine failed to open and was quarantined; rebuilding it from snapshots and the log"
         );
     }

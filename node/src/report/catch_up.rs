@@ -17,7 +17,7 @@ const LEADER_TIMEOUT_LEASES: u32 = 5;
 /// The groups that have not caught up since the start.
 pub(super) struct CatchUp {
     behind: Vec<GroupId>,
-    began: Instant,
+    started: Instant,
 }
 
 impl CatchUp {
@@ -25,7 +25,7 @@ impl CatchUp {
     pub(super) fn new(host: &Host) -> Self {
         Self {
             behind: host.groups().iter().map(|group| group.id()).collect(),
-            began: Instant::now(),
+            started: Instant::now(),
         }
     }
 
@@ -43,7 +43,7 @@ impl CatchUp {
             let status = group.status();
             // No majority depends on a learner, and a halted replica makes no progress.
             let is_needed = status.role != Role::Learner && status.halted.is_none();
-            self.began.elapsed() < timeout || is_needed && group.has_heard_leader(timeout)
+            self.started.elapsed() < timeout || is_needed && group.has_heard_leader(timeout)
         })
     }
 }

@@ -31,7 +31,6 @@ use tonic::transport::Channel;
 
 use crate::{Node, bootstrap};
 
-/// The interval between successful heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for connecting, and again for the call, unless `timing.election-min` is longer.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -42,7 +41,6 @@ const JOIN_FAILURES_BEFORE_WARNING: u32 = 6;
 /// The maximum number of consecutive redirects to follow without a delay.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
 
-/// The outcome of a heartbeat attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attempt {
     /// The manager's leader replied, whether or not it admitted the node.
@@ -69,26 +67,26 @@ struct LeaderSearch {
 impl LeaderSearch {
     /// Returns the next target. `managers` must be sorted by id. A redirect may point to a node outside that list.
     fn next(&mut self, managers: &[NodeId]) -> Option<NodeId> {
-        let in_turn = || {
+        let round_robin = || {
             let is_later = |id: &&NodeId| self.last.is_none_or(|last| **id > last);
             managers.iter().find(is_later).or(managers.first()).copied()
         };
-        let next = self.hint.or(self.known).or_else(in_turn);
+        let next = self.hint.or(self.known).or_else(round_robin);
         self.hint = None;
         self.last = next.or(self.last);
         next
     }
 
     /// Records the outcome of an attempt, and returns the delay before the next one.
-    fn record(&mut self, asked: NodeId, attempt: Attempt) -> Duration {
+    fn record(&mut self, target: NodeId, attempt: Attempt) -> Duration {
         if attempt == Attempt::Answered {
-            *self = Self { known: Some(asked), last: Some(asked), ..Self::default() };
+            *self = Self { known: Some(target), last: Some(target), ..Self::default() };
             return HEARTBEAT_INTERVAL;
         }
         self.known = None;
         self.failures = self.failures.saturating_add(1);
         if let Attempt::Redirected(hint) = attempt {
-            self.hint = hint.filter(|hint| *hint != asked);
+            self.hint = hint.filter(|hint| *hint != target);
             if self.hint.is_some() && self.failures <= MAX_IMMEDIATE_REDIRECTS {
                 return Duration::ZERO;
             }
@@ -138,22 +136,22 @@ impl HeartbeatSender {
                 None => return HEARTBEAT_INTERVAL,
             },
         };
-        let Some(asked) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
-        let attempt = match self.call(asked, request).await {
+        let Some(target) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
+        let attempt = match self.call(target, request).await {
             Ok((cluster, reply)) => {
-                self.take(cluster, reply).await;
+                self.handle_reply(cluster, reply).await;
                 Attempt::Answered
             }
             Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Redirected(leader),
             Err(error) => {
-                tracing::debug!(%asked, %error, "heartbeat failed");
+                tracing::debug!(asked = %target, %error, "heartbeat failed");
                 Attempt::Failed
             }
         };
         if attempt == Attempt::Failed {
             self.connection = None;
         }
-        self.search.record(asked, attempt)
+        self.search.record(target, attempt)
     }
 
     /// Finds the cluster to join. Warns once per outage if no node in the join list responds.
@@ -179,26 +177,26 @@ impl HeartbeatSender {
     /// Returns the nodes that could be the manager's leader, sorted by id.
     fn managers(&self) -> Vec<NodeId> {
         let own = self.node.info.id;
-        let asks_itself = self.node.manager().is_some();
+        let has_local_manager = self.node.manager().is_some();
         let known = self.node.book.all().into_iter();
-        let managers = known.filter(|info| info.manager && (info.id != own || asks_itself));
+        let managers = known.filter(|info| info.manager && (info.id != own || has_local_manager));
         managers.map(|info| info.id).collect()
     }
 
     async fn call(
         &mut self,
-        asked: NodeId,
+        target: NodeId,
         request: v1::HeartbeatRequest,
     ) -> Result<(ClusterId, v1::HeartbeatReply), Error> {
         let cluster = cluster_of(&request.cluster_id)?;
-        let Some(info) = self.node.book.find(asked) else {
-            return Err(Error::not_ready(format!("no address of node {asked} is known")));
+        let Some(info) = self.node.book.find(target) else {
+            return Err(Error::not_ready(format!("no address of node {target} is known")));
         };
         let addr = info.peer_addr;
         let limit = HEARTBEAT_TIMEOUT.max(self.node.options.timing.election_min);
         let silent = || Error::not_ready(format!("no node answers at {addr}"));
         let channel = match self.connection.take() {
-            Some((id, at, channel)) if id == asked && at == addr => channel,
+            Some((id, at, channel)) if id == target && at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.node.env, &addr);
                 tokio::time::timeout(limit, connecting)
@@ -208,19 +206,18 @@ impl HeartbeatSender {
                     .ok_or_else(silent)?
             }
         };
-        self.connection = Some((asked, addr.clone(), channel.clone()));
+        self.connection = Some((target, addr.clone(), channel.clone()));
         let mut client = PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES);
         // An admission also waits for a commit, and a joining node has no links yet to measure the round-trip time.
         let is_joining = self.node.opening_host().is_none();
         let limit = if is_joining { limit * 4 } else { self.node.with_latency(limit) };
-        let answered = tokio::time::timeout(limit, client.heartbeat(request)).await;
-        let answered = answered.map_err(|_| silent())?.map_err(|status| error_of(&status))?;
-        Ok((cluster, answered.into_inner()))
+        let response = tokio::time::timeout(limit, client.heartbeat(request)).await;
+        let response = response.map_err(|_| silent())?.map_err(|status| error_of(&status))?;
+        Ok((cluster, response.into_inner()))
     }
 
-    /// Handles the manager's reply. It is known to come from `cluster`, because a manager rejects heartbeats for other
-    /// clusters.
-    async fn take(&mut self, cluster: ClusterId, reply: v1::HeartbeatReply) {
+    /// Handles the manager's reply. It must come from `cluster`, because other managers reject the heartbeat.
+    async fn handle_reply(&mut self, cluster: ClusterId, reply: v1::HeartbeatReply) {
         if reply.dead {
             let (node, reason) = (Arc::clone(&self.node), reply.reason);
             let blocking = node.env.blocking;
@@ -266,35 +263,35 @@ mod tests {
 
     const MANAGERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn ask(search: &mut LeaderSearch, attempt: Attempt) -> (u32, u128) {
-        let asked = search.next(&MANAGERS).unwrap();
-        let pause = search.record(asked, attempt);
-        (asked.0, pause.as_millis())
+    fn try_next(search: &mut LeaderSearch, attempt: Attempt) -> (u32, u128) {
+        let target = search.next(&MANAGERS).unwrap();
+        let pause = search.record(target, attempt);
+        (target.0, pause.as_millis())
     }
 
     #[test]
     fn leader_is_remembered_and_redirects_are_followed_immediately() {
         use Attempt::{Answered, Failed, Redirected};
         let mut search = LeaderSearch::default();
-        assert_eq!(ask(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
-        assert_eq!(ask(&mut search, Answered), (3, 500));
-        assert_eq!(ask(&mut search, Answered), (3, 500));
+        assert_eq!(try_next(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
+        assert_eq!(try_next(&mut search, Answered), (3, 500));
+        assert_eq!(try_next(&mut search, Answered), (3, 500));
         // The leader dies. The next node still redirects to it at first, and later to its successor.
-        assert_eq!(ask(&mut search, Failed), (3, 50));
-        assert_eq!(ask(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
-        assert_eq!(ask(&mut search, Failed), (3, 200));
-        assert_eq!(ask(&mut search, Redirected(Some(NodeId(2)))), (1, 400));
-        assert_eq!(ask(&mut search, Answered), (2, 500));
+        assert_eq!(try_next(&mut search, Failed), (3, 50));
+        assert_eq!(try_next(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
+        assert_eq!(try_next(&mut search, Failed), (3, 200));
+        assert_eq!(try_next(&mut search, Redirected(Some(NodeId(2)))), (1, 400));
+        assert_eq!(try_next(&mut search, Answered), (2, 500));
     }
 
     #[test]
     fn managers_are_tried_in_turn_with_backoff() {
         let mut search = LeaderSearch::default();
-        let asked: Vec<_> = (0..6).map(|_| ask(&mut search, Attempt::Failed)).collect();
-        assert_eq!(asked, [(1, 50), (2, 100), (3, 200), (1, 400), (2, 500), (3, 500)]);
+        let targets: Vec<_> = (0..6).map(|_| try_next(&mut search, Attempt::Failed)).collect();
+        assert_eq!(targets, [(1, 50), (2, 100), (3, 200), (1, 400), (2, 500), (3, 500)]);
         // A node's redirect to itself is ignored.
-        assert_eq!(ask(&mut search, Attempt::Redirected(Some(NodeId(1)))), (1, 500));
-        assert_eq!(ask(&mut search, Attempt::Redirected(None)), (2, 500));
+        assert_eq!(try_next(&mut search, Attempt::Redirected(Some(NodeId(1)))), (1, 500));
+        assert_eq!(try_next(&mut search, Attempt::Redirected(None)), (2, 500));
         assert_eq!(LeaderSearch::default().next(&[]), None);
     }
 
@@ -302,9 +299,9 @@ mod tests {
     fn redirect_loop_backs_off() {
         let mut search = LeaderSearch::default();
         let turn = |search: &mut LeaderSearch| {
-            let asked = search.next(&MANAGERS).unwrap();
-            let other = NodeId(3 - asked.0);
-            search.record(asked, Attempt::Redirected(Some(other))).as_millis()
+            let target = search.next(&MANAGERS).unwrap();
+            let other = NodeId(3 - target.0);
+            search.record(target, Attempt::Redirected(Some(other))).as_millis()
         };
         let pauses: Vec<_> = (0..5).map(|_| turn(&mut search)).collect();
         assert_eq!(pauses, [0, 0, 200, 400, 500]);

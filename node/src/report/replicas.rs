@@ -24,11 +24,11 @@ impl Node {
     /// Builds the report of a replica, using the given `membership`.
     pub(crate) fn report(&self, group: &Group, membership: MembershipView) -> v1::GroupReport {
         let status = group.status();
-        let seats = membership.members.iter().map(|seat| v1::SeatReport {
-            replica: seat.replica.0,
-            node: seat.node.0,
-            voter: seat.voter,
-            matched: seat.matched,
+        let members = membership.members.iter().map(|member| v1::SeatReport {
+            replica: member.replica.0,
+            node: member.node.0,
+            voter: member.voter,
+            matched: member.matched,
         });
         v1::GroupReport {
             group: status.group.0,
@@ -38,7 +38,7 @@ impl Node {
             leader: status.leader.map(|node| node.0),
             membership_index: membership.index,
             joint: membership.joint,
-            seats: seats.collect(),
+            seats: members.collect(),
             last_index: status.last_index,
             applied_index: status.applied_index,
             gate_open: status.lease_valid,
@@ -99,8 +99,7 @@ fn streams(host: &Host) -> BTreeSet<StreamId> {
     host.wal().streams().into_iter().chain(host.wal().tombstones()).collect()
 }
 
-/// Returns the replicas that the table assigns to `node`, that were never stored here, and that no table of this era
-/// will create.
+/// Returns the replicas that the table assigns to `node` but that were never stored here and will not be created.
 fn missing_replicas(
     table: &RoutingTable,
     node: NodeId,
@@ -108,11 +107,11 @@ fn missing_replicas(
     era: u64,
 ) -> Vec<(GroupId, ReplicaId)> {
     let kept = table.groups.iter().filter(|route| !replicas::creates_initial_replicas(era, route));
-    let seats = kept.flat_map(|route| {
+    let assigned = kept.flat_map(|route| {
         let own = route.members.iter().filter(move |member| member.node == node);
         own.map(move |member| (route.id, member.replica))
     });
-    seats.filter(|(group, replica)| !known.contains(&stream(*group, *replica))).collect()
+    assigned.filter(|(group, replica)| !known.contains(&stream(*group, *replica))).collect()
 }
 
 fn stream(group: GroupId, replica: ReplicaId) -> StreamId {

@@ -14,7 +14,6 @@ use annulus_raft::Group;
 
 use crate::Node;
 
-/// The timeout for comparing one group.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The sleep after each check, as a multiple of its duration.
 const SLEEP_FACTOR: u32 = 20;
@@ -41,9 +40,9 @@ pub(crate) async fn run(node: Arc<Node>, interval: Duration) {
 
 /// Runs `work`, which logs its own outcome, and then sleeps in proportion to its duration.
 async fn throttled(node: &Node, work: impl Future) {
-    let began_us = node.env.clock.monotonic_us();
+    let started_us = node.env.clock.monotonic_us();
     work.await;
-    let took_us = node.env.clock.monotonic_us().saturating_sub(began_us);
+    let took_us = node.env.clock.monotonic_us().saturating_sub(started_us);
     tokio::time::sleep(Duration::from_micros(took_us) * SLEEP_FACTOR).await;
 }
 

@@ -44,9 +44,9 @@ impl Node {
             let others = known.iter().filter(|info| info.id != self.info.id);
             let others: Vec<_> = others.filter_map(|info| self.book.find(info.id)).collect();
             let fetch = others.iter().map(|info| self.fetch_status(info));
-            let answers = futures_util::future::join_all(fetch);
-            let (answers, manager_view) = tokio::join!(answers, self.fetch_overview());
-            nodes.extend(answers.into_iter().flatten());
+            let responses = futures_util::future::join_all(fetch);
+            let (responses, manager_view) = tokio::join!(responses, self.fetch_overview());
+            nodes.extend(responses.into_iter().flatten());
             nodes.sort_by_key(|node| node.info.as_ref().map_or(0, |info| info.id));
             overview = manager_view;
         }
@@ -99,7 +99,6 @@ impl Node {
         tokio::time::timeout(limit, fetch).await.ok().flatten()
     }
 
-    /// Returns the status of this node.
     pub(crate) fn own_status(&self) -> v1::NodeStatus {
         let host = self.host();
         let replicas = host.as_ref().map(|host| replicas(host)).unwrap_or_default();
@@ -188,14 +187,14 @@ mod tests {
 
     #[test]
     fn closed_replicas_are_reported_with_a_reason_and_no_role() {
-        let seat = |group, replica| (GroupId(group), ReplicaId(replica));
-        let held = [seat(1, 11), seat(2, 12), seat(3, 13)];
+        let ids = |group, replica| (GroupId(group), ReplicaId(replica));
+        let held = [ids(1, 11), ids(2, 12), ids(3, 13)];
         let reasons = [(GroupId(2), ReplicaId(12), "damage".to_owned())];
         let open = [v1::ReplicaStatus { group: 1, replica: 11, ..Default::default() }];
         let statuses = closed(&held, &reasons, &open);
-        let seats: Vec<(u64, u64, &str)> =
+        let reported: Vec<(u64, u64, &str)> =
             statuses.iter().map(|it| (it.group, it.replica, it.halted.as_str())).collect();
-        assert_eq!(seats, [(2, 12, "damage"), (3, 13, CLOSED)]);
+        assert_eq!(reported, [(2, 12, "damage"), (3, 13, CLOSED)]);
         assert!(statuses.iter().all(|it| !it.gate_open && it.role() == v1::Role::Unspecified));
     }
 }

@@ -30,24 +30,24 @@ impl Node {
             return Err(Error::not_ready(reason));
         };
         let own = host.group(id);
-        let mut believed = None;
+        let mut likely_leader = None;
         if let Some(group) = &own {
             let status = group.status();
             if status.lease_valid {
                 return Ok(Leader::Here(Arc::clone(group)));
             }
-            believed = status.leader;
+            likely_leader = status.leader;
         }
         let table = self.tables.current();
         let route = table.as_ref().and_then(|table| table.group(id));
-        if believed.is_none() {
-            believed = match (route, self.manager_leader()) {
+        if likely_leader.is_none() {
+            likely_leader = match (route, self.manager_leader()) {
                 (Some(route), _) => Some(route.leader.unwrap_or(route.home)),
                 (None, ManagerLeader::At(node)) if id == GroupId::MANAGER => Some(node),
                 (None, _) => None,
             };
         }
-        match believed.filter(|node| *node != self.info.id) {
+        match likely_leader.filter(|node| *node != self.info.id) {
             Some(node) => Ok(Leader::At(node)),
             None if own.is_some() || route.is_some() || id == GroupId::MANAGER => {
                 Ok(Leader::Unknown)

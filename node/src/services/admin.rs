@@ -28,7 +28,6 @@ use crate::relay::{forwarded_request, is_forwarded};
 use crate::report::verify;
 use crate::{ManagerLeader, Node};
 
-/// Implements the `Admin` gRPC service.
 pub(crate) struct AdminService(pub(crate) Arc<Node>);
 
 fn to_status(error: Error) -> Status {
@@ -53,35 +52,35 @@ struct ParsedRequest<Q> {
     message: Q,
     /// The time available for handling the request, including any forwarding.
     limit: Duration,
-    is_passed_on: bool,
+    was_forwarded: bool,
 }
 
 impl AdminService {
     /// Parses a request and validates its header.
     fn open<Q: AdminRequest>(&self, request: Request<Q>) -> Result<ParsedRequest<Q>, Status> {
-        let whole = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
-        let limit = working_limit(whole);
-        let is_passed_on = is_forwarded(&request);
+        let timeout = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
+        let limit = working_limit(timeout);
+        let was_forwarded = is_forwarded(&request);
         let message = request.into_inner();
         let header = header_of(message.header()).map_err(to_status)?;
         self.0.serving.get(&header).map_err(to_status)?;
-        Ok(ParsedRequest { message, limit, is_passed_on })
+        Ok(ParsedRequest { message, limit, was_forwarded })
     }
 
     /// Handles a request locally if this node is the manager's leader, and forwards it otherwise.
     async fn on_manager_leader<Q: AdminRequest, R>(
         &self,
         request: Request<Q>,
-        here: LocalHandler<Q, R>,
-        there: RemoteHandler<Q, R>,
+        local: LocalHandler<Q, R>,
+        remote: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
         let parsed = self.open(request)?;
         match self.0.manager_leader() {
             ManagerLeader::Here(manager) => {
-                here(manager, parsed.message).await.map(Response::new).map_err(to_status)
+                local(manager, parsed.message).await.map(Response::new).map_err(to_status)
             }
             ManagerLeader::At(leader) => {
-                self.forward_to(leader, "the manager", parsed, there).await
+                self.forward_to(leader, "the manager", parsed, remote).await
             }
             ManagerLeader::Unknown => Err(not_leader(None)),
         }
@@ -93,33 +92,33 @@ impl AdminService {
         leader: NodeId,
         what: &str,
         parsed: ParsedRequest<Q>,
-        there: RemoteHandler<Q, R>,
+        remote: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
-        let ParsedRequest { message, limit, is_passed_on } = parsed;
-        if is_passed_on {
+        let ParsedRequest { message, limit, was_forwarded } = parsed;
+        if was_forwarded {
             return Err(not_leader(Some(leader)));
         }
         let Some(info) = self.0.book.find(leader) else { return Err(not_leader(Some(leader))) };
         let clock = &self.0.env.clock;
-        let began_us = clock.monotonic_us();
+        let started_us = clock.monotonic_us();
         let Ok(Some(client)) = tokio::time::timeout(limit, self.0.connect_admin(leader)).await
         else {
             let addr = info.peer_addr;
             let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
             return Err(to_status(Error::not_ready(reason)));
         };
-        let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(began_us));
-        let answered = there(client, forwarded_request(message, limit.saturating_sub(spent))).await;
+        let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(started_us));
+        let result = remote(client, forwarded_request(message, limit.saturating_sub(spent))).await;
         // Drop the response metadata, which belongs to the other connection.
-        let answered = answered.map(|response| Response::new(response.into_inner()));
-        answered.map_err(|status| to_status(error_of(&status)))
+        let result = result.map(|response| Response::new(response.into_inner()));
+        result.map_err(|status| to_status(error_of(&status)))
     }
 }
 
 /// Generates the [`Admin`] methods that run on the manager's leader, each from one manager call. They have the
 /// signature that `async_trait` produces for an `async fn`.
 macro_rules! manager_methods {
-    ($($name:ident($request:ident) -> $reply:ident: |$manager:ident, $parsed:pat_param| $answer:expr;)+) => {$(
+    ($($name:ident($request:ident) -> $reply:ident: |$manager:ident, $parsed:pat_param| $body:expr;)+) => {$(
         fn $name<'s, 'f>(
             &'s self,
             request: Request<v1::$request>,
@@ -130,7 +129,7 @@ macro_rules! manager_methods {
         {
             Box::pin(self.on_manager_leader(
                 request,
-                |$manager, $parsed| Box::pin(async move { $answer }),
+                |$manager, $parsed| Box::pin(async move { $body }),
                 |mut admin, parsed| Box::pin(async move { admin.$name(parsed).await }),
             ))
         }
@@ -151,8 +150,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::AdoptNodesRequest>,
     ) -> Result<Response<v1::AdoptNodesReply>, Status> {
-        let whole = deadline_of(request.metadata()).unwrap_or(MAX_DEADLINE).min(MAX_DEADLINE);
-        let (limit, request) = (working_limit(whole), request.into_inner());
+        let timeout = deadline_of(request.metadata()).unwrap_or(MAX_DEADLINE).min(MAX_DEADLINE);
+        let (limit, request) = (working_limit(timeout), request.into_inner());
         let reply = Box::pin(adoption::adopt_nodes(&self.0, request, limit)).await;
         reply.map(Response::new).map_err(to_status)
     }
@@ -218,9 +217,9 @@ impl Admin for AdminService {
                 Ok(Response::new(verify::reply_of(&compared)))
             }
             verify::Leader::At(leader) => {
-                let there: RemoteHandler<v1::VerifyRequest, v1::VerifyReply> =
+                let remote: RemoteHandler<v1::VerifyRequest, v1::VerifyReply> =
                     |mut admin, parsed| Box::pin(async move { admin.verify(parsed).await });
-                self.forward_to(leader, &format!("group {id}"), parsed, there).await
+                self.forward_to(leader, &format!("group {id}"), parsed, remote).await
             }
             verify::Leader::Unknown => Err(not_leader(None)),
         }

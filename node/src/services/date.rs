@@ -22,7 +22,7 @@ impl Dates {
         Self { clock, now: Arc::new(Mutex::new((0, text_of(0)))) }
     }
 
-    pub(crate) fn put<B>(&self, mut answer: Response<B>) -> Response<B> {
+    pub(crate) fn put<B>(&self, mut response: Response<B>) -> Response<B> {
         let second = self.clock.wall_ms() / 1_000;
         let text = {
             let mut now = self.now.lock();
@@ -31,8 +31,8 @@ impl Dates {
             }
             now.1.clone()
         };
-        answer.headers_mut().insert(DATE, text);
-        answer
+        response.headers_mut().insert(DATE, text);
+        response
     }
 }
 

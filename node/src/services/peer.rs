@@ -15,7 +15,6 @@ use crate::bootstrap::{self, adoption};
 use crate::control::{command, table};
 use crate::{ManagerLeader, Node};
 
-/// Implements the `Peer` gRPC service.
 pub(crate) struct PeerService(pub(crate) Arc<Node>);
 
 fn to_status(error: Error) -> Status {
@@ -87,8 +86,9 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::PushReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        let taken = self.run_to_completion(async move { table::handle_push(&node, request).await });
-        taken.await.map(Response::new)
+        let handled =
+            self.run_to_completion(async move { table::handle_push(&node, request).await });
+        handled.await.map(Response::new)
     }
 
     async fn heartbeat(
@@ -135,9 +135,9 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::SurveyReply>, Status> {
         let node = Arc::clone(&self.0);
         let request = request.into_inner();
-        let begun =
+        let result =
             self.run_to_completion(async move { adoption::begin_era(&node, &request).await });
-        begun.await.map(Response::new)
+        result.await.map(Response::new)
     }
 
     async fn appoint(
@@ -162,12 +162,12 @@ impl PeerService {
         T: Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let (done, answer) = tokio::sync::oneshot::channel();
+        let (done, finished) = tokio::sync::oneshot::channel();
         self.0.env.tasks.spawn("peer command", OnEnd::Ignore, async move {
             // The caller may be gone.
             let _ = done.send(command.await);
         });
-        match answer.await {
+        match finished.await {
             Ok(result) => result.map_err(to_status),
             Err(_) => Err(Status::unavailable("the node is stopping")),
         }

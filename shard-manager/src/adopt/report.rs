@@ -35,11 +35,11 @@ pub struct Report {
 /// Compares the adopted state with the node reports and the export.
 #[must_use]
 pub fn report(
-    told: &[NodeSurvey],
+    surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
     state: &v1::ManagerState,
 ) -> Report {
-    let mut report = Report { orphans: strays(told, state), ..Report::default() };
+    let mut report = Report { orphans: find_orphans(surveys, state), ..Report::default() };
     if let Some(from) = from {
         report.taken = taken(from, state);
         report.overruled = groups(from, state);
@@ -49,20 +49,20 @@ pub fn report(
     report
 }
 
-fn strays(told: &[NodeSurvey], state: &v1::ManagerState) -> Vec<Orphan> {
-    let mut strays = BTreeSet::new();
-    for heartbeat in told.iter().map(|told| &told.heartbeat) {
+fn find_orphans(surveys: &[NodeSurvey], state: &v1::ManagerState) -> Vec<Orphan> {
+    let mut orphans = BTreeSet::new();
+    for heartbeat in surveys.iter().map(|survey| &survey.heartbeat) {
         let node = heartbeat.info.as_ref().map_or(0, |info| info.id);
         for held in heartbeat.groups.iter().chain(&heartbeat.absent).filter(|it| it.group != 0) {
             let group = state.groups.iter().find(|group| group.id == held.group);
-            let has_seat = group
+            let is_member = group
                 .is_some_and(|group| group.members.iter().any(|it| it.replica == held.replica));
-            if !has_seat {
-                strays.insert(Orphan { group: held.group, replica: held.replica, node });
+            if !is_member {
+                orphans.insert(Orphan { group: held.group, replica: held.replica, node });
             }
         }
     }
-    strays.into_iter().collect()
+    orphans.into_iter().collect()
 }
 
 fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
@@ -125,13 +125,13 @@ fn groups(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
 fn shards(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
     let pairs = state.shards.iter().zip(&from.shards);
     let moved = pairs.filter(|(now, exported)| now.group != exported.group);
-    let told = moved.map(|(now, exported)| {
-        let (id, group, former) = (now.id, now.group, exported.group);
+    let differences = moved.map(|(now, exported)| {
+        let (id, group, previous) = (now.id, now.group, exported.group);
         format!(
-            "shard {id}: the export has it in group {former}; the nodes have it in group {group}"
+            "shard {id}: the export has it in group {previous}; the nodes have it in group {group}"
         )
     });
-    bounded(told.collect(), "shards differ")
+    bounded(differences.collect(), "shards differ")
 }
 
 fn nodes(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {

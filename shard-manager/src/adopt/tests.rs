@@ -7,13 +7,13 @@ use crate::state::{StateExt, from_plan};
 use crate::testing::{node_of, plan_of};
 
 /// The survey reply of node `id`. All of its replicas report membership index 9.
-fn told(state: &v1::ManagerState, id: u32) -> NodeSurvey {
+fn survey_of(state: &v1::ManagerState, id: u32) -> NodeSurvey {
     let report = |group: &v1::GroupRecord| v1::GroupReport {
         group: group.id,
         replica: group.members.iter().find(|member| member.node == id).unwrap().replica,
         membership_index: 9,
         membership_committed: true,
-        seats: group.members.iter().map(seat).collect(),
+        seats: group.members.iter().map(member_report).collect(),
         bytes: 500,
         ..Default::default()
     };
@@ -26,11 +26,12 @@ fn told(state: &v1::ManagerState, id: u32) -> NodeSurvey {
         groups: state.groups.iter().filter(here).map(report).collect(),
         ..Default::default()
     };
-    let lives = state.admitted().into_iter().map(|life| (life.node, life.incarnation)).collect();
-    NodeSurvey { heartbeat, table: Some(state.table()), incarnations: lives }
+    let incarnations =
+        state.admitted().into_iter().map(|entry| (entry.node, entry.incarnation)).collect();
+    NodeSurvey { heartbeat, table: Some(state.table()), incarnations }
 }
 
-fn seat(member: &v1::MemberRoute) -> v1::SeatReport {
+fn member_report(member: &v1::MemberRoute) -> v1::SeatReport {
     let v1::MemberRoute { node, replica, learner } = *member;
     v1::SeatReport { node, replica, voter: !learner, matched: 0 }
 }
@@ -38,10 +39,10 @@ fn seat(member: &v1::MemberRoute) -> v1::SeatReport {
 /// The sorted ids of a node's replicas in data groups.
 fn members_on(state: &v1::ManagerState, node: u32) -> Vec<u64> {
     let members = state.groups.iter().flat_map(|group| &group.members);
-    let mut seats: Vec<u64> =
+    let mut replicas: Vec<u64> =
         members.filter(|member| member.node == node).map(|it| it.replica).collect();
-    seats.sort_unstable();
-    seats
+    replicas.sort_unstable();
+    replicas
 }
 
 /// Admits node 3 with this incarnation and these replicas.
@@ -58,7 +59,7 @@ fn nodes_of(members: &[v1::MemberRoute]) -> Vec<u32> {
 #[test]
 fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let after = adopt(&all, None, next_era(&all, None), 6).unwrap();
     assert_eq!((after.era, after.incarnation), (4, 6));
     assert_eq!((after.lanes, after.replication, after.shards_total), (4, 3, 128));
@@ -80,10 +81,10 @@ fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
 #[test]
 fn newest_membership_and_highest_epoch_win() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     // One report is newer, one is newest but uncommitted, and one table has a stale shard.
     let group = before.groups[0].id;
-    let reports = all.iter_mut().flat_map(|told| &mut told.heartbeat.groups);
+    let reports = all.iter_mut().flat_map(|survey| &mut survey.heartbeat.groups);
     let mut reports: Vec<&mut v1::GroupReport> =
         reports.filter(|report| report.group == group).collect();
     reports[0].membership_index = 12;
@@ -105,7 +106,7 @@ fn newest_membership_and_highest_epoch_win() {
 #[test]
 fn silent_node_is_down_and_can_return_with_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
+    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
     let remembered = adopt(&some, None, 4, 6).unwrap();
     assert_eq!(
         remembered.node(3).unwrap().incarnation,
@@ -113,7 +114,7 @@ fn silent_node_is_down_and_can_return_with_its_replicas() {
         "the other nodes remember its incarnation"
     );
     // Now no node remembers the incarnation.
-    some.iter_mut().for_each(|told| told.incarnations.clear());
+    some.iter_mut().for_each(|survey| survey.incarnations.clear());
     let mut after = adopt(&some, None, 4, 6).unwrap();
     let absent = after.node(3).unwrap();
     assert_eq!((absent.state(), absent.incarnation), (v1::NodeState::Down, 0));
@@ -129,8 +130,8 @@ fn silent_node_is_down_and_can_return_with_its_replicas() {
 #[test]
 fn export_supplies_the_incarnation_of_a_silent_node() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
-    some.iter_mut().for_each(|told| told.incarnations.clear());
+    let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
+    some.iter_mut().for_each(|survey| survey.incarnations.clear());
     let mut after = adopt(&some, Some(&before), 4, 6).unwrap();
     assert_eq!(after.node(3).unwrap().incarnation, 7);
     let held = members_on(&after, 3);
@@ -142,9 +143,9 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
         "a new incarnation has lost all replicas"
     );
     // The source with the newer table wins.
-    for told in &mut some {
-        told.table.as_mut().unwrap().version = TableVersion(5);
-        told.incarnations.insert(3, 9);
+    for survey in &mut some {
+        survey.table.as_mut().unwrap().version = TableVersion(5);
+        survey.incarnations.insert(3, 9);
     }
     let after = adopt(&some, Some(&before), 4, 6).unwrap();
     assert_eq!(after.node(3).unwrap().incarnation, 9);
@@ -153,7 +154,7 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
 #[test]
 fn replaced_data_directory_is_rejected() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let refused = Err(AdoptError::ReplacedDirectory(3));
     for at in [0, 1, 3] {
         all[at].incarnations.insert(3, 8);
@@ -169,7 +170,7 @@ fn replaced_data_directory_is_rejected() {
     all[2].table.as_mut().unwrap().version = TableVersion(6);
     assert_eq!(adopt(&all, None, 4, 6).unwrap().node(3).unwrap().incarnation, 7);
 
-    let all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let mut exported = before;
     (exported.nodes[2].incarnation, exported.nodes[2].former) = (8, vec![7]);
     assert_eq!(adopt(&all, Some(&exported), 4, 6), refused);
@@ -178,7 +179,7 @@ fn replaced_data_directory_is_rejected() {
 #[test]
 fn empty_data_directory_replaces_a_lost_one() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     all[2].table = None;
     all[2].heartbeat.incarnation = 8;
     all[2].heartbeat.groups.clear();
@@ -197,12 +198,12 @@ fn empty_data_directory_replaces_a_lost_one() {
 #[test]
 fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let group = before.groups[0].clone();
-    for told in &mut all {
-        told.heartbeat.groups.retain(|report| report.group != group.id);
-        let own = told.heartbeat.info.as_ref().unwrap().id;
-        let routes = &mut told.table.as_mut().unwrap().groups;
+    for survey in &mut all {
+        survey.heartbeat.groups.retain(|report| report.group != group.id);
+        let own = survey.heartbeat.info.as_ref().unwrap().id;
+        let routes = &mut survey.table.as_mut().unwrap().groups;
         let route = routes.iter_mut().find(|route| route.id.0 == group.id).unwrap();
         route.members.retain(|member| member.node.0 != own);
     }
@@ -215,7 +216,7 @@ fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
 #[test]
 fn new_incarnation_of_a_silent_node_loses_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let some: Vec<NodeSurvey> = [1, 2, 4].map(|id| told(&before, id)).into();
+    let some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
     let mut after = adopt(&some, None, 4, 6).unwrap();
     admit(&mut after, 8, Vec::new());
     let back = after.node(3).unwrap();
@@ -227,7 +228,7 @@ fn new_incarnation_of_a_silent_node_loses_its_replicas() {
 #[test]
 fn replica_missing_from_its_node_is_lost() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let gone = all[1].heartbeat.groups.remove(0).replica;
     // A closed replica is not lost.
     let closed = all[1].heartbeat.groups.remove(0);
@@ -240,11 +241,11 @@ fn replica_missing_from_its_node_is_lost() {
 #[test]
 fn learner_does_not_raise_the_replication_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
-    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| told(&before, id)).collect();
+    let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let group = &before.groups[0];
     let node = (1..=4).find(|id| group.members.iter().all(|it| it.node != *id)).unwrap();
     let learner = v1::SeatReport { node, replica: 77, voter: false, matched: 0 };
-    let reports = all.iter_mut().flat_map(|told| &mut told.heartbeat.groups);
+    let reports = all.iter_mut().flat_map(|survey| &mut survey.heartbeat.groups);
     for report in reports.filter(|report| report.group == group.id) {
         report.seats.push(learner);
     }
@@ -265,20 +266,23 @@ fn report_lists_changes_since_the_export() {
             group.home = group.members[0].node;
         }
     }
-    let mut some: Vec<NodeSurvey> = (1..=3).map(|id| told(&now, id)).collect();
+    let mut some: Vec<NodeSurvey> = (1..=3).map(|id| survey_of(&now, id)).collect();
     let group = now.groups[0].id;
-    let stray = v1::GroupReport { group, replica: 99, ..Default::default() };
-    some[0].heartbeat.groups.push(stray);
+    let orphan = v1::GroupReport { group, replica: 99, ..Default::default() };
+    some[0].heartbeat.groups.push(orphan);
     let after = adopt(&some, Some(&exported), 4, 6).unwrap();
     assert_eq!(after.node(4).unwrap().state(), v1::NodeState::Removed);
     assert_eq!(after.node(2).unwrap().info.as_ref().unwrap().weight, 250);
     let report = report(&some, Some(&exported), &after);
     assert_eq!(report.orphans, [Orphan { group, replica: 99, node: 1 }]);
     assert!(report.taken[0].starts_with("settings: down_after_ms 300000, rebalance auto"));
-    let told = report.overruled.join("\n");
-    assert!(told.contains("node 2: weight is 250 hundredths, not 100"), "{told}");
-    assert!(told.contains("node 4: removed, because it is missing from a newer table"), "{told}");
-    assert!(told.contains("the export has replicas"), "{told}");
+    let overruled = report.overruled.join("\n");
+    assert!(overruled.contains("node 2: weight is 250 hundredths, not 100"), "{overruled}");
+    assert!(
+        overruled.contains("node 4: removed, because it is missing from a newer table"),
+        "{overruled}"
+    );
+    assert!(overruled.contains("the export has replicas"), "{overruled}");
     let without = super::report(&some, None, &after);
     assert!(without.taken.is_empty() && without.overruled.is_empty());
 }
@@ -290,7 +294,7 @@ fn export_restores_what_nodes_do_not_know() {
     before.settings = Some(v1::ClusterSettings { down_after_ms: 9_000, ..DEFAULT_SETTINGS });
     before.nodes[1].draining = true;
     before.nodes[3].set_state(v1::NodeState::Removed);
-    let some: Vec<NodeSurvey> = [1, 2].map(|id| told(&before, id)).into();
+    let some: Vec<NodeSurvey> = [1, 2].map(|id| survey_of(&before, id)).into();
     let after = adopt(&some, Some(&before), next_era(&some, Some(&before)), 6).unwrap();
     assert_eq!(after.era, 9);
     assert_eq!(after.settings().down_after_ms, 9_000);
@@ -302,25 +306,25 @@ fn export_restores_what_nodes_do_not_know() {
 #[test]
 fn inconsistent_input_is_rejected() {
     let state = from_plan(&plan_of(3)).unwrap();
-    let good: Vec<NodeSurvey> = (1..=3).map(|id| told(&state, id)).collect();
+    let good: Vec<NodeSurvey> = (1..=3).map(|id| survey_of(&state, id)).collect();
     assert_eq!(adopt(&[], None, 4, 6), Err(AdoptError::NoResponse));
     assert_eq!(adopt(&good, None, 4, 5), Err(AdoptError::Incarnation(5)));
     let mut foreign = good.clone();
     foreign[1].heartbeat.cluster_id = vec![9; 16].into();
     assert_eq!(adopt(&foreign, None, 4, 6), Err(AdoptError::OtherCluster(2)));
     let mut workers = good.clone();
-    for told in &mut workers {
-        told.heartbeat.info.as_mut().unwrap().manager = false;
+    for survey in &mut workers {
+        survey.heartbeat.info.as_mut().unwrap().manager = false;
     }
     assert_eq!(adopt(&workers, None, 4, 6), Err(AdoptError::NoManager));
     let mut bare = good.clone();
-    for told in &mut bare {
-        told.table = None;
+    for survey in &mut bare {
+        survey.table = None;
     }
     assert_eq!(adopt(&bare, None, 4, 6), Err(AdoptError::NoTable));
     let mut holes = good;
-    for told in &mut holes {
-        told.table.as_mut().unwrap().shards.remove(5);
+    for survey in &mut holes {
+        survey.table.as_mut().unwrap().shards.remove(5);
     }
     assert_eq!(adopt(&holes, None, 4, 6), Err(AdoptError::Slice(5)));
 }

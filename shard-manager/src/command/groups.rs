@@ -49,7 +49,7 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
     let Some(group) = change.state.group(id) else {
         return Err(Rejection::invalid("group", format!("there is no group {id}")));
     };
-    if !members_on(group, node).any(|seat| !seat.learner) {
+    if !members_on(group, node).any(|member| !member.learner) {
         return Err(Rejection::invalid(
             "node",
             format!("node {node} is not a voter in group {id}"),

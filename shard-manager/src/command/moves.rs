@@ -42,8 +42,8 @@ pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Reject
         let message = format!("the table changed since plan {} was made", plan.plan);
         return Err(Rejection::Stale(message));
     }
-    let room = MAX_UNFINISHED_MOVES.saturating_sub(change.state.unfinished().count());
-    let steps = plan.moves.get(..room).unwrap_or(&plan.moves);
+    let capacity = MAX_UNFINISHED_MOVES.saturating_sub(change.state.unfinished().count());
+    let steps = plan.moves.get(..capacity).unwrap_or(&plan.moves);
     for step in steps {
         check_step(&change.state, step)?;
     }
@@ -96,7 +96,7 @@ fn check_step(state: &v1::ManagerState, step: &v1::Move) -> Result<(), Rejection
         return stale(format!("there is no group {}", step.group));
     };
     if let Some(from) = step.from
-        && find_member(group, from.replica).is_none_or(|seat| seat.node != from.node)
+        && find_member(group, from.replica).is_none_or(|member| member.node != from.node)
     {
         return stale(format!("group {} has no replica {} to remove", group.id, from.replica));
     }
@@ -116,7 +116,7 @@ fn check_step(state: &v1::ManagerState, step: &v1::Move) -> Result<(), Rejection
 /// Summarizes a move for the history.
 fn describe(step: &v1::Move) -> String {
     let group = step.group;
-    let node = |seat: Option<v1::MemberRoute>| seat.map_or(0, |seat| seat.node);
+    let node = |member: Option<v1::MemberRoute>| member.map_or(0, |member| member.node);
     let (from, to) = (node(step.from), node(step.to));
     // Replicated text: never change it (see `Change::decide`).
     match step.kind() {

@@ -14,7 +14,6 @@ use annulus_ring::placement::MAX_WEIGHT;
 use super::{Change, Rejection, Subject};
 use crate::state::{StateExt, id_of, is_up, members_on, new_node};
 
-/// Maximum length of a zone name.
 const MAX_ZONE_BYTES: usize = 64;
 
 /// The verdict on an incarnation that asks to be admitted.
@@ -24,9 +23,7 @@ pub enum Admission {
     Known,
     /// The node may join, return or update its addresses. This requires a command.
     Enter,
-    /// The incarnation is rejected.
     Refused {
-        /// A human-readable reason.
         reason: String,
         /// Whether the rejection is permanent.
         dead: bool,
@@ -60,9 +57,9 @@ pub fn admission(
         return refused(true, format!("node {id} now runs with another data directory, at {here}"));
     }
     if known.incarnation == incarnation {
-        let news = updated(known, info);
-        let is_news = !is_up(known) || known.info.as_ref() != Some(&news);
-        return if is_news { Admission::Enter } else { Admission::Known };
+        let new_info = updated(known, info);
+        let has_changed = !is_up(known) || known.info.as_ref() != Some(&new_info);
+        return if has_changed { Admission::Enter } else { Admission::Known };
     }
     // 0 means that the admitted incarnation is unknown, so the first one to connect is trusted.
     if known.incarnation == 0 || !is_up(known) || former_silent {
@@ -140,8 +137,8 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
         let why = if is_up(&known) { "its description changed" } else { "it is heard again" };
         (format!("node {id} is up at {addr}"), why)
     } else if known.incarnation == 0 {
-        let seats = held_by(&change.state, id).into_iter();
-        next.lost.extend(seats.filter(|replica| !admit.held.contains(replica)));
+        let replicas = held_by(&change.state, id).into_iter();
+        next.lost.extend(replicas.filter(|replica| !admit.held.contains(replica)));
         next.lost.sort_unstable();
         next.lost.dedup();
         (format!("node {id} is up at {addr}"), "nobody remembers which data folder it had")
@@ -161,9 +158,10 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
 
 /// The replicas that a node holds or that a move is adding to it.
 fn held_by(state: &v1::ManagerState, node: u32) -> Vec<u64> {
-    let seated = state.all_groups().flat_map(|group| members_on(group, node));
-    let coming = state.unfinished().filter_map(|step| step.to).filter(|seat| seat.node == node);
-    seated.chain(coming).map(|seat| seat.replica).filter(|replica| *replica != 0).collect()
+    let current = state.all_groups().flat_map(|group| members_on(group, node));
+    let incoming =
+        state.unfinished().filter_map(|step| step.to).filter(|member| member.node == node);
+    current.chain(incoming).map(|member| member.replica).filter(|replica| *replica != 0).collect()
 }
 
 pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), Rejection> {
@@ -249,10 +247,10 @@ fn check_zone(zone: &str) -> Result<(), Rejection> {
 
 /// Checks that no group depends on the node, because it may hold the last copy.
 fn check_empty(state: &v1::ManagerState, id: u32) -> Result<(), Rejection> {
-    let seats = state.groups.iter().filter(|group| members_on(group, id).next().is_some()).count();
-    if seats > 0 {
+    let count = state.groups.iter().filter(|group| members_on(group, id).next().is_some()).count();
+    if count > 0 {
         let message = format!(
-            "node {id} has replicas in {seats} groups: drain it first or, if it is down, wait until they are replaced"
+            "node {id} has replicas in {count} groups: drain it first or, if it is down, wait until they are replaced"
         );
         return Err(Rejection::invalid("node", message));
     }

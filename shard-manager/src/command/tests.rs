@@ -149,8 +149,8 @@ fn only_one_incarnation_is_admitted_at_a_time() {
     let node = state.node(2).unwrap();
     assert_eq!((node.incarnation, node.former.as_slice()), (8, &[7][..]));
     // All of the node's replicas are lost, including the one in the manager's group.
-    let seats = state.all_groups().filter(|group| group.members.iter().any(|m| m.node == 2));
-    assert_eq!(node.lost.len(), seats.count());
+    let replicas = state.all_groups().filter(|group| group.members.iter().any(|m| m.node == 2));
+    assert_eq!(node.lost.len(), replicas.count());
     assert!(matches!(
         admission(&state, &node_of(2), 7, true),
         Admission::Refused { dead: true, .. }
@@ -181,9 +181,11 @@ fn lost_replica_is_forgotten_once_it_leaves_its_group() {
     let group =
         state.groups.iter().find(|group| group.members.iter().any(|m| m.node == 2)).unwrap();
     let members = group.members.iter().copied().filter(|member| member.node != 2).collect();
-    let sighting = v1::GroupSighting { group: group.id, membership_index: 30, members, bytes: 0 };
+    let observation =
+        v1::GroupSighting { group: group.id, membership_index: 30, members, bytes: 0 };
     let gone = group.members.iter().find(|member| member.node == 2).unwrap().replica;
-    put(&mut state, Command::Observe(v1::ObserveGroups { groups: vec![sighting] }), NOW).unwrap();
+    put(&mut state, Command::Observe(v1::ObserveGroups { groups: vec![observation] }), NOW)
+        .unwrap();
     assert_eq!(state.node(2).unwrap().lost.len(), lost.len() - 1);
     assert!(!state.is_lost(gone));
 }
@@ -196,11 +198,11 @@ fn node_removal_requires_an_empty_node_and_is_permanent() {
     assert_eq!(field, "node");
     assert!(message.contains("12 groups"), "{message}");
     put(&mut state, admit(4, 7, false), NOW).unwrap();
-    let mut coming = state.clone();
-    let step = v1::Move { group: coming.groups[0].id, to: to(4), ..Default::default() };
-    let plan = add(&coming, vec![step]);
-    put(&mut coming, plan, NOW).unwrap();
-    assert!(invalid(put(&mut coming, change(4, remove()), NOW)).1.contains("cancel"));
+    let mut joining = state.clone();
+    let step = v1::Move { group: joining.groups[0].id, to: to(4), ..Default::default() };
+    let plan = add(&joining, vec![step]);
+    put(&mut joining, plan, NOW).unwrap();
+    assert!(invalid(put(&mut joining, change(4, remove()), NOW)).1.contains("cancel"));
     put(&mut state, change(4, remove()), NOW).unwrap();
     assert_eq!(state.table().nodes.len(), 3);
     for incarnation in [7, 8] {
@@ -261,21 +263,21 @@ fn leadership_transfer_requires_a_voter_that_is_up() {
     let mut state = cluster(4);
     let group = state.groups[0].clone();
     let (home, other) = (group.home, group.members[1].node);
-    let stranger = (1..=4).find(|node| group.members.iter().all(|m| m.node != *node)).unwrap();
-    let give = |node| Command::Transfer(v1::TransferTo { group: group.id, node });
-    assert!(invalid(put(&mut state, give(stranger), NOW)).1.contains("not a voter"));
-    let id = put(&mut state, give(other), NOW).unwrap().id;
+    let non_member = (1..=4).find(|node| group.members.iter().all(|m| m.node != *node)).unwrap();
+    let transfer_to = |node| Command::Transfer(v1::TransferTo { group: group.id, node });
+    assert!(invalid(put(&mut state, transfer_to(non_member), NOW)).1.contains("not a voter"));
+    let id = put(&mut state, transfer_to(other), NOW).unwrap().id;
     assert_eq!((state.moves[0].id, state.groups[0].pinned), (id, other));
     put(&mut state, advance(id, MoveState::Planned, MoveState::Lead), NOW).unwrap();
-    assert!(invalid(put(&mut state, give(home), NOW)).1.contains("in progress"));
+    assert!(invalid(put(&mut state, transfer_to(home), NOW)).1.contains("in progress"));
     put(&mut state, advance(id, MoveState::Lead, MoveState::Done), NOW).unwrap();
     put(&mut state, Command::BalanceLeaders(v1::Plain {}), NOW).unwrap();
     assert_eq!(state.groups[0].pinned, 0);
     put(&mut state, silent(other), NOW).unwrap();
-    assert!(invalid(put(&mut state, give(other), NOW)).1.contains("not up"));
+    assert!(invalid(put(&mut state, transfer_to(other), NOW)).1.contains("not up"));
     let pause = v1::SettingsChange { paused: Some(true), ..Default::default() };
     put(&mut state, Command::Settings(pause), NOW).unwrap();
-    assert!(invalid(put(&mut state, give(home), NOW)).1.contains("paused"));
+    assert!(invalid(put(&mut state, transfer_to(home), NOW)).1.contains("paused"));
 }
 
 #[test]

@@ -60,19 +60,19 @@ impl Round<'_> {
     pub(super) fn can_remove(&self, step: &v1::Move, report: &v1::GroupReport) -> Removable {
         let Some(from) = step.from.filter(|_| step.to.is_none()) else { return Removable::Yes };
         let (mut voters, mut healthy, mut unknown) = (0usize, 0usize, 0usize);
-        for seat in report.seats.iter().filter(|it| it.voter && it.replica != from.replica) {
+        for member in report.seats.iter().filter(|it| it.voter && it.replica != from.replica) {
             voters += 1;
-            match self.health(seat.node, seat.replica) {
+            match self.health(member.node, member.replica) {
                 Health::Healthy => healthy += 1,
                 Health::Unknown => unknown += 1,
                 Health::Broken => {}
             }
         }
         let majority = voters / 2 + 1;
-        let least = majority.max(self.min_members(step.group));
-        if healthy >= least {
+        let required = majority.max(self.min_members(step.group));
+        if healthy >= required {
             Removable::Yes
-        } else if healthy + unknown >= least {
+        } else if healthy + unknown >= required {
             Removable::Unknown
         } else if healthy + unknown < majority {
             Removable::No("the remaining healthy voters would not be a majority")

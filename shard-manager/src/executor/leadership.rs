@@ -29,13 +29,12 @@ const TRANSFER_RETRY_MS: u64 = 2_000;
 const HOME_INTERVAL_MS: u64 = 1_000;
 /// Minimum interval between attempts to transfer the same group to its home.
 const HOME_RETRY_MS: u64 = 5_000;
-/// A more recent leader is left alone, because the cause of its election may still apply.
+/// A leader elected more recently than this is left alone, because the cause of its election may still apply.
 const MIN_LEADER_AGE_MS: u64 = 3_000;
 /// Leadership returns only to a node whose last heartbeat is at most this old: just over two intervals.
 const MAX_HEARTBEAT_AGE_MS: u64 = 1_200;
 
 impl Round<'_> {
-    /// Advances a transfer or rehome move.
     pub(super) fn transfer_or_rehome(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
         let Some(to) = step.to else { return };
         let target_node = self.target_node(step);
@@ -51,8 +50,8 @@ impl Round<'_> {
         if leader.node == to.node {
             return self.advance(step, MoveState::Done, "the target node is the leader");
         }
-        let votes = |seat: &v1::SeatReport| {
-            seat.voter && seat.node == to.node && !self.state.is_lost(seat.replica)
+        let votes = |member: &v1::SeatReport| {
+            member.voter && member.node == to.node && !self.state.is_lost(member.replica)
         };
         if !leader.report.joint && !leader.report.seats.iter().any(votes) {
             return self.advance(step, MoveState::Cancelled, "the target node is not a voter");
@@ -79,11 +78,10 @@ impl Round<'_> {
             return in_state_ms;
         }
         let now_ms = self.now.mono_ms;
-        let leads_ms = leader.leads_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
-        in_state_ms.min(leads_ms)
+        let tenure_ms = leader.leads_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+        in_state_ms.min(tenure_ms)
     }
 
-    /// Transfers leadership away from the outgoing member.
     pub(super) fn transfer_off_outgoing(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
         if self.target_node(step) == TargetNode::Gone {
             return self.advance(step, MoveState::Undo, "the new replica's node is gone");
@@ -104,7 +102,7 @@ impl Round<'_> {
         let Some(from) = leaving else {
             return self.advance(step, MoveState::Swap, "the outgoing member is not the leader");
         };
-        if report.seats.iter().all(|seat| !seat.voter || seat.replica == from.replica) {
+        if report.seats.iter().all(|member| !member.voter || member.replica == from.replica) {
             if step.to.is_none() {
                 return self.advance(
                     step,
@@ -139,31 +137,37 @@ impl Round<'_> {
         self.send_or_poll(request, TRANSFER_RETRY_MS);
     }
 
-    /// Picks the next leader after `passed` candidates have been tried, cycling through the eligible voters. Prefers
+    /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
     /// voters that are caught up, then those not draining, then the home, then the longest log.
     pub(super) fn successor(
         &self,
         leader: &ReplicaObservation,
         record: &v1::GroupRecord,
-        passed: u64,
+        attempts: u64,
     ) -> Option<u32> {
         let report = &leader.report;
-        let able = report.seats.iter().filter(|seat| {
-            seat.voter
-                && seat.node != leader.node
-                && !self.state.is_lost(seat.replica)
-                && self.state.node(seat.node).is_some_and(is_up)
+        let able = report.seats.iter().filter(|member| {
+            member.voter
+                && member.node != leader.node
+                && !self.state.is_lost(member.replica)
+                && self.state.node(member.node).is_some_and(is_up)
         });
-        let order = |seat: &&v1::SeatReport| {
-            let draining = self.state.node(seat.node).is_some_and(|node| node.draining);
-            let away = seat.node != record.home;
-            (!is_caught_up(report, **seat), draining, away, u64::MAX - seat.matched, seat.node)
+        let order = |member: &&v1::SeatReport| {
+            let draining = self.state.node(member.node).is_some_and(|node| node.draining);
+            let is_not_home = member.node != record.home;
+            (
+                !is_caught_up(report, **member),
+                draining,
+                is_not_home,
+                u64::MAX - member.matched,
+                member.node,
+            )
         };
         let mut able: Vec<&v1::SeatReport> = able.collect();
         able.sort_by_key(order);
         let count = u64::try_from(able.len()).unwrap_or(1).max(1);
-        let place = usize::try_from(passed % count).unwrap_or(0);
-        able.get(place).map(|seat| seat.node)
+        let place = usize::try_from(attempts % count).unwrap_or(0);
+        able.get(place).map(|member| member.node)
     }
 
     /// Returns the leadership of at most one group to its home or pinned member.
@@ -206,17 +210,17 @@ impl Round<'_> {
 
     fn can_lead(&self, leader: &ReplicaObservation, record: &v1::GroupRecord, node: u32) -> bool {
         let known = self.state.node(node).filter(|known| is_up(known) && !known.draining);
-        let heard =
+        let heartbeat_age =
             known.and_then(|known| self.observations.heartbeat_age_ms(known, self.now.mono_ms));
-        if heard.is_none_or(|heartbeat_age_ms| heartbeat_age_ms > MAX_HEARTBEAT_AGE_MS) {
+        if heartbeat_age.is_none_or(|age_ms| age_ms > MAX_HEARTBEAT_AGE_MS) {
             return false;
         }
         let report = &leader.report;
         members_on(record, node).any(|member| {
-            let seat = reported_member(report, member.replica);
+            let reported = reported_member(report, member.replica);
             let own = self.observations.replica(node, member.replica, self.now.mono_ms);
             let serves = own.is_some_and(|own| !own.absent && own.report.halted.is_empty());
-            serves && seat.is_some_and(|seat| seat.voter && is_caught_up(report, seat))
+            serves && reported.is_some_and(|member| member.voter && is_caught_up(report, member))
         })
     }
 }

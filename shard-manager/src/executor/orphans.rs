@@ -53,7 +53,6 @@ use crate::observed::ReplicaObservation;
 use crate::planning::is_dead;
 use crate::state::{StateExt, find_member};
 
-/// The delay before a cleanup command is retried.
 const CLEANUP_RETRY_MS: u64 = 5_000;
 
 impl Round<'_> {
@@ -64,7 +63,7 @@ impl Round<'_> {
             .unfinished()
             .flat_map(|step| [step.from, step.to])
             .flatten()
-            .map(|seat| seat.replica)
+            .map(|member| member.replica)
             .collect();
         for record in self.state.all_groups().filter(|group| !observed.contains(&group.id)) {
             if let Some(leader) = self.leader(record.id) {
@@ -96,9 +95,9 @@ impl Round<'_> {
                 && step.state() == v1::MoveState::Swap
                 && step.from.is_some_and(|from| from.replica == report.replica)
         });
-        let passed =
+        let attempts =
             self.observations.unsettled_ms(record.id, self.now.mono_ms) / TRANSFER_ATTEMPT_MS;
-        let successor = self.successor(leader, record, passed);
+        let successor = self.successor(leader, record, attempts);
         if let Some(node) = successor.filter(|_| leaves) {
             return self.transfer(leader, record, node);
         }
@@ -126,11 +125,13 @@ impl Round<'_> {
         if leader.report.joint || !leader.report.membership_committed {
             return;
         }
-        let mut learners = leader.report.seats.iter().filter(|seat| !seat.voter);
-        let Some(seat) = learners.find(|seat| !expected.contains(&seat.replica)) else { return };
+        let mut learners = leader.report.seats.iter().filter(|member| !member.voter);
+        let Some(member) = learners.find(|member| !expected.contains(&member.replica)) else {
+            return;
+        };
         let command = Command::Change(v1::ChangeMembership {
             membership_index: leader.report.membership_index,
-            remove: Some(v1::Seat { replica: seat.replica, node: seat.node }),
+            remove: Some(v1::Seat { replica: member.replica, node: member.node }),
             ..Default::default()
         });
         let request = self.request(leader.node, record, command);
@@ -155,23 +156,23 @@ impl Round<'_> {
         let command = Command::Retire(v1::RetireReplica { replica, membership_index });
         let request = self.request(seen.node, record, command);
         let CallStatus::Failed = self.send_or_poll(request, CLEANUP_RETRY_MS) else { return };
-        // The node has no proof of removal, so the replica may never have been a member.
-        // Do not wait for dead voters, which may never report. At worst, one executes a previous manager's command to
-        // add the replica as a learner, and that learner is then removed.
+        // The node has no proof of removal, so the replica may never have been a member. Do not wait for dead voters,
+        // which may never report. At worst, one of them executes a previous manager's command and adds the replica as a
+        // learner, which is then removed.
         let is_gone = |node: u32| {
             let known = self.state.node(node);
             known.is_none_or(|known| is_dead(self.state, known, self.now.group_ms))
         };
-        let mut voters = report.seats.iter().filter(|seat| seat.voter && !is_gone(seat.node));
+        let mut voters = report.seats.iter().filter(|member| member.voter && !is_gone(member.node));
         if !is_own
-            && !voters.all(|seat| self.observations.has_accepted_epoch(self.state, seat.node))
+            && !voters.all(|member| self.observations.has_accepted_epoch(self.state, member.node))
         {
             let why = "its group does not have it, its node has no proof of that, and a voter may obey \
                        a former manager";
             return self.note(seen, why);
         }
-        let seat = v1::MemberRoute { node: seen.node, replica, learner: false };
-        if self.confirm_removed(seat, record, leader) {
+        let member = v1::MemberRoute { node: seen.node, replica, learner: false };
+        if self.confirm_removed(member, record, leader) {
             let command = Command::Cancel(v1::CancelReplica { replica });
             let request = self.request(seen.node, record, command);
             let is_closed = seen.absent || !seen.report.halted.is_empty();

@@ -95,7 +95,7 @@ impl Round<'_> {
         let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
         let Some(leader) = self.settled(step) else { return };
         let report = &leader.report;
-        let Some(seat) = reported_member(report, to.replica) else {
+        let Some(member) = reported_member(report, to.replica) else {
             let add = v1::Seat { replica: to.replica, node: to.node };
             let command = Command::Change(v1::ChangeMembership {
                 membership_index: report.membership_index,
@@ -109,10 +109,10 @@ impl Round<'_> {
                 CallStatus::Done(_) | CallStatus::Waiting => {}
             };
         };
-        let mark = leader.previous_index;
-        if mark > 0 && seat.matched >= mark && is_caught_up(report, seat) {
+        let target_index = leader.previous_index;
+        if target_index > 0 && member.matched >= target_index && is_caught_up(report, member) {
             self.advance(step, MoveState::Verify, "the learner has caught up");
-        } else if self.has_stalled(step.group, seat) {
+        } else if self.has_stalled(step.group, member) {
             self.abort(step, "the learner has stalled");
         } else {
             self.wait(step, "the learner to catch up");
@@ -125,8 +125,8 @@ impl Round<'_> {
         if reported_member(&leader.report, to.replica).is_none() {
             return self.advance(step, MoveState::Undo, "the learner is not in the group");
         }
-        let seat = v1::Seat { replica: to.replica, node: to.node };
-        let command = Command::Verify(v1::VerifyReplica { seat: Some(seat) });
+        let member = v1::Seat { replica: to.replica, node: to.node };
+        let command = Command::Verify(v1::VerifyReplica { seat: Some(member) });
         let request = self.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(reply) if reply.equal => {
@@ -153,7 +153,7 @@ impl Round<'_> {
         let Some(leader) = self.settled(step) else { return };
         let report = &leader.report;
         let arriving = step.to.map(|to| (to, reported_member(report, to.replica)));
-        let votes = arriving.is_none_or(|(_, seat)| seat.is_some_and(|seat| seat.voter));
+        let votes = arriving.is_none_or(|(_, member)| member.is_some_and(|member| member.voter));
         let leaving = step.from.and_then(|from| reported_member(report, from.replica));
         if votes && leaving.is_none() {
             let why = "the new membership is committed";
@@ -163,17 +163,17 @@ impl Round<'_> {
             return;
         }
         // A promotion is never rolled back. Both members stay, and the next plan decides.
-        let back = if votes { MoveState::Cancelled } else { MoveState::Undo };
+        let abort_state = if votes { MoveState::Cancelled } else { MoveState::Undo };
         let promote = arriving
             .filter(|_| !votes)
             .map(|(to, _)| v1::Seat { replica: to.replica, node: to.node });
-        let leads = leaving.is_some_and(|seat| seat.replica == report.replica);
+        let leads = leaving.is_some_and(|member| member.replica == report.replica);
         if leads {
             // Leadership returned to the outgoing member, or no other voter could take it.
             let tried_ms = self.tried_ms(step, leader);
             let successor = self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS);
             if tried_ms >= MOVE_TIMEOUT_MS && (successor.is_some() || promote.is_none()) {
-                return self.advance(step, back, "no voter accepted leadership");
+                return self.advance(step, abort_state, "no voter accepted leadership");
             }
             if let Some(node) = successor {
                 self.transfer(leader, record, node);
@@ -186,10 +186,10 @@ impl Round<'_> {
         match self.can_remove(step, report) {
             Removable::Yes => {}
             Removable::Unknown => return self.wait(step, "heartbeats from the other voters"),
-            Removable::No(why) => return self.advance(step, back, why),
+            Removable::No(why) => return self.advance(step, abort_state, why),
         }
         let leaving = leaving.filter(|_| !leads);
-        let remove = leaving.map(|seat| v1::Seat { replica: seat.replica, node: seat.node });
+        let remove = leaving.map(|member| v1::Seat { replica: member.replica, node: member.node });
         let command = Command::Change(v1::ChangeMembership {
             membership_index: report.membership_index,
             add_learner: None,
@@ -199,7 +199,7 @@ impl Round<'_> {
         let request = self.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Failed => self.wait(step, "the leader to change the membership"),
-            CallStatus::TimedOut => self.advance(step, back, "the membership change failed"),
+            CallStatus::TimedOut => self.advance(step, abort_state, "the membership change failed"),
             CallStatus::Done(_) | CallStatus::Waiting => {}
         }
     }
@@ -226,8 +226,8 @@ impl Round<'_> {
             Health::Healthy => {}
             Health::Broken if self.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
                 let why = "the new replica is halted or missing";
-                let back = if votes { MoveState::Cancelled } else { MoveState::Undo };
-                self.advance(step, back, why);
+                let abort_state = if votes { MoveState::Cancelled } else { MoveState::Undo };
+                self.advance(step, abort_state, why);
                 return false;
             }
             Health::Unknown | Health::Broken => {
@@ -239,8 +239,8 @@ impl Round<'_> {
             return true;
         }
         match reported_member(&leader.report, to.replica) {
-            Some(seat) if is_caught_up(&leader.report, seat) => return true,
-            Some(seat) if self.has_stalled(step.group, seat) => {
+            Some(member) if is_caught_up(&leader.report, member) => return true,
+            Some(member) if self.has_stalled(step.group, member) => {
                 self.abort(step, "the learner has stalled");
             }
             Some(_) => self.wait(step, "the learner to catch up"),

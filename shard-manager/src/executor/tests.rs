@@ -15,11 +15,11 @@ use world::World;
 /// A move in the first group that removes the member at index `from` and adds node `to`.
 fn replacement(world: &World, from: Option<usize>, to: Option<u32>) -> v1::Move {
     let group = &world.state.groups[0];
-    let seat = |node| v1::MemberRoute { node, replica: 0, learner: false };
+    let member = |node| v1::MemberRoute { node, replica: 0, learner: false };
     v1::Move {
         group: group.id,
         from: from.map(|place| group.members[place]),
-        to: to.map(seat),
+        to: to.map(member),
         ..Default::default()
     }
 }
@@ -47,8 +47,8 @@ fn turn(world: &mut World) -> Vec<NodeCommand> {
     world.settle();
     world.heartbeats();
     world.round(usize::MAX);
-    let sent: Vec<NodeCommand> = world.wire.iter().map(|sent| sent.request).collect();
-    while !world.wire.is_empty() {
+    let sent: Vec<NodeCommand> = world.in_flight.iter().map(|sent| sent.request).collect();
+    while !world.in_flight.is_empty() {
         world.deliver(0, true);
     }
     sent
@@ -152,7 +152,7 @@ fn transfer_is_repeated_if_the_outgoing_member_is_reelected() {
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
     // The old leader wins an election before the membership changes.
-    let place = world.groups[&group].members.iter().filter(|(_, seat)| seat.1);
+    let place = world.groups[&group].members.iter().filter(|(_, member)| member.1);
     let place = place.map(|(replica, _)| *replica).position(|replica| replica == left.replica);
     world.elect(group, place.unwrap());
     let (_, kinds) = run(&mut world, id, ended(id));
@@ -174,7 +174,7 @@ fn next_leader_finishes_a_joint_membership() {
         turn(&mut world);
         assert!(world.is_joint(group));
         // Before the uniform entry is written, elect a remaining member or the outgoing one.
-        let voters_of = world.groups[&group].members.iter().filter(|(_, seat)| seat.1);
+        let voters_of = world.groups[&group].members.iter().filter(|(_, member)| member.1);
         let place = voters_of.map(|(replica, _)| *replica).position(|replica| replica == next);
         world.elect(group, place.unwrap());
         world.is_slow = false;
@@ -258,23 +258,23 @@ fn move_does_not_start_without_a_group_leader() {
 #[test]
 fn down_node_does_not_limit_concurrent_moves() {
     let mut world = World::new(6, 3);
-    let seats = |node: &u32| {
+    let replica_count = |node: &u32| {
         world.state.groups.iter().filter(|group| members_on(group, *node).next().is_some()).count()
     };
-    let dead = (1..=6).max_by_key(seats).unwrap();
+    let dead = (1..=6).max_by_key(replica_count).unwrap();
     world.kill(dead);
     world.tick(4_000);
     turn(&mut world);
-    let mut coming: BTreeMap<u32, usize> = BTreeMap::new();
+    let mut incoming: BTreeMap<u32, usize> = BTreeMap::new();
     let mut moves = Vec::new();
     for group in &world.state.groups {
         let Some(from) = members_on(group, dead).next() else { continue };
         let free = (1..=6).find(|node| {
             members_on(group, *node).next().is_none()
-                && coming.get(node).is_none_or(|n| *n < MAX_REPLACEMENTS_PER_NODE)
+                && incoming.get(node).is_none_or(|n| *n < MAX_REPLACEMENTS_PER_NODE)
         });
         let Some(node) = free else { continue };
-        *coming.entry(node).or_default() += 1;
+        *incoming.entry(node).or_default() += 1;
         let to = Some(v1::MemberRoute { node, replica: 0, learner: false });
         moves.push(v1::Move { group: group.id, from: Some(from), to, ..Default::default() });
     }
@@ -404,11 +404,12 @@ fn two_replacements_run_per_node_most_urgent_first() {
     assert_eq!(moves.len(), 3);
     let ids = add(&mut world, moves);
     turn(&mut world);
-    let begun = |world: &World| -> Vec<u64> { world.state.running().map(|step| step.id).collect() };
-    assert_eq!(begun(&world), [ids[0], ids[2]]);
+    let started =
+        |world: &World| -> Vec<u64> { world.state.running().map(|step| step.id).collect() };
+    assert_eq!(started(&world), [ids[0], ids[2]]);
     run(&mut world, ids[1], ended(ids[1]));
     run(&mut world, ids[2], ended(ids[2]));
-    assert!(begun(&world).is_empty());
+    assert!(started(&world).is_empty());
 }
 
 #[test]
@@ -444,19 +445,19 @@ fn leadership_returns_to_homes_or_pinned_members_one_at_a_time() {
             world.leader_node(*id) == Some(lead)
         })
     };
-    let mut gone_home = 0;
+    let mut returned_home = 0;
     for _ in 0..400 {
         let before = world.now.mono_ms;
         let kinds: Vec<CommandKind> =
             turn(&mut world).iter().map(|request| request.key().kind).collect();
-        gone_home += kinds.len();
+        returned_home += kinds.len();
         assert!(
             kinds.len() <= 1 && kinds.iter().all(|kind| *kind == CommandKind::Transfer),
             "{kinds:?}"
         );
         assert!(before >= 1_000 + MIN_LEADER_AGE_MS || kinds.is_empty(), "too early");
         if is_settled(&world) {
-            assert!(gone_home <= homes.len());
+            assert!(returned_home <= homes.len());
             return;
         }
     }
@@ -495,8 +496,8 @@ fn orphan_is_retired_cancelled_or_kept() {
     assert!(!held.contains_key(&left.replica), "retired");
     assert!(!held.contains_key(&unused), "cancelled");
     assert!(held.contains_key(&foreign), "the foreign replica must stay");
-    let told = world.state.history.iter().filter(|d| d.what.contains(&foreign.to_string()));
-    assert_eq!(told.count(), 1);
+    let notes = world.state.history.iter().filter(|d| d.what.contains(&foreign.to_string()));
+    assert_eq!(notes.count(), 1);
     // Now all voters have fenced off the manager that created the replica.
     world.unfenced.clear();
     for _ in 0..60 {

@@ -47,7 +47,7 @@ impl Round<'_> {
         if report.joint || !report.membership_committed {
             return Err("the membership to settle");
         }
-        if reported_member(report, to.replica).is_some_and(|seat| seat.voter) {
+        if reported_member(report, to.replica).is_some_and(|member| member.voter) {
             return Ok((MoveState::Swap, "the new replica is already a voter"));
         }
         if !self.confirm_removed(to, record, leader) {
@@ -76,18 +76,17 @@ impl Round<'_> {
         }
     }
 
-    /// Asks the group's leader to remove the replica. Returns whether the leader has recently confirmed that the
-    /// replica is not a member.
+    /// Asks the group's leader to remove the replica. Returns whether it recently confirmed the replica's absence.
     pub(super) fn confirm_removed(
         &mut self,
         replica: v1::MemberRoute,
         record: &v1::GroupRecord,
         leader: &crate::observed::ReplicaObservation,
     ) -> bool {
-        let seat = v1::Seat { replica: replica.replica, node: replica.node };
+        let member = v1::Seat { replica: replica.replica, node: replica.node };
         let command = Command::Change(v1::ChangeMembership {
             membership_index: leader.report.membership_index,
-            remove: Some(seat),
+            remove: Some(member),
             ..Default::default()
         });
         let request = self.request(leader.node, record, command);

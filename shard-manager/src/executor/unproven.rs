@@ -1,7 +1,7 @@
 //! Reports orphan replicas that can be neither retired nor cancelled yet.
 //!
 //! A replica that lost its log cannot tell when it was a member. To retire it, its node needs the index of a membership
-//! from which on the replica is excluded (H4). Index 0 means "unknown", but is also the index of a group that has never
+//! since which the replica is excluded (H4). Index 0 means "unknown", but is also the index of a group that has never
 //! changed its membership. A replica that a failed move left on a broken disk therefore stays until the group's first
 //! membership change. After that, `orphans` cleans it up as usual.
 //!

@@ -43,20 +43,21 @@ fn heartbeat(node: u32, groups: Vec<v1::GroupReport>) -> v1::HeartbeatRequest {
 fn cluster_version_is_the_minimum_of_fresh_reports() {
     let mut state = cluster();
     let mut observations = ObservedState::new(0);
-    let tell = |observations: &mut ObservedState, node: u32, machine_version: u32, now_ms: u64| {
-        observations.record_heartbeat(
-            &v1::HeartbeatRequest { machine_version, ..heartbeat(node, vec![]) },
-            now_ms,
-        );
-    };
+    let observe =
+        |observations: &mut ObservedState, node: u32, machine_version: u32, now_ms: u64| {
+            observations.record_heartbeat(
+                &v1::HeartbeatRequest { machine_version, ..heartbeat(node, vec![]) },
+                now_ms,
+            );
+        };
     let nodes = u32::try_from(state.nodes.len()).unwrap();
     for node in 1..nodes {
-        tell(&mut observations, node, 3, 100);
+        observe(&mut observations, node, 3, 100);
     }
     assert_eq!(observations.machine_version(&state, 100), 1, "one node has not reported");
-    tell(&mut observations, nodes, 0, 100);
+    observe(&mut observations, nodes, 0, 100);
     assert_eq!(observations.machine_version(&state, 100), 1, "one node reports no version");
-    tell(&mut observations, nodes, 2, 200);
+    observe(&mut observations, nodes, 2, 200);
     assert_eq!(observations.machine_version(&state, 200), 2);
     assert_eq!(
         observations.machine_version(&state, 100 + REPORT_TTL_MS),
@@ -64,7 +65,7 @@ fn cluster_version_is_the_minimum_of_fresh_reports() {
         "a silent node may have been downgraded"
     );
     for node in 1..nodes {
-        tell(&mut observations, node, 3, 5_000);
+        observe(&mut observations, node, 3, 5_000);
     }
     state.nodes[nodes as usize - 1].set_state(v1::NodeState::Removed);
     assert_eq!(observations.machine_version(&state, 5_000), 3);
@@ -136,8 +137,8 @@ fn command_is_in_flight_until_its_reply_updates_the_report() {
     let mut observations = ObservedState::new(0);
     observations.record_heartbeat(&heartbeat(1, Vec::new()), 100);
     let command = Command::Transfer(v1::TransferLeadership { to: 2 });
-    let tell = NodeCommand { node: 1, incarnation: 7, group, generation: 4, command };
-    let key = tell.key();
+    let request = NodeCommand { node: 1, incarnation: 7, group, generation: 4, command };
+    let key = request.key();
     assert!(matches!(observations.command_status(&key), CommandStatus::New));
     observations.sent(key, 150);
     assert!(matches!(observations.command_status(&key), CommandStatus::Busy));
@@ -152,7 +153,7 @@ fn command_is_in_flight_until_its_reply_updates_the_report() {
     assert_eq!(leader(&observations, &state, 300).unwrap().at_ms, 200);
     assert_eq!((observations.busy(), observations.last_transfer_ms(group + 1)), (0, None));
     // A new generation makes it a different command.
-    let later = NodeCommand { generation: 5, ..tell };
+    let later = NodeCommand { generation: 5, ..request };
     assert!(matches!(observations.command_status(&later.key()), CommandStatus::New));
 }
 
@@ -169,21 +170,21 @@ fn failure_timer_runs_until_success_or_progress() {
     for kind in [CommandKind::Seed, CommandKind::Create] {
         let mut observations = ObservedState::new(0);
         let key = CommandKey { group: 7, generation: 1, node: 1, kind, about: 9, index: 0 };
-        let mut ask = |at_ms: u64, answer: Response| {
+        let mut respond = |at_ms: u64, response: Response| {
             observations.sent(key, at_ms);
             assert!(matches!(observations.command_status(&key), CommandStatus::Busy));
-            observations.record_response(key, answer, at_ms + 10);
+            observations.record_response(key, response, at_ms + 10);
             failure(&observations, &key)
         };
-        assert_eq!(ask(1_000, Response::Failed), Some((1_010, 1_010)));
-        assert_eq!(ask(2_000, Response::Failed), Some((1_010, 2_010)));
-        assert_eq!(ask(3_000, Response::Done(v1::CommandReply::default())), None);
-        assert_eq!(ask(4_000, Response::Failed), Some((4_010, 4_010)));
+        assert_eq!(respond(1_000, Response::Failed), Some((1_010, 1_010)));
+        assert_eq!(respond(2_000, Response::Failed), Some((1_010, 2_010)));
+        assert_eq!(respond(3_000, Response::Done(v1::CommandReply::default())), None);
+        assert_eq!(respond(4_000, Response::Failed), Some((4_010, 4_010)));
         // A copy started by an earlier leader may still be running. Short commands should have finished.
         let since_ms = if kind == CommandKind::Seed { 5_010 } else { 4_010 };
-        assert_eq!(ask(5_000, Response::InProgress), Some((since_ms, 5_010)));
+        assert_eq!(respond(5_000, Response::InProgress), Some((since_ms, 5_010)));
         let since_ms = if kind == CommandKind::Seed { 6_010 } else { 4_010 };
-        assert_eq!(ask(6_000, Response::Failed), Some((since_ms, 6_010)));
+        assert_eq!(respond(6_000, Response::Failed), Some((since_ms, 6_010)));
     }
 }
 
@@ -192,20 +193,20 @@ fn learner_stall_is_measured_from_its_last_progress() {
     let state = cluster();
     let group = state.groups[0].id;
     let mut observations = ObservedState::new(0);
-    let mut tell = |term: u64, matched: u64, voter: bool, at_ms: u64| {
+    let mut observe = |term: u64, matched: u64, voter: bool, at_ms: u64| {
         let learner = v1::SeatReport { replica: 99, node: 2, voter, matched };
         let report = v1::GroupReport { seats: vec![learner], ..leads(&state, term) };
         observations.record_heartbeat(&heartbeat(1, vec![report]), at_ms);
         observations.stalled_ms(group, 99, at_ms)
     };
-    assert_eq!(tell(5, 3, false, 1_000), 0);
-    assert_eq!(tell(5, 3, false, 2_000), 1_000);
-    assert_eq!(tell(5, 4, false, 3_000), 0);
-    assert_eq!(tell(5, 4, false, 9_000), 6_000);
+    assert_eq!(observe(5, 3, false, 1_000), 0);
+    assert_eq!(observe(5, 3, false, 2_000), 1_000);
+    assert_eq!(observe(5, 4, false, 3_000), 0);
+    assert_eq!(observe(5, 4, false, 9_000), 6_000);
     // A new leader restarts the timer.
-    assert_eq!(tell(6, 0, false, 9_500), 0);
-    assert_eq!(tell(6, 0, false, 9_600), 100);
-    assert_eq!(tell(6, 0, true, 9_700), 0, "voters are not tracked");
+    assert_eq!(observe(6, 0, false, 9_500), 0);
+    assert_eq!(observe(6, 0, false, 9_600), 100);
+    assert_eq!(observe(6, 0, true, 9_700), 0, "voters are not tracked");
 }
 
 #[test]
@@ -213,20 +214,20 @@ fn learner_in_an_idle_group_stalls_only_after_missing_an_entry() {
     let state = cluster();
     let group = state.groups[0].id;
     let mut observations = ObservedState::new(0);
-    let mut tell = |last_index: u64, matched: u64, at_ms: u64| {
+    let mut observe = |last_index: u64, matched: u64, at_ms: u64| {
         let learner = v1::SeatReport { replica: 99, node: 2, voter: false, matched };
         let report = v1::GroupReport { last_index, seats: vec![learner], ..leads(&state, 5) };
         observations.record_heartbeat(&heartbeat(1, vec![report]), at_ms);
         observations.stalled_ms(group, 99, at_ms)
     };
-    assert_eq!(tell(10, 10, 1_000), 0);
+    assert_eq!(observe(10, 10, 1_000), 0);
     // Nothing is written for an hour.
-    assert_eq!(tell(10, 10, 3_601_000), 0);
+    assert_eq!(observe(10, 10, 3_601_000), 0);
     // The learner has everything from the previous report, so it does not lag yet.
-    assert_eq!(tell(12, 10, 3_601_500), 0);
-    assert_eq!(tell(12, 10, 3_602_000), 500);
-    assert_eq!(tell(12, 11, 3_602_500), 0);
-    assert_eq!(tell(12, 11, 3_603_500), 1_000);
+    assert_eq!(observe(12, 10, 3_601_500), 0);
+    assert_eq!(observe(12, 10, 3_602_000), 500);
+    assert_eq!(observe(12, 11, 3_602_500), 0);
+    assert_eq!(observe(12, 11, 3_603_500), 1_000);
 }
 
 #[test]
@@ -234,16 +235,16 @@ fn group_is_settled_while_its_membership_is_committed_and_not_joint() {
     let state = cluster();
     let group = state.groups[0].id;
     let mut observations = ObservedState::new(0);
-    let mut tell = |membership_committed: bool, joint: bool, at_ms: u64| {
+    let mut observe = |membership_committed: bool, joint: bool, at_ms: u64| {
         let report = v1::GroupReport { membership_committed, joint, ..leads(&state, 5) };
         observations.record_heartbeat(&heartbeat(1, vec![report]), at_ms);
         observations.unsettled_ms(group, at_ms)
     };
-    assert_eq!(tell(false, false, 500), 500);
-    assert_eq!(tell(true, false, 1_000), 0);
-    assert_eq!(tell(true, true, 2_000), 1_000);
-    assert_eq!(tell(false, false, 3_000), 2_000);
-    assert_eq!(tell(true, false, 4_000), 0);
+    assert_eq!(observe(false, false, 500), 500);
+    assert_eq!(observe(true, false, 1_000), 0);
+    assert_eq!(observe(true, true, 2_000), 1_000);
+    assert_eq!(observe(false, false, 3_000), 2_000);
+    assert_eq!(observe(true, false, 4_000), 0);
 }
 
 #[test]
@@ -252,17 +253,17 @@ fn node_is_fenced_once_it_reports_this_manager_epoch() {
     let own = state.incarnation;
     let mut observations = ObservedState::new(0);
     assert!(!observations.has_accepted_epoch(&state, 1));
-    let mut tell = |era: u64, manager_incarnation: u32, incarnation: u64| {
-        let told = v1::HeartbeatRequest {
+    let mut observe = |era: u64, manager_incarnation: u32, incarnation: u64| {
+        let request = v1::HeartbeatRequest {
             era,
             manager_incarnation,
             incarnation,
             ..heartbeat(1, Vec::new())
         };
-        observations.record_heartbeat(&told, 1_000);
+        observations.record_heartbeat(&request, 1_000);
         observations.has_accepted_epoch(&state, 1)
     };
-    assert!(!tell(0, 0, 7) && !tell(1, 0, 7) && !tell(1, own - 1, 7));
-    assert!(tell(1, own, 7) && tell(1, own + 1, 7) && tell(2, 1, 7));
-    assert!(!tell(2, 1, 8), "the incarnation is not admitted");
+    assert!(!observe(0, 0, 7) && !observe(1, 0, 7) && !observe(1, own - 1, 7));
+    assert!(observe(1, own, 7) && observe(1, own + 1, 7) && observe(2, 1, 7));
+    assert!(!observe(2, 1, 8), "the incarnation is not admitted");
 }

@@ -141,12 +141,12 @@ impl Assignment {
         let mut further_units = cluster.size;
         for zone in &cluster.zones {
             let zone_vertex = self.network.node();
-            let (mut certain, mut more) = (zone.low, zone.high - zone.low);
-            further_units -= certain;
+            let (mut mandatory, mut more) = (zone.low, zone.high - zone.low);
+            further_units -= mandatory;
             // The home already fills one of the zone's mandatory slots, or its optional one.
             if home.is_some_and(|home| zone.nodes.contains(&home)) {
-                if certain > 0 {
-                    certain -= 1;
+                if mandatory > 0 {
+                    mandatory -= 1;
                 } else {
                     more -= 1;
                     further_units -= 1;
@@ -160,7 +160,7 @@ impl Assignment {
             if more > 0 {
                 self.network.edge(further, zone_vertex, 1, Cost::default());
             }
-            entries.push((zone_vertex, certain));
+            entries.push((zone_vertex, mandatory));
         }
         entries.push((further, further_units));
     }
@@ -180,15 +180,16 @@ impl Assignment {
     /// The cost of each placement that was not chosen.
     fn prices(&mut self) -> Prices {
         let Self { network, nodes, placements } = self;
-        let mut ways: BTreeMap<usize, Vec<Option<Cost>>> = BTreeMap::new();
+        let mut paths: BTreeMap<usize, Vec<Option<Cost>>> = BTreeMap::new();
         let mut prices = Prices::new();
         for placement in placements.iter() {
             if network.flow(placement.edge) > 0 {
                 continue;
             }
-            let way =
-                ways.entry(placement.node).or_insert_with(|| network.prices(nodes[placement.node]));
-            if let Some(rest) = way[placement.zone_vertex] {
+            let path = paths
+                .entry(placement.node)
+                .or_insert_with(|| network.prices(nodes[placement.node]));
+            if let Some(rest) = path[placement.zone_vertex] {
                 prices
                     .insert((placement.group, placement.node), network.cost(placement.edge) + rest);
             }
@@ -249,7 +250,7 @@ fn choose_homes(
         }
     }
     let beyond =
-        at_home.iter().zip(&cluster.quotas.homes).map(|(has, most)| has.saturating_sub(*most));
+        at_home.iter().zip(&cluster.quotas.homes).map(|(has, quota)| has.saturating_sub(*quota));
     (homes, beyond.sum())
 }
 

@@ -127,8 +127,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The cost of making a member the home. A node that already has the data is preferred, because it can lead at
-    /// once.
+    /// The cost of making a member the home. Nodes that already have the data cost less, since they can lead at once.
     pub fn home_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
         if node == view.group.home {

@@ -61,12 +61,11 @@ pub(super) const SINK: usize = 0;
 /// An effectively unlimited capacity.
 pub(super) const UNLIMITED: u64 = u32::MAX as u64;
 
-/// One direction of an edge. The reverse edge is at `index ^ 1`; its capacity is this edge's flow, and its cost is
-/// negated.
+/// One direction of an edge. Its reverse is at `index ^ 1`, with this edge's flow as capacity and the negated cost.
 #[derive(Clone, Copy, Debug)]
 struct Edge {
     to: usize,
-    room: u64,
+    capacity: u64,
     cost: Cost,
 }
 
@@ -116,12 +115,12 @@ impl Network {
         self.out.len() - 1
     }
 
-    /// Adds an edge with capacity `room` and a non-negative cost per unit.
-    pub(super) fn edge(&mut self, from: usize, to: usize, room: u64, cost: Cost) -> usize {
+    /// Adds an edge with capacity `capacity` and a non-negative cost per unit.
+    pub(super) fn edge(&mut self, from: usize, to: usize, capacity: u64, cost: Cost) -> usize {
         debug_assert!(cost >= Cost::default(), "negative edge cost: {cost:?}");
         let edge = self.edges.len();
-        self.edges.push(Edge { to, room, cost });
-        self.edges.push(Edge { to: from, room: 0, cost: -cost });
+        self.edges.push(Edge { to, capacity, cost });
+        self.edges.push(Edge { to: from, capacity: 0, cost: -cost });
         self.out[from].push(edge);
         self.out[to].push(edge + 1);
         edge
@@ -129,10 +128,9 @@ impl Network {
 
     /// The flow on an edge.
     pub(super) fn flow(&self, edge: usize) -> u64 {
-        self.edges[edge ^ 1].room
+        self.edges[edge ^ 1].capacity
     }
 
-    /// The cost per unit of an edge.
     pub(super) fn cost(&self, edge: usize) -> Cost {
         self.edges[edge].cost
     }
@@ -140,17 +138,17 @@ impl Network {
     /// Sends one unit from a vertex to the sink. Returns `false` if there is no path.
     pub(super) fn push(&mut self, from: usize) -> bool {
         self.search(from, Some(SINK));
-        let Some(Label { cost: whole, .. }) = self.labels[SINK] else { return false };
+        let Some(Label { cost: total, .. }) = self.labels[SINK] else { return false };
         for node in &self.reached {
             if let Some(Label { cost, settled: true, .. }) = self.labels[*node] {
-                self.potential[*node] = self.potential[*node] + cost - whole;
+                self.potential[*node] = self.potential[*node] + cost - total;
             }
         }
         let mut node = SINK;
         while node != from {
             let Some(Label { via, .. }) = self.labels[node] else { break };
-            self.edges[via].room -= 1;
-            self.edges[via ^ 1].room += 1;
+            self.edges[via].capacity -= 1;
+            self.edges[via ^ 1].capacity += 1;
             node = self.edges[via ^ 1].to;
         }
         true
@@ -187,7 +185,7 @@ impl Network {
             }
             for via in &self.out[node] {
                 let edge = self.edges[*via];
-                if edge.room == 0 {
+                if edge.capacity == 0 {
                     continue;
                 }
                 let cost = cost + edge.cost + self.potential[node] - self.potential[edge.to];

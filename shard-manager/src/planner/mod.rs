@@ -73,7 +73,6 @@ pub use rule::Rule;
 
 use cluster::Cluster;
 
-/// A node's state for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
     /// The node may receive data. This includes a node that has been down only briefly.
@@ -153,7 +152,6 @@ impl fmt::Display for Priority {
     }
 }
 
-/// The action of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepKind {
     /// Replaces member `from` with `to`, in place if both are the same node. Without `from` it only adds a member, and
@@ -201,13 +199,11 @@ impl fmt::Display for StepKind {
     }
 }
 
-/// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub kind: StepKind,
     /// Bytes copied over the network; 0 unless the step adds a member.
     pub bytes: u64,
-    /// The reason for the step.
     pub rule: Rule,
     pub priority: Priority,
 }
@@ -243,7 +239,6 @@ pub struct Share {
     pub replicas: u64,
 }
 
-/// The planner's result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// In execution order.

@@ -69,7 +69,7 @@ fn lost(cluster: &Cluster<'_>) -> Vec<String> {
             .collect();
         format!(
             "group {id} has no majority ({live} of {members} members live): it stays unchanged until its replicas on \
-                nodes {} return, or it is recovered by force",
+                nodes {} return",
             gone.join(", ")
         )
     };
@@ -150,7 +150,6 @@ impl Step {
     }
 }
 
-/// The load of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// The number of groups with their home on the node.

@@ -128,7 +128,7 @@ impl Quotas {
 #[derive(Clone, Copy, Debug)]
 struct Excess {
     taken: u128,
-    /// At least 1 for a node with room, because the home of all groups is already a member of each.
+    /// The number of groups with another home. At least 1, unless the node is already a member of every group.
     contenders: u128,
 }
 

@@ -7,7 +7,6 @@ use std::fmt;
 
 use annulus_types::NodeId;
 
-/// The reason for a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// A node has been down for too long.

@@ -124,8 +124,7 @@ impl Pairing {
 struct Handover {
     steps: Vec<(StepKind, Rule)>,
     priority: Priority,
-    /// Whether the steps must follow the replacement that copies the data to the home. Otherwise they come first within
-    /// their priority.
+    /// Whether the steps must wait for the home's copy of the data. Otherwise they come first within their priority.
     follows: bool,
 }
 
@@ -146,7 +145,7 @@ impl Draft<'_> {
         let Pairing { replacements, dropped, stays } = self.pair();
         let handover = self.handover(&replacements);
         if let Some(handover) = handover.as_ref().filter(|handover| !handover.follows) {
-            self.hand_over(handover, false);
+            self.push_handover(handover, false);
         }
         let following = handover.filter(|handover| handover.follows);
         let corrupt = view.replicas.iter().filter(|(_, corrupt)| **corrupt).map(|(node, _)| *node);
@@ -180,13 +179,13 @@ impl Draft<'_> {
 
     fn pair(&self) -> Pairing {
         let (cluster, view, choice) = (self.cluster, self.view, self.choice);
-        let mut coming: Vec<NodeId> = choice
+        let mut incoming: Vec<NodeId> = choice
             .members
             .iter()
             .copied()
             .filter(|node| !view.replicas.contains_key(node))
             .collect();
-        coming.sort_by_key(|node| (*node != choice.home, cluster.rank(view, *node)));
+        incoming.sort_by_key(|node| (*node != choice.home, cluster.rank(view, *node)));
         let mut leaving: Vec<Leaving> = view
             .replicas
             .iter()
@@ -201,24 +200,25 @@ impl Draft<'_> {
 
         let urgent =
             leaving.partition_point(|member| member.condition.priority() == Priority::Repair);
-        let empty = coming.len().saturating_sub(leaving.len());
+        let empty = incoming.len().saturating_sub(leaving.len());
         // Empty slots are filled right after the repairs.
         let later = leaving.split_off(urgent);
         let mut slots: Vec<Option<Leaving>> = leaving.into_iter().map(Some).collect();
         slots.extend(repeat_n(None, empty));
         slots.extend(later.into_iter().map(Some));
 
-        let mut rest: Vec<Leaving> = slots.split_off(coming.len()).into_iter().flatten().collect();
+        let mut rest: Vec<Leaving> =
+            slots.split_off(incoming.len()).into_iter().flatten().collect();
         let mut replacements = Vec::new();
         for leaving in slots {
             let zone = leaving.and_then(|leaving| cluster.zone_name(leaving.node));
             let same_zone = |node: &NodeId| zone.is_some() && cluster.zone_name(*node) == zone;
             // An incoming home always takes the first slot.
-            let at = match coming.first() {
+            let at = match incoming.first() {
                 Some(first) if *first == choice.home => 0,
-                _ => coming.iter().position(same_zone).unwrap_or(0),
+                _ => incoming.iter().position(same_zone).unwrap_or(0),
             };
-            replacements.push((leaving, coming.remove(at)));
+            replacements.push((leaving, incoming.remove(at)));
         }
         // With fewer nodes than the replication factor, outgoing members may stay.
         let may_stay = cluster.replication - cluster.size;
@@ -322,18 +322,18 @@ impl Draft<'_> {
             let at = self.cluster.position(node)?;
             Some((node, counts[at], quotas[at]))
         };
-        let lacks = describe(to).filter(|(_, has, quota)| has < quota);
-        lacks.or_else(|| describe(from).filter(|(_, has, quota)| has > quota))
+        let below_quota = describe(to).filter(|(_, has, quota)| has < quota);
+        below_quota.or_else(|| describe(from).filter(|(_, has, quota)| has > quota))
     }
 
     /// Called once `node` has its copy. If it is the awaited home, appends the leadership steps.
     fn arrived(&mut self, node: NodeId, following: Option<&Handover>) {
         if let Some(handover) = following.filter(|_| node == self.choice.home) {
-            self.hand_over(handover, true);
+            self.push_handover(handover, true);
         }
     }
 
-    fn hand_over(&mut self, handover: &Handover, copies: bool) {
+    fn push_handover(&mut self, handover: &Handover, copies: bool) {
         for (kind, rule) in &handover.steps {
             let (rule, priority) = (rule.clone(), handover.priority);
             self.steps.push((copies, Step { kind: *kind, bytes: 0, rule, priority }));

@@ -42,7 +42,7 @@ fn moves(proposals: &[v1::ManagerCommand]) -> &[v1::Move] {
 }
 
 /// Applies the proposals to the state.
-fn take(state: &mut v1::ManagerState, proposals: Vec<v1::ManagerCommand>, now_ms: u64) {
+fn apply_all(state: &mut v1::ManagerState, proposals: Vec<v1::ManagerCommand>, now_ms: u64) {
     for proposal in proposals {
         put(state, proposal.command.unwrap(), now_ms).unwrap();
     }
@@ -75,7 +75,7 @@ fn join_is_planned_once_and_not_while_paused() {
     // A plan that failed to commit is proposed again.
     schedule.mark_due();
     assert_eq!(schedule.next(&state, &none(), NOW), proposals);
-    take(&mut state, proposals, NOW);
+    apply_all(&mut state, proposals, NOW);
     assert!(schedule.next(&state, &none(), NOW).is_empty());
 }
 
@@ -130,7 +130,7 @@ fn repair_of_a_dead_node_supersedes_waiting_moves() {
     assert!(schedule.next(&state, &none(), NOW).is_empty());
     join(&mut state, 6);
     let proposals = schedule.next(&state, &none(), NOW);
-    take(&mut state, proposals, NOW);
+    apply_all(&mut state, proposals, NOW);
     let planned = state.unfinished().count();
     assert!(planned > 0);
     let silent = v1::NodeSilent { node: 2, incarnation: 7 };
@@ -140,7 +140,7 @@ fn repair_of_a_dead_node_supersedes_waiting_moves() {
     let dead = NOW + 300_000;
     let superseded = schedule.next(&state, &none(), dead);
     assert_eq!(superseded.len(), planned);
-    take(&mut state, superseded, dead);
+    apply_all(&mut state, superseded, dead);
     assert_eq!(state.unfinished().count(), 0);
     let repair = schedule.next(&state, &none(), dead);
     let of_dead = |step: &&v1::Move| step.from.is_some_and(|from| from.node == 2);
@@ -167,7 +167,7 @@ fn failed_move_is_retried_but_a_cancelled_one_is_not() {
         join(&mut state, 4);
         let mut schedule = Schedule::default();
         let proposals = schedule.next(&state, &none(), NOW);
-        take(&mut state, proposals, NOW);
+        apply_all(&mut state, proposals, NOW);
         let ids: Vec<u64> = state.unfinished().map(|step| step.id).collect();
         // Go in reverse order, so that no move is cancelled as a dependent first.
         for id in ids.into_iter().rev() {
@@ -201,7 +201,7 @@ fn repeated_failures_back_off_exponentially() {
         let planned = moves(&proposals).to_vec();
         // The same moves are planned until they succeed.
         assert!(!planned.is_empty() && (expected.is_empty() || planned == expected));
-        take(&mut state, proposals, at_ms);
+        apply_all(&mut state, proposals, at_ms);
         let ids: Vec<u64> = state.unfinished().map(|step| step.id).collect();
         for id in ids {
             // A dependent move may already be cancelled.
@@ -253,13 +253,13 @@ fn skipped_group_is_planned_while_another_is_still_blocked() {
     let proposals = schedule.next(&state, &corrupt, later);
     let steps = moves_of_others(&proposals, groups[1].id);
     assert!(steps.iter().any(|step| step.from == Some(groups[0].members[2])), "{steps:?}");
-    take(&mut state, proposals, later);
+    apply_all(&mut state, proposals, later);
     assert!(schedule.next(&state, &corrupt, later + MOVE_TIMEOUT_MS).is_empty());
 }
 
 #[test]
 fn long_blocked_move_blocks_plans_only_for_its_group() {
-    for has_begun in [false, true] {
+    for has_started in [false, true] {
         let mut state = cluster(5);
         let group = state.groups[0].clone();
         let node = (1..).find(|node| group.members.iter().all(|m| m.node != *node)).unwrap();
@@ -279,14 +279,14 @@ fn long_blocked_move_blocks_plans_only_for_its_group() {
                 ..Default::default()
             })
         };
-        if has_begun {
+        if has_started {
             put(&mut state, advance(MoveState::Planned, ""), NOW).unwrap();
         }
         let bad = state.groups[2].members[1];
         let corrupt = BTreeSet::from([bad.replica, group.members[1].replica]);
         let mut schedule = Schedule::default();
         assert!(schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS - 1).is_empty());
-        if has_begun {
+        if has_started {
             // A move that is making progress blocks planning for as long as it runs.
             assert!(schedule.next(&state, &corrupt, NOW + MOVE_TIMEOUT_MS).is_empty());
             put(&mut state, advance(MoveState::Create, "something"), NOW).unwrap();
@@ -298,7 +298,7 @@ fn long_blocked_move_blocks_plans_only_for_its_group() {
         // The move's own group is planned once the move ends.
         let end = Change::Cancel(v1::CancelMove { id });
         put(&mut state, end, NOW).unwrap();
-        if has_begun {
+        if has_started {
             let undone = Change::Advance(v1::AdvanceMove {
                 id,
                 expected: MoveState::Undo.into(),
@@ -322,14 +322,14 @@ fn moves_of_others(proposals: &[v1::ManagerCommand], group: u64) -> &[v1::Move] 
 fn moves_in_undo_or_retire_do_not_block_planning() {
     use MoveState::{Create, Lead, Planned, Retire, Swap, Undo};
     // One move rolls back its new replica; the other has already removed its member.
-    for (comes, way) in [
+    for (adds_replica, states) in [
         (true, [Planned, Create, Undo].as_slice()),
         (false, [Planned, Lead, Swap, Retire].as_slice()),
     ] {
         let mut state = cluster(5);
         let group = state.groups[0].clone();
         let node = (1..).find(|node| group.members.iter().all(|m| m.node != *node)).unwrap();
-        let to = comes.then_some(v1::MemberRoute { node, replica: 0, learner: false });
+        let to = adds_replica.then_some(v1::MemberRoute { node, replica: 0, learner: false });
         let from = Some(group.members[2]);
         let step = v1::Move { group: group.id, from, to, ..Default::default() };
         let table_version = state.table_version;
@@ -338,7 +338,7 @@ fn moves_in_undo_or_retire_do_not_block_planning() {
         let id = state.moves[0].id;
         let bad = state.groups[2].members[1];
         let corrupt = BTreeSet::from([bad.replica]);
-        for pair in way.windows(2) {
+        for pair in states.windows(2) {
             assert!(Schedule::default().next(&state, &corrupt, NOW).is_empty(), "{:?}", pair[0]);
             let advance = v1::AdvanceMove {
                 id,
@@ -350,6 +350,6 @@ fn moves_in_undo_or_retire_do_not_block_planning() {
         }
         let proposals = Schedule::default().next(&state, &corrupt, NOW);
         let steps = moves_of_others(&proposals, group.id);
-        assert!(steps.iter().any(|step| step.from == Some(bad)), "{way:?}");
+        assert!(steps.iter().any(|step| step.from == Some(bad)), "{states:?}");
     }
 }

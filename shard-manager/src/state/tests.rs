@@ -12,8 +12,8 @@ fn initial_state_has_exactly_the_planned_table() {
         let state = from_plan(&plan).unwrap();
         assert_eq!(state.table(), table_of(&plan).unwrap());
         assert!(check(&state).is_ok());
-        let founders = state.group(0).unwrap();
-        assert_eq!(founders.members.len(), crate::voter_count(nodes as usize));
+        let manager = state.group(0).unwrap();
+        assert_eq!(manager.members.len(), crate::voter_count(nodes as usize));
     }
 }
 
@@ -55,9 +55,9 @@ fn invalid_state_is_rejected() {
         ("shards", |state| state.shards[3].group = 99),
         ("nodes", |state| state.nodes.swap(0, 1)),
     ];
-    for (field, break_it) in breaks {
+    for (field, corrupt) in breaks {
         let mut bad = good.clone();
-        break_it(&mut bad);
+        corrupt(&mut bad);
         assert_eq!(check(&bad).unwrap_err().field, field);
     }
 }

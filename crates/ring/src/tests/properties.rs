@@ -148,8 +148,8 @@ proptest! {
             let mut nearest: BTreeMap<NodeId, u32> = BTreeMap::new();
             for point in ring.points() {
                 let distance = point.token.0.wrapping_sub(token);
-                let least = nearest.entry(point.node).or_insert(distance);
-                *least = distance.min(*least);
+                let min_distance = nearest.entry(point.node).or_insert(distance);
+                *min_distance = distance.min(*min_distance);
             }
             let mut scanned: Vec<(u32, NodeId)> =
                 nearest.into_iter().map(|(node, distance)| (distance, node)).collect();

@@ -93,7 +93,6 @@ pub(super) fn rejection(error: &AdoptError) -> Error {
     Error::bad_request("nodes", error.to_string())
 }
 
-/// Returns the manager epoch that a node reported.
 fn reported_epoch(reply: &v1::SurveyReply) -> ManagerEpoch {
     let reported = reply.heartbeat.as_ref();
     reported.map_or_else(ManagerEpoch::default, |reported| ManagerEpoch {

@@ -24,8 +24,7 @@ use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId, NodeInfo, Repl
 use super::{Node, epoch_of, store};
 use crate::control::table;
 
-/// A leader that cannot confirm its leadership within this time is assumed to have no majority. Must be shorter than
-/// the coordinator's survey timeout.
+/// A leader that cannot confirm its leadership in time is assumed to have no majority. Must be below `SURVEY_TIMEOUT`.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles `BeginEra`: enters the new manager epoch, then reports this node's state. A node without a cluster only
@@ -68,24 +67,22 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     }
     // A retried call must not undo admissions that the new manager has made since.
     if node.tables.version().0 < state.table_version {
-        let mut lives = state.admitted();
-        lives.retain(|admitted| group.members.iter().any(|member| member.node == admitted.node));
-        table::admit(&host, &lives).await?;
+        let mut incarnations = state.admitted();
+        incarnations
+            .retain(|admitted| group.members.iter().any(|member| member.node == admitted.node));
+        table::admit(&host, &incarnations).await?;
     }
     let listed = state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed);
     let infos: Vec<NodeInfo> =
         listed.filter_map(|it| it.info.clone()).map(NodeInfo::from).collect();
     node.book.record_from_table(&infos);
-    let found = if group.members.first() == Some(own) {
+    let initial_members = if group.members.first() == Some(own) {
         group.members.iter().map(|it| (ReplicaId(it.replica), NodeId(it.node))).collect()
     } else {
         BTreeMap::new()
     };
-    let spec = GroupSpec {
-        group: GroupId::MANAGER,
-        replica: ReplicaId(own.replica),
-        initial_members: found,
-    };
+    let spec =
+        GroupSpec { group: GroupId::MANAGER, replica: ReplicaId(own.replica), initial_members };
     let opened = Box::pin(node.open_replica(&host, spec)).await;
     opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
 }
@@ -98,13 +95,14 @@ impl Node {
             return v1::SurveyReply { heartbeat, ..Default::default() };
         };
         let leads_era = self.leads_era().await;
-        let lives = host.peer_incarnations().into_iter();
-        let lives = lives.map(|(node, incarnation)| v1::AdmittedLife { node: node.0, incarnation });
+        let incarnations = host.peer_incarnations().into_iter();
+        let incarnations =
+            incarnations.map(|(node, incarnation)| v1::AdmittedLife { node: node.0, incarnation });
         v1::SurveyReply {
             heartbeat: Some(self.heartbeat(&host).await),
             table: self.tables.current().map(|table| v1::RoutingTable::from(table.as_ref())),
             book: self.book.all().iter().map(v1::NodeInfo::from).collect(),
-            admitted: lives.collect(),
+            admitted: incarnations.collect(),
             leads_era,
         }
     }

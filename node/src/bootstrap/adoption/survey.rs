@@ -28,17 +28,15 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for calls that change a node. It exceeds the 10 s that a node waits for a replica to stop.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The reason why a call to a node failed.
 pub(super) enum CallError {
     /// The node is unreachable, or its reply was lost.
     Unreachable(String),
-    /// The node rejected the request.
     Rejected(Error),
 }
 
 /// Resolves client addresses to peer addresses. Also returns an error message for each address that failed.
 pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<String>, Vec<String>) {
-    let asked = endpoints.iter().map(|addr| async move {
+    let lookups = endpoints.iter().map(|addr| async move {
         match tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(peer_addr_of(node, addr))).await {
             Ok(Ok(peer)) => Ok(peer),
             Ok(Err(why)) => Err(format!("{addr}: {why}")),
@@ -46,8 +44,8 @@ pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<Stri
         }
     });
     let (mut peers, mut unknown) = (Vec::new(), Vec::new());
-    for found in futures_util::future::join_all(asked).await {
-        match found {
+    for lookup in futures_util::future::join_all(lookups).await {
+        match lookup {
             Ok(peer) => peers.push(peer),
             Err(why) => unknown.push(why),
         }
@@ -60,12 +58,12 @@ async fn peer_addr_of(node: &Node, addr: &str) -> Result<String, String> {
     let channel = connecting.map_err(|_| "cannot connect".to_owned())?;
     let mut client = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
     let request = v1::StatusRequest { header: None, local: true };
-    let answered = client.status(request).await.map_err(|status| error_of(&status).to_string())?;
-    let own = answered.into_inner().nodes.into_iter().next().and_then(|status| status.info);
+    let status_reply =
+        client.status(request).await.map_err(|status| error_of(&status).to_string())?;
+    let own = status_reply.into_inner().nodes.into_iter().next().and_then(|status| status.info);
     own.map(|info| info.peer_addr).ok_or_else(|| "the node did not identify itself".to_owned())
 }
 
-/// An RPC to run against a peer.
 pub(super) type Rpc<R> =
     Box<dyn FnOnce(PeerClient<Channel>) -> BoxFuture<'static, Result<Response<R>, Status>> + Send>;
 
@@ -76,7 +74,7 @@ pub(super) async fn call<R>(
     limit: Duration,
     rpc: Rpc<R>,
 ) -> Result<R, CallError> {
-    let asked = async {
+    let attempt = async {
         let connecting = annulus_peers::channel(&node.env, addr);
         let Ok(Ok(channel)) = tokio::time::timeout(SURVEY_TIMEOUT.min(limit), connecting).await
         else {
@@ -94,8 +92,8 @@ pub(super) async fn call<R>(
             Err(status) => Err(CallError::Rejected(error_of(&status))),
         }
     };
-    match tokio::time::timeout(limit, asked).await {
-        Ok(answered) => answered,
+    match tokio::time::timeout(limit, attempt).await {
+        Ok(result) => result,
         Err(_) => Err(CallError::Unreachable(format!("the node at {addr} does not answer"))),
     }
 }
@@ -133,19 +131,19 @@ pub(super) async fn survey_all(
     let own = node.data_dir.lock().identity().cluster;
     let mut known: BTreeSet<String> = peers.iter().cloned().collect();
     known.extend(node.book.all().into_iter().map(|info| info.peer_addr));
-    let mut asked: BTreeSet<String> = BTreeSet::new();
+    let mut visited: BTreeSet<String> = BTreeSet::new();
     let mut replies: BTreeMap<u32, v1::SurveyReply> = BTreeMap::new();
     loop {
-        let next: Vec<String> = known.difference(&asked).cloned().collect();
+        let next: Vec<String> = known.difference(&visited).cloned().collect();
         if next.is_empty() {
             return Ok(replies);
         }
-        asked.extend(next.iter().cloned());
+        visited.extend(next.iter().cloned());
         let requests = next.iter().map(|addr| Box::pin(survey_node(node, addr, epoch)));
-        let answers = futures_util::future::join_all(requests).await;
-        for (addr, answer) in next.iter().zip(answers) {
-            let is_named = peers.contains(addr);
-            let reply = match answer {
+        let results = futures_util::future::join_all(requests).await;
+        for (addr, result) in next.iter().zip(results) {
+            let is_requested = peers.contains(addr);
+            let reply = match result {
                 Ok(reply) => reply,
                 Err(CallError::Unreachable(why)) => {
                     tracing::info!(why, "the adoption skips an unreachable node");
@@ -153,7 +151,7 @@ pub(super) async fn survey_all(
                 }
                 Err(CallError::Rejected(Error {
                     kind: ErrorKind::WrongCluster { .. }, ..
-                })) if !is_named => {
+                })) if !is_requested => {
                     continue;
                 }
                 Err(CallError::Rejected(error)) => return Err(error),
@@ -161,7 +159,7 @@ pub(super) async fn survey_all(
             let Some(heartbeat) = &reply.heartbeat else { continue };
             let Some(info) = heartbeat.info.clone() else { continue };
             let cluster = cluster_of(&heartbeat.cluster_id)?;
-            if cluster.is_unset() || (cluster != own && !is_named) {
+            if cluster.is_unset() || (cluster != own && !is_requested) {
                 continue;
             }
             if cluster != own {

@@ -60,11 +60,11 @@ fn higher_incarnation_wins_within_an_era() {
     assert_eq!(early.field(), None, "the epoch must be persisted first");
     let next = state.accept_epoch(rival).unwrap().unwrap();
     let next = next.accept(GROUP, command(rival)).unwrap().unwrap();
-    for late in [next.accept(GROUP, fence(2, 5, 9)), next.accept_epoch(epoch(2))] {
-        let late = late.unwrap_err();
-        assert_eq!(late.field(), Some("era"));
+    for stale in [next.accept(GROUP, fence(2, 5, 9)), next.accept_epoch(epoch(2))] {
+        let stale = stale.unwrap_err();
+        assert_eq!(stale.field(), Some("era"));
         let text = "this node follows the manager of era 2 (incarnation 9); the request is from era 2 (incarnation 5)";
-        assert_eq!(late.to_string(), text);
+        assert_eq!(stale.to_string(), text);
     }
     // The same order applies when two copies are merged.
     for (one, other) in [(state.clone(), next.clone()), (next.clone(), state)] {

@@ -71,7 +71,7 @@ fn progress_updates_add_no_history_and_bytes_never_decrease() {
     put(&mut state, advance(id, MoveState::Planned, MoveState::Create), NOW).unwrap();
     let decided = state.history.len();
     for (bytes_done, kept) in [(70, 70), (50, 70)] {
-        let news = v1::AdvanceMove {
+        let progress = v1::AdvanceMove {
             id,
             expected: MoveState::Create.into(),
             next: MoveState::Create.into(),
@@ -79,7 +79,7 @@ fn progress_updates_add_no_history_and_bytes_never_decrease() {
             bytes_done,
             ..Default::default()
         };
-        put(&mut state, Command::Advance(news), NOW).unwrap();
+        put(&mut state, Command::Advance(progress), NOW).unwrap();
         assert_eq!(state.moves[0].bytes_done, kept);
     }
     assert_eq!((state.moves[0].waiting.as_str(), state.history.len()), ("for something", decided));
@@ -172,11 +172,11 @@ fn only_early_states_and_swap_can_be_cancelled_without_rollback() {
         }
         let before = state.groups[0].generation;
         let ended = put(&mut state, advance(id, states_in_order[steps], Cancelled), NOW);
-        let may_end = matches!(states_in_order[steps], Planned | Create | Seed | Swap);
-        assert_eq!(ended.is_ok(), may_end, "{:?}", states_in_order[steps]);
+        let may_cancel = matches!(states_in_order[steps], Planned | Create | Seed | Swap);
+        assert_eq!(ended.is_ok(), may_cancel, "{:?}", states_in_order[steps]);
         // A membership change that may still be in flight is fenced off.
-        let raised = state.groups[0].generation - before;
-        assert_eq!(raised, u64::from(states_in_order[steps] == Swap));
+        let increments = state.groups[0].generation - before;
+        assert_eq!(increments, u64::from(states_in_order[steps] == Swap));
     }
 }
 
@@ -202,8 +202,8 @@ fn cancel_reports_what_happens_to_the_move() {
     put(&mut state, advance(id, Planned, Create), NOW).unwrap();
     put(&mut state, advance(id, Create, Undo), NOW).unwrap();
     assert!(!state.moves[1].cancel);
-    let told = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW + 9).unwrap();
-    assert!(told.decisions[0].what.contains("being undone already"));
+    let outcome = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW + 9).unwrap();
+    assert!(outcome.decisions[0].what.contains("being undone already"));
     let step = &state.moves[1];
     assert_eq!((step.state(), step.cancel), (Undo, true));
     // The cancellation does not reset the time in the state.
@@ -214,32 +214,32 @@ fn cancel_reports_what_happens_to_the_move() {
 #[test]
 fn cancelling_an_addition_cancels_dependent_moves() {
     use MoveState::{Cancelled, Create, Planned, Undo};
-    for begun in [false, true] {
+    for has_started in [false, true] {
         for by_operator in [false, true] {
             let mut state = movable();
             let group = state.groups[0].clone();
             let adds = v1::Move { from: None, ..replacement(&state, 0) };
             let leads = v1::Move { kind: MoveKind::Rehome.into(), ..adds.clone() };
-            let goes = v1::Move { to: None, from: Some(group.members[0]), ..adds.clone() };
+            let removal = v1::Move { to: None, from: Some(group.members[0]), ..adds.clone() };
             let of_another = v1::Move { group: state.groups[1].id, to: to(4), ..leads.clone() };
             // Add an earlier step and a step of another plan, which must both survive.
             let before = v1::Move { to: Some(group.members[1]), ..leads.clone() };
-            let plan = add(&state, vec![before, adds, leads, goes.clone(), of_another]);
+            let plan = add(&state, vec![before, adds, leads, removal.clone(), of_another]);
             put(&mut state, plan, NOW).unwrap();
             let (plan, table_version) = (10, state.table_version);
             let other =
-                v1::AddMoves { plan, table_version, moves: vec![goes], ..Default::default() };
+                v1::AddMoves { plan, table_version, moves: vec![removal], ..Default::default() };
             put(&mut state, Command::AddMoves(other), NOW).unwrap();
             let id = state.moves[1].id;
-            if begun {
+            if has_started {
                 put(&mut state, advance(id, Planned, Create), NOW).unwrap();
             }
             if by_operator {
                 put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW).unwrap();
-            } else if begun {
+            } else if has_started {
                 put(&mut state, advance(id, Create, Undo), NOW).unwrap();
             }
-            if begun {
+            if has_started {
                 // The member may still be added.
                 assert_eq!(state.moves[3].state(), Planned);
                 put(&mut state, advance(id, Undo, Cancelled), NOW + 1).unwrap();
@@ -252,9 +252,9 @@ fn cancelling_an_addition_cancels_dependent_moves() {
             for step in &state.moves[1..4] {
                 assert_eq!((step.ended_ms, step.cancel), (state.moves[1].ended_ms, by_operator));
             }
-            let told = state.history.last().unwrap();
-            assert_eq!(told.move_id, state.moves[3].id);
-            assert!(told.why.contains(&format!("builds on move {id}")), "{}", told.why);
+            let latest = state.history.last().unwrap();
+            assert_eq!(latest.move_id, state.moves[3].id);
+            assert!(latest.why.contains(&format!("builds on move {id}")), "{}", latest.why);
         }
     }
 }

@@ -7,7 +7,7 @@
 use super::timeouts::{is_clean, last_reason, pass, stopped_in, until};
 use super::*;
 
-fn has_begun(world: &World, id: u64) -> bool {
+fn has_started(world: &World, id: u64) -> bool {
     let lead = format!("move {id}: LEAD");
     world.state.history.iter().any(|decision| decision.what == lead)
 }
@@ -21,14 +21,14 @@ fn member_stays_if_its_replacement_is_not_added() {
         let before = voters(&world, group);
         let adds = replacement(&world, None, Some(node));
         let leads = v1::Move { kind: MoveKind::Rehome.into(), ..adds.clone() };
-        let goes = replacement(&world, Some(0), None);
-        let ids = add(&mut world, vec![adds, leads, goes]);
+        let removal = replacement(&world, Some(0), None);
+        let ids = add(&mut world, vec![adds, leads, removal]);
         if by_operator {
             run(&mut world, ids[0], reached(ids[0], MoveState::Seed));
             let cancel = Change::Cancel(v1::CancelMove { id: ids[0] });
             put(&mut world.state, cancel, world.now.group_ms).unwrap();
         } else {
-            world.refusals.insert((node, CommandKind::Create));
+            world.rejections.insert((node, CommandKind::Create));
         }
         until(&mut world, 3 * MOVE_TIMEOUT_MS, |world| world.state.unfinished().next().is_none());
         for id in &ids {
@@ -36,7 +36,7 @@ fn member_stays_if_its_replacement_is_not_added() {
             assert_eq!((step.state(), step.cancel), (MoveState::Cancelled, by_operator));
         }
         assert!(last_reason(&world, ids[2]).contains("builds on move"));
-        assert!(!has_begun(&world, ids[2]));
+        assert!(!has_started(&world, ids[2]));
         assert_eq!(voters(&world, group), before);
         until(&mut world, 30_000, is_clean);
     }
@@ -54,7 +54,7 @@ fn removal_without_replacement_requires_enough_live_members() {
         (3, 3, false, true, true),
         (3, 3, true, true, false),
     ];
-    for (nodes, replication, is_down, drains, goes) in cases {
+    for (nodes, replication, is_down, drains, succeeds) in cases {
         let mut world = World::new(nodes, 3);
         world.state.replication = replication;
         let record = world.state.groups[0].clone();
@@ -69,10 +69,10 @@ fn removal_without_replacement_requires_enough_live_members() {
         let step = replacement(&world, Some(2), None);
         let id = add(&mut world, vec![step])[0];
         until(&mut world, 30_000, ended(id));
-        let end = if goes { MoveState::Done } else { MoveState::Cancelled };
+        let end = if succeeds { MoveState::Done } else { MoveState::Cancelled };
         assert_eq!(move_of(&world, id).state(), end, "{replication} of {nodes}");
-        assert_eq!(has_begun(&world, id), goes);
-        assert_eq!(voters(&world, record.id).len(), if goes { 2 } else { 3 });
+        assert_eq!(has_started(&world, id), succeeds);
+        assert_eq!(voters(&world, record.id).len(), if succeeds { 2 } else { 3 });
     }
 }
 
@@ -137,14 +137,14 @@ fn move_does_not_start_on_an_unsettled_membership() {
     turn(&mut world);
     let gone = world.state.groups[0].members[2];
     world.leave_joint(group, gone.replica);
-    world.refusals.extend((1..=5).map(|node| (node, CommandKind::Change)));
+    world.rejections.extend((1..=5).map(|node| (node, CommandKind::Change)));
     let step = replacement(&world, Some(1), Some(outsider(&world)));
     let id = add(&mut world, vec![step])[0];
     pass(&mut world, 10_000);
     let step = move_of(&world, id);
     assert_eq!(step.state(), MoveState::Planned);
     assert_eq!(step.waiting, "the membership to settle");
-    world.refusals.clear();
+    world.rejections.clear();
     until(&mut world, 60_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
 }
@@ -178,7 +178,7 @@ fn move_does_not_start_until_the_membership_is_stored() {
 #[test]
 fn membership_older_than_a_replica_is_no_proof_of_its_removal() {
     let mut world = World::new(5, 3);
-    let come = |world: &mut World, place: usize| {
+    let add_replica = |world: &mut World, place: usize| {
         let step = replacement(world, Some(place), Some(outsider(world)));
         let id = add(world, vec![step])[0];
         until(world, 30_000, ended(id));
@@ -186,8 +186,8 @@ fn membership_older_than_a_replica_is_no_proof_of_its_removal() {
         move_of(world, id).to.unwrap()
     };
     // The group has had other memberships before the replica joins.
-    come(&mut world, 1);
-    let to = come(&mut world, 2);
+    add_replica(&mut world, 1);
+    let to = add_replica(&mut world, 2);
     assert!(world.state.groups[0].members.contains(&to));
     // The replica is removed while its node is down, and loses its log.
     let members = &world.state.groups[0].members;
@@ -212,15 +212,15 @@ fn unproven_orphan_is_reported_and_destroyed_after_the_first_change() {
     (held.halted, held.is_partial) = (true, true);
     put(&mut world.state, Change::Cancel(v1::CancelMove { id }), world.now.group_ms).unwrap();
     until(&mut world, 2 * MOVE_TIMEOUT_MS, ended(id));
-    let told = |world: &World| {
+    let notes = |world: &World| {
         let decisions = world.state.history.iter();
         decisions
-            .filter(|told| told.what.contains(&format!("keeps replica {}", to.replica)))
+            .filter(|note| note.what.contains(&format!("keeps replica {}", to.replica)))
             .count()
     };
-    until(&mut world, 3 * MOVE_TIMEOUT_MS, |world| told(world) > 0);
+    until(&mut world, 3 * MOVE_TIMEOUT_MS, |world| notes(world) > 0);
     pass(&mut world, MOVE_TIMEOUT_MS);
-    assert_eq!(told(&world), 1);
+    assert_eq!(notes(&world), 1);
     assert!(world.nodes[&to.node].replicas.contains_key(&to.replica));
 
     let record = &world.state.groups[0];

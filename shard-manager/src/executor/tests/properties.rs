@@ -15,7 +15,7 @@ const NODES: u32 = 6;
 /// The next step or transient fault of the simulation.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    Round { most: usize, heard: bool },
+    Round { max_actions: usize, with_heartbeats: bool },
     Deliver { at: usize, record_response: bool },
     Lose(usize),
     Repeat(usize),
@@ -33,7 +33,7 @@ enum Event {
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         8 => (prop_oneof![4 => Just(99usize), 1 => 0usize..4], any::<bool>())
-            .prop_map(|(most, heard)| Event::Round { most, heard }),
+            .prop_map(|(max_actions, with_heartbeats)| Event::Round { max_actions, with_heartbeats }),
         10 => (any::<usize>(), prop_oneof![4 => Just(true), 1 => Just(false)])
             .prop_map(|(at, record_response)| Event::Deliver { at, record_response }),
         1 => any::<usize>().prop_map(Event::Lose),
@@ -74,25 +74,25 @@ fn step(state: &v1::ManagerState, (group, kind, pick): (usize, usize, usize)) ->
 fn drop_steps(state: &v1::ManagerState, (group, pick): (usize, usize)) -> Vec<v1::Move> {
     let group = &state.groups[group % state.groups.len()];
     let from = Some(group.members[pick % group.members.len()]);
-    let goes = v1::Move { group: group.id, from, ..Default::default() };
+    let removal = v1::Move { group: group.id, from, ..Default::default() };
     if pick / 7 % 4 == 0 {
-        return vec![goes];
+        return vec![removal];
     }
     let outside = (1..=NODES).filter(|node| members_on(group, *node).next().is_none());
     let node =
         outside.cycle().nth(pick % 5).expect("a group has fewer members than there are nodes");
     let to = Some(v1::MemberRoute { node, replica: 0, learner: false });
-    vec![v1::Move { to, from: None, ..goes.clone() }, goes]
+    vec![v1::Move { to, from: None, ..removal.clone() }, removal]
 }
 
 fn apply_event(world: &mut World, event: Event, wiped: &mut Option<u32>) {
     world.tick(100);
     match event {
-        Event::Round { most, heard } => {
-            if heard {
+        Event::Round { max_actions, with_heartbeats } => {
+            if with_heartbeats {
                 world.heartbeats();
             }
-            world.round(most);
+            world.round(max_actions);
         }
         Event::Deliver { at, record_response } => world.deliver(at, record_response),
         Event::Lose(at) => world.lose(at),
@@ -132,7 +132,7 @@ fn apply_event(world: &mut World, event: Event, wiped: &mut Option<u32>) {
 }
 
 /// Whether nothing is left to do.
-fn is_tidy(world: &World) -> bool {
+fn has_converged(world: &World) -> bool {
     let members_agree = world.state.all_groups().all(|record| {
         let group = &world.groups[&record.id];
         record.members.len() == group.members.len()
@@ -159,10 +159,10 @@ fn run_without_faults(world: &mut World) {
         world.settle();
         world.heartbeats();
         world.round(usize::MAX);
-        while !world.wire.is_empty() {
+        while !world.in_flight.is_empty() {
             world.deliver(0, true);
         }
-        if is_tidy(world) {
+        if has_converged(world) {
             return;
         }
     }
@@ -222,7 +222,7 @@ fn inject_fault(world: &mut World, fault: Fault) {
             world.leaderless.remove(&ids[pick % ids.len()]);
         }
         Fault::Refuses(node, kind) => {
-            world.refusals.insert((node, kind));
+            world.rejections.insert((node, kind));
         }
         Fault::RefusesLeadership(node) => {
             world.refuses_leadership.insert(node);
@@ -238,11 +238,11 @@ fn inject_fault(world: &mut World, fault: Fault) {
 
 /// The first move that should have ended but has not. A move that never started may keep waiting for a leader or a
 /// settled membership.
-fn unended(world: &World) -> Option<String> {
+fn overdue_move(world: &World) -> Option<String> {
     let may_wait = |step: &&v1::Move| {
         let is_settled = world.groups[&step.group].next.is_none();
-        let is_led = world.leader_node(step.group).is_some();
-        step.state() == MoveState::Planned && !(is_led && is_settled)
+        let has_leader = world.leader_node(step.group).is_some();
+        step.state() == MoveState::Planned && !(has_leader && is_settled)
     };
     world.state.unfinished().find(|step| !may_wait(step)).map(|step| format!("{step:?}"))
 }
@@ -252,19 +252,19 @@ fn not_at_home(world: &World) -> Option<String> {
     let away = world.state.groups.iter().find(|record| {
         let group = &world.groups[&record.id];
         let Some(leader) = world.leader_node(record.id) else { return false };
-        let known = |replica: &u64| record.members.iter().any(|seat| seat.replica == *replica);
-        let seat = group.members.iter().find(|(replica, (node, voter))| {
+        let known = |replica: &u64| record.members.iter().any(|member| member.replica == *replica);
+        let member = group.members.iter().find(|(replica, (node, voter))| {
             *node == record.home
                 && *voter
                 && known(replica)
                 && world.is_alive(**replica, *node)
                 && !world.state.is_lost(**replica)
         });
-        let is_hindered = world.refusals.contains(&(leader, CommandKind::Transfer))
+        let is_blocked = world.rejections.contains(&(leader, CommandKind::Transfer))
             || world.refuses_leadership.contains(&record.home)
             || group.next.is_some();
         let moves = world.state.running().any(|step| step.group == record.id);
-        seat.is_some() && !is_hindered && !moves && leader != record.home
+        member.is_some() && !is_blocked && !moves && leader != record.home
     });
     away.map(|record| format!("{record:?} is led by {:?}", world.leader_node(record.id)))
 }
@@ -272,26 +272,26 @@ fn not_at_home(world: &World) -> Option<String> {
 /// The first orphan replica or learner that could have been cleaned up.
 fn left_over(world: &World) -> Option<String> {
     // An outgoing leader must be able to transfer leadership before its change can finish.
-    let hinders = |node: u32| {
-        let refuses = |kind| world.refusals.contains(&(node, kind));
+    let blocks_transfer = |node: u32| {
+        let refuses = |kind| world.rejections.contains(&(node, kind));
         refuses(CommandKind::Change)
             || refuses(CommandKind::Transfer)
             || world.refuses_leadership.contains(&node)
     };
-    let is_led = |id: u64| {
+    let has_leader = |id: u64| {
         let mut members = world.groups[&id].members.values();
-        world.leader_node(id).is_some() && members.all(|(node, _)| !hinders(*node))
+        world.leader_node(id).is_some() && members.all(|(node, _)| !blocks_transfer(*node))
     };
     let refuses = |node: u32| {
         [CommandKind::Retire, CommandKind::Cancel]
             .iter()
-            .any(|kind| world.refusals.contains(&(node, *kind)))
+            .any(|kind| world.rejections.contains(&(node, *kind)))
     };
     for (id, node) in world.nodes.iter().filter(|(id, node)| node.is_up && !refuses(**id)) {
-        let stray = node.replicas.iter().find(|(replica, held)| {
-            is_led(held.group) && !world.groups[&held.group].members.contains_key(*replica)
+        let orphan = node.replicas.iter().find(|(replica, held)| {
+            has_leader(held.group) && !world.groups[&held.group].members.contains_key(*replica)
         });
-        if let Some((replica, held)) = stray {
+        if let Some((replica, held)) = orphan {
             return Some(format!("replica {replica} on node {id}: {held:?}"));
         }
     }
@@ -299,7 +299,11 @@ fn left_over(world: &World) -> Option<String> {
         let group = &world.groups[id];
         group.next.is_some() || group.members.values().any(|(_, voter)| !voter)
     };
-    world.groups.keys().find(|id| is_led(**id) && has_learner(id)).map(|id| format!("group {id}"))
+    world
+        .groups
+        .keys()
+        .find(|id| has_leader(**id) && has_learner(id))
+        .map(|id| format!("group {id}"))
 }
 
 /// Stops transient faults, keeps permanent ones, and runs until the cluster converges.
@@ -316,16 +320,16 @@ fn settle_with_faults(world: &mut World) {
         world.settle();
         world.heartbeats();
         world.round(usize::MAX);
-        while !world.wire.is_empty() {
+        while !world.in_flight.is_empty() {
             world.deliver(0, true);
         }
-        wrong = unended(world).or_else(|| not_at_home(world)).or_else(|| left_over(world));
+        wrong = overdue_move(world).or_else(|| not_at_home(world)).or_else(|| left_over(world));
         if wrong.is_none() {
             return;
         }
     }
     let faults =
-        (&world.refusals, &world.refuses_leadership, &world.leaderless, &world.permanently_dead);
+        (&world.rejections, &world.refuses_leadership, &world.leaderless, &world.permanently_dead);
     panic!("{wrong:?} with {faults:?}, {:?} {:?}", world.groups, world.nodes);
 }
 
@@ -399,7 +403,7 @@ proptest! {
             let later = |other: &v1::Move| {
                 other.group == step.group
                     && other.state() == MoveState::Done
-                    && other.from.map(|seat| seat.replica) == to.map(|seat| seat.replica)
+                    && other.from.map(|member| member.replica) == to.map(|member| member.replica)
             };
             let replaced = world.state.moves.iter().any(later);
             prop_assert!(replaced || to.is_none_or(|to| members.contains_key(&to.replica)));

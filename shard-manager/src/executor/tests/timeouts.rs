@@ -4,15 +4,19 @@ use super::*;
 use crate::schedule::Schedule;
 
 /// Runs turns of 250 ms until `done`, and returns the elapsed time.
-pub(super) fn until(world: &mut World, most_ms: u64, done: impl Fn(&World) -> bool) -> u64 {
-    let begun_ms = world.now.mono_ms;
+pub(super) fn until(world: &mut World, timeout_ms: u64, done: impl Fn(&World) -> bool) -> u64 {
+    let started_ms = world.now.mono_ms;
     while !done(world) {
-        let passed_ms = world.now.mono_ms - begun_ms;
+        let elapsed_ms = world.now.mono_ms - started_ms;
         let moves: Vec<&v1::Move> = world.state.unfinished().collect();
-        assert!(passed_ms < most_ms, "not done after {most_ms} ms: {moves:?} {:?}", world.groups);
+        assert!(
+            elapsed_ms < timeout_ms,
+            "not done after {timeout_ms} ms: {moves:?} {:?}",
+            world.groups
+        );
         turn(world);
     }
-    world.now.mono_ms - begun_ms
+    world.now.mono_ms - started_ms
 }
 
 pub(super) fn pass(world: &mut World, ms: u64) {
@@ -22,8 +26,8 @@ pub(super) fn pass(world: &mut World, ms: u64) {
 
 /// The reason for the move's latest state change.
 pub(super) fn last_reason(world: &World, id: u64) -> String {
-    let told = world.state.history.iter().rfind(|decision| decision.move_id == id);
-    told.map(|decision| decision.why.clone()).unwrap_or_default()
+    let latest = world.state.history.iter().rfind(|decision| decision.move_id == id);
+    latest.map(|decision| decision.why.clone()).unwrap_or_default()
 }
 
 /// Runs one move until it reaches `state`. Returns the world, the group id, the move id and the new replica.
@@ -56,8 +60,8 @@ pub(super) fn is_clean(world: &World) -> bool {
 fn every_state_times_out_in_a_leaderless_group() {
     use MoveState::{CatchUp, Create, Lead, Seed, Swap, Undo, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Undo] {
-        let begun = if state == Undo { CatchUp } else { state };
-        let (mut world, group, id, to) = stopped_in(begun, 2);
+        let start_state = if state == Undo { CatchUp } else { state };
+        let (mut world, group, id, to) = stopped_in(start_state, 2);
         let before = voters(&world, group);
         if state == Undo {
             put(&mut world.state, Change::Cancel(v1::CancelMove { id }), world.now.group_ms)
@@ -120,17 +124,17 @@ fn permanently_rejected_command_ends_the_move() {
         (CommandKind::Verify, 0, Cancelled),
         (CommandKind::Retire, 2, Done),
     ];
-    for (kind, party, end) in cases {
+    for (kind, rejecter, end) in cases {
         let (mut world, group, id, to) = stopped_in(Planned, 2);
         let from = move_of(&world, id).from.unwrap();
-        let node = [world.leader_node(group).unwrap(), to.node, from.node][party];
-        world.refusals.insert((node, kind));
+        let node = [world.leader_node(group).unwrap(), to.node, from.node][rejecter];
+        world.rejections.insert((node, kind));
         let took_ms = until(&mut world, 3 * MOVE_TIMEOUT_MS, ended(id));
         assert!(took_ms >= MOVE_TIMEOUT_MS, "{kind:?} after {took_ms} ms");
         assert_eq!(move_of(&world, id).state(), end, "{kind:?}");
         let stays = voters(&world, group).contains(&from.node);
         assert_eq!(stays, end == Cancelled, "{kind:?}");
-        world.refusals.clear();
+        world.rejections.clear();
         until(&mut world, 60_000, is_clean);
     }
 }
@@ -142,7 +146,7 @@ fn rollback_times_out_if_its_commands_are_rejected() {
         let leader = world.leader_node(group).unwrap();
         let node = if kind == CommandKind::Change { leader } else { to.node };
         run(&mut world, id, reached(id, MoveState::Seed));
-        world.refusals.insert((node, kind));
+        world.rejections.insert((node, kind));
         put(&mut world.state, Change::Cancel(v1::CancelMove { id }), world.now.group_ms).unwrap();
         let took_ms = until(&mut world, 2 * MOVE_TIMEOUT_MS, ended(id));
         assert!(took_ms >= MOVE_TIMEOUT_MS);
@@ -151,7 +155,7 @@ fn rollback_times_out_if_its_commands_are_rejected() {
             "{kind:?}"
         );
         assert!(world.nodes[&to.node].replicas.contains_key(&to.replica));
-        world.refusals.clear();
+        world.rejections.clear();
         until(&mut world, 30_000, is_clean);
     }
 }
@@ -168,12 +172,12 @@ fn removal_is_cancelled_if_the_rest_is_no_majority() {
     let step = replacement(&world, Some(2), None);
     let id = add(&mut world, vec![step])[0];
     run(&mut world, id, reached(id, MoveState::Swap));
-    world.refusals.insert((leader, CommandKind::Change));
+    world.rejections.insert((leader, CommandKind::Change));
     world.kill(other);
     until(&mut world, 10_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
     assert_eq!(last_reason(&world, id), "the remaining healthy voters would not be a majority");
-    world.refusals.clear();
+    world.rejections.clear();
     world.revive(other);
     pass(&mut world, 10_000);
     assert_eq!(voters(&world, group), before);
@@ -286,28 +290,28 @@ fn leftovers_of_a_previous_manager_are_cleaned_up() {
     use MoveState::{CatchUp, Create, Seed, Verify};
     for state in [Create, Seed, CatchUp, Verify] {
         let (mut world, group, _, to) = stopped_in(state, 2);
-        let is_there = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
-        until(&mut world, 5_000, is_there);
+        let exists = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
+        until(&mut world, 5_000, exists);
         world.replace_manager();
         until(&mut world, 30_000, is_clean);
-        assert!(!is_there(&world) && !voters(&world, group).contains(&to.node), "{state:?}");
+        assert!(!exists(&world) && !voters(&world, group).contains(&to.node), "{state:?}");
     }
 }
 
 #[test]
 fn leftovers_of_a_previous_manager_are_cleaned_up_despite_a_dead_voter() {
     let (mut world, group, _, to) = stopped_in(MoveState::Seed, 2);
-    let is_there = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
-    until(&mut world, 5_000, is_there);
+    let exists = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
+    until(&mut world, 5_000, exists);
     let gone = voters(&world, group).into_iter().find(|node| {
         world.leader_node(group) != Some(*node) && world.leader_node(0) != Some(*node)
     });
     world.kill_permanently(gone.unwrap());
     world.replace_manager();
     pass(&mut world, 30_000);
-    assert!(is_there(&world), "the voter may return and execute an old command");
+    assert!(exists(&world), "the voter may return and execute an old command");
     let limit_ms = world.state.settings().down_after_ms + 60_000;
-    until(&mut world, limit_ms, |world| !is_there(world));
+    until(&mut world, limit_ms, |world| !exists(world));
 }
 
 #[test]

@@ -51,9 +51,8 @@ pub struct Group {
     past: Vec<(u64, Members)>,
     /// The target of the membership change in progress.
     pub next: Option<Members>,
-    /// The term in which the change was requested. A later leader commits the joint entry but does not append the
-    /// uniform one.
-    asked_in: u64,
+    /// The term in which the change was requested. A later leader commits the joint entry but appends no uniform one.
+    requested_term: u64,
     /// The leader's replica id, or 0 if there is none.
     pub leader: u64,
     term: u64,
@@ -69,7 +68,7 @@ pub struct Sent {
     /// The replicas last reported healthy by nodes that are up.
     healthy: BTreeSet<u64>,
     /// The number of live members that the group should keep.
-    least: usize,
+    min_members: usize,
 }
 
 pub struct World {
@@ -80,18 +79,18 @@ pub struct World {
     pub nodes: BTreeMap<u32, Node>,
     pub groups: BTreeMap<u64, Group>,
     /// Commands in flight.
-    pub wire: Vec<Sent>,
+    pub in_flight: Vec<Sent>,
     /// Delivered or lost commands, which may arrive again.
-    late: Vec<Sent>,
+    replayable: Vec<Sent>,
     /// Each node's last reported incarnation and healthy replicas.
-    heard: BTreeMap<u32, (u64, BTreeSet<u64>)>,
+    last_reports: BTreeMap<u32, (u64, BTreeSet<u64>)>,
     /// Makes membership changes slow and loses their replies.
     pub is_slow: bool,
     /// The number of upcoming digest comparisons that fail.
     pub bad_digests: u32,
     verified: BTreeSet<u64>,
     /// Command kinds that a node always rejects.
-    pub refusals: BTreeSet<(u32, CommandKind)>,
+    pub rejections: BTreeSet<(u32, CommandKind)>,
     /// Nodes that never accept a leadership transfer.
     pub refuses_leadership: BTreeSet<u32>,
     /// Groups that cannot elect a leader.
@@ -120,13 +119,13 @@ impl World {
             term: 1,
             nodes: BTreeMap::new(),
             groups: BTreeMap::new(),
-            wire: Vec::new(),
-            late: Vec::new(),
-            heard: BTreeMap::new(),
+            in_flight: Vec::new(),
+            replayable: Vec::new(),
+            last_reports: BTreeMap::new(),
             is_slow: false,
             bad_digests: 0,
             verified: BTreeSet::new(),
-            refusals: BTreeSet::new(),
+            rejections: BTreeSet::new(),
             refuses_leadership: BTreeSet::new(),
             leaderless: BTreeSet::new(),
             permanently_dead: BTreeSet::new(),
@@ -170,13 +169,13 @@ impl World {
     }
 
     /// Whether a majority of the voters is alive.
-    fn can_agree(&self, members: &Members) -> bool {
+    fn has_live_majority(&self, members: &Members) -> bool {
         2 * self.live(members) > voters_of(members).len()
     }
 
     fn has_quorum(&self, group: &Group) -> bool {
-        self.can_agree(&group.members)
-            && group.next.as_ref().is_none_or(|next| self.can_agree(next))
+        self.has_live_majority(&group.members)
+            && group.next.as_ref().is_none_or(|next| self.has_live_majority(next))
     }
 
     /// The leader's node, if the group has a leader with a quorum.
@@ -244,13 +243,13 @@ impl World {
         let mut members = group.members.clone();
         members.remove(&gone);
         Self::append(group, members);
-        group.asked_in = 0;
+        group.requested_term = 0;
     }
 
     fn append(group: &mut Group, members: Members) {
         group.last += 1;
         group.index = group.last;
-        (group.next, group.asked_in) = (Some(members), group.term);
+        (group.next, group.requested_term) = (Some(members), group.term);
     }
 
     /// Commits pending membership changes in groups that have a leader. A joint change completes only in the term in
@@ -261,7 +260,7 @@ impl World {
             let is_joint = self.is_joint(id);
             if self.leader_node(id).is_some() {
                 let group = self.groups.get_mut(&id).unwrap();
-                if is_joint && group.asked_in != group.term {
+                if is_joint && group.requested_term != group.term {
                     continue;
                 }
                 if let Some(next) = group.next.take() {
@@ -292,7 +291,6 @@ impl World {
         self.nodes.get_mut(&id).unwrap().is_up = true;
     }
 
-    /// Kills the node permanently.
     pub fn kill_permanently(&mut self, id: u32) {
         self.kill(id);
         self.permanently_dead.insert(id);
@@ -332,7 +330,7 @@ impl World {
         let matched = |replica: u64, node: u32| {
             self.nodes[&node].replicas.get(&replica).map_or(0, |held| held.matched)
         };
-        let seat = |(replica, (node, voter)): (&u64, &(u32, bool))| v1::SeatReport {
+        let member_report = |(replica, (node, voter)): (&u64, &(u32, bool))| v1::SeatReport {
             replica: *replica,
             node: *node,
             voter: *voter,
@@ -346,7 +344,11 @@ impl World {
             term: group.term,
             membership_index: group.index,
             joint: self.is_joint(held.group),
-            seats: if leads { group.members.iter().map(seat).collect() } else { Vec::new() },
+            seats: if leads {
+                group.members.iter().map(member_report).collect()
+            } else {
+                Vec::new()
+            },
             last_index: group.last,
             gate_open: leads,
             halted: if held.halted { "broken".to_owned() } else { String::new() },
@@ -385,29 +387,29 @@ impl World {
             self.observations.record_heartbeat(&request, self.now.mono_ms);
             let healthy = self.nodes[&id].replicas.iter().filter(|(_, held)| !held.halted);
             let healthy = healthy.map(|(replica, _)| *replica).collect();
-            self.heard.insert(id, (incarnation, healthy));
+            self.last_reports.insert(id, (incarnation, healthy));
         }
     }
 
     /// The replicas that the manager may consider healthy, given the heartbeats so far.
     fn believed_healthy(&self) -> BTreeSet<u64> {
         let up = self.state.nodes.iter().filter(|node| is_up(node));
-        let heard = up.filter_map(|node| {
-            let (incarnation, healthy) = self.heard.get(&id_of(node))?;
+        let last_reports = up.filter_map(|node| {
+            let (incarnation, healthy) = self.last_reports.get(&id_of(node))?;
             (*incarnation == node.incarnation).then_some(healthy)
         });
-        heard.flatten().copied().filter(|replica| !self.state.is_lost(*replica)).collect()
+        last_reports.flatten().copied().filter(|replica| !self.state.is_lost(*replica)).collect()
     }
 
     /// The minimum number of live members of a group: the replication factor, capped by the number of nodes that are
     /// neither draining nor dead.
-    fn least(&self, group: u64) -> usize {
+    fn min_members(&self, group: u64) -> usize {
         let down_after_ms = self.state.settings().down_after_ms;
-        let is_there = |node: &&v1::NodeRecord| {
+        let is_eligible = |node: &&v1::NodeRecord| {
             let is_gone = self.now.group_ms - node.down_since_ms >= down_after_ms;
             !node.draining && (is_up(node) || !is_gone)
         };
-        let nodes = self.state.nodes.iter().filter(is_there).count();
+        let nodes = self.state.nodes.iter().filter(is_eligible).count();
         // The manager's own group only keeps a majority.
         if group == 0 { 0 } else { nodes.min(self.state.replication as usize) }
     }
@@ -420,11 +422,11 @@ impl World {
 
     /// Applies a proposal. A rejection only means that the proposal was stale.
     pub fn propose(&mut self, command: Change) {
-        let _refused = put(&mut self.state, command, self.now.group_ms);
+        let _stale = put(&mut self.state, command, self.now.group_ms);
     }
 
-    /// Runs one driver round, stopping after `most` actions.
-    pub fn round(&mut self, most: usize) {
+    /// Runs one driver round, stopping after `max_actions` actions.
+    pub fn round(&mut self, max_actions: usize) {
         let up: Vec<v1::NodeRecord> =
             self.state.nodes.iter().filter(|n| is_up(n)).cloned().collect();
         for node in up {
@@ -433,13 +435,15 @@ impl World {
                 self.propose(Change::Silent(v1::NodeSilent { node, incarnation }));
             }
         }
-        for action in next(&self.state, &self.observations, self.now).into_iter().take(most) {
+        for action in next(&self.state, &self.observations, self.now).into_iter().take(max_actions)
+        {
             match action {
                 Action::Propose(command) => self.propose(command.command.unwrap()),
                 Action::NodeCommand(request) => {
                     self.observations.sent(request.key(), self.now.mono_ms);
-                    let (healthy, least) = (self.believed_healthy(), self.least(request.group));
-                    self.wire.push(Sent { term: self.term, request, healthy, least });
+                    let (healthy, min_members) =
+                        (self.believed_healthy(), self.min_members(request.group));
+                    self.in_flight.push(Sent { term: self.term, request, healthy, min_members });
                 }
             }
         }
@@ -447,34 +451,34 @@ impl World {
 
     /// Delivers a command. Its reply is lost unless `is_answered`.
     pub fn deliver(&mut self, pick: usize, is_answered: bool) {
-        if self.wire.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let sent = self.wire.remove(pick % self.wire.len());
+        let sent = self.in_flight.remove(pick % self.in_flight.len());
         let result = self.perform(&sent);
         let result = if is_answered { result } else { Err(refused("lost")) };
-        self.answer(&sent, result);
-        self.late.push(sent);
+        self.record_result(&sent, result);
+        self.replayable.push(sent);
     }
 
     /// Drops a command in flight.
     pub fn lose(&mut self, pick: usize) {
-        if !self.wire.is_empty() {
-            let sent = self.wire.remove(pick % self.wire.len());
-            self.answer(&sent, Err(refused("lost")));
-            self.late.push(sent);
+        if !self.in_flight.is_empty() {
+            let sent = self.in_flight.remove(pick % self.in_flight.len());
+            self.record_result(&sent, Err(refused("lost")));
+            self.replayable.push(sent);
         }
     }
 
     /// Delivers a duplicate, or a command that was considered lost.
     pub fn repeat(&mut self, pick: usize) {
-        if !self.late.is_empty() {
-            let sent = self.late[pick % self.late.len()].clone();
-            let _unheard = self.perform(&sent);
+        if !self.replayable.is_empty() {
+            let sent = self.replayable[pick % self.replayable.len()].clone();
+            let _lost_reply = self.perform(&sent);
         }
     }
 
-    fn answer(&mut self, sent: &Sent, result: Result<v1::CommandReply, Error>) {
+    fn record_result(&mut self, sent: &Sent, result: Result<v1::CommandReply, Error>) {
         if sent.term == self.term {
             self.observations.record_response(
                 sent.request.key(),

@@ -3,7 +3,7 @@
 use annulus_ring::Settings;
 use annulus_types::{GroupId, NodeId};
 
-use super::{equal_nodes, fresh, group, members, node, seat};
+use super::{equal_nodes, fresh, group, member, members, node};
 use crate::planner::{NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules, StepKind, plan};
 
 const RULES: Rules = Rules { replication: 3, lanes: 2 };
@@ -153,7 +153,7 @@ fn extreme_values_do_not_overflow() {
     let groups: Vec<PlanGroup> = (1..=4).map(|id| group(id, &[1], u64::MAX)).collect();
     let plan = super::super::plan(&nodes, &groups, &Rules { replication: 0, lanes: 0 });
     let after = plan.apply(&groups);
-    assert!(after.iter().all(|group| group.members == [seat(group.home)]));
+    assert!(after.iter().all(|group| group.members == [member(group.home)]));
     assert!(plan.bytes() > u128::from(u64::MAX));
 }
 
@@ -167,9 +167,9 @@ fn join_into_fifty_nodes_copies_only_to_the_new_node() {
     let copies: Vec<StepKind> =
         plan.steps.iter().filter(|step| step.bytes > 0).map(|step| step.kind).collect();
     assert_eq!(copies.len() as u64, joined.replicas);
-    let to_the_new =
+    let to_new_node =
         |kind: &StepKind| matches!(kind, StepKind::Replace { to: Some(NodeId(51)), .. });
-    assert!(copies.iter().all(to_the_new));
+    assert!(copies.iter().all(to_new_node));
     let after = plan.apply(&groups);
     let replicas = after.iter().filter(|group| members(group).contains(&NodeId(51))).count();
     let homes = after.iter().filter(|group| group.home == NodeId(51)).count();
@@ -178,8 +178,8 @@ fn join_into_fifty_nodes_copies_only_to_the_new_node() {
 
 #[test]
 fn rules_and_steps_read_as_sentences() {
-    let few = Rule::Replicas { node: NodeId(4), has: 3, quota: 7 };
-    assert_eq!(few.to_string(), "node 4 has 3 replicas, below its quota of 7");
+    let below_quota = Rule::Replicas { node: NodeId(4), has: 3, quota: 7 };
+    assert_eq!(below_quota.to_string(), "node 4 has 3 replicas, below its quota of 7");
     let many = Rule::Homes { node: NodeId(2), has: 6, quota: 4 };
     assert_eq!(many.to_string(), "node 2 is the home of 6 groups, 2 above its quota of 4");
     let texts = [

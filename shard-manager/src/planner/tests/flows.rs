@@ -10,13 +10,13 @@ fn bytes(bytes: u64) -> Cost {
 }
 
 /// The minimum cost of assigning each row a distinct column, by brute force.
-fn least(rows: &[Vec<u64>], taken: &mut Vec<usize>) -> u64 {
+fn min_cost(rows: &[Vec<u64>], taken: &mut Vec<usize>) -> u64 {
     let Some((row, rest)) = rows.split_first() else { return 0 };
     let mut best = u64::MAX;
     for (column, cost) in row.iter().enumerate() {
         if !taken.contains(&column) {
             taken.push(column);
-            best = best.min(cost + least(rest, taken));
+            best = best.min(cost + min_cost(rest, taken));
             taken.pop();
         }
     }
@@ -52,15 +52,15 @@ proptest! {
         for node in nodes {
             prop_assert!(network.push(node));
         }
-        let mut whole = 0;
+        let mut total = 0;
         for (row, edges) in rows.iter().zip(edges) {
             let taken = edges.iter().map(|edge| network.flow(*edge));
             prop_assert_eq!(taken.sum::<u64>(), 1);
             for (cost, edge) in row.iter().zip(edges) {
-                whole += network.flow(edge) * cost;
+                total += network.flow(edge) * cost;
             }
         }
-        prop_assert_eq!(whole, least(&rows, &mut Vec::new()));
+        prop_assert_eq!(total, min_cost(&rows, &mut Vec::new()));
     }
 }
 
@@ -91,8 +91,8 @@ fn prices_include_rerouting() {
     // to column 0 (cost 4), and undoes row 0's edge (cost 1).
     let column = nodes[0] - 1;
     let prices = network.prices(column);
-    let way = prices[nodes[0]].map(|cost| cost.bytes);
-    assert_eq!(way, Some(-7 + 4 - 1));
+    let path_cost = prices[nodes[0]].map(|cost| cost.bytes);
+    assert_eq!(path_cost, Some(-7 + 4 - 1));
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn fresh(
             id: GroupId(id),
             home: placed.home,
             lane: placed.lane,
-            members: placed.members.iter().map(|node| seat(*node)).collect(),
+            members: placed.members.iter().map(|node| member(*node)).collect(),
             bytes: bytes(placed.shards.len() as u64, id),
             shards: placed.shards.len() as u32,
         })
@@ -46,7 +46,7 @@ fn fresh(
 }
 
 /// An intact member.
-fn seat(node: NodeId) -> Member {
+fn member(node: NodeId) -> Member {
     Member { node, corrupt: false }
 }
 
@@ -56,7 +56,7 @@ fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
         id: GroupId(id),
         home: NodeId(members[0]),
         lane: 0,
-        members: members.iter().map(|node| seat(NodeId(*node))).collect(),
+        members: members.iter().map(|node| member(NodeId(*node))).collect(),
         bytes,
         shards: 1,
     }
@@ -64,7 +64,7 @@ fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
 
 /// The sorted node ids of a group's members.
 fn members(group: &PlanGroup) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = group.members.iter().map(|seat| seat.node).collect();
+    let mut nodes: Vec<NodeId> = group.members.iter().map(|member| member.node).collect();
     nodes.sort_unstable();
     nodes
 }

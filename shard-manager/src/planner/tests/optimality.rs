@@ -17,20 +17,19 @@ use crate::planner::{Plan, PlanGroup, PlanNode, Rules, Share, plan};
 
 const ZONES: [&str; 3] = ["", "a", "b"];
 
-/// The state of the brute-force search.
 struct Search<'a> {
     groups: &'a [PlanGroup],
     /// The member lists that rules 1 and 2 allow.
     allowed: Vec<Vec<NodeId>>,
     shares: &'a BTreeMap<NodeId, Share>,
-    least: Option<u128>,
+    min_bytes: Option<u128>,
 }
 
 impl Search<'_> {
-    fn go(&mut self, at: usize, has: &BTreeMap<NodeId, Share>, bytes: u128) {
+    fn visit(&mut self, at: usize, has: &BTreeMap<NodeId, Share>, bytes: u128) {
         let Some(group) = self.groups.get(at) else {
-            if has == self.shares && self.least.is_none_or(|least| bytes < least) {
-                self.least = Some(bytes);
+            if has == self.shares && self.min_bytes.is_none_or(|min_bytes| bytes < min_bytes) {
+                self.min_bytes = Some(bytes);
             }
             return;
         };
@@ -45,11 +44,11 @@ impl Search<'_> {
                 }
                 has.entry(*home).or_default().groups += 1;
                 let fits = has.iter().all(|(node, share)| {
-                    let most = self.shares[node];
-                    share.groups <= most.groups && share.replicas <= most.replicas
+                    let quota = self.shares[node];
+                    share.groups <= quota.groups && share.replicas <= quota.replicas
                 });
                 if fits {
-                    self.go(at + 1, &has, cost);
+                    self.visit(at + 1, &has, cost);
                 }
             }
         }
@@ -72,14 +71,14 @@ fn allowed(nodes: &[PlanNode], size: usize) -> Vec<Vec<NodeId>> {
         .collect()
 }
 
-fn least(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules, plan: &Plan) -> Option<u128> {
+fn min_bytes(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules, plan: &Plan) -> Option<u128> {
     let size = nodes.len().min(rules.replication as usize);
     let allowed = allowed(nodes, size);
-    let mut search = Search { groups, allowed, shares: &plan.shares, least: None };
+    let mut search = Search { groups, allowed, shares: &plan.shares, min_bytes: None };
     let nothing: BTreeMap<NodeId, Share> =
         nodes.iter().map(|node| (node.id, Share::default())).collect();
-    search.go(0, &nothing, 0);
-    search.least
+    search.visit(0, &nothing, 0);
+    search.min_bytes
 }
 
 proptest! {
@@ -109,11 +108,11 @@ proptest! {
             .collect();
         let rules = Rules { replication, lanes: 1 };
         let plan = plan(&nodes, &groups, &rules);
-        let least = least(&nodes, &groups, &rules, &plan);
+        let min_bytes = min_bytes(&nodes, &groups, &rules, &plan);
         if homes_are_members(&Cluster::new(&nodes, &groups, &rules)) {
-            prop_assert_eq!(least, Some(plan.bytes()));
+            prop_assert_eq!(min_bytes, Some(plan.bytes()));
         } else {
-            prop_assert!(least.is_some_and(|least| least <= plan.bytes()), "{least:?}");
+            prop_assert!(min_bytes.is_some_and(|min_bytes| min_bytes <= plan.bytes()), "{min_bytes:?}");
         }
     }
 }

@@ -69,12 +69,12 @@ fn state(nodes: &[PlanNode], id: NodeId) -> NodeState {
     nodes.iter().find(|node| node.id == id).map_or(NodeState::Dead, |node| node.state)
 }
 
-fn is_live(nodes: &[PlanNode], seat: &Member) -> bool {
-    !seat.corrupt && state(nodes, seat.node) != NodeState::Dead
+fn is_live(nodes: &[PlanNode], member: &Member) -> bool {
+    !member.corrupt && state(nodes, member.node) != NodeState::Dead
 }
 
 fn live(nodes: &[PlanNode], group: &PlanGroup) -> usize {
-    group.members.iter().filter(|seat| is_live(nodes, seat)).count()
+    group.members.iter().filter(|member| is_live(nodes, member)).count()
 }
 
 fn has_majority(nodes: &[PlanNode], group: &PlanGroup) -> bool {
@@ -95,8 +95,8 @@ fn counts(nodes: &[PlacementNode], groups: &[PlanGroup]) -> [BTreeMap<NodeId, u6
     let (mut homes, mut replicas) = (none.clone(), none);
     for group in groups {
         homes.entry(group.home).and_modify(|count| *count += 1);
-        for seat in &group.members {
-            replicas.entry(seat.node).and_modify(|count| *count += 1);
+        for member in &group.members {
+            replicas.entry(member.node).and_modify(|count| *count += 1);
         }
     }
     [homes, replicas]
@@ -165,11 +165,11 @@ proptest! {
                 }
                 prop_assert!(has_majority(&nodes, was), "{step} changes a group without a majority");
                 let drops = matches!(step.kind, StepKind::Replace { to: None, .. });
-                let (lived, lives) = (live(&nodes, was), live(&nodes, is));
-                prop_assert!(lives >= lived || (drops && lives >= size), "{step} loses a live copy");
+                let (live_before, live_after) = (live(&nodes, was), live(&nodes, is));
+                prop_assert!(live_after >= live_before || (drops && live_after >= size), "{step} loses a live copy");
                 let leads = |group: &PlanGroup| {
-                    let home = group.members.iter().find(|seat| seat.node == group.home);
-                    home.is_some_and(|seat| is_live(&nodes, seat))
+                    let home = group.members.iter().find(|member| member.node == group.home);
+                    home.is_some_and(|member| is_live(&nodes, member))
                 };
                 prop_assert!(!leads(was) || leads(is), "{step} removes the home's replica");
                 if let StepKind::Transfer { to, .. } = step.kind {
@@ -210,10 +210,10 @@ proptest! {
     fn unmet_goals_are_reported(case in any_case(STATES, true)) {
         let Case { nodes, groups, rules } = case;
         let plan = plan(&nodes, &groups, &rules);
-        let told = |start: &str| plan.unmet.iter().any(|line| line.starts_with(start));
+        let is_reported = |start: &str| plan.unmet.iter().any(|line| line.starts_with(start));
         let many = up(&nodes).len();
         if many == 0 {
-            prop_assert!(plan.is_empty() && told("no node is up"));
+            prop_assert!(plan.is_empty() && is_reported("no node is up"));
             return Ok(());
         }
         let spare = (rules.replication as usize).saturating_sub(many);
@@ -221,7 +221,7 @@ proptest! {
             if !has_majority(&nodes, was) {
                 prop_assert_eq!(was, &is);
                 let line = format!("group {} ", was.id);
-                prop_assert!(told(&line), "{line}in {:?}", plan.unmet);
+                prop_assert!(is_reported(&line), "{line}in {:?}", plan.unmet);
                 continue;
             }
             prop_assert_eq!(state(&nodes, is.home), NodeState::Up);
@@ -230,9 +230,9 @@ proptest! {
             prop_assert_eq!(kept.len(), many.min(rules.replication as usize));
             prop_assert!(stuck.len() <= spare);
             for id in stuck {
-                prop_assert!(told(&format!("node {id} is ")), "node {id} in {:?}", plan.unmet);
+                prop_assert!(is_reported(&format!("node {id} is ")), "node {id} in {:?}", plan.unmet);
             }
-            let corrupt = is.members.iter().filter(|seat| seat.corrupt).map(|seat| seat.node);
+            let corrupt = is.members.iter().filter(|member| member.corrupt).map(|member| member.node);
             for id in corrupt {
                 prop_assert!(state(&nodes, id) != NodeState::Up, "the replica on node {id} stays corrupt");
             }

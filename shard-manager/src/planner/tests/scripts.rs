@@ -132,9 +132,11 @@ impl Stage {
             ["reborn", id] => {
                 let node = self.node(id);
                 node.state = NodeState::Up;
-                let reborn = node.id;
+                let wiped = node.id;
                 let replicas = self.groups.iter_mut().flat_map(|group| &mut group.members);
-                replicas.filter(|seat| seat.node == reborn).for_each(|seat| seat.corrupt = true);
+                replicas
+                    .filter(|member| member.node == wiped)
+                    .for_each(|member| member.corrupt = true);
             }
             ["weight", id, weight] => self.node(id).weight = number(weight),
             ["zone", id, zone] => self.node(id).zone = (*zone).to_owned(),
@@ -143,8 +145,8 @@ impl Stage {
                 let id = GroupId(number(group));
                 let group = self.groups.iter_mut().find(|group| group.id == id).unwrap();
                 for node in ids.split(',').map(|id| NodeId(number(id))) {
-                    let seat = group.members.iter_mut().find(|seat| seat.node == node);
-                    seat.expect("the node is not a member").corrupt = true;
+                    let member = group.members.iter_mut().find(|member| member.node == node);
+                    member.expect("the node is not a member").corrupt = true;
                 }
                 if let Some(id) = value(command, "drain") {
                     self.node(id).state = NodeState::Draining;
@@ -173,7 +175,8 @@ impl Stage {
         self.groups = fresh(&self.nodes, &settings, |shards, id| 1000 * shards + id);
         let mut out = String::new();
         for PlanGroup { id, home, lane, members, bytes, .. } in &self.groups {
-            let members: Vec<String> = members.iter().map(|seat| seat.node.to_string()).collect();
+            let members: Vec<String> =
+                members.iter().map(|member| member.node.to_string()).collect();
             let members = members.join(" ");
             writeln!(out, "group {id}: home {home}, lane {lane}, members {members}, bytes {bytes}")
                 .unwrap();

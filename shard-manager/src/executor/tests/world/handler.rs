@@ -12,7 +12,6 @@ use super::{Members, Replica, Sent, World, refused, voters_of};
 use crate::node_command::NodeCommand;
 
 impl World {
-    /// Executes a command on its node.
     pub(super) fn perform(&mut self, sent: &Sent) -> Result<v1::CommandReply, Error> {
         let (term, request) = (sent.term, &sent.request);
         let node = self.nodes.get_mut(&request.node).unwrap();
@@ -24,7 +23,7 @@ impl World {
             return Err(refused("fenced by a later command"));
         }
         *fence = (term, request.generation);
-        if self.refusals.contains(&(request.node, request.key().kind)) {
+        if self.rejections.contains(&(request.node, request.key().kind)) {
             return Err(refused("the node always rejects this command"));
         }
         match request.command {
@@ -38,19 +37,19 @@ impl World {
             }
             Command::Seed(seed) => {
                 let to = seed.to.unwrap();
-                let is_there = self.is_alive(to.replica, to.node);
+                let exists = self.is_alive(to.replica, to.node);
                 let reply = v1::CommandReply { bytes: 100, ..self.reply(request) };
-                if is_there { Ok(reply) } else { Err(refused("nothing to seed")) }
+                if exists { Ok(reply) } else { Err(refused("nothing to seed")) }
             }
             Command::Verify(verify) => {
-                let seat = verify.seat.unwrap();
-                if !self.is_alive(seat.replica, seat.node) {
+                let member = verify.seat.unwrap();
+                if !self.is_alive(member.replica, member.node) {
                     return Err(refused("no answer"));
                 }
                 let equal = self.bad_digests == 0;
                 self.bad_digests = self.bad_digests.saturating_sub(1);
                 if equal {
-                    self.verified.insert(seat.replica);
+                    self.verified.insert(member.replica);
                 }
                 Ok(v1::CommandReply { equal, ..self.reply(request) })
             }
@@ -77,7 +76,7 @@ impl World {
     }
 
     /// With a `floor`, retires a former member (H4); without one, cancels a replica that was never a member. The floor
-    /// is the membership index from which on the manager says the replica is excluded, or 0 if unknown.
+    /// is the membership index since which, according to the manager, the replica is excluded, or 0 if unknown.
     fn destroy(
         &mut self,
         request: &NodeCommand,
@@ -92,11 +91,13 @@ impl World {
             let own = held.member_at.filter(|_| !held.is_partial);
             match floor {
                 Some(floor) => {
-                    let told = floor.checked_sub(1).filter(|_| held.is_partial);
-                    let Some(bar) = own.or(told) else { return Err(refused("no proof")) };
+                    let from_manager = floor.checked_sub(1).filter(|_| held.is_partial);
+                    let Some(min_index) = own.or(from_manager) else {
+                        return Err(refused("no proof"));
+                    };
                     let mut past = group.past.iter();
                     let is_proof = |(index, members): &&(u64, Members)| {
-                        *index > bar && !members.contains_key(&id)
+                        *index > min_index && !members.contains_key(&id)
                     };
                     let Some((proof, _)) = past.find(is_proof) else {
                         return Err(refused("no proof"));
@@ -147,7 +148,7 @@ impl World {
             return Err(refused("the membership has changed"));
         }
         if let Some(next) = &group.next {
-            if !is_joint || group.asked_in == group.term {
+            if !is_joint || group.requested_term == group.term {
                 return Err(refused("another change is in progress"));
             }
             if !next.get(&group.leader).is_some_and(|(_, voter)| *voter) {
@@ -160,28 +161,28 @@ impl World {
             return Ok(self.reply(request));
         }
         let mut members = group.members.clone();
-        if let Some(seat) = change.add_learner {
-            members.entry(seat.replica).or_insert((seat.node, false));
+        if let Some(member) = change.add_learner {
+            members.entry(member.replica).or_insert((member.node, false));
         }
-        if let Some(seat) = change.promote {
+        if let Some(member) = change.promote {
             assert!(
-                self.verified.contains(&seat.replica),
+                self.verified.contains(&member.replica),
                 "{request:?} promotes without a digest comparison"
             );
-            let Some(member) = members.get_mut(&seat.replica) else {
+            let Some(entry) = members.get_mut(&member.replica) else {
                 return Err(refused("cannot promote a non-member"));
             };
-            member.1 = true;
+            entry.1 = true;
         }
-        if let Some(seat) = change.remove {
-            assert_ne!(group.leader, seat.replica, "{request:?} removes the leader");
-            members.remove(&seat.replica);
+        if let Some(member) = change.remove {
+            assert_ne!(group.leader, member.replica, "{request:?} removes the leader");
+            members.remove(&member.replica);
         }
         if members == group.members {
             return Ok(self.reply(request));
         }
         let is_other = voters_of(&members) != voters_of(&group.members);
-        if is_other && !self.can_agree(&members) {
+        if is_other && !self.has_live_majority(&members) {
             return Err(refused("no majority of the new voters is alive"));
         }
         self.check_change(sent, change, &members);
@@ -204,20 +205,20 @@ impl World {
             return;
         }
         // Include finished moves, because their commands may arrive late.
-        let gone = change.remove.map(|seat| seat.replica);
+        let gone = change.remove.map(|member| member.replica);
         let leaves = |step: &&v1::Move| step.from.is_some_and(|from| Some(from.replica) == gone);
-        let came = |to: v1::MemberRoute| {
+        let was_added = |to: v1::MemberRoute| {
             members.get(&to.replica).is_some_and(|to| to.1) && sent.healthy.contains(&to.replica)
         };
         let mut moves = self.state.moves.iter().filter(leaves);
-        if moves.clone().any(|step| step.to.is_some_and(came)) {
+        if moves.clone().any(|step| step.to.is_some_and(was_added)) {
             return;
         }
-        let least = sent.least.max(voters_of(members).len() / 2 + 1);
-        let is_spared = moves.any(|step| step.to.is_none()) && after >= least;
+        let min_members = sent.min_members.max(voters_of(members).len() / 2 + 1);
+        let is_surplus = moves.any(|step| step.to.is_none()) && after >= min_members;
         assert!(
-            is_spared,
-            "{sent:?} leaves {after} of {before} live members, but {least} must remain"
+            is_surplus,
+            "{sent:?} leaves {after} of {before} live members, but {min_members} must remain"
         );
     }
 }
