@@ -163,7 +163,7 @@ impl Admin {
         self.call(access(dry_run), message, rpc!(move_leader)).await
     }
 
-    /// Returns the leadership of every group to its home node.
+    /// Returns the leadership of every group to its home node (its preferred leader).
     pub async fn balance_leaders(&self, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let message = v1::BalanceLeadersRequest { header: None, dry_run };
         self.call(access(dry_run), message, rpc!(balance_leaders)).await
@@ -175,10 +175,10 @@ impl Admin {
         self.call(Access::Read, message, rpc!(export_manager)).await
     }
 
-    /// Lists the decisions and moves that concern `about`, or all of them for `None`.
+    /// Lists the manager's decisions and moves for one node, group or shard, or all of them if `about` is `None`.
     ///
     /// # Errors
-    /// `BadRequest` if the subject does not exist.
+    /// `BadRequest` if that node, group or shard does not exist.
     pub async fn explain(&self, about: Option<About>) -> Result<v1::ExplainReply, Error> {
         let message = v1::ExplainRequest { header: None, about };
         self.call(Access::Read, message, rpc!(explain)).await

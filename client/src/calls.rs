@@ -72,7 +72,7 @@ pub(crate) trait Call: Sync {
     fn check(&self) -> Result<(), Error> {
         Ok(())
     }
-    /// Chooses the replica, if the call table allows a choice. `turn` is the client's round-robin counter.
+    /// Chooses which replicas may serve the call, unless it must go to the leader. `turn` is a round-robin counter.
     fn selector(&self, _turn: usize) -> Selector {
         Selector::Leader
     }
@@ -80,13 +80,13 @@ pub(crate) trait Call: Sync {
     fn header(&self, header: Header) -> Header {
         header
     }
-    /// The operation id that a forwarded call came with.
+    /// For a forwarded call, the operation id that its original caller assigned.
     fn op(&self) -> Option<v1::OpId> {
         None
     }
     /// The wire message, without a header.
     fn message(&self) -> Message;
-    /// Decodes the answer.
+    /// Converts the node's reply to the call's result.
     fn decode(&self, answer: Answer, attempts: u32) -> Result<Self::Output, ConvertError>;
     fn receipt(output: &Self::Output) -> &Receipt;
 }
@@ -114,8 +114,8 @@ impl<'a, C: Call> Prepared<'a, C> {
         if needs_leader { Selector::Leader } else { self.call.selector(turn) }
     }
 
-    /// Reconstructs the lost reply of an applied mutation from its status. The result carries the status request's
-    /// receipt, with the mutation's revision.
+    /// Reconstructs the lost reply of an applied mutation from the reply to a status request. The result carries the
+    /// status request's receipt, with the mutation's revision.
     pub(crate) fn recover(&self, status: &OpReport, attempts: u32) -> Option<C::Output> {
         let receipt = Receipt { revision: status.revision, ..status.receipt.clone() };
         let (receipt, version) = (Some((&receipt).into()), status.version.0);
@@ -167,7 +167,7 @@ fn check_ttl(field: &str, ttl: Option<Duration>) -> Result<(), Error> {
     }
 }
 
-/// The remaining TTL at the receipt's shard time. A `deadline_ms` of 0 means that the key does not expire.
+/// The remaining TTL at the time in the receipt. A `deadline_ms` of 0 means that the key does not expire.
 pub(crate) fn expires_in(deadline_ms: u64, receipt: &Receipt) -> Option<Duration> {
     let left_ms = deadline_ms.saturating_sub(receipt.shard_time_ms);
     (deadline_ms != 0).then(|| Duration::from_millis(left_ms))
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn remaining_ttl_uses_receipt_time_and_saturates_at_zero() {
+    fn remaining_ttl_is_measured_at_the_time_in_the_receipt_and_is_never_negative() {
         let receipt = Receipt {
             mode: Mode::Any,
             shard: ShardId(1),

@@ -43,7 +43,7 @@ use crate::pipeline::{Outcome, Pipeline};
 use crate::retry::Failure;
 use crate::wire;
 
-/// How many other nodes are probed when one is unresponsive.
+/// When a node is unresponsive, this many other nodes are asked whether they can reach it.
 const WITNESSES: usize = 4;
 
 /// Larger calls are sent as unary RPCs.
@@ -52,7 +52,7 @@ const MAX_PIPELINED_BYTES: usize = 256 * 1024;
 /// A pending reply.
 pub(crate) type ReplyFuture<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// An address and the identity expected there. Nothing is verified if `cluster` is `None`.
+/// An address, and the cluster and node expected there. Neither is verified if `cluster` is `None`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Destination<'a> {
     pub(crate) addr: &'a str,
@@ -86,7 +86,7 @@ pub(crate) struct Channels {
     clock: Clock,
     dialer: Dialer,
     tasks: Tasks,
-    /// Addresses to probe when a node is unresponsive.
+    /// The addresses of the nodes to ask whether an unresponsive node is still alive.
     witnesses: Mutex<Vec<String>>,
     slots: Mutex<Slots>,
 }
@@ -97,7 +97,7 @@ struct Slots {
     made: u64,
 }
 
-/// Shared, so that calls that need the same new connection wait for one attempt together.
+/// A connection attempt in progress, shared by all calls that need that connection.
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<str>>>>;
 
 #[derive(Clone, Debug)]
@@ -116,7 +116,7 @@ struct Link {
 /// One attempt of a key-value call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallRequest {
-    /// Excludes the operation id, so that pipelined calls can share a header.
+    /// The request header without the operation id, so that pipelined calls can share it.
     pub(crate) header: v1::RequestHeader,
     pub(crate) op: Option<v1::OpId>,
     pub(crate) call: Call,
@@ -125,7 +125,7 @@ pub(crate) struct CallRequest {
 }
 
 impl Channels {
-    /// `is_node`: the client runs inside a node and connects to peer ports.
+    /// Creates an empty pool. `is_node` means that the client runs inside a node and connects to peer ports.
     pub(crate) fn new(env: &Env, is_node: bool) -> Arc<Self> {
         Arc::new(Self {
             clock: env.clock.clone(),
@@ -238,7 +238,7 @@ impl Channels {
         self.link(to, REDIAL_INTERVAL).await.is_ok()
     }
 
-    /// Drops an identified connection to `addr`, so that the address is resolved again.
+    /// Drops the connection to `addr` if its handshake has succeeded, so that the address is resolved again.
     pub(crate) fn disconnect(&self, addr: &str) {
         for connection in self.working() {
             if connection.addr == addr && connection.identified().is_some() {
@@ -247,7 +247,7 @@ impl Channels {
         }
     }
 
-    /// The addresses of the working connections to `cluster`; with `node`, only those that lead to it.
+    /// The addresses of the working connections to `cluster`, or only of those to `node` if it is given.
     pub(crate) fn connected(
         &self,
         cluster: Option<ClusterId>,

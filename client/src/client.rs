@@ -38,9 +38,9 @@ use crate::routes::{RouteCache, Selector};
 use crate::session::{Session, SessionState};
 use crate::stats::{Counters, Stats};
 
-/// Bootstrapping a cluster waits for every node to sync its disk.
+/// The deadline of `init`. It is long because bootstrapping a cluster waits for every node to sync its disk.
 const INIT_DEADLINE: Duration = Duration::from_secs(30);
-/// Writers closed concurrently: enough to hide the round trips when every shard has one, without causing a burst.
+/// How many writers are closed at once: enough to overlap the round trips to many shards, without causing a burst.
 const MAX_CONCURRENT_CLOSES: usize = 64;
 
 /// A client for one cluster. Cheap to clone; clones share routes, connections and writers.
@@ -341,12 +341,12 @@ impl Client {
         Self { inner: Arc::clone(&self.inner), session: Some(session) }
     }
 
-    /// The session's token, if this handle has one.
+    /// The session token, if this handle belongs to a session.
     pub(crate) fn session_token(&self) -> Option<SessionToken> {
         self.session.as_ref().and_then(SessionState::token)
     }
 
-    /// The token to send with a read. Nodes reject a token at any consistency other than `Session`.
+    /// The session token to send with a read. Nodes reject a token at any consistency other than `Session`.
     pub(crate) fn session_for(&self, consistency: &Consistency) -> Option<SessionToken> {
         if *consistency == Consistency::Session { self.session_token() } else { None }
     }
@@ -367,7 +367,7 @@ impl Client {
         }
     }
 
-    /// Merges a receipt into the session, if there is one.
+    /// Records the receipt's revision in the session, if there is one.
     fn observe(&self, receipt: &Receipt) -> Result<(), Error> {
         let Some(session) = &self.session else { return Ok(()) };
         let cluster = self.inner.cache.lock().cluster().unwrap_or_default();

@@ -23,13 +23,13 @@ const PREFIX: &str = "op1";
 pub struct OpIdText {
     /// The cluster that the mutation was sent to.
     pub cluster: ClusterId,
-    /// The shard that the writer was opened in.
+    /// The shard in which the writer (client session) was opened.
     pub shard: ShardId,
     /// The writer's id, which is the revision at which it was opened.
     pub writer: Revision,
     /// The mutation's sequence number within the writer.
     pub seq: u64,
-    /// The token of the mutation's key, which routes the status request even after a shard split.
+    /// The hash of the mutation's routing key, which routes the status request even after a shard split.
     pub token: Token,
 }
 

@@ -47,7 +47,7 @@ enum Mode {
 struct State {
     mode: Mode,
     calls: Calls,
-    /// Set while the transport waits for calls.
+    /// Wakes the transport. Set while the transport waits for calls to send.
     transport: Option<Waker>,
 }
 
@@ -56,7 +56,7 @@ struct Shared {
     connection: Arc<Connection>,
     permits: Semaphore,
     state: Mutex<State>,
-    /// Notified when the first call goes in flight, and when the pipeline closes.
+    /// Notified when the number of calls in flight rises from zero, and when the pipeline closes.
     changed: Notify,
 }
 
@@ -88,7 +88,7 @@ impl Pipeline {
     ) -> Result<Outcome, Failure> {
         let shared = &*self.0;
         let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
-        // Time in the queue reduces the node's work timeout only near the deadline.
+        // The node gets its full work timeout after the call leaves the queue, unless the deadline is too close.
         let latest = limits.total.saturating_sub(MAX_STATUS_RESERVE).max(limits.work);
         let end_us = shared.clock.monotonic_us().saturating_add(micros(latest));
         let work_us = micros(limits.work);
@@ -152,7 +152,7 @@ impl Shared {
                 Mode::Unsupported => Some(Outcome::Unsupported),
             };
             if let Some(rejection) = rejection {
-                // The caller still holds the receiver.
+                // The send cannot fail, because the caller still holds the receiver.
                 let _ = end.send(rejection);
                 return None;
             }

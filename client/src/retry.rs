@@ -14,11 +14,11 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
-/// The work timeout of a read. It exceeds the duration of an election (1 s), so that the client does not abandon a
-/// leader that is about to be confirmed.
+/// How long a node may process a read. It exceeds the duration of an election (1 s), so that the client does not
+/// abandon a leader that is about to be confirmed.
 const READ_WORK_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The work timeout of a mutation with an operation id. It is longer because each retry costs a log entry, and because
-/// a silent node is more often slow than dead: a broken connection is detected immediately.
+/// How long a node may process a mutation with an operation id. It is longer than for a read, because each retry costs
+/// a log entry and a silent node is more often slow than dead: a broken connection is detected immediately.
 const WRITE_WORK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time reserved for the status request. A group with a leader replies within milliseconds, even after a
 /// redirect. Without a leader, no reasonable reserve would be enough.
@@ -39,8 +39,8 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    /// The work timeout of one attempt, given the time `left`. A mutation without an operation id cannot be retried
-    /// once sent, so it gets all of that time.
+    /// How long the node may process one attempt, given the time `left`. A mutation without an operation id cannot be
+    /// retried once sent, so it gets all of that time.
     pub(crate) fn attempt_limit(self, left: Duration) -> Duration {
         match self {
             Self::Read => left.min(READ_WORK_TIMEOUT),
@@ -49,7 +49,7 @@ impl Access {
         }
     }
 
-    /// Whether an attempt was applied, given that its reply reported success but is unusable.
+    /// Whether an attempt was applied, if its reply reported success but could not be decoded.
     pub(crate) fn after_answer(self) -> MayHaveApplied {
         match self {
             Self::Read => MayHaveApplied::No,
@@ -66,16 +66,16 @@ pub(crate) struct TimeBudget {
 }
 
 impl TimeBudget {
-    /// `span` is the call's total time.
+    /// Creates the budget for a call whose total time is `span`.
     pub(crate) fn of(span: Duration) -> Self {
         Self { reserve: (span / 4).min(MAX_STATUS_RESERVE) }
     }
 
-    /// The work timeout of an attempt that starts with `left` remaining. It leaves the reserve, or half of `left` if
-    /// that is less.
+    /// How long the node may process an attempt that starts with `left` remaining. This leaves the time reserved for
+    /// the status request, or half of `left` if that is less.
     ///
-    /// Returns `None` once only the reserve remains, even if no outcome is unknown, because such a late attempt would
-    /// probably end with an unknown outcome.
+    /// Returns `None` once only the reserved time remains, even if no outcome is unknown, because such a late attempt
+    /// would probably end with an unknown outcome.
     pub(crate) fn attempt(self, left: Duration) -> Option<Duration> {
         let usable = left.saturating_sub(self.reserve).max(left / 2);
         (left > self.reserve).then(|| Access::WriteWithId.attempt_limit(usable))
@@ -190,11 +190,11 @@ pub(crate) struct Retry {
     hops: u32,
     backoff: Backoff,
     last: Option<Error>,
-    /// The last error had a `retry_after_ms`.
+    /// Whether the last error asked the client to wait (`retry_after_ms`).
     has_retry_after: bool,
-    /// A node was down or had no quorum. That explains a timeout better than the last, shortened attempt.
+    /// Whether a node was down or had no quorum. That explains a timeout better than the error of the final attempt.
     saw_outage: bool,
-    /// One redirect is normal and does not suggest a missing leader.
+    /// Whether the call has been redirected. A single redirect is normal and does not mean that the leader is missing.
     was_redirected: bool,
 }
 
@@ -214,7 +214,7 @@ impl Retry {
         }
     }
 
-    /// Whether a node requested the current pause.
+    /// Whether a node asked for the current backoff, through `retry_after_ms`.
     pub(crate) fn has_retry_after(&self) -> bool {
         self.has_retry_after
     }
@@ -229,13 +229,13 @@ impl Retry {
         self.applied != MayHaveApplied::No
     }
 
-    /// Records the stage to report if the call times out while it waits locally.
+    /// Records what the call is waiting for inside the client, for the error message if it times out there.
     pub(crate) fn waits(&mut self, stage: &str) {
         let stage = stage.to_owned();
         self.last = Some(Error::refused(ErrorKind::DeadlineExceeded { stage }));
     }
 
-    /// The group has opened a writer, so earlier failures no longer explain a timeout.
+    /// Records that a writer was opened. The group therefore works, and earlier failures no longer explain a timeout.
     pub(crate) fn writer_opened(&mut self) {
         self.saw_outage = false;
         self.waits("opening a writer");
@@ -335,7 +335,7 @@ impl Retry {
         if self.pinned && elsewhere {
             return false;
         }
-        // The attempt's work timeout is shorter than the call's deadline.
+        // Only this attempt timed out. The call may still have time left.
         let is_late = matches!(error.kind, ErrorKind::DeadlineExceeded { .. });
         // Another replica may be fresher, and this one may catch up soon.
         let is_too_old = matches!(error.kind, ErrorKind::TooStale { .. }) && !self.pinned;

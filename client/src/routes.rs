@@ -29,7 +29,7 @@ use annulus_types::{
 const AVOID_US: u64 = 1_000_000;
 /// A node is marked down after it leaves all requests unanswered for this long.
 const MAX_SILENCE_US: u64 = 1_000_000;
-/// Failures within this window count as one broken connection, because many calls share it.
+/// Failures within this window count as one broken connection, because all calls on a connection fail together.
 const SAME_BREAK_US: u64 = 10_000;
 /// Minimum interval between routing table refreshes.
 const MIN_REFRESH_INTERVAL_US: u64 = 200_000;
@@ -58,7 +58,7 @@ pub(crate) struct Target {
     pub(crate) addr: String,
     /// Whether the node at `addr` should forward the call.
     pub(crate) is_detour: bool,
-    /// The latest term in which a leader of the group had replied when this target was chosen.
+    /// The latest Raft term seen in a reply from the group's leader, at the time this target was chosen.
     pub(crate) term: u64,
 }
 
@@ -67,9 +67,9 @@ pub(crate) struct Target {
 struct Health {
     /// The time of the last reply.
     last_reply_us: u64,
-    /// When the first unanswered request since the last reply was sent.
+    /// When the oldest request that is still unanswered was sent. Reset by any reply.
     silent_since_us: Option<u64>,
-    /// When a connection first broke during a request since the last reply.
+    /// When a connection to the node first broke during a request. Reset by any reply.
     broken_us: Option<u64>,
     /// The node is tried last until this time.
     avoided_until_us: u64,
@@ -84,14 +84,14 @@ pub(crate) struct RouteCache {
     /// Leaders learned from replies since each group's route last changed. `None` means that the table's leader is
     /// wrong or unresponsive.
     leaders: BTreeMap<GroupId, Option<NodeId>>,
-    /// The latest term in which a leader of each group has replied.
+    /// For each group, the latest Raft term seen in a reply from its leader.
     terms: BTreeMap<GroupId, u64>,
     health: BTreeMap<NodeId, Health>,
     /// Nodes that have answered at their advertised addresses.
     reached: BTreeSet<NodeId>,
     /// When each node's advertised address started failing.
     outages: BTreeMap<NodeId, u64>,
-    /// Replaces the advertised addresses.
+    /// If set, gives the address to use for a node instead of its advertised address.
     address_of: Option<fn(NodeId) -> String>,
     /// The newest table version seen in any reply, and the node that reported it.
     newest: TableVersion,
@@ -130,7 +130,7 @@ impl RouteCache {
         self.table.as_ref().map(|table| table.version).unwrap_or_default()
     }
 
-    /// Picks the target for `token` after `last` failed. Returns `None` if the table has no suitable node.
+    /// Picks the node for the key hash `token`, after `last` failed. Returns `None` if the table has no suitable node.
     pub(crate) fn target(
         &self,
         token: Token,
@@ -162,7 +162,7 @@ impl RouteCache {
             let order = leader_last(members, turn, self.leader_of(group.id));
             let tried = last.and_then(|last| order.iter().position(|node| *node == last));
             let start = tried.map_or(0, |place| place + 1);
-            // After a rejection, a bypassed replica may be the only one that is fresh enough.
+            // On a retry, also try replicas that are reachable only by forwarding: one may be the only fresh one.
             let is_skipped = |node| {
                 if last.is_some() {
                     !self.is_usable(node, now_us)
@@ -185,7 +185,7 @@ impl RouteCache {
         };
         let node = known.or_else(|| in_turn(&members, start, |node| self.avoids(node, now_us)))?;
         if Some(node) == last && !votes_only {
-            // The only reachable member cannot answer, but a bypassed one may.
+            // The only directly reachable member has failed, so try one that is reachable by forwarding.
             return at(in_turn(&members, start, |node| !self.is_usable(node, now_us))?);
         }
         at(node)
@@ -263,7 +263,7 @@ impl RouteCache {
         true
     }
 
-    /// The latest term in which a leader of the group has replied, or 0 if none has.
+    /// The latest Raft term seen in a reply from the group's leader, or 0 if there was none.
     pub(crate) fn term(&self, group: GroupId) -> u64 {
         self.terms.get(&group).copied().unwrap_or_default()
     }
@@ -274,7 +274,7 @@ impl RouteCache {
             self.mark_alive(target.node, now_us);
         }
         let mut is_elected = false;
-        // A deposed leader may still claim the role in weaker reads, so trust only writes and linearizable reads.
+        // A deposed leader may still call itself leader in other reads, so trust only writes and linearizable reads.
         let is_confirmed = matches!(receipt.mode, Mode::Write | Mode::Linearizable);
         if receipt.role == Role::Leader && is_confirmed {
             self.leaders.insert(target.group, Some(receipt.node));
@@ -372,7 +372,7 @@ impl RouteCache {
         }
     }
 
-    /// Whether the node is tried last.
+    /// Whether the node is tried last, because it is considered down or is reachable only by forwarding.
     pub(crate) fn avoids(&self, node: NodeId, now_us: u64) -> bool {
         self.health.get(&node).is_some_and(|health| now_us < health.avoided_until_us)
             || self.is_bypassed(node, now_us)
@@ -436,7 +436,7 @@ fn merge(held: &RoutingTable, offered: RoutingTable) -> RoutingTable {
     newer
 }
 
-/// Returns the storage nodes of `table` in ring order, starting at `token`.
+/// Returns the storage nodes of `table` in their order on the hash ring, starting at `token`.
 ///
 /// Starting at a shard's first token, this is the order of preference for its initial placement. The routing table
 /// shows where the shard actually is.

@@ -28,7 +28,7 @@ pub struct Session {
     pub(crate) client: Client,
 }
 
-/// The session's shared token. Empty before the first reply.
+/// The session token, shared by all clones of the session. Empty before the first reply.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SessionState(Arc<Mutex<Option<SessionToken>>>);
 
@@ -47,7 +47,7 @@ impl SessionState {
         }
     }
 
-    /// Merges a receipt from `cluster` into the token.
+    /// Records the revision of a receipt from `cluster` in the session token.
     pub(crate) fn observe(&self, cluster: ClusterId, receipt: &Receipt) -> Result<(), Error> {
         self.check(cluster)?;
         let mut session_token = self.0.lock();

@@ -36,23 +36,23 @@ pub(crate) struct Ticket {
     pub(crate) shard: ShardId,
     pub(crate) writer: Revision,
     pub(crate) seq: u64,
-    /// All lower numbers have their results. Retries reuse this value, which stays true and keeps `seq` within the
-    /// window.
+    /// The client has the results of all sequence numbers below this one. Retries reuse the value, which stays true and
+    /// keeps `seq` within the window.
     pub(crate) lowest_unacked: u64,
 }
 
 /// The next step for a call that wants to send a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Send the mutation with this ticket.
+    /// Send the mutation with this sequence number.
     Go(Ticket),
-    /// Wait, because another call is opening a writer or the window is full.
+    /// Wait, because another call is opening a writer or too many sequence numbers are unacknowledged.
     Wait,
     /// Open a writer, then call [`Writers::opened`] or [`Writers::not_opened`].
     Open,
 }
 
-/// How the call that held a ticket ended.
+/// How the call that reserved a sequence number ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// The call has a result or was dropped.
@@ -72,7 +72,7 @@ enum Slot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Writer {
     id: Revision,
-    /// A token in the writer's shard, used to route the close request.
+    /// A key hash that belongs to the writer's shard, used to route the close request.
     token: Token,
     next_seq: u64,
     open: BTreeSet<u64>,
@@ -84,7 +84,7 @@ impl Writer {
     }
 }
 
-/// The current writer of each shard.
+/// The client's current writer (deduplication session) in each shard.
 #[derive(Debug)]
 pub(crate) struct Writers {
     slots: BTreeMap<ShardId, Slot>,
@@ -98,7 +98,7 @@ impl Default for Writers {
 }
 
 impl Writers {
-    /// Requests a ticket for a mutation in `shard`.
+    /// Tries to reserve a sequence number for a mutation in `shard`.
     pub(crate) fn admit(&mut self, shard: ShardId) -> Admission {
         match self.slots.get_mut(&shard) {
             None => {
@@ -132,7 +132,7 @@ impl Writers {
     ) -> Ticket {
         self.not_opened(asked);
         let writer = Writer { id, token, next_seq: 2, open: BTreeSet::from([1]) };
-        // This retires any previous writer.
+        // This replaces any previous writer of the shard, which then takes no new mutations.
         self.slots.insert(opened, Slot::Open(writer));
         Ticket { shard: opened, writer: id, seq: 1, lowest_unacked: 1 }
     }
@@ -144,7 +144,7 @@ impl Writers {
         }
     }
 
-    /// Releases a ticket and returns whether waiting calls may proceed. Tickets of retired writers are ignored.
+    /// Releases a sequence number and returns whether waiting calls may proceed. Ignores tickets of replaced writers.
     pub(crate) fn finish(&mut self, ticket: &Ticket, fate: Fate) -> bool {
         let Some(Slot::Open(writer)) = self.slots.get_mut(&ticket.shard) else { return false };
         if writer.id != ticket.writer {
@@ -163,7 +163,7 @@ impl Writers {
         }
     }
 
-    /// Removes the writers with no mutation in flight, and returns each one's token and id for closing.
+    /// Removes the writers with no mutation in flight, and returns the key hash and id needed to close each one.
     pub(crate) fn take_idle(&mut self) -> Vec<(Token, Revision)> {
         let mut idle = Vec::new();
         self.slots.retain(|_, slot| match slot {

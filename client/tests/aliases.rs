@@ -7,7 +7,7 @@ use annulus_runtime::{Clock, RealDisk, disk};
 use annulus_types::{ClusterId, Error, limits, session};
 
 #[test]
-fn released_constants_keep_their_values() {
+fn renamed_constants_keep_their_values_under_their_old_names() {
     assert_eq!((limits::ENDS_PER_ENTRY, limits::TTL_MS_MOST), (1_000, 3_155_760_000_000));
     assert_eq!((limits::DEADLINE_DEFAULT.as_secs(), limits::DEADLINE_MOST.as_secs()), (5, 60));
     assert_eq!(limits::PIPELINE_BEAT, limits::PIPELINE_KEEPALIVE_INTERVAL);
@@ -16,7 +16,7 @@ fn released_constants_keep_their_values() {
 }
 
 #[tokio::test]
-async fn released_functions_still_work() {
+async fn renamed_functions_can_still_be_called_by_their_old_names() {
     assert!(ClusterId([0; 16]).is_unborn());
     assert!(Headed::header(&v1::OverviewRequest::default()).is_none());
     let status = convert::foreign_status_of(&Error::bad_request("key", "is empty"));

@@ -56,7 +56,7 @@ pub enum Effect {
     Read,
     /// Changes keys. After an unknown outcome it may be retried only with an operation id (W3).
     Mutation,
-    /// Goes through the log but changes no key. It is always safe to retry.
+    /// Goes through the log but changes no key, such as opening a writer. It is always safe to retry.
     Control,
 }
 
@@ -123,17 +123,17 @@ pub trait KvRequest {
         visit: impl FnMut(&'static str, &Bytes) -> Result<(), E>,
     ) -> Result<(), E>;
 
-    /// The request header. A pipelined call has none; it uses the header of its section.
+    /// The request header. A pipelined call has none; it uses the header of its `PipelineSection`.
     fn header(&self) -> Option<&v1::RequestHeader>;
 }
 
-/// A request that has a variant in [`Call`].
+/// A request that can be pipelined, and so has a variant in [`Call`].
 pub trait Pipelined {
     type Reply;
 
     fn into_call(self) -> Call;
     fn answer(reply: Self::Reply) -> Answer;
-    /// Returns `None` if the answer is an error or belongs to another kind of call.
+    /// Extracts this request's reply. Returns `None` if the answer is an error or belongs to another kind of call.
     fn reply(answer: Answer) -> Option<Self::Reply>;
 }
 
@@ -247,12 +247,12 @@ macro_rules! calls {
         }
 
         impl Call {
-            /// The request header. A pipelined call has none; it uses the header of its section.
+            /// The request header. A pipelined call has none; it uses the header of its `PipelineSection`.
             pub const fn header_mut(&mut self) -> &mut Option<v1::RequestHeader> {
                 match self { $(Self::$call(request) => &mut request.header),+ }
             }
 
-            /// The token that selects the shard. A batch uses its first key.
+            /// The key hash that selects the shard. A batch uses its first key.
             #[must_use]
             pub fn token(&self) -> Token {
                 match self { $(Self::$call(request) => request.$first.token()),+ }
@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_unary_rpc_has_a_row() {
+    fn every_unary_rpc_is_listed_in_the_table_of_calls() {
         let files = prost_types::FileDescriptorSet::decode(crate::DESCRIPTORS).unwrap().file;
         let kv = files.iter().flat_map(|file| &file.service).find(|it| it.name() == "Kv").unwrap();
         let unary = kv.method.iter().filter(|method| !method.client_streaming());
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_touches_its_guard_keys_and_routes_by_its_first_key() {
+    fn batch_lists_its_precondition_keys_and_is_routed_by_its_first_key() {
         let (keys, guard_keys) = (vec!["a".into(), "b".into()], vec!["c".into()]);
         let call = v1::BatchRequest { keys, guard_keys, ..Default::default() }.into_call();
         let mut seen = Vec::new();

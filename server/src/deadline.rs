@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeout_units_are_parsed_and_malformed_values_ignored() {
+    fn timeouts_are_parsed_in_every_unit_and_ignored_if_malformed() {
         let read = |text: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", text.parse().unwrap());

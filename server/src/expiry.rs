@@ -36,7 +36,7 @@ use crate::stored::{ExpiryRow, unreadable};
 /// A key that has reached its deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DueKey {
-    /// In shard time.
+    /// The expiry time, on the shard's replicated clock.
     pub(crate) deadline_ms: u64,
     /// The engine key of the value.
     pub(crate) row_key: Bytes,
@@ -47,29 +47,29 @@ pub(crate) struct DueKey {
 /// The in-memory state of a shard's expiry index.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryIndex {
-    /// The lower bound on all deadlines, in shard time.
+    /// A lower bound on all expiry times, on the shard's replicated clock.
     next_ms: Option<u64>,
-    /// A row at the bound was deleted, so the earliest deadline may be later.
+    /// Whether the earliest index row was deleted, so that the earliest expiry time may be later than `next_ms`.
     is_stale: bool,
-    /// No row is before this key. Many keys can share a millisecond, so a scan from the bound alone would have to skip
-    /// the tombstones of all those that earlier entries expired.
+    /// The key at which scans start; no index row is before it. Many keys can expire in the same millisecond, so a scan
+    /// from `next_ms` alone would have to skip the tombstones of all those that have already expired.
     cursor: Bytes,
 }
 
 impl ExpiryIndex {
-    /// Reads the earliest deadline under a prefix from the engine.
+    /// Reads a shard's earliest expiry time from the engine.
     pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
         let next_ms = earliest(engine, key::deadlines_range(prefix))?;
         Ok(Self { next_ms, ..Self::default() })
     }
 
-    /// A lower bound on all deadlines, in shard time. `None` if no key has a deadline.
+    /// A lower bound on all expiry times, on the shard's replicated clock. `None` if no key has a TTL.
     pub(crate) fn next_ms(&self) -> Option<u64> {
         self.next_ms
     }
 
-    /// Recomputes a stale bound if `now_ms` has reached it or the entry has no operations. Call this before the entry
-    /// changes the index.
+    /// Recomputes a stale lower bound if `now_ms` has reached it or the log entry has no operations. Call this before
+    /// the log entry changes the index.
     pub(crate) fn refresh(
         &mut self,
         engine: &dyn Engine,
@@ -81,15 +81,15 @@ impl ExpiryIndex {
             && self.is_stale
             && (is_idle || next_ms <= now_ms)
         {
-            // Start at the bound to skip the tombstones before it.
+            // Start the scan at the old lower bound, to skip the tombstones before it.
             self.next_ms = earliest(engine, self.range_from(prefix, next_ms))?;
             self.is_stale = false;
         }
         Ok(())
     }
 
-    /// Returns up to `max_keys` keys that are due at `now_ms`, in deadline order. The caller must expire them or [put
-    /// them back](Self::put_back). Call this after [`Self::refresh`] and before the entry changes the index.
+    /// Returns up to `max_keys` keys that are due to expire at `now_ms`, earliest first. The caller must expire them or
+    /// [put them back](Self::put_back). Call this after [`Self::refresh`] and before the log entry changes the index.
     pub(crate) fn take_due(
         &mut self,
         engine: &dyn Engine,
@@ -102,7 +102,7 @@ impl ExpiryIndex {
         };
         let later = self.range_from(prefix, now_ms.saturating_add(1));
         let reached = self.range_from(prefix, next_ms).start..later.start.clone();
-        // The extra row provides the next bound.
+        // Read one extra row to learn the next expiry time.
         let rows = in_place(|| engine.rows(reached, max_keys.saturating_add(1)))?;
         if let Some((row, _)) = rows.last() {
             self.cursor = row.clone();
@@ -123,7 +123,7 @@ impl ExpiryIndex {
         self.cursor = key::deadline(&first.row_key, first.deadline_ms);
     }
 
-    /// Adds the deadline of a key that currently has none.
+    /// Adds the expiry time of a key that currently has none.
     pub(crate) fn set(&mut self, row_key: &Bytes, deadline_ms: u64, bytes: u64, batch: &mut Batch) {
         let row = key::deadline(row_key, deadline_ms);
         if row < self.cursor {
@@ -136,7 +136,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Removes the current deadline of a key.
+    /// Removes the current expiry time of a key.
     pub(crate) fn clear(&mut self, row_key: &Bytes, deadline_ms: u64, batch: &mut Batch) {
         batch.delete(key::deadline(row_key, deadline_ms));
         self.is_stale |= self.next_ms == Some(deadline_ms);
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scan_resumes_within_a_millisecond() {
+    fn scan_resumes_where_it_stopped_among_keys_with_the_same_expiry_time() {
         let (engine, prefix) = (MemoryEngine::new(), Prefix(1));
         let keys = [1, 2, 3, 4, 5].map(|name| key::data(prefix, NamespaceId(0), Token(0), &[name]));
         let (mut deadlines, mut batch) = (ExpiryIndex::default(), Batch::default());

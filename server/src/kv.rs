@@ -56,7 +56,7 @@ pub struct Serving {
     pub forward: Arc<dyn Forward>,
 }
 
-/// Empty until the node belongs to a cluster.
+/// Holds the serving state, and is empty until the node belongs to a cluster.
 #[derive(Default)]
 pub struct ServingCell(OnceLock<Arc<Serving>>);
 
@@ -99,8 +99,8 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// A service that answers `NotReady` until the node belongs to a cluster. Disk reads in progress hold about
-    /// `reply_bytes`.
+    /// Creates a service that returns `NotReady` until the node belongs to a cluster. Disk reads in progress use about
+    /// `reply_bytes` of memory in total.
     pub fn new(
         serving: Arc<ServingCell>,
         blocking: Blocking,
@@ -120,7 +120,7 @@ impl KvService {
 }
 
 impl Serving {
-    /// The shard that owns `token`, and its group, if this node hosts them. Does no disk I/O (R3).
+    /// The shard that owns the key hash `token`, and its group, if this node hosts them. Does no disk I/O (R3).
     fn find(&self, token: Token) -> Option<(Arc<Shard>, Arc<Group>)> {
         let shard = self.shards.find(token).filter(|shard| shard.owns(token))?;
         let group = self.host.group(shard.group)?;

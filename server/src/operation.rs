@@ -49,15 +49,15 @@ pub(crate) enum Scope<'a> {
     Key(NamespaceId, &'a Bytes),
     /// A mutation of several keys.
     Keys(NamespaceId, Vec<&'a Bytes>),
-    /// The writer table of the shard that owns the token.
+    /// The writer (client session) table of the shard that owns this key hash.
     Shard(Token),
-    /// Nothing in an existing shard. `shards::apply` handles the operation itself.
+    /// `shards::apply` handles the operation itself: it creates a shard or wraps another operation.
     None,
 }
 
 /// An operation in the log.
 pub(crate) trait Operation: Sized {
-    /// Whether `apply` needs the number in the old value. Otherwise only the metadata of the key is loaded.
+    /// Whether `apply` needs the key's current value parsed as a number. Otherwise only the key's metadata is loaded.
     const READS_NUMBER: bool = false;
 
     fn scope(&self) -> Scope<'_>;
@@ -76,7 +76,7 @@ pub(crate) trait Operation: Sized {
     /// Reads the fields that follow the kind byte. Keys and values share the input buffer.
     fn decode(kind: u8, input: &mut Bytes) -> Result<Self, Undecodable>;
 
-    /// Applies the operation. `keys` are the row keys for its scope, in the same order. Must be deterministic.
+    /// Applies the operation. `keys` are the engine keys for [`Self::scope`], in the same order. Must be deterministic.
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome;
 }
 
@@ -126,7 +126,7 @@ macro_rules! operations {
     };
 }
 
-// Kinds 1 to 12 are taken. Using one twice is an unreachable pattern, which CI rejects.
+// Kind bytes 1 to 12 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -156,12 +156,12 @@ impl Op {
         out.freeze()
     }
 
-    /// Whether it changes keys, and can therefore have an operation id.
+    /// Whether the operation changes keys, and can therefore have an operation id.
     pub(crate) fn is_mutation(&self) -> bool {
         matches!(self.scope(), Scope::Key(..) | Scope::Keys(..))
     }
 
-    /// Upper bound on the keys and writers that will have to expire because of this operation.
+    /// Upper bound on how many keys with a TTL and writers this operation creates, all of which must expire later.
     pub(crate) fn max_expirations(&self) -> usize {
         match self.scope() {
             Scope::Key(..) => 1,
@@ -171,7 +171,7 @@ impl Op {
     }
 }
 
-/// Builds the answer from an outcome and its receipt. Returns `None` if the operation cannot have that outcome.
+/// Builds the reply from an outcome and its receipt. Returns `None` if the operation cannot have that outcome.
 pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Answer> + Send>;
 
 /// What a node must do for a valid call.

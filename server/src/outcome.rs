@@ -40,7 +40,7 @@ impl From<TryGetError> for Undecodable {
 /// The state of a shard right after an operation, as reported in the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// Includes the operation's own change.
+    /// The shard's revision, including the operation's own change.
     pub revision: Revision,
     pub epoch: Epoch,
     pub shard_time_ms: u64,
@@ -64,7 +64,7 @@ pub enum MutationStatus {
     NotApplied,
     /// The client acknowledged the outcome, so it is no longer stored.
     Settled,
-    /// The writer was closed or has expired. The mutation can no longer be applied, but it may have been.
+    /// The writer (client session) was closed or has expired. The mutation can no longer be applied, but may have been.
     WriterExpired,
 }
 
@@ -81,26 +81,26 @@ pub enum Outcome {
         epoch: Epoch,
         shard_time_ms: u64,
     },
-    /// A precondition does not hold. A batch reports its first failed guard.
+    /// A precondition does not hold. A batch reports the first one that failed.
     PreconditionFailed {
         /// The key's version, or `None` if it does not exist.
         current: Option<Revision>,
     },
     /// The shard is not in this group, or does not own the key.
     NotHere,
-    /// The operation id was used for another request, or is settled.
+    /// The operation id was used for another request, was already acknowledged, or was blocked by a status query.
     OpIdReused,
-    /// The writer was closed, has expired or was never opened.
+    /// The writer (client session) was closed, has expired or was never opened.
     WriterExpired,
-    /// The operation id is outside the writer's window.
+    /// The sequence number is outside the range that the writer (client session) may currently use.
     OutsideWindow,
-    /// The shard's writer table is full.
+    /// The shard cannot hold more writers (client sessions).
     WritersFull,
     /// An increment succeeded.
     Counted {
         /// The sum.
         number: i64,
-        /// The revision in it is also the key's new version.
+        /// The shard's state after the increment. Its revision is also the key's new version.
         at: Point,
     },
     /// The sum would be out of bounds or overflow an `i64`.
@@ -111,7 +111,7 @@ pub enum Outcome {
     },
     /// The key's value is not a number.
     NotANumber { at: Point },
-    /// The status of another mutation.
+    /// The result of a status query about another mutation.
     Status { status: MutationStatus, at: Point },
 }
 

@@ -53,7 +53,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Whether `token` is in the shard's range. Reads check this again against the stored record.
+    /// Whether the key hash `token` is in the shard's range. Reads check this again against the stored metadata.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
         let micro = token.micro_slice();
@@ -106,7 +106,7 @@ pub enum ReadResult {
     NotCached,
 }
 
-/// All shards of this node, indexed by their first micro-slice.
+/// All shards of this node, indexed by the start of their hash range.
 pub struct Shards {
     engine: Arc<dyn Engine>,
     by_first: RwLock<BTreeMap<u16, Arc<Shard>>>,
@@ -120,7 +120,7 @@ const NEXT_PREFIX: &str = "next-prefix";
 
 /// A shard's metadata and encoded values, all from one state.
 struct RawRead {
-    /// `None` if the shard does not exist.
+    /// The shard's metadata, or `None` if the shard does not exist.
     head: Option<ShardHead>,
     group_time_ms: u64,
     found: Vec<Option<Bytes>>,
@@ -159,7 +159,7 @@ impl Shards {
         by_first.range(..=token.micro_slice()).next_back().map(|(_, shard)| Arc::clone(shard))
     }
 
-    /// All shards, in order of their slices.
+    /// All shards, in order of their hash ranges.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Shard>> {
         self.by_first.read().values().cloned().collect()
@@ -231,8 +231,8 @@ impl Shards {
         Ok(ReadResult::Found(KeysRead { head, shard_time_ms, values }))
     }
 
-    /// Reads a shard's metadata, the group time and the encoded values from one state. Returns `None` if the read is
-    /// limited to memory and a row is not cached.
+    /// Reads a shard's metadata, the group's replicated clock and the encoded values from one state. Returns `None` if
+    /// the read is limited to memory and a row is not cached.
     fn read_raw(
         &self,
         shard: &Shard,
@@ -266,8 +266,8 @@ impl Shards {
         Ok(Some(RawRead { head, group_time_ms, found: data }))
     }
 
-    /// Allocates a prefix that was never used on this node. The counter is written first, in its own batch, so a crash
-    /// may skip prefixes but never reuses one.
+    /// Allocates an engine key prefix that was never used on this node. The counter is written first, in its own batch,
+    /// so a crash may skip prefixes but never reuses one.
     fn allocate_prefix(&self) -> Result<Prefix, EngineError> {
         let mut next = self.next_prefix.lock();
         let taken = *next;
@@ -292,7 +292,7 @@ impl Shards {
         }
     }
 
-    /// Deletes data that no record or reader refers to (E3, E6), and returns the number of deleted prefixes. Blocks,
+    /// Deletes data that no shard or reader refers to (E3, E6), and returns the number of deleted key prefixes. Blocks,
     /// possibly for a long time. After an error, the next call retries the remaining prefixes.
     pub fn sweep(&self) -> Result<usize, EngineError> {
         let free = self.deletions.take_unpinned();
@@ -325,7 +325,7 @@ pub struct ShardMachine {
     applied: Mutex<MachineState>,
 }
 
-/// The in-memory state of a shard after the last applied entry.
+/// The in-memory state of a shard after the last applied log entry.
 struct ShardState {
     head: ShardHead,
     writers: Writers,
@@ -336,14 +336,14 @@ struct MachineState {
     states: BTreeMap<ShardId, ShardState>,
     /// The shards that the pending engine batch creates.
     created: Vec<Shard>,
-    /// The heads that the pending engine batch changes.
+    /// The shard metadata that the pending engine batch changes.
     changed: Vec<(ShardId, ShardHead)>,
-    /// Every entry may expire at least this many keys and writers (W5). Only tests lower it from [`MAX_EXPIRIES_PER_ENTRY`].
+    /// The minimum number of expirations allowed per log entry (W5): [`MAX_EXPIRIES_PER_ENTRY`], except in tests.
     min_expiry_limit: usize,
 }
 
 impl ShardMachine {
-    /// Loads the records of the group's shards and makes the shards visible to readers.
+    /// Loads the metadata of the group's shards and makes the shards visible to readers.
     pub fn open(group: GroupId, shards: Arc<Shards>) -> Result<Arc<Self>, EngineError> {
         let states = records::load(shards.engine.as_ref(), group)?;
         {
@@ -429,7 +429,7 @@ impl Machine for ShardMachine {
         Box::new(snapshot::SnapshotImport::new(self))
     }
 
-    /// Clears only the in-memory state. The records are deleted with the other rows of the group.
+    /// Clears only the in-memory state. The stored shard metadata is deleted with the other rows of the group.
     fn destroy(&self, _batch: &mut Batch) {
         let mut applied = self.applied.lock();
         applied.states.clear();

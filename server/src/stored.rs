@@ -29,17 +29,17 @@ const EXPIRY_ROW_VERSION: u8 = 1;
 /// A shard's metadata, stored as the first row of its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardHead {
-    /// The node-local prefix of the shard's data (E3).
+    /// The prefix of all engine keys of the shard's data. It differs between nodes (E3).
     pub prefix: Prefix,
-    /// The shard's first micro-slice.
+    /// The start of the shard's hash range, in micro-slices (1/1024 of the hash space each).
     pub first: u16,
-    /// The number of its micro-slices.
+    /// The length of the shard's hash range, in micro-slices.
     pub count: u16,
     /// The number of changes so far (W1).
     pub revision: Revision,
-    /// Increases when the shard's group or slice changes.
+    /// Increases when the shard's group or hash range changes.
     pub epoch: Epoch,
-    /// Shard time minus group time (W5).
+    /// The offset of the shard's clock from the group's replicated clock (W5).
     pub time_offset_ms: i64,
     /// The number of live keys.
     pub keys: u64,
@@ -48,20 +48,20 @@ pub struct ShardHead {
 }
 
 impl ShardHead {
-    /// Whether `token` is in the shard's range.
+    /// Whether the key hash `token` is in the shard's range.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
         let micro = token.micro_slice();
         micro >= self.first && micro - self.first < self.count
     }
 
-    /// Converts group time to shard time.
+    /// Converts a time on the group's replicated clock to the shard's clock.
     #[must_use]
     pub fn shard_time_ms(&self, group_time_ms: u64) -> u64 {
         group_time_ms.saturating_add_signed(self.time_offset_ms)
     }
 
-    /// Converts shard time to group time.
+    /// Converts a time on the shard's clock to the group's replicated clock.
     #[must_use]
     pub fn group_time_ms(&self, shard_time_ms: u64) -> u64 {
         shard_time_ms.saturating_add_signed(self.time_offset_ms.saturating_neg())
@@ -105,7 +105,7 @@ impl ShardHead {
 pub struct Value {
     /// The revision that wrote the value, which is the key's version.
     pub revision: Revision,
-    /// The shard time at which the key expires, or 0 for never.
+    /// When the key expires on the shard's replicated clock, or 0 for never.
     pub deadline_ms: u64,
     /// The client's CRC-32 of `value`.
     pub crc: u32,
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layouts_are_pinned() {
+    fn row_encodings_are_stable() {
         let head = ShardHead {
             prefix: Prefix(1),
             first: 8,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_time_is_group_time_plus_offset() {
+    fn shard_clock_is_the_group_clock_plus_an_offset() {
         for (offset, group_ms, shard_ms) in [(0, 7, 7), (5, 7, 12), (-5, 7, 2)] {
             let head = ShardHead {
                 prefix: Prefix(0),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_owns_only_its_micro_slices() {
+    fn shard_owns_only_the_key_hashes_in_its_range() {
         let head = ShardHead {
             prefix: Prefix(0),
             first: 8,

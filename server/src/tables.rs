@@ -119,7 +119,7 @@ impl Tables {
 /// Returns `table`, but keeps the routes that are newer in `current` (H7).
 fn merged(current: &RoutingTable, mut table: RoutingTable) -> RoutingTable {
     for shard in &mut table.shards {
-        // Epochs are comparable only for the same shard and slice.
+        // Route epochs are comparable only for the same shard and hash range.
         let known = current.shards.get(shard.slice as usize).filter(|known| known.id == shard.id);
         if let Some(known) = known.filter(|it| it.slice == shard.slice && it.epoch > shard.epoch) {
             *shard = known.clone();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_keeps_newer_routes_of_the_old_table() {
+    fn merging_routing_tables_keeps_the_routes_that_are_newer_in_the_old_table() {
         let current = table(5, route(&[1, 2, 4], 40, 0), 3, 8);
         // The manager lost state: its table has a higher version but older routes.
         let back = merged(&current, table(9, route(&[1, 2, 3], 12, 0), 2, 7));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_updates_its_route_unless_it_is_behind() {
+    fn local_replica_updates_its_groups_route_unless_it_is_behind_the_table() {
         let mut same = route(&[1, 2, 3], 12, 0);
         annotate(&mut same, view(&[1, 2, 3], 12));
         assert_eq!((same.leader, same.term, nodes(&same)), (Some(NodeId(2)), 3, vec![1, 2, 3]));

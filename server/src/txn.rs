@@ -34,9 +34,9 @@ pub(crate) struct RowKey {
 pub(crate) struct KeyState {
     pub(crate) version: Revision,
     pub(crate) value_bytes: u64,
-    /// The value as a decimal number. A stored value is parsed only if an operation of the entry needs it.
+    /// The value as a decimal number. A stored value is parsed only if an operation in the log entry needs it.
     pub(crate) number: Option<i64>,
-    /// The shard time at which the key expires, or 0 for never.
+    /// When the key expires on the shard's replicated clock, or 0 for never.
     pub(crate) deadline_ms: u64,
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn parse_number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// The length of the user's part of a row key.
+/// The length of the user's key within an engine key.
 fn key_bytes(row_key: &Bytes) -> u64 {
     row_key.len().saturating_sub(DATA_HEADER) as u64
 }
@@ -56,7 +56,7 @@ pub(crate) struct Txn<'a> {
     pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
     pub(crate) deadlines: &'a mut ExpiryIndex,
-    /// The current state of every key in the entry; `None` if the key does not exist.
+    /// The current state of every key that the log entry touches; `None` if the key does not exist.
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
     pub(crate) shard_time_ms: u64,
@@ -67,7 +67,7 @@ impl Txn<'_> {
         self.states.get(&key.bytes).copied().flatten()
     }
 
-    /// Takes the next revision. A mutation calls this once, before its first change.
+    /// Increments the shard's revision. A mutation calls this once, before its first change.
     pub(crate) fn advance_revision(&mut self) -> Revision {
         self.head.revision.0 += 1;
         self.head.revision
@@ -92,7 +92,7 @@ impl Txn<'_> {
         self.remove_row(key.bytes.clone(), self.get(key));
     }
 
-    /// Deletes an expired key. The index row has all the metadata, so the key is not read.
+    /// Deletes an expired key. Its row in the expiry index has all the metadata, so the key is not read.
     pub(crate) fn expire(&mut self, due: DueKey) {
         let DueKey { deadline_ms, row_key, bytes } = due;
         self.advance_revision();
@@ -101,8 +101,8 @@ impl Txn<'_> {
         self.remove_row(row_key, Some(state));
     }
 
-    /// The deadline of a key that is set now, or 0 without a TTL. Shard time is truncated to milliseconds, so one is
-    /// added to keep the key from expiring early.
+    /// The expiry time of a key that is set now, or 0 without a TTL. The shard's clock is truncated to milliseconds, so
+    /// 1 ms is added to keep the key from expiring early.
     pub(crate) fn deadline_ms(&self, ttl_ms: Option<NonZeroU64>) -> u64 {
         ttl_ms.map_or(0, |ttl_ms| self.shard_time_ms.saturating_add(ttl_ms.get()).saturating_add(1))
     }
@@ -122,7 +122,7 @@ impl Txn<'_> {
         self.states.insert(row_key, None);
     }
 
-    /// Removes the old value of a key from the shard's counts and deadlines.
+    /// Removes the old value of a key from the shard's key and byte counts and from its expiry index.
     fn unindex(&mut self, row_key: &Bytes, old: Option<KeyState>) {
         let Some(old) = old else { return };
         self.head.bytes = self.head.bytes.saturating_sub(old.value_bytes + key_bytes(row_key));

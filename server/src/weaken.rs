@@ -4,11 +4,11 @@
 pub(crate) enum Weaken {
     /// W3: retries are executed again instead of being deduplicated.
     NoDeduplication,
-    /// R5: a session read is served from a state that is older than its token.
+    /// R5: a session read is served from a state that is older than what the session has seen.
     OlderThanSession,
     /// R4: a bounded read is served regardless of staleness.
     OlderThanBound,
-    /// W5: a read hides a key that is past its deadline, even if no entry has expired it yet.
+    /// W5: a read hides a key that is past its expiry time, even if no log entry has removed it yet.
     ReadsCheckTime,
 }
 

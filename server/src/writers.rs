@@ -1,4 +1,4 @@
-//! A shard's writer table, which makes a retried mutation take effect once (W3). Pure.
+//! A shard's table of writers (client sessions), which makes a retried mutation take effect once (W3). Pure.
 //!
 //! # The problem
 //!
@@ -69,9 +69,9 @@ use crate::weaken::{Weaken, Weakened};
 /// Identifies a mutation within its shard (W3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId {
-    /// The revision at which the writer was opened.
+    /// The id of the writer (client session), which is the revision at which it was opened.
     pub writer: Revision,
-    /// The writer's sequence number, starting at 1.
+    /// The mutation's sequence number within the writer, starting at 1.
     pub seq: u64,
     /// The client has received the replies to all lower sequence numbers and will not retry them.
     pub lowest_unacked: u64,
@@ -83,7 +83,7 @@ const ROW_VERSION: u8 = 1;
 const BLOCKED: u8 = 0;
 const RESULT: u8 = 1;
 
-/// The size of a row without its slots.
+/// The size of a writer's row without its per-sequence-number slots.
 const ROW_HEADER_BYTES: usize = 21;
 
 /// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
@@ -114,7 +114,7 @@ pub enum Verdict {
 /// Why the writer table rejects a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The sequence number was used by another request, or is blocked or settled.
+    /// The sequence number was used by another request, blocked by a status query, or already acknowledged.
     OpIdReused,
     /// The writer is not in the table.
     WriterExpired,
@@ -133,7 +133,7 @@ pub enum Lookup {
     Settled,
     /// The writer is not in the table.
     UnknownWriter,
-    /// There is no outcome, and the writer cannot block any more sequence numbers.
+    /// There is no outcome, and status queries have already blocked too many of this writer's sequence numbers.
     TooManyBlocked,
 }
 
@@ -174,13 +174,13 @@ impl Default for Limits {
     }
 }
 
-/// The writer table of one shard.
+/// The writers (client sessions) of one shard, with the stored outcomes of their mutations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writers {
     writers: BTreeMap<Revision, Writer>,
     /// Writers in expiry order: by last use, then by id.
     by_use: BTreeSet<(u64, Revision)>,
-    /// The encoded size of all slots.
+    /// The encoded size of all stored outcomes and blocked sequence numbers.
     result_bytes: u64,
     /// Writers whose rows must be written or deleted.
     changed: BTreeSet<Revision>,
@@ -213,7 +213,7 @@ impl Writers {
         true
     }
 
-    /// The shard time at which the least recently used writer expires.
+    /// When the least recently used writer expires, on the shard's replicated clock.
     #[must_use]
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.by_use.first().map(|(used, _)| used.saturating_add(IDLE_MS))
@@ -248,7 +248,7 @@ impl Writers {
         if self.weakened.is(Weaken::NoDeduplication) { Verdict::Fresh } else { verdict }
     }
 
-    /// Stores the outcome of a mutation that was just executed, and drops the outcomes that it settles.
+    /// Stores the outcome of a mutation that was just executed, and drops the outcomes that it acknowledges.
     pub fn record(&mut self, id: &OpId, hash: RequestHash, outcome: Outcome) {
         let Some(writer) = self.writers.get_mut(&id.writer) else { return };
         if writer.lowest_unacked < id.lowest_unacked {
@@ -265,7 +265,7 @@ impl Writers {
         self.changed.insert(id.writer);
     }
 
-    /// Looks up a sequence number, and blocks it if it has no outcome. Does not update the writer's last-used time.
+    /// Looks up a sequence number, and blocks it for good if it has no outcome. Does not delay the writer's expiry.
     pub fn status(&mut self, id: Revision, seq: u64) -> Lookup {
         let Some(writer) = self.writers.get_mut(&id) else { return Lookup::UnknownWriter };
         if seq < writer.lowest_unacked {

@@ -1,4 +1,4 @@
-//! Forwarding of another caller's request in wire form, for gateways and nodes.
+//! Forwards another caller's protobuf request to the right node. Used by gateways and nodes.
 
 use std::time::Duration;
 

@@ -52,7 +52,7 @@ impl Session {
 pub struct KeyError {
     /// The key that could not be read.
     pub key: Bytes,
-    /// The reason.
+    /// Why the key could not be read.
     pub error: Box<Error>,
 }
 

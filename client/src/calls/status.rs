@@ -21,8 +21,8 @@ impl Client {
     }
 }
 
-/// The outcome of a mutation. It is final, except that the shard forgets results: after the writer is closed or
-/// expires, it reports [`OpState::Ended`].
+/// The outcome of a mutation. It is final, except that the shard forgets results: after the writer (client session) is
+/// closed or expires, the shard reports [`OpState::Ended`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpReport {
     /// Whether the mutation was applied.

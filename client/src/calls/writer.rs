@@ -1,5 +1,5 @@
-//! Opens and closes writers. Both calls are always safe to retry: a duplicate open leaves an idle writer, and closing a
-//! missing writer succeeds.
+//! Opens and closes writers, the client sessions by which a shard deduplicates retries. Both calls are always safe to
+//! retry: a duplicate open leaves an idle writer, and closing a missing writer succeeds.
 
 use annulus_proto::convert::{ConvertError, writer_of};
 use annulus_proto::v1;
@@ -9,13 +9,13 @@ use annulus_types::{Receipt, Revision, Token};
 
 use super::{Call, receipt, unexpected_answer};
 
-/// Opens a writer in the shard that owns a token.
+/// Opens a writer (client session) in the shard that owns a key hash.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenWriter {
     pub(crate) token: Token,
 }
 
-/// A new writer in the receipt's shard.
+/// A newly opened writer. The receipt names its shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Opened {
     pub(crate) writer: Revision,

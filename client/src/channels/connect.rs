@@ -20,8 +20,8 @@ use super::traffic::{Metered, Traffic};
 
 /// Half of the maximum deadline. After a slower connect, no call would have time for its own round trip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between extra dials while the first is pending. TCP backs off too far to notice a recovered network
-/// quickly.
+/// Interval between extra connection attempts while the first is pending. TCP backs off too far to notice a recovered
+/// network quickly.
 pub(super) const REDIAL_INTERVAL: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl Dialer {
         &self,
         addr: &str,
     ) -> Result<(Channel, Arc<Traffic>), Box<dyn StdError + Send + Sync>> {
-        // The adaptive window costs pings and gains nothing for messages of up to 1 MiB.
+        // HTTP/2 adaptive flow control costs pings and gains nothing for messages of up to 1 MiB.
         let mut endpoint = Endpoint::from_shared(format!("http://{addr}"))?
             .http2_adaptive_window(false)
             .initial_stream_window_size(CLIENT_WINDOW_BYTES)

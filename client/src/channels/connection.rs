@@ -29,7 +29,7 @@ use super::traffic::Traffic;
 use super::{Channels, Limits, late};
 use crate::retry::Failure;
 
-/// Silence is counted in ticks instead of elapsed time, so that a stalled client process does not blame the node.
+/// Silence is counted in ticks instead of elapsed time, so that a pause of the client is not mistaken for a dead node.
 const TICK: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial timeout of a probe. It doubles with each retry.
@@ -38,9 +38,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const LIVE_NODE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Network buffers hide the progress of an upload, so an upload is allowed the time it would take at this rate.
 const MIN_UPLOAD_BYTES_PER_SECOND: u32 = 8 * 1024;
-/// Above this round trip, a late reply may be the link's fault.
+/// If the round-trip time exceeds this, a late reply may be caused by the network instead of the node.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(100);
-/// Above this much traffic, a late reply may be the link's fault. Keepalives and probes alone stay below it.
+/// Above this much traffic, a late reply may be caused by congestion. Keepalives and probes alone stay below it.
 const BUSY_BYTES: usize = 8 * 1024;
 
 /// An established connection, shared by all calls to its address.
@@ -52,11 +52,11 @@ pub(crate) struct Connection {
     /// The handshake, which continues even if the calls that wait for it are cancelled.
     pub(super) identity: Shared<BoxFuture<'static, Result<Identity, String>>>,
     pool: Weak<Channels>,
-    /// Set by the handshake, raised by every false alarm, lowered by every faster call.
+    /// The estimated round-trip time. Set by the handshake, raised after a harmless silence, lowered by faster calls.
     round_trip_us: Arc<AtomicU64>,
     /// The size of all unanswered requests.
     request_bytes: AtomicUsize,
-    /// Whether a check found the connection dead. Locked during a check, so that concurrent calls share one.
+    /// Whether probes found the connection dead. Locked while probing, so that concurrent calls share the probes.
     is_dead: Mutex<bool>,
     /// When the last ping returned, and how long it took. Locked during a ping, so that concurrent calls share one.
     last_ping: Mutex<Option<(Instant, Duration)>>,
@@ -128,7 +128,7 @@ impl Connection {
         !self.is_dead.try_lock().is_ok_and(|is_dead| !*is_dead)
     }
 
-    /// Waits for the reply to a request of `bytes`. Waits beyond the work timeout if the link may be causing the delay.
+    /// Waits for the reply to a request of size `bytes`, beyond the work timeout if the network may be at fault.
     pub(crate) async fn wait<T>(
         &self,
         bytes: usize,
@@ -158,7 +158,8 @@ impl Connection {
         }
     }
 
-    /// Resolves when the connection is dead, or was fast and idle for a whole `period` that ended at `due` or later.
+    /// Resolves when the connection is dead, or when the network cannot explain the delay: the connection was fast and
+    /// idle for a whole `period` that ended at `due` or later.
     async fn overdue(&self, mut due: Instant, period: Duration, mut traffic: usize) -> Failure {
         loop {
             let took = tokio::select! {
@@ -201,7 +202,7 @@ impl Connection {
                 if !is_silent() {
                     continue 'silence;
                 }
-                // Requests that pile up later do not explain the silence.
+                // Allow upload time only for the requests that were pending when the silence began.
                 if silence.is_zero() {
                     upload_bytes = self.request_bytes.load(Relaxed);
                 }
@@ -249,7 +250,7 @@ impl Connection {
                 Err(_) => limit *= 2,
             }
         }
-        // A firewall or NAT drops all connections at once. The retry must not wait for each in turn.
+        // A firewall or NAT drops all connections at once. Close all silent ones, so the retry does not wait on each.
         for (received, other) in others {
             if other.traffic.received() == received {
                 other.traffic.close();
@@ -257,12 +258,12 @@ impl Connection {
         }
     }
 
-    /// The extra time this node gets once a probe sent at `began` is answered.
+    /// How much longer to wait for this node after a probe sent at `began` was answered.
     fn grace(&self, began: Instant) -> Duration {
         TICK + (began.elapsed() + self.round_trip()) * 2
     }
 
-    /// Stays pending while no probe is answered.
+    /// Whether the node answers a new probe or another node can reach it. Stays pending while no probe is answered.
     async fn is_node_alive(&self, pool: &Arc<Channels>) -> bool {
         let began = Instant::now();
         let mut answers = pin!(async {

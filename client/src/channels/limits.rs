@@ -37,7 +37,7 @@ impl Limits {
         Self { connect: CONNECT_WAIT.min(total), work: work.min(total), total }
     }
 
-    /// Lets the attempt spend all its time connecting. Use this when it does not delay other attempts.
+    /// Lets the attempt spend all its time connecting. Use this only where other attempts do not wait for it.
     pub(crate) fn patient(self) -> Self {
         Self { connect: self.total, ..self }
     }

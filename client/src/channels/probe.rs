@@ -14,9 +14,9 @@ use tonic::transport::Channel;
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     pub(super) cluster: ClusterId,
-    /// `None` if the node runs an older release.
+    /// The node's id, or `None` if the node runs an older release that does not report it.
     pub(super) node: Option<NodeId>,
-    /// The node's release supports neither probes nor work timeouts.
+    /// Whether the node runs an older release that supports neither probes nor work timeouts.
     pub(super) is_legacy: bool,
     /// The peers that were responding to the node's pings.
     pub(super) live_peers: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! Tests how failed calls are classified. The nodes are unserved in-memory pipes, which stay silent or break.
+//! Tests how failed calls are classified. Connections are in-memory pipes with no server, which stay silent or break.
 
 use std::io;
 use std::net::SocketAddr;
@@ -76,7 +76,7 @@ fn limits() -> Limits {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_share_a_connection_until_it_is_forgotten() {
+async fn calls_share_a_connection_until_it_is_removed_from_the_pool() {
     let (pipes, channels) = channels();
     let first = channels.link(A, SECOND).await.unwrap();
     let second = channels.link(A, SECOND).await.unwrap();
@@ -90,7 +90,7 @@ async fn calls_share_a_connection_until_it_is_forgotten() {
     assert_eq!(
         (fourth.id, *pipes.made.lock()),
         (third.id, 2),
-        "a stale id must not remove the new connection"
+        "removing an old connection's id must not remove the new connection"
     );
 }
 
@@ -105,7 +105,7 @@ async fn concurrent_calls_share_one_connection_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connect_failure_is_unreachable_or_delayed() {
+async fn failure_to_connect_is_classified_as_unreachable_or_delayed() {
     let (pipes, channels) = channels();
     for behavior in [Behavior::Refuse, Behavior::Hang] {
         *pipes.behavior.lock() = behavior;
@@ -128,7 +128,7 @@ async fn connect_failure_is_unreachable_or_delayed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_is_unknown_outcome_and_discards_the_connection() {
+async fn timed_out_call_has_an_unknown_outcome_and_discards_its_connection() {
     let (pipes, channels) = channels();
     let failure = channels.call(A, 0, limits(), get).await.unwrap_err();
     let Failure::NoReply(error) = failure else { panic!("{failure:?}") };

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use annulus_runtime::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The counters wrap around.
+/// The byte counters of one connection. They wrap around on overflow.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     received: AtomicUsize,
@@ -22,7 +22,7 @@ impl Traffic {
         self.received.load(Relaxed)
     }
 
-    /// Bytes in both directions.
+    /// The bytes sent plus the bytes received.
     pub(super) fn total(&self) -> usize {
         self.received().wrapping_add(self.sent.load(Relaxed))
     }

@@ -42,7 +42,7 @@ impl Client {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
-            // Over slow peer links, forwarding to the manager may need longer.
+            // Allow the next attempt twice as long, because forwarding to the manager over a slow link may need it.
             work = work.max(left.saturating_sub(deadline.left().unwrap_or_default()) * 2);
             redirect = inner.redirect_addr(&failure, &addr);
             match retry.after(failure, redirect.is_some(), inner.env.random.u64()) {
@@ -58,7 +58,7 @@ impl Client {
 }
 
 impl Inner {
-    /// The address to try at this turn of the rotation.
+    /// The address to try at position `turn` of the round-robin order.
     fn source(&self, turn: usize) -> String {
         let sources = self.sources();
         let at = turn % sources.len().max(1);

@@ -17,7 +17,7 @@ use crate::channels::{Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::retry::{Backoff, Failure};
 use crate::routes::RouteCache;
 
-/// Short, because a node serves its routing table from memory.
+/// The time a node gets to return its routing table. It is short because the table is served from memory.
 const ROUTES_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for newer routes when the cached ones may still work.
 const MAX_REFRESH_WAIT: Duration = Duration::from_millis(500);
@@ -61,7 +61,7 @@ impl Inner {
                     }
                     drop(guard);
                 });
-                // On a slow link the wait costs as much as the redirect that it might save.
+                // On a slow link, waiting for new routes costs as much as the redirect it might save.
                 if self.channels.has_fast_connection() {
                     let limit = (left / 2).min(MAX_REFRESH_WAIT);
                     drop(tokio::time::timeout(limit, self.refreshing.lock()).await);
@@ -121,7 +121,7 @@ impl Inner {
 
     /// Connects to `node` in the background until its advertised address leads to it.
     pub(super) fn await_node(&self, node: NodeId) {
-        // The connections close with the client.
+        // Hold the pool weakly, so that the connections close when the client is dropped.
         let (channels, cache) = (Arc::downgrade(&self.channels), Arc::clone(&self.cache));
         let clock = self.env.clock.clone();
         self.env.tasks.spawn("await node", OnEnd::Ignore, async move {

@@ -23,7 +23,7 @@ pub(super) struct CallState {
     pub(super) token: Token,
     pub(super) selector: Selector,
     pub(super) deadline: Deadline,
-    /// Set for mutations with an operation id.
+    /// The split of the deadline between attempts and a final status request. Set for mutations with an operation id.
     pub(super) budget: Option<TimeBudget>,
     pub(super) retry: Retry,
     /// The target of the last failed attempt.
@@ -46,7 +46,7 @@ impl CallState {
 
 /// Why the retry loop stopped without a result.
 pub(super) enum Stop {
-    /// The writer expired and no attempt can have been applied, so the call may restart with a new operation id.
+    /// The writer (client session) expired and no attempt can have been applied, so the call may use a new id.
     NewWriter,
     /// The call failed. If the outcome is unknown, a status request may still resolve it.
     Failed(Error),
@@ -136,7 +136,7 @@ impl Inner {
             };
         self.pause(pause, &state.retry, state.last.as_mut(), &state.deadline).await;
         if needs_new_writer {
-            // The writer was at fault, so try the same node again.
+            // The attempt failed because the writer expired, not because of the node, so try the same node again.
             state.last = None;
             return Err(Stop::NewWriter);
         }
@@ -206,12 +206,12 @@ impl Inner {
             return Some(target);
         }
         if let Selector::Node(node) = selector {
-            // No other node may answer, but an endpoint may lead to this one.
+            // A call to a chosen node cannot be forwarded, but an endpoint may connect to that node directly.
             let addr = self.channels.connected(cache.cluster(), Some(node)).pop();
             return Some(Target { addr: addr.unwrap_or(target.addr), ..target });
         }
         let failed = last.filter(|last| last.is_detour).map(|last| last.addr.as_str());
-        // An older release would forward to the same advertised address, so it is the last resort.
+        // A node of an older release would forward to the same unreachable address, so such a node is the last resort.
         let mut connected = self.channels.connected(cache.cluster(), None);
         let is_current = |addr: &String| !self.channels.is_legacy(addr);
         if connected.iter().any(is_current) {
@@ -292,8 +292,8 @@ impl Inner {
         Ok(output)
     }
 
-    /// Resolves when a detour through an older release can be replaced by a direct call. Such a node forwards over
-    /// client addresses, and may spend the whole deadline failing to.
+    /// Resolves when a call that is forwarded by a node of an older release can be sent directly instead. Such a node
+    /// forwards to advertised client addresses, and may spend the whole deadline failing to reach them.
     async fn detour_obsolete(&self, target: &Target) {
         loop {
             tokio::time::sleep(DETOUR_RECHECK_INTERVAL).await;
@@ -315,7 +315,7 @@ impl Inner {
         let now_us = self.now_us();
         let mut cache = self.cache.lock();
         if target.is_detour {
-            // A directly reachable member may know the current leader.
+            // Forget the cached leader, because a directly reachable member may know the current one.
             cache.not_leading(target);
             return (failure, false);
         }
@@ -352,7 +352,7 @@ impl Inner {
         let unprobed = cache.unreachable(target.node, now_us);
         let has_detour =
             cache.is_bypassed(target.node, now_us) && !matches!(selector, Selector::Node(_));
-        // A node that is only slow to connect probably still leads.
+        // A node that is only slow to connect is probably still the leader, so do not mark it down if forwarding works.
         if !(has_detour && matches!(failure, Failure::Delayed(_))) {
             cache.mark_down(target, now_us);
         }
@@ -368,7 +368,7 @@ impl Inner {
     }
 }
 
-/// Whether to try the next replica without a backoff, because this one is too stale or cannot tell.
+/// Whether to try the next replica without a backoff, because this one is too stale or cannot prove its freshness.
 pub(super) fn should_try_next_replica(selector: Selector, failure: &Failure) -> bool {
     let Failure::Reported(error) = failure else { return false };
     let is_behind = matches!(

@@ -29,7 +29,7 @@ use crate::retry::{Access, Failure, Retry, TimeBudget, final_error};
 use crate::routes::{Selector, Target};
 use crate::writers::{Admission, Fate, Ticket, Writers};
 
-/// A client's writers, and a notification for calls that wait for one.
+/// A client's writers (its deduplication sessions with shards), and a notification for calls that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct WriterPool {
     writers: Mutex<Writers>,
@@ -85,7 +85,7 @@ pub(super) struct OpIdGuard<'a> {
 
 impl<'a> OpIdGuard<'a> {
     fn new(writer_pool: &'a WriterPool, ticket: Ticket) -> Self {
-        // A dropped call has no result, but it counts as settled because nobody has its id to look one up.
+        // A dropped call has no result, but its number can be acknowledged because nobody has the id to look one up.
         Self { writer_pool, ticket, sent: 0, fate: Fate::Settled }
     }
 

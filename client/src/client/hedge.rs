@@ -16,7 +16,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use crate::channels::broken;
 use crate::retry::Failure;
 
-/// Longer than a node needs to reply from memory, and short enough that users barely notice.
+/// How long to wait before also trying the next address. Longer than a node needs to reply, yet barely noticeable.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// How long to wait for silent addresses before retrying the failed ones.
@@ -60,7 +60,7 @@ where
     Err(Failure::combine(failures.into_values().collect()))
 }
 
-/// Turns a transport failure into a diagnosis of the address.
+/// Rewrites a transport failure as a message that says what is probably wrong with the address.
 fn diagnose(addr: &str, failure: Failure) -> Failure {
     let why = match &failure {
         Failure::NoReply(Error { kind: ErrorKind::Unimplemented, .. }) => {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_address_costs_one_hedge_delay_and_slow_one_can_still_win() {
+    async fn silent_address_delays_the_request_once_and_a_slow_reply_is_still_accepted() {
         let start = tokio::time::Instant::now();
         let some = addrs(&["silent", "silent", "down", "good", "never tried"]);
         assert_eq!(first_reply(&some, respond).await, Ok(("good", 7)));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_address_does_not_mask_a_recovery_or_an_error_reply() {
+    async fn silent_address_does_not_hide_a_later_success_or_error_from_another_address() {
         let start = tokio::time::Instant::now();
         let some = addrs(&["down", "silent"]);
         let recovers = |addr| respond(if start.elapsed() < RETRY_INTERVAL { addr } else { "good" });
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failure_lists_every_address() {
+    async fn error_lists_why_each_address_failed() {
         let all = first_reply(&addrs(&["down", "peer", "http"]), respond).await.unwrap_err();
         let Failure::Unreachable(why) = all else { panic!("{all:?}") };
         let reasons: Vec<&str> = why.split("; ").collect();

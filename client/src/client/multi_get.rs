@@ -134,7 +134,7 @@ impl Client {
                 inner.pause(pause, &item.retry, item.last.as_mut(), &deadline).await;
             }
         }
-        // No key is pending, so every slot is filled.
+        // No key is pending, so every key has a result.
         Ok(round.answers.into_iter().flatten().collect())
     }
 
@@ -170,9 +170,10 @@ impl Client {
                 }
                 Item::Failed { error } => {
                     let Some(reported) = items.errors.get(error) else {
-                        return Err(
-                            round.failed(index, invalid_reply(target.node, "an error is missing"))
-                        );
+                        return Err(round.failed(
+                            index,
+                            invalid_reply(target.node, "a key's error is missing"),
+                        ));
                     };
                     let is_stale = matches!(reported.kind, ErrorKind::StaleRoute { .. });
                     let about = (error, (!is_stale).then_some(target.group));
@@ -207,7 +208,7 @@ impl Client {
                 }
             };
             let Some((value, version, deadline_ms, receipt)) = answer else {
-                return Err(round.failed(index, invalid_reply(target.node, "a receipt is missing")));
+                return Err(round.failed(index, invalid_reply(target.node, "a key has no receipt")));
             };
             self.observe(receipt).map_err(|error| round.key_error(index, error))?;
             let expires_in = expires_in(deadline_ms, receipt);
@@ -378,7 +379,7 @@ impl Round<'_> {
         Ok((again, longest))
     }
 
-    /// The error at the deadline, taken from the first key with a failed attempt.
+    /// The error to return at the deadline, taken from the first key with a failed attempt.
     fn timeout_error(&self, pending: &[PendingKey]) -> KeyError {
         let failed = pending.iter().find(|item| item.retry.attempts() > 0).or(pending.first());
         let retry = failed.map(|item| item.retry.give_up());

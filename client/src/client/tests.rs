@@ -71,7 +71,7 @@ async fn node_that_refuses_connections_is_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_reply_from_new_leader_ends_all_backoffs() {
+async fn first_reply_from_a_new_leader_ends_the_backoff_of_all_waiting_calls() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     client.put("k", "v").await.unwrap();
@@ -103,7 +103,7 @@ async fn first_reply_from_new_leader_ends_all_backoffs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_without_leader_fails_with_no_quorum_and_not_applied() {
+async fn call_fails_with_no_quorum_and_is_not_applied_if_there_is_no_leader() {
     let cluster = Cluster::start(Some(table(1, None)));
     let client = cluster.client().await;
     for id in 1..=3 {
@@ -122,7 +122,7 @@ async fn call_without_leader_fails_with_no_quorum_and_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_reports_the_last_error() {
+async fn timed_out_call_reports_the_error_of_its_last_attempt() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     for id in 1..=3 {
@@ -145,7 +145,7 @@ async fn failed_precondition_is_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_reads_rotate_across_members() {
+async fn reads_at_consistency_any_rotate_across_the_replicas() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     for _ in 0..6 {
@@ -155,7 +155,7 @@ async fn any_reads_rotate_across_members() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pinned_read_goes_only_to_its_node() {
+async fn read_from_a_chosen_node_is_sent_only_to_that_node() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     let found = client.get("k").consistency(Consistency::Any).from_node(NodeId(3)).await.unwrap();
@@ -172,7 +172,7 @@ async fn pinned_read_goes_only_to_its_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_value_is_an_error() {
+async fn read_fails_if_the_value_does_not_match_its_checksum() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     cluster.script(1, [Action::Corrupt]);
@@ -244,7 +244,7 @@ async fn invalid_key_or_value_is_rejected_before_sending() {
 }
 
 #[test]
-fn endpoints_are_host_and_port() {
+fn endpoints_must_have_the_form_host_and_port() {
     let of = |endpoint: &str| addresses(&[endpoint.to_owned()]).map(|mut all| all.remove(0));
     for (endpoint, address) in [
         ("127.0.0.1:7400", "127.0.0.1:7400"),

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::channels::CallRequest;
 
-/// Small enough that the node can start on one message while the next is being written.
+/// Maximum calls per message: few enough that the node can start on one message while the next is being written.
 const MAX_MESSAGE_CALLS: usize = 512;
 
 /// The outcome of a pipelined call.
@@ -41,7 +41,7 @@ pub(crate) struct Outgoing {
     pub(crate) request: CallRequest,
     /// The deadline for the node's reply, on the monotonic clock.
     pub(crate) end_us: u64,
-    /// The node's work timeout.
+    /// How long the node may spend processing the call.
     pub(crate) work_us: u64,
     pub(crate) bytes: usize,
 }
@@ -152,7 +152,7 @@ impl Calls {
         self.queue.clear();
     }
 
-    /// Completes every call. `end_of` receives whether the transport has taken it.
+    /// Completes every call with the outcome from `end_of`, whose argument says whether the call may have been sent.
     pub(crate) fn end(&mut self, end_of: impl Fn(bool) -> Outcome) {
         self.unanswered = 0;
         self.queue.clear();
@@ -162,12 +162,12 @@ impl Calls {
     }
 }
 
-/// The number of permits that a call of this size needs.
+/// The number of in-flight semaphore permits that a call of this size needs.
 pub(crate) fn permits_for(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, MAX_PERMITS)).unwrap_or(u32::MAX)
 }
 
-/// The permits of one pipeline. A call in flight holds one per [`BYTES_PER_PERMIT`], rounded up.
+/// The size of a pipeline's semaphore. A call in flight holds one permit per [`BYTES_PER_PERMIT`], rounded up.
 pub(crate) const MAX_PERMITS: usize = PIPELINE_CALLS;
 /// Chosen so that all permits together equal the node's byte limit for a stream.
 const BYTES_PER_PERMIT: usize = annulus_types::limits::PIPELINE_BYTES / PIPELINE_CALLS;
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn message_takes_all_queued_calls_with_their_remaining_time() {
+    fn message_contains_all_queued_calls_and_their_remaining_timeouts() {
         let mut calls = Calls::default();
         let ids: Vec<u64> = ["a", "b", "c"].map(|key| add(&mut calls, key).0).into();
         calls.cancel(ids[1]);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn message_ends_at_the_byte_limit() {
+    fn message_takes_no_more_calls_once_it_reaches_the_byte_limit() {
         let mut calls = Calls::default();
         let large = Outgoing { bytes: PIPELINE_MESSAGE_BYTES, ..outgoing("large", true) };
         for next in [large, outgoing("small", true)] {
@@ -244,11 +244,11 @@ mod tests {
         assert!(matches!(taken.try_recv(), Ok(Outcome::Broken)));
         assert!(matches!(queued.try_recv(), Ok(Outcome::NotSent)));
         assert!(calls.take(0).is_none());
-        assert!(calls.cancel(waiting), "an unknown call must count as possibly sent");
+        assert!(calls.cancel(waiting), "a call with an unknown id must count as possibly sent");
     }
 
     #[test]
-    fn stall_fails_only_retryable_calls() {
+    fn stalled_connection_fails_only_the_calls_that_can_be_retried() {
         let mut calls = Calls::default();
         let (_, mut retryable) = add(&mut calls, "a");
         let (end, mut patient) = oneshot::channel();

@@ -68,7 +68,7 @@ fn permanent_errors_are_not_retried() {
 }
 
 #[test]
-fn read_is_retried_after_no_reply_and_never_reports_unknown() {
+fn read_is_retried_after_a_lost_reply_and_never_has_an_unknown_outcome() {
     let mut retry = Retry::new(Access::Read, false);
     assert!(matches!(retry.after(lost(), false, 0), Step::After(_)));
     let late = ErrorKind::DeadlineExceeded { stage: "waiting".to_owned() };
@@ -96,7 +96,7 @@ fn consecutive_redirects_without_backoff_are_bounded() {
 }
 
 #[test]
-fn redirect_fails_a_pinned_call() {
+fn call_to_a_chosen_node_fails_instead_of_following_a_redirect() {
     let mut retry = Retry::new(Access::Read, true);
     assert!(matches!(retry.after(unreachable(), false, 0), Step::After(_)));
     assert!(matches!(retry.after(redirect(), true, 0), Step::Fail(_)));
@@ -109,7 +109,7 @@ fn backoff_doubles_with_jitter_and_honors_retry_after() {
         (0..6).map(|_| backoff.pause(roll).as_millis()).collect::<Vec<_>>()
     };
     assert_eq!(pauses(0), [10, 20, 40, 80, 100, 100]);
-    // The largest roll for a step of n microseconds is n / 2.
+    // For a backoff step of n microseconds, the random number n / 2 gives the longest pause.
     let mut backoff = Backoff::new();
     assert_eq!(backoff.pause(10_000), Duration::from_millis(20));
     assert_eq!(backoff.pause(20_000), Duration::from_millis(40));
@@ -121,7 +121,7 @@ fn backoff_doubles_with_jitter_and_honors_retry_after() {
 }
 
 #[test]
-fn timeout_reports_the_last_error() {
+fn timed_out_call_reports_the_error_of_its_last_attempt() {
     let ended_after = |failures: Vec<Failure>| {
         let mut retry = Retry::new(Access::Write, false);
         for failure in failures {
@@ -181,14 +181,14 @@ fn mutation_with_op_id_is_retried_after_unknown_outcome() {
 }
 
 #[test]
-fn stored_result_resolves_earlier_unknown_attempts() {
+fn deduplicated_result_resolves_the_unknown_outcome_of_earlier_attempts() {
     let failed = ErrorKind::PreconditionFailed { current: Some(annulus_types::Revision(7)) };
     let mut retry = with_op_id();
     assert!(matches!(retry.after(lost(), false, 0), Step::After(_)));
     let step = retry.after(reported(failed.clone()), false, 0);
     assert_eq!(step, Step::Fail(Error::refused(failed.clone())));
 
-    // Without an id, the result describes only the second attempt.
+    // Without an operation id, the result describes only the second attempt.
     let mut retry = Retry::new(Access::Write, false);
     assert!(matches!(retry.after(lost(), false, 0), Step::Fail(_)));
     assert_eq!(
@@ -199,7 +199,7 @@ fn stored_result_resolves_earlier_unknown_attempts() {
 }
 
 #[test]
-fn expired_writer_is_replaced_only_if_nothing_may_have_applied() {
+fn expired_writer_session_is_replaced_only_if_no_attempt_can_have_been_applied() {
     let mut retry = with_op_id();
     assert!(matches!(retry.after(no_leader(), false, 0), Step::After(_)));
     for _ in 0..MAX_REDIRECTS {
@@ -215,7 +215,7 @@ fn expired_writer_is_replaced_only_if_nothing_may_have_applied() {
 }
 
 #[test]
-fn permanent_error_keeps_an_earlier_unknown_outcome() {
+fn outcome_stays_unknown_after_a_later_permanent_error() {
     for (kind, expected) in [
         (ErrorKind::DiskFull, ErrorKind::DiskFull),
         (ErrorKind::OpIdReused, ErrorKind::OpIdReused),
@@ -237,7 +237,7 @@ fn permanent_error_keeps_an_earlier_unknown_outcome() {
 }
 
 #[test]
-fn final_error_kind_matches_the_outcome() {
+fn final_error_kind_depends_on_whether_the_call_may_have_been_applied() {
     use MayHaveApplied::{No, Unknown};
     let late = || ErrorKind::DeadlineExceeded { stage: "here".to_owned() };
     for (kind, applied, expected) in [
@@ -260,7 +260,7 @@ fn final_error_kind_matches_the_outcome() {
 }
 
 #[test]
-fn time_is_reserved_for_the_status_request() {
+fn end_of_the_deadline_is_reserved_for_the_status_request() {
     let ms = Duration::from_millis;
     let limit =
         |budget: TimeBudget, left: u64| budget.attempt(ms(left)).map(|limit| limit.as_millis());
@@ -276,13 +276,13 @@ fn time_is_reserved_for_the_status_request() {
     ] {
         assert_eq!(limit(budget, left), expected, "{left}");
     }
-    // A short deadline reserves a quarter.
+    // With a short deadline, a quarter of it is reserved for the status request.
     let budget = TimeBudget::of(ms(100));
     assert_eq!((limit(budget, 100), limit(budget, 25)), (Some(75), None));
 }
 
 #[test]
-fn failed_writer_open_is_retried_and_never_unknown() {
+fn failure_to_open_a_writer_session_is_retried_and_is_never_an_unknown_outcome() {
     let defect = ErrorKind::Internal { id: String::new() };
     for failure in [lost(), Failure::Reported(Error::unknown(defect)), unreachable(), no_leader()] {
         let mut retry = with_op_id();
@@ -296,7 +296,7 @@ fn failed_writer_open_is_retried_and_never_unknown() {
 }
 
 #[test]
-fn timeout_while_waiting_reports_the_stage() {
+fn timeout_inside_the_client_reports_what_the_call_was_waiting_for() {
     let mut retry = with_op_id();
     retry.waits("waiting for a writer");
     let error = retry.give_up();
@@ -307,7 +307,7 @@ fn timeout_while_waiting_reports_the_stage() {
 }
 
 #[test]
-fn final_timeout_does_not_hide_earlier_errors() {
+fn timeout_of_the_last_attempt_does_not_hide_earlier_errors() {
     let late = || {
         let stage = "waiting for the node".to_owned();
         Failure::NoReply(Error::refused(ErrorKind::DeadlineExceeded { stage }))

@@ -12,13 +12,13 @@ use super::{AVOID_US, RouteCache, Target};
 use crate::channels::Destination;
 
 const MIN_PROBE_PAUSE_US: u64 = 100_000;
-/// Applies to an address that has worked before, where the node is probably restarting.
+/// The longest pause between probes of an address that has worked before, whose node is probably restarting.
 const MAX_PROBE_PAUSE_US: u64 = 1_000_000;
-/// Applies to an address that has never worked.
+/// The longest pause between probes of an address that has never worked.
 const MAX_UNPROVEN_PROBE_PAUSE_US: u64 = 10_000_000;
 
 impl RouteCache {
-    /// Whether this is the client with which a node forwards calls. It never asks others to forward.
+    /// Whether this client runs inside a node to forward calls. Such a client never asks other nodes to forward.
     pub(crate) fn is_forwarder(&self) -> bool {
         self.address_of.is_some()
     }
@@ -43,13 +43,13 @@ impl RouteCache {
         nodes
     }
 
-    /// Ends the outage of `node`.
+    /// Records that `node` is reachable at its advertised address again.
     pub(crate) fn reachable(&mut self, node: NodeId, now_us: u64) {
         self.outages.remove(&node);
         self.mark_alive(node, now_us);
     }
 
-    /// The address to probe and the pause after a failure; `None` if the node has left the cluster.
+    /// The address to probe, and how long to pause if the probe fails. `None` if the node has left the cluster.
     pub(crate) fn next_probe(&self, node: NodeId, now_us: u64) -> Option<(String, Duration)> {
         let addr = self.table.as_ref()?.node(node)?.addr.clone();
         let max_us = if self.reached.contains(&node) {
@@ -68,7 +68,7 @@ impl RouteCache {
         self.outages.get(&node).is_some_and(is_lasting) && !self.is_forwarder()
     }
 
-    /// Sends the call for a bypassed node elsewhere: to one of the `connected` addresses, else to an endpoint. The
+    /// Routes a call for an unreachable node through another one: a `connected` address, or else an endpoint. The
     /// address that `failed` last is used only if there is no other.
     pub(crate) fn detour(
         &self,
@@ -82,7 +82,7 @@ impl RouteCache {
         if others.is_empty() {
             others = self.endpoints.iter().filter(is_other).collect();
         }
-        // The clock spreads the calls, even if it advances by whole milliseconds.
+        // Use the clock to spread calls over the addresses, in a way that also works if it ticks in whole milliseconds.
         let turn = usize::try_from((now_us + now_us / 1_000) % 65_536).unwrap_or_default();
         match others.get(turn % others.len().max(1)).copied().or(connected.first()) {
             Some(addr) => Target { addr: addr.clone(), is_detour: true, ..target },
@@ -97,7 +97,7 @@ impl RouteCache {
         Destination { addr, cluster, node: None }
     }
 
-    /// The address of `target` and the identity expected there.
+    /// The address of `target`, and the cluster and node expected there.
     pub(crate) fn destination<'a>(&self, target: &'a Target) -> Destination<'a> {
         if target.is_detour {
             return self.any_node_at(&target.addr);

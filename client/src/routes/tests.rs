@@ -68,7 +68,7 @@ fn receipt(role: Role, mode: Mode, table_version: u64) -> Receipt {
     }
 }
 
-/// The node that the cache picks after `last`, at time 0.
+/// The node that the cache picks after an attempt at `last` failed, at time 0.
 fn next(cache: &RouteCache, selector: Selector, last: Option<u32>) -> u32 {
     next_at(cache, selector, last, 0)
 }
@@ -78,7 +78,7 @@ fn next_at(cache: &RouteCache, selector: Selector, last: Option<u32>, now_us: u6
 }
 
 #[test]
-fn leader_is_tried_first_then_home_then_others() {
+fn known_leader_is_tried_first_then_the_preferred_leader_then_the_others() {
     assert_eq!(next(&cache(Some(1)), Selector::Leader, None), 1);
     let cache = cache(None);
     assert_eq!(next(&cache, Selector::Leader, None), 2);
@@ -88,7 +88,7 @@ fn leader_is_tried_first_then_home_then_others() {
 }
 
 #[test]
-fn replica_reads_try_the_leader_last_unless_it_is_its_turn() {
+fn replica_reads_try_the_leader_last_unless_round_robin_picks_it_first() {
     let cache = cache(Some(3));
     let order = |turn| {
         let selector = Selector::Replica { turn };
@@ -104,7 +104,7 @@ fn replica_reads_try_the_leader_last_unless_it_is_its_turn() {
 }
 
 #[test]
-fn weak_reads_do_not_update_the_leader() {
+fn only_linearizable_reads_update_the_cached_leader() {
     for (mode, leader) in
         [(Mode::Any, 1), (Mode::Session, 1), (Mode::Bounded, 1), (Mode::Linearizable, 3)]
     {
@@ -115,7 +115,7 @@ fn weak_reads_do_not_update_the_leader() {
 }
 
 #[test]
-fn empty_cache_has_no_target() {
+fn cache_without_a_routing_table_picks_no_node() {
     let cache = RouteCache::new(vec!["a:1".to_owned()]);
     assert_eq!(cache.target(KEY, Selector::Leader, None, 0), None);
     assert!(cache.refresh_due(0));
@@ -123,7 +123,7 @@ fn empty_cache_has_no_target() {
 }
 
 #[test]
-fn redirect_selects_the_next_node() {
+fn redirect_determines_which_node_is_tried_next() {
     let mut cache = cache(Some(1));
     assert!(cache.redirected(&target(1), Some(NodeId(3)), 0));
     assert_eq!(next(&cache, Selector::Leader, Some(1)), 3);
@@ -141,7 +141,7 @@ fn redirect_to_a_down_or_unknown_node_is_not_followed() {
     assert_eq!(next(&cache, Selector::Leader, Some(3)), 1);
     assert!(
         cache.redirected(&target(3), Some(NodeId(2)), AVOID_US),
-        "the node is no longer avoided"
+        "the node is no longer considered down"
     );
     assert!(!cache.redirected(&target(3), Some(NodeId(77)), 0));
     assert!(
@@ -192,7 +192,7 @@ fn timeouts_mark_a_node_down_only_after_sustained_silence() {
 }
 
 #[test]
-fn any_reads_rotate_across_members() {
+fn reads_at_consistency_any_rotate_across_the_replicas() {
     let mut cache = cache(Some(1));
     let turns = |cache: &RouteCache| {
         (0..4).map(|turn| next(cache, Selector::Any { turn }, None)).collect::<Vec<_>>()
@@ -204,7 +204,7 @@ fn any_reads_rotate_across_members() {
 }
 
 #[test]
-fn learners_serve_any_reads_but_not_leader_calls() {
+fn learners_get_reads_at_consistency_any_but_no_calls_meant_for_the_leader() {
     let mut offered = table(1, None, 1);
     offered.groups[0].members[0].role = MemberRole::Learner;
     let mut cache = RouteCache::default();
@@ -214,7 +214,7 @@ fn learners_serve_any_reads_but_not_leader_calls() {
 }
 
 #[test]
-fn pinned_node_is_the_only_target() {
+fn call_to_a_chosen_node_never_goes_to_another_node() {
     let mut cache = cache(Some(1));
     cache.mark_down(&target(3), 0);
     assert_eq!(next(&cache, Selector::Node(NodeId(3)), Some(3)), 3);
@@ -222,7 +222,7 @@ fn pinned_node_is_the_only_target() {
 }
 
 #[test]
-fn replies_update_the_leader() {
+fn reply_to_a_write_updates_the_cached_leader() {
     let mut cache = cache(Some(1));
     cache.answered(&target(3), &receipt(Role::Leader, Mode::Any, 1), 0);
     assert_eq!(next(&cache, Selector::Leader, None), 1, "an `any` read does not prove leadership");
@@ -238,7 +238,7 @@ fn replies_update_the_leader() {
 }
 
 #[test]
-fn newer_table_version_triggers_a_refresh_from_that_node() {
+fn table_is_refreshed_from_the_node_that_reports_a_newer_version() {
     let mut cache = cache(Some(1));
     assert!(!cache.refresh_due(0));
     cache.answered(&target(3), &receipt(Role::Leader, Mode::Write, 2), 0);
@@ -259,7 +259,7 @@ fn newer_table_version_triggers_a_refresh_from_that_node() {
 }
 
 #[test]
-fn stale_route_without_a_newer_table_triggers_a_refresh() {
+fn stale_route_error_triggers_a_refresh_unless_it_carries_a_newer_table() {
     let mut cache = cache(Some(1));
     assert!(!cache.rerouted(None));
     assert!(cache.refresh_due(0));
@@ -270,7 +270,7 @@ fn stale_route_without_a_newer_table_triggers_a_refresh() {
 }
 
 #[test]
-fn older_table_can_contribute_newer_routes() {
+fn newer_routes_are_merged_even_from_a_table_with_an_older_version() {
     let mut cache = RouteCache::default();
     assert!(cache.adopt(table(5, Some(1), 1)));
 
@@ -287,7 +287,7 @@ fn older_table_can_contribute_newer_routes() {
     assert!(!cache.adopt(table(4, Some(1), 1)), "nothing in this table is newer");
     assert!(cache.adopt(table(6, None, 2)), "the version is newer");
     let held = cache.table().expect("a table is cached");
-    assert_eq!(held.groups[0].leader, Some(NodeId(3)), "the same term has the same leader");
+    assert_eq!(held.groups[0].leader, Some(NodeId(3)), "the term's known leader is kept");
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn second_broken_connection_marks_a_node_down() {
     let mut cache = cache(Some(2));
     let leader = |cache: &RouteCache, now_us| next_at(cache, Selector::Leader, None, now_us);
     cache.broken(&target(2), 0);
-    // Other calls on the same connection.
+    // Other calls on the same connection fail too, which counts as the same break.
     cache.broken(&target(2), SAME_BREAK_US);
     assert_eq!(leader(&cache, SAME_BREAK_US), 2, "the node may still be alive");
     assert!(cache.refresh_due(MIN_REFRESH_INTERVAL_US), "the node may have a new address");
@@ -345,7 +345,7 @@ fn down_node_triggers_a_refresh_and_is_tried_at_its_new_address() {
 }
 
 #[test]
-fn first_reply_of_each_term_signals_an_election() {
+fn first_reply_in_a_new_term_is_reported_as_an_election() {
     let mut cache = cache(Some(2));
     let mut answered = |role, mode, term| {
         let receipt = Receipt { term, ..receipt(role, mode, 1) };
@@ -358,13 +358,13 @@ fn first_reply_of_each_term_signals_an_election() {
     assert_eq!(
         answered(Role::Leader, Mode::Write, 4),
         (false, 6),
-        "a late reply from an older term"
+        "a late reply from an older term is not an election"
     );
     assert_eq!(cache.target(KEY, Selector::Leader, None, 0).unwrap().term, 6);
 }
 
 #[test]
-fn previously_working_address_is_bypassed_only_after_the_failover_time() {
+fn address_that_has_worked_is_bypassed_only_if_its_outage_outlasts_a_failover() {
     let mut cache = cache(Some(1));
     cache.mark_alive(NodeId(1), 0);
     assert_eq!(cache.unreachable(NodeId(1), 0), [NodeId(1)]);
@@ -378,7 +378,7 @@ fn previously_working_address_is_bypassed_only_after_the_failover_time() {
 }
 
 #[test]
-fn failing_endpoint_alternates_with_the_advertised_address() {
+fn advertised_address_is_tried_again_when_the_only_endpoint_fails() {
     let mut cache = cache(Some(1));
     cache.endpoints = vec!["tunnel:1".to_owned()];
     assert_eq!(cache.detour(target(1), &[], None, 0).addr, "tunnel:1");

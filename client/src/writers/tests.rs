@@ -12,7 +12,7 @@ fn with_window(window: u64) -> Writers {
     Writers { window, ..Writers::default() }
 }
 
-/// Returns writers with `id` open in `shard` and its first number settled.
+/// Creates a `Writers` in which writer `id` is open in `shard` and its first mutation has completed.
 fn open_in(shard: ShardId, id: u64) -> Writers {
     let mut writers = with_window(4);
     assert_eq!(writers.admit(shard), Admission::Open);
@@ -29,7 +29,7 @@ fn ticket(writers: &mut Writers, shard: ShardId) -> Ticket {
 }
 
 #[test]
-fn one_call_opens_and_the_others_wait() {
+fn one_call_opens_the_writer_session_while_the_others_wait() {
     let mut writers = Writers::default();
     assert_eq!(writers.admit(SHARD), Admission::Open);
     assert_eq!(writers.admit(SHARD), Admission::Wait);
@@ -46,7 +46,7 @@ fn one_call_opens_and_the_others_wait() {
 }
 
 #[test]
-fn another_call_opens_after_a_failed_open() {
+fn another_call_opens_the_writer_session_if_the_first_call_fails() {
     let mut writers = Writers::default();
     assert_eq!(writers.admit(SHARD), Admission::Open);
     writers.not_opened(SHARD);
@@ -57,24 +57,24 @@ fn another_call_opens_after_a_failed_open() {
 }
 
 #[test]
-fn lowest_unacked_handles_out_of_order_completion() {
+fn lowest_unacked_number_stays_correct_when_calls_finish_out_of_order() {
     let mut writers = open_in(SHARD, 9);
     let [two, three] = [(); 2].map(|()| ticket(&mut writers, SHARD));
     assert_eq!((two.seq, two.lowest_unacked), (2, 2));
     assert_eq!((three.seq, three.lowest_unacked), (3, 2));
-    assert!(!writers.finish(&three, Fate::Settled), "number 2 is still open");
+    assert!(!writers.finish(&three, Fate::Settled), "sequence number 2 is still unacknowledged");
     assert_eq!(ticket(&mut writers, SHARD).lowest_unacked, 2);
     assert!(writers.finish(&two, Fate::Settled));
     assert_eq!(ticket(&mut writers, SHARD).lowest_unacked, 4);
 }
 
 #[test]
-fn full_window_blocks_until_the_lowest_number_settles() {
+fn full_window_blocks_new_mutations_until_the_oldest_one_finishes() {
     let mut writers = open_in(SHARD, 9);
     let tickets = [(); 4].map(|()| ticket(&mut writers, SHARD));
     assert_eq!(writers.admit(SHARD), Admission::Wait);
     assert!(!writers.finish(&tickets[3], Fate::Settled));
-    assert_eq!(writers.admit(SHARD), Admission::Wait, "the window begins at the lowest number");
+    assert_eq!(writers.admit(SHARD), Admission::Wait, "the oldest mutation is still pending");
     assert!(writers.finish(&tickets[0], Fate::Settled));
     let next = ticket(&mut writers, SHARD);
     assert_eq!((next.seq, next.lowest_unacked), (6, 3));
@@ -82,31 +82,31 @@ fn full_window_blocks_until_the_lowest_number_settles() {
 }
 
 #[test]
-fn unknown_outcome_retires_the_writer() {
+fn writer_session_takes_no_new_mutations_after_an_unknown_outcome() {
     let mut writers = open_in(SHARD, 9);
     let [two, three] = [(); 2].map(|()| ticket(&mut writers, SHARD));
     assert!(writers.finish(&three, Fate::InDoubt));
     assert_eq!(writers.admit(SHARD), Admission::Open);
     writers.opened(SHARD, SHARD, Revision(10), TOKEN);
-    assert!(!writers.finish(&two, Fate::Settled), "the ticket belongs to the retired writer");
+    assert!(!writers.finish(&two, Fate::Settled), "its writer session was replaced");
     assert!(!writers.finish(&two, Fate::InDoubt));
     let next = ticket(&mut writers, SHARD);
     assert_eq!((next.writer, next.seq, next.lowest_unacked), (Revision(10), 2, 1));
 }
 
 #[test]
-fn expired_writer_is_replaced_once() {
+fn expired_writer_session_is_replaced_only_once() {
     let mut writers = open_in(SHARD, 9);
     let [two, three] = [(); 2].map(|()| ticket(&mut writers, SHARD));
     assert!(writers.finish(&two, Fate::Expired));
     assert_eq!(writers.admit(SHARD), Admission::Open);
     writers.opened(SHARD, SHARD, Revision(10), TOKEN);
-    assert!(!writers.finish(&three, Fate::Expired), "the ticket belongs to the previous writer");
+    assert!(!writers.finish(&three, Fate::Expired), "its writer session was replaced");
     assert_eq!(ticket(&mut writers, SHARD).writer, Revision(10));
 }
 
 #[test]
-fn writer_is_stored_under_the_shard_that_opened_it() {
+fn writer_session_belongs_to_the_shard_in_the_reply_not_the_one_requested() {
     let mut writers = open_in(OTHER, 8);
     assert_eq!(writers.admit(SHARD), Admission::Open);
     let first = writers.opened(SHARD, OTHER, Revision(9), TOKEN);
@@ -116,7 +116,7 @@ fn writer_is_stored_under_the_shard_that_opened_it() {
 }
 
 #[test]
-fn take_idle_removes_only_idle_writers() {
+fn only_writer_sessions_without_mutations_in_flight_are_taken_for_closing() {
     let mut writers = open_in(SHARD, 9);
     assert_eq!(writers.admit(OTHER), Admission::Open);
     let busy = writers.opened(OTHER, OTHER, Revision(3), Token(8));
@@ -128,7 +128,7 @@ fn take_idle_removes_only_idle_writers() {
     assert_eq!(writers.take_idle(), [(Token(8), Revision(3))]);
 }
 
-/// A reference model of the tickets issued so far.
+/// A reference model of the sequence numbers issued so far.
 #[derive(Default)]
 struct Model {
     last: BTreeMap<Revision, u64>,
@@ -182,7 +182,10 @@ fn random_operations_preserve_the_invariants() {
                         model.check(&ticket, WINDOW);
                     }
                     Admission::Open => {
-                        assert!(model.opening.insert(shard), "seed {seed}: two concurrent opens");
+                        assert!(
+                            model.opening.insert(shard),
+                            "seed {seed}: two calls open a writer at once"
+                        );
                     }
                     Admission::Wait => {
                         let is_right =

@@ -144,7 +144,7 @@ impl From<Kind> for ErrorKind {
             Kind::BadRequest(detail) => {
                 Self::BadRequest { field: detail.field, message: detail.message }
             }
-            // The id is only for display, so the error stays valid without it.
+            // The cluster id is only for display, so the error stays valid without it.
             Kind::WrongCluster(detail) => {
                 Self::WrongCluster { actual: cluster_of(&detail.actual).unwrap_or_default() }
             }
@@ -202,7 +202,7 @@ const DETAIL_TYPE: &str = "type.googleapis.com/annulus.v1.ErrorDetail";
 /// Encodes `error` for third-party clients. Their gRPC libraries accept only a `google.rpc.Status` in the details.
 #[must_use]
 pub fn standard_status_of(error: &Error) -> Status {
-    // These clients do not use routing tables.
+    // Third-party clients do not use routing tables, so omit the table.
     let kind = match &error.kind {
         ErrorKind::StaleRoute { .. } => ErrorKind::StaleRoute { routes: None },
         kind => kind.clone(),

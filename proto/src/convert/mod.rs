@@ -86,7 +86,7 @@ pub struct Header {
     pub session: Option<SessionToken>,
     /// Requires a linearizable read to confirm leadership with heartbeats instead of relying on the leader lease.
     pub strict: bool,
-    /// The request has low priority (class 1).
+    /// Whether the request has low priority (`priority` is 1).
     pub yielding: bool,
     /// Requests an explanation of how the call was served.
     pub explain: bool,
@@ -140,7 +140,7 @@ pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<O
     Ok((header, op))
 }
 
-/// Validates the operation id of one call, and that the header suits a call with this effect.
+/// Validates the operation id of one call, and checks that the header is allowed for this kind of call.
 ///
 /// # Errors
 /// `BadRequest` for an operation id on anything but a mutation, and for a session token on a mutation, which always
@@ -203,7 +203,7 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
     })
 }
 
-/// The remedy for a staleness bound of zero.
+/// The advice in the error message for a staleness bound of zero.
 const ZERO_BOUND_HINT: &str = "use the consistency `linearizable` to see every acknowledged write";
 
 fn consistency_of(wire: i32, bound_us: u64) -> Result<Consistency, ConvertError> {

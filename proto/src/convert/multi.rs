@@ -20,7 +20,7 @@ pub enum Item {
         /// The writing client's CRC-32 of the value. It is not verified here.
         crc: u32,
         value: Bytes,
-        /// The shard time at which the key expires, or 0 for never.
+        /// When the key expires on the shard's replicated clock, or 0 for never.
         deadline_ms: u64,
     },
     /// The key does not exist.

@@ -13,9 +13,9 @@ use crate::v1;
 /// Identifies a mutation within its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpId {
-    /// The revision at which the writer was opened.
+    /// The id of the writer (client session), which is the revision at which it was opened.
     pub writer: Revision,
-    /// The writer's sequence number, starting at 1.
+    /// The mutation's sequence number within the writer, starting at 1.
     pub seq: u64,
     /// The client has received the replies to all lower sequence numbers. `seq` exceeds this by less than
     /// [`WRITER_WINDOW`].
@@ -78,7 +78,7 @@ pub enum OpState {
     NotApplied,
     /// The client acknowledged the result, so the shard no longer stores it.
     Settled,
-    /// The writer was closed or has expired. The mutation can no longer be applied, but it may have been.
+    /// The writer (client session) was closed or has expired. The mutation can no longer be applied, but may have been.
     Ended,
 }
 

@@ -141,7 +141,7 @@ fn every_may_have_applied() -> Vec<MayHaveApplied> {
 }
 
 #[test]
-fn errors_round_trip_through_a_status() {
+fn errors_round_trip_through_a_grpc_status() {
     for kind in every_error_kind() {
         for may_have_applied in every_may_have_applied() {
             let error = Error { kind: kind.clone(), may_have_applied, retry_after_ms: 250 };
@@ -162,7 +162,7 @@ fn errors_round_trip_through_a_status() {
 }
 
 #[test]
-fn at_most_eight_codes_are_used() {
+fn errors_map_to_at_most_eight_grpc_codes() {
     let codes: BTreeSet<i32> = every_error_kind()
         .into_iter()
         .map(|kind| i32::from(status_of(&Error::refused(kind)).code()))
@@ -191,7 +191,7 @@ fn unknown_may_have_applied_value_decodes_as_unknown() {
 }
 
 #[test]
-fn transport_status_has_an_unknown_outcome() {
+fn grpc_status_without_details_has_an_unknown_outcome() {
     for code in 1..=16 {
         let error = error_of(&Status::new(Code::from_i32(code), "broken pipe"));
         assert_eq!(error.may_have_applied, MayHaveApplied::Unknown, "code {code}");
@@ -205,7 +205,7 @@ fn transport_status_has_an_unknown_outcome() {
 }
 
 #[test]
-fn oversized_routing_table_is_omitted_from_a_status() {
+fn oversized_routing_table_is_omitted_from_a_grpc_status() {
     let routes = Some(Box::new(table(limits::SHARDS)));
     let status = status_of(&Error::refused(ErrorKind::StaleRoute { routes }));
     assert!(status.details().len() <= MAX_DETAIL_BYTES);
@@ -339,7 +339,7 @@ fn headers_round_trip() {
 }
 
 #[test]
-fn invalid_header_is_rejected_with_its_field_name() {
+fn error_for_an_invalid_header_names_the_field() {
     let bad = |mutate: &dyn Fn(&mut v1::RequestHeader)| {
         let mut wire = v1::RequestHeader::from(&Header::default());
         mutate(&mut wire);
@@ -378,7 +378,7 @@ fn session() -> SessionToken {
 }
 
 #[test]
-fn new_session_needs_no_token() {
+fn first_read_of_a_session_needs_no_session_token() {
     let mut wire = v1::RequestHeader::from(&Header::default());
     wire.consistency = v1::Consistency::Session.into();
     let header = header_of(Some(&wire)).expect("the header is valid for a read");

@@ -24,7 +24,7 @@ use crate::writers::OpId;
 /// What a node knows about a call apart from its arguments.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
-    /// The calls in one section of a pipeline message share it.
+    /// The request header, shared by the calls in one section of a pipeline message.
     pub(super) header: Arc<Header>,
     /// When the node must stop waiting and reply.
     pub(super) deadline: Instant,
@@ -48,7 +48,7 @@ pub(super) fn deadline_for(now: Instant, timeout: Option<Duration>) -> Instant {
     now + working_limit(timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE))
 }
 
-/// A valid call.
+/// A call that has passed validation.
 pub(super) enum Admitted {
     Read(Bytes),
     Write(Write),
@@ -67,7 +67,7 @@ pub(super) struct Write {
     pub(super) answer: BuildAnswer,
 }
 
-/// The checks that follow from the table of calls. Returns the operation id, if there is one.
+/// Validates the operation id and key lengths, which all calls have in common. Returns the operation id, if any.
 pub(super) fn check(
     context: &Context,
     op: Option<&v1::OpId>,
@@ -96,9 +96,9 @@ pub(super) fn admit(
     Ok(match operation::validate(call, context.header.namespace)? {
         Work::Read(key) => Admitted::Read(key),
         Work::Propose { op, shard, answer } => {
-            // Clients retry by the table, so a wrong row could apply a mutation twice.
+            // Clients decide whether to retry from `spec.effect`, so a wrong value could apply a mutation twice.
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
-            let token = token.expect("the table of calls states the operation's effect");
+            let token = token.expect("the call spec and the operation agree on `is_mutation`");
             let body = id.map_or_else(|| op.encode(), |id| op.encode_with_id(id, token));
             Admitted::Write(Write { spec, token, shard, grows: op.grows(), body, answer })
         }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// Replies up to this size are not charged: an open gRPC call takes about as much.
+/// Replies up to this size do not count against the budget, because an open gRPC call uses about as much memory.
 const FREE_BYTES: usize = 16 * 1024;
 /// A connection may hold `1 / SHARES` of the budget.
 const SHARES: usize = 8;
@@ -51,12 +51,12 @@ impl ReplyBudget {
         Self { connection: Arc::new(Semaphore::new(self.share_bytes as usize)), ..self.clone() }
     }
 
-    /// An empty charge for one reply.
+    /// Starts accounting for the memory of one reply.
     pub(super) fn charge(&self) -> Charge<'_> {
         Charge { budget: self, state: Mutex::default() }
     }
 
-    /// The permits for a reply of this size. A reply that exceeds a share takes the whole share.
+    /// The semaphore permits for a reply of this size, capped at one connection's share of the budget.
     fn cost(&self, bytes: usize) -> u32 {
         if bytes <= FREE_BYTES {
             0
@@ -85,7 +85,7 @@ pub(super) struct Reservation {
     node: OwnedSemaphorePermit,
 }
 
-/// Accounts for the values of one reply while they are read.
+/// Counts the values of one reply against the memory budget while they are read.
 pub(super) struct Charge<'a> {
     budget: &'a ReplyBudget,
     state: Mutex<ChargeState>,
@@ -99,7 +99,7 @@ struct ChargeState {
 }
 
 impl Charge<'_> {
-    /// Charges values that were just read. Adding 0 bytes checks whether the charge has already been rejected.
+    /// Counts values that were just read against the budget. Adding 0 bytes checks whether an earlier call failed.
     ///
     /// # Errors
     /// `Overloaded` if the values do not fit. The caller must drop them, and [`Charge::run`] retries the read.
@@ -131,7 +131,7 @@ impl Charge<'_> {
         deadline: Instant,
         read: impl Fn() -> F,
     ) -> Result<T, Error> {
-        // A rejected read stops early, so its size is only a lower bound. The last attempt reserves a whole share.
+        // A read over budget stops early, so it may need more. The last attempt reserves the connection's whole share.
         for min_bytes in [0, VALUE_BYTES, usize::MAX] {
             if min_bytes > 0 {
                 let bytes = std::mem::take(&mut *self.state.lock()).bytes.max(min_bytes);
@@ -148,7 +148,7 @@ impl Charge<'_> {
         Err(overloaded())
     }
 
-    /// The reservation for the finished reply, without any surplus. `None` for a small reply.
+    /// The memory reservation for the finished reply, trimmed to its size. `None` for a small reply.
     pub(super) fn finish(self) -> Option<Reservation> {
         let ChargeState { bytes, held, .. } = self.state.into_inner();
         let (mut held, cost) = (held?, self.budget.cost(bytes) as usize);
@@ -199,7 +199,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Reads values of these sizes and returns the frame that holds their reservation.
+    /// Simulates a reply with values of these sizes, and returns the frame that holds its memory reservation.
     async fn reply(budget: &ReplyBudget, sizes: &[usize], wait: Duration) -> Result<Bytes, Error> {
         let (charge, unsent) = (budget.charge(), Unsent::default());
         let read = || async { sizes.iter().try_for_each(|bytes| charge.add(*bytes)) };
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_waits_until_an_earlier_reply_is_sent() {
+    async fn read_waits_for_memory_until_an_earlier_reply_has_been_sent() {
         let budget = ReplyBudget::new(8 * MIB);
         let unsent = reply(&budget, &[9 * MIB], Duration::ZERO).await.unwrap();
         let mut next = Box::pin(reply(&budget, &[MIB / 8, MIB / 8], Duration::from_secs(60)));

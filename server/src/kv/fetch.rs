@@ -50,7 +50,7 @@ impl ShardKeys {
         if let ReadResult::Found(found) = &mut fetched
             && !freshness::satisfies_session(found.head.revision, self.seen, Weakened::default())
         {
-            // The state is too old for the session, so its values must not use up room in the reply.
+            // The state is too old for the session, so drop its values to leave room in the reply.
             found.values.clear();
         }
         Ok(fetched)

@@ -42,7 +42,7 @@ pub(super) fn should_forward(error: &Error) -> bool {
     concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
-/// Forwards a call, and charges the value that it returns.
+/// Forwards a call, and counts any value that it returns against the reply memory budget.
 pub(super) async fn forward(
     serving: &Serving,
     call: Call,

@@ -21,9 +21,9 @@ pub(super) struct SessionState {
     pub(super) head: Revision,
     /// The highest revision of the shard that the session has seen, or 0.
     pub(super) seen: Revision,
-    /// The wait for new entries has timed out.
+    /// Whether the wait for new log entries has timed out.
     pub(super) waited: bool,
-    /// The state was read after applying the leader's read index.
+    /// Whether the state was read after the replica applied the log up to the leader's read index.
     pub(super) confirmed: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) enum Step {
 /// How to catch up before reading again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CatchUp {
-    /// Wait for new entries.
+    /// Wait for new log entries.
     Wait,
     /// Get a read index from the leader and wait until it is applied.
     Confirm,

@@ -13,7 +13,7 @@ use prometheus::{
 use tokio::time::Instant;
 
 const MODES: [&str; 6] = ["write", "linearizable", "strict", "session", "bounded", "any"];
-/// From a cached read up to the default deadline, in seconds.
+/// Latency histogram buckets in seconds, ranging from a cached read to the default deadline.
 const BUCKETS: [f64; 15] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
 ];
@@ -22,7 +22,7 @@ pub(super) struct RequestMetrics {
     requests: IntCounterVec,
     errors: IntCounterVec,
     durations: HistogramVec,
-    /// Caches the series of each call and mode, so that a request does not have to hash its labels.
+    /// Caches the time series of each call and read mode, so that a request does not have to hash its labels.
     series: Vec<OnceLock<(IntCounter, Histogram)>>,
 }
 

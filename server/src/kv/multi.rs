@@ -45,7 +45,7 @@ pub(super) type Unroutable = (Vec<usize>, Error);
 pub(super) enum Part {
     /// Groups whose leader lease already allows the read.
     Leased(Vec<(GroupKeys, Proof)>),
-    /// One group that still has to prove its freshness.
+    /// One group whose replica must first check that it is fresh enough for the read.
     Single(GroupKeys),
 }
 
@@ -210,7 +210,7 @@ impl Part {
     }
 }
 
-/// The bytes of values after which a multi-get stops reading.
+/// The total size of values at which a multi-get stops reading.
 pub(super) fn value_room(request: &v1::MultiGetRequest) -> usize {
     match request.max_reply_bytes {
         0 => MULTI_GET_BYTES,
@@ -240,7 +240,7 @@ pub(super) fn value_bytes(item: &Item) -> usize {
 }
 
 impl ItemsBuilder {
-    /// All items start as left out.
+    /// Creates a reply in which every key is marked as left out until it gets a result.
     fn new(items: usize) -> Self {
         Self(Items { items: vec![Item::LeftOut; items], ..Items::default() })
     }

@@ -43,11 +43,11 @@ use super::budget::{ReplyBudget, Reservation, Unsent, overloaded};
 use super::metrics::Timer;
 use super::write::{PendingWrite, Routed};
 
-/// The stream takes no new requests while its unsent answers exceed this.
+/// The stream takes no new requests while its unsent replies exceed this size.
 const MAX_UNSENT_BYTES: usize = 4 * 1024 * 1024;
 /// The stream yields after this many messages, so that a flooding client cannot delay the node's heartbeats.
 const MAX_MESSAGES_PER_POLL: usize = 4;
-/// The approximate size of an answer without its values.
+/// The approximate size of a call's reply without its values.
 const ANSWER_OVERHEAD_BYTES: usize = 64;
 
 /// A call that has not been answered yet.
@@ -63,7 +63,7 @@ struct OpenCall {
 #[derive(Default)]
 struct WriteBatch {
     proposals: Vec<(Arc<Group>, Vec<Proposal>)>,
-    /// The tokens of rejected writes. Later writes with the same token must not overtake them.
+    /// The key hashes of rejected writes. Later writes with the same hash must not overtake them.
     blocked: Vec<Token>,
 }
 
@@ -78,7 +78,7 @@ pub struct Pipeline {
     reads: Reads<OpenCall>,
     open_calls: usize,
     open_bytes: usize,
-    /// The last answer of a read job carries the reservation for all of its values.
+    /// The unsent replies. The last reply of a read job carries the memory reservation for all of the job's values.
     answers: VecDeque<(v1::PipelineAnswer, Option<Reservation>)>,
     answers_bytes: usize,
     unsent: Unsent,
@@ -139,7 +139,7 @@ impl Pipeline {
                 self.open_calls >= PIPELINE_CALLS || self.open_bytes + bytes > PIPELINE_BYTES;
             self.open_calls += 1;
             self.open_bytes += bytes;
-            // A read ignores its own operation id, and a write ignores the one in the shared header.
+            // Use the call's own operation id for a write, and the one in the shared header for a read.
             let token = spec.effect.uses_log().then(|| call.token());
             let op = if token.is_some() { op } else { header.and_then(|header| header.op) };
             let started = match &mut context {
@@ -171,7 +171,7 @@ impl Pipeline {
         if let Ok(context) = context
             && !reads.0.is_empty()
         {
-            // The reads finish at about the same time. A caller with an earlier deadline gives up on its own.
+            // The reads run together under the latest deadline. Callers with earlier ones time out on their own.
             let context = Context { deadline: read_deadline, ..context };
             let rejected: Results<OpenCall> = match self.service.serving.get(&context.header) {
                 Ok(serving) => self.reads.start(Arc::clone(serving), context, reads),
@@ -202,7 +202,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Records the results of calls and queues their answers.
+    /// Records the results of calls and queues their replies.
     fn finish(&mut self, results: impl IntoIterator<Item = (OpenCall, Result<Answer, Error>)>) {
         let now = Instant::now();
         for (call, result) in results {

@@ -48,8 +48,8 @@ use crate::shards::{KeysRead, ReadResult};
 use crate::stored::Value;
 use crate::weaken::Weakened;
 
-/// How long a session read waits for new entries before it asks the leader. A healthy follower lags by about one round
-/// trip and one sync.
+/// How long a session read waits for new log entries before it asks the leader. A healthy follower lags by about one
+/// round trip and one disk sync.
 const SESSION_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The result of reading one shard. `values` may cover only the first keys if the reply is full.
@@ -134,7 +134,7 @@ impl GroupRead<'_> {
         let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         let check_age = |age_us| freshness::bounded(limit_us, age_us, Weakened::default());
         let proof = self.local_proof()?;
-        // Fail early, because the staleness only grows during the fetch.
+        // Check the staleness before the fetch too, because it can only grow in the meantime.
         check_age(proof.age_us(&self.group))?;
         let mut results = self.fetch(requests, Mode::Bounded, proof).await;
         for result in &mut results {
@@ -168,7 +168,7 @@ impl GroupRead<'_> {
         let (mut waited, mut confirmed) = (false, None);
         let mut open: Vec<(usize, Arc<ShardKeys>)> = requests.iter().cloned().enumerate().collect();
         loop {
-            // Get this before the fetch, so that an entry applied during the fetch ends the wait at once.
+            // Read the applied index first, so that a log entry applied during the fetch ends the wait at once.
             let applied = self.group.applied_index();
             let proof = match confirmed {
                 Some(proof) => proof,
@@ -216,7 +216,7 @@ impl GroupRead<'_> {
         }
     }
 
-    /// Builds a proof from the replica's own state, without contacting the leader.
+    /// Derives the replica's freshness from its own state, without contacting the leader.
     fn local_proof(&self) -> Result<Proof, Error> {
         self.group.check_caught_up()?;
         let since = self.group.current_as_of();
@@ -224,7 +224,7 @@ impl GroupRead<'_> {
         Ok(Proof { served_by: ServedBy::Local, role, term, since })
     }
 
-    /// Obtains the proof for a linearizable read.
+    /// Confirms that the replica is fresh enough for a linearizable read.
     async fn linearizable_proof(&self, strict: bool) -> Result<Proof, Error> {
         let requested_at = self.scope.serving.env.clock.boot();
         let left = self.scope.context.remaining();
@@ -245,7 +245,7 @@ impl GroupRead<'_> {
 }
 
 impl Proof {
-    /// Builds a proof from a grant that was requested at `requested_at`.
+    /// Derives the replica's freshness from a read permission (lease or read index) requested at `requested_at`.
     fn from_grant(grant: ReadGrant, requested_at: BootTime) -> Self {
         let since = grant.staleness_bound_us.map(|age_us| match grant.served_by {
             // The heartbeat round started after the request, so it covers all earlier writes.
@@ -257,7 +257,7 @@ impl Proof {
         Self { served_by: grant.served_by, role: grant.role, term: grant.term, since }
     }
 
-    /// Returns a proof if the group's leader lease allows a linearizable read without waiting.
+    /// Returns a proof of freshness if the group's leader lease allows a linearizable read without waiting.
     pub(super) fn from_lease(serving: &Serving, group: &Group) -> Option<Self> {
         let requested_at = serving.env.clock.boot();
         Some(Self::from_grant(group.read_grant_now()?, requested_at))

@@ -26,9 +26,9 @@ use super::budget::overloaded;
 const MAX_RUNNING: usize = 64;
 /// The maximum number of running and queued reads.
 const MAX_ADMITTED: usize = 4_096;
-/// A read takes one slot for each multiple of this size that it may return.
+/// A read takes one concurrency slot for each multiple of this size that it may return.
 const SLOT_BYTES: usize = 2 * VALUE_BYTES;
-/// Enough slots for two of the largest reads.
+/// The minimum number of concurrency slots: enough for two of the largest reads.
 const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
 /// Limits the concurrency of disk reads.
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn permits_are_limited_and_held_until_the_read_finishes() {
+    async fn concurrent_reads_are_limited_and_keep_their_permit_until_they_finish() {
         let readers = Readers::bounded(Blocking::Aside, 1, 2);
         let (begun, has_begun) = mpsc::channel();
         let (end, ends) = mpsc::channel::<()>();
@@ -153,7 +153,7 @@ mod tests {
 
     #[tokio::test]
     #[should_panic(expected = "boom")]
-    async fn panic_propagates_to_the_caller() {
+    async fn panic_in_a_read_propagates_to_the_caller() {
         let _ = Readers::new(Blocking::Aside, 0).run(later(), 0, || panic!("boom")).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Serves calls that arrive as RPCs of their own, and forwards them if the caller cannot route.
+//! Serves unary RPCs, and forwards them to the right node if the caller has no routing table.
 
 use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::{standard_status_of, status_of};
@@ -44,7 +44,7 @@ impl KvService {
                 (local, _) => local,
             }
         };
-        // Only the value of a get is charged, so a mutation never runs twice.
+        // Only the value of a get counts against the memory budget, so a mutation is never rerun for lack of memory.
         let result = charge.run(rpc.deadline, attempt).await.flatten();
         self.finish(&rpc, result, charge)
     }
@@ -63,7 +63,7 @@ impl KvService {
             if rpc.has_routes {
                 return Ok(self.read_many(serving, &context, &request, &charge).await);
             }
-            // A local group without a quorum must leave time for the keys on other nodes.
+            // Use only half the time locally, so that a group without a quorum leaves time to forward other keys.
             let deadline = context.deadline - context.remaining() / 2;
             let local = Context { deadline, ..context.clone() };
             let items = self.read_many(serving, &local, &request, &charge).await;
@@ -102,7 +102,7 @@ impl KvService {
         (Rpc { timer, deadline, budget, has_routes }, request)
     }
 
-    /// Builds the response, which stays charged to the reply budget until it is sent.
+    /// Builds the response, which counts against the reply memory budget until it is sent.
     fn finish<T>(
         &self,
         rpc: &Rpc,

@@ -16,7 +16,7 @@ use super::admit::Write;
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 
-/// How long a client should wait when a shard's writer table is full.
+/// How long a client should wait before retrying when a shard cannot hold more writers (client sessions).
 const WRITERS_FULL_RETRY_MS: u32 = 1_000;
 
 /// A write that is ready to be proposed.
@@ -26,7 +26,7 @@ pub(super) struct Routed {
     pub(super) pending: PendingWrite,
 }
 
-/// What is needed to answer a write once it has been applied.
+/// The state needed to reply to a write once it has been applied.
 pub(super) struct PendingWrite {
     pub(super) shard: ShardId,
     replica: ReplicaId,
@@ -58,7 +58,7 @@ impl Serving {
 
 /// Rejects an operation that some replicas of the group might not understand (W8).
 fn check_version(required: u16, replica: impl FnOnce() -> (u16, Role)) -> Result<(), Error> {
-    // Every group is at version 1 or higher, so most calls need not look.
+    // Every group is at state machine version 1 or higher, so most calls skip the lookup.
     match (required > 1).then(replica) {
         Some((version, role)) if version < required => Err(match role {
             Role::Leader => Error::refused(ErrorKind::UnsupportedVersion),
@@ -72,7 +72,7 @@ fn check_version(required: u16, replica: impl FnOnce() -> (u16, Role)) -> Result
 impl PendingWrite {
     pub(super) fn finish(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
         let outcome = Outcome::decode(applied.reply)
-            .map_err(|error| serving.internal_error("cannot decode an outcome", &error))?;
+            .map_err(|error| serving.internal_error("cannot decode a write's outcome", &error))?;
         let Some(at) = outcome.point() else { return Err(self.rejection(serving, outcome)) };
         let receipt = Receipt {
             mode: Mode::Write,
@@ -89,7 +89,7 @@ impl PendingWrite {
             table_version: serving.tables.version(),
         };
         (self.answer)(outcome, (&receipt).into())
-            .ok_or_else(|| serving.internal_error("unexpected outcome", &MismatchedOutcome))
+            .ok_or_else(|| serving.internal_error("cannot build the reply", &MismatchedOutcome))
     }
 
     fn rejection(&self, serving: &Serving, outcome: Outcome) -> Error {
@@ -105,8 +105,8 @@ impl PendingWrite {
             }
             Outcome::OutsideWindow => Error::bad_request(
                 "seq",
-                "no writer of this shard can have used it yet, or the writer has too many status \
-                 requests outstanding",
+                "cannot be looked up: the writer id is newer than any that this shard has issued, or the writer has \
+                    too many status requests for unapplied mutations",
             ),
             Outcome::WritersFull => {
                 let full = Error::refused(ErrorKind::Overloaded);
@@ -117,7 +117,7 @@ impl PendingWrite {
             | Outcome::OutOfBounds { .. }
             | Outcome::NotANumber { .. }
             | Outcome::Status { .. } => {
-                serving.internal_error("unexpected outcome", &MismatchedOutcome)
+                serving.internal_error("cannot build the reply", &MismatchedOutcome)
             }
         }
     }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn call_is_rejected_until_its_group_reaches_the_minimum_version() {
+    fn call_is_rejected_until_its_group_runs_the_required_state_machine_version() {
         let check = |version, role| check_version(3, || (version, role)).map_err(|it| it.kind);
         assert_eq!(check(2, Role::Leader), Err(ErrorKind::UnsupportedVersion));
         assert_eq!(check(2, Role::Follower), Err(ErrorKind::NotLeader { leader: None }));

@@ -1,4 +1,4 @@
-//! Changes several keys atomically, if all guards hold. All changed keys get the same revision (W1).
+//! Changes several keys atomically, if all guards (preconditions) hold. All changed keys get the same revision (W1).
 //!
 //! ```text
 //! kind u8 | namespace u32 | guards u16 | guard... | items u16 | item...
@@ -166,7 +166,7 @@ fn items_of(request: &v1::BatchRequest) -> Result<Vec<Item>, Error> {
 }
 
 impl Operation for Batch {
-    /// The keys of the guards, then those of the items.
+    /// The keys of the preconditions, followed by the keys that the batch changes.
     fn scope(&self) -> Scope<'_> {
         let guards = self.guards.iter().map(|guard| &guard.key);
         let items = self.items.iter().map(|(Item::Put { key, .. } | Item::Delete { key })| key);
@@ -245,7 +245,7 @@ impl Operation for Batch {
             }
         }
         if !self.grows() && item_keys.iter().all(|key| txn.get(key).is_none()) {
-            // It only deletes absent keys.
+            // The batch only deletes keys that do not exist, so nothing changes.
             return txn.done(Revision(0));
         }
         let version = txn.advance_revision();

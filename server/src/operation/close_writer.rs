@@ -1,4 +1,4 @@
-//! Closes a writer and drops its stored outcomes (W3). Closing an unknown writer succeeds.
+//! Closes a writer (client session) and drops its stored outcomes (W3). Closing an unknown writer succeeds.
 //!
 //! ```text
 //! kind u8 | token u32 | writer u64

@@ -15,9 +15,9 @@ pub(super) const KIND: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Create {
-    /// The shard's first micro-slice.
+    /// The start of the shard's hash range, in micro-slices (1/1024 of the hash space each).
     pub first: u16,
-    /// The number of its micro-slices.
+    /// The length of the shard's hash range, in micro-slices.
     pub count: u16,
     pub epoch: Epoch,
 }

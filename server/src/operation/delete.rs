@@ -1,4 +1,4 @@
-//! Deletes a key, optionally only at an expected version. Deleting an absent key takes no revision.
+//! Deletes a key, optionally only at an expected version. Deleting a missing key leaves the revision unchanged.
 //!
 //! ```text
 //! kind u8 | namespace u32 | expect | key

@@ -19,7 +19,7 @@ pub(super) const HEADER_BYTES: usize = 29;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identified {
     pub id: OpId,
-    /// The token of the mutation's keys.
+    /// The hash of the mutation's routing key.
     pub token: Token,
     /// The encoded mutation. A retry must have the same bytes.
     pub body: Bytes,

@@ -1,4 +1,4 @@
-//! Adds to the decimal number in a key. An absent key counts as 0. The key keeps its expiry time.
+//! Adds to the decimal number in a key. A missing key counts as 0. The key keeps its expiry time.
 //!
 //! ```text
 //! kind u8 | namespace u32 | delta i64 | bounds u8 | [min i64] | [max i64] | key

@@ -75,7 +75,7 @@ impl Operation for OpStatus {
     }
 
     fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        // A writer with this id could still be opened, so no answer would be final.
+        // Writer ids are revisions, so a writer with this id could still be opened, and no status would be final.
         if self.writer > txn.head.revision {
             return Outcome::OutsideWindow;
         }
@@ -101,7 +101,7 @@ fn status_of(outcome: Outcome) -> MutationStatus {
             revision: at.revision,
             number: Some(number),
         },
-        // The writer table never holds the last six.
+        // The outcomes from `NotHere` on are never stored. They are listed only to make the match exhaustive.
         Outcome::PreconditionFailed { .. }
         | Outcome::OutOfBounds { .. }
         | Outcome::NotANumber { .. }

@@ -1,4 +1,4 @@
-//! Opens a writer (W3). Its id is the revision that this operation takes.
+//! Opens a writer (client session, W3). This increments the shard's revision, which becomes the writer's id.
 //!
 //! ```text
 //! kind u8 | token u32
@@ -32,7 +32,7 @@ impl Operation for OpenWriter {
         Scope::Shard(self.token)
     }
 
-    /// A client needs a writer even to delete keys from a full disk.
+    /// Allowed on a full disk, because a client needs a writer even to delete keys.
     fn grows(&self) -> bool {
         false
     }

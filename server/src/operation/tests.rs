@@ -1,4 +1,4 @@
-//! Pins the encodings of operations and outcomes.
+//! Checks that the encodings of operations and outcomes do not change.
 
 use std::num::NonZeroU64;
 
@@ -113,7 +113,7 @@ fn pinned() -> Vec<(Op, &'static [u8])> {
 }
 
 #[test]
-fn operations_round_trip_and_their_bytes_are_pinned() {
+fn operations_round_trip_and_their_encoding_is_stable() {
     for (op, bytes) in pinned() {
         assert_eq!(op.encode(), bytes, "{op:?}");
         assert_eq!(Op::decode(Bytes::from_static(bytes)), Ok(op));
@@ -127,7 +127,7 @@ fn operations_round_trip_and_their_bytes_are_pinned() {
 #[test]
 fn truncated_input_and_trailing_bytes_are_rejected() {
     for (op, bytes) in pinned() {
-        // These end with a field of arbitrary length.
+        // These operations end with a field of arbitrary length.
         let open_end = match op {
             Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
             Op::Identified(Identified { .. }) => Some(put().encode().len()),
@@ -143,7 +143,7 @@ fn truncated_input_and_trailing_bytes_are_rejected() {
 }
 
 #[test]
-fn encode_with_id_matches_the_identified_wrapper() {
+fn encoding_with_an_operation_id_equals_wrapping_and_then_encoding() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
         let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
@@ -152,14 +152,14 @@ fn encode_with_id_matches_the_identified_wrapper() {
 }
 
 #[test]
-fn max_encoded_bytes_is_an_upper_bound() {
+fn encoded_size_never_exceeds_its_estimate() {
     for (op, bytes) in pinned() {
         assert!(op.max_encoded_bytes() >= bytes.len(), "{op:?}");
     }
 }
 
 #[test]
-fn outcomes_round_trip_and_their_bytes_are_pinned() {
+fn outcomes_round_trip_and_their_encoding_is_stable() {
     let at = Point { revision: Revision(7), epoch: Epoch(1), shard_time_ms: 8 };
     let point = b"\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x08";
     let status = |status| Outcome::Status { status, at };

@@ -29,10 +29,10 @@ use crate::stored::{ShardHead, VALUE_HEADER_BYTES, Value};
 use crate::txn::{KeyState, RowKey, Txn, parse_number};
 use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
 
-/// The number of old values that are read at a time. It is small because each may have the maximum size.
+/// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
 const VALUES_PER_READ: usize = 32;
 
-/// The operation id of a mutation, with its token and request hash.
+/// The operation id of a mutation, with its key hash and request hash.
 struct MutationId {
     id: OpId,
     token: Token,
@@ -45,7 +45,7 @@ struct DecodedOp {
     /// `None` if the operation cannot be decoded, because of a newer version or a bug. Every replica of this version
     /// rejects it in the same way (W8).
     op: Option<Op>,
-    /// Empty if the shard did not exist before this entry.
+    /// The operation's engine keys. Empty if the shard did not exist before this log entry.
     keys: Vec<RowKey>,
 }
 
@@ -63,19 +63,19 @@ impl DecodedOp {
     }
 }
 
-/// The state that the operations of one entry share.
+/// The state that the operations of one log entry share.
 struct Entry<'a> {
     group_time_ms: u64,
-    /// The entry has no operations.
+    /// Whether the log entry has no operations.
     is_idle: bool,
-    /// How many more keys and writers the entry may expire.
+    /// How many more expired keys and writers may be removed while this log entry is applied.
     expiries_left: usize,
     key_states: HashMap<Bytes, Option<KeyState>>,
     batch: &'a mut Batch,
 }
 
 impl ShardMachine {
-    /// Applies the operations of one entry and returns an encoded outcome for each.
+    /// Applies the operations of one log entry and returns an encoded outcome for each.
     pub(super) fn apply_entry(
         &self,
         at: &ApplyContext,
@@ -124,7 +124,7 @@ impl ShardMachine {
         Ok(replies)
     }
 
-    /// Fills in the row keys of `steps` and loads their current state from the engine.
+    /// Fills in the engine keys of `steps` and loads their current state.
     fn load_keys(
         &self,
         shards: &BTreeMap<ShardId, ShardState>,
@@ -161,12 +161,12 @@ impl ShardMachine {
         let engine = &self.shards.engine;
         match engine.get_cached(&[], keys, usize::MAX)? {
             Some(values) => Ok(values),
-            // A disk read may block behind a sync.
+            // A disk read may block while the engine syncs, so tell the runtime.
             None => in_place(|| engine.get(keys)),
         }
     }
 
-    /// Creates an empty shard under a new prefix.
+    /// Creates an empty shard under a new engine key prefix.
     fn create(&self, first: u16, count: u16, epoch: Epoch) -> Result<ShardState, EngineError> {
         let prefix = self.shards.allocate_prefix()?;
         let head = ShardHead {
@@ -182,7 +182,7 @@ impl ShardMachine {
         Ok(ShardState { head, writers: Writers::default(), deadlines: ExpiryIndex::default() })
     }
 
-    /// Adds the changed record rows to the batch.
+    /// Adds the changed shard metadata and writer rows to the engine batch.
     fn store(
         &self,
         shards: &mut BTreeMap<ShardId, ShardState>,
@@ -217,16 +217,16 @@ fn key_state_of(stored: Bytes, is_numeric: bool) -> Result<KeyState, EngineError
     Ok(KeyState { version, value_bytes: bytes, number, deadline_ms })
 }
 
-/// How many keys and writers an entry may expire: at least twice as many as it can add, so a backlog shrinks under any
-/// load. Rejected operations count too, so the limit depends only on the entry's bytes and is the same on all replicas.
+/// The maximum number of expired keys and writers that one log entry removes: at least twice as many as it can add, so
+/// a backlog shrinks under any load. Rejected operations count too, so all replicas derive the same limit.
 fn expiry_limit(min: usize, steps: &[DecodedOp]) -> usize {
     let keys: usize =
         steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
     min.max(2 * keys)
 }
 
-/// Expires due keys and writers up to the entry's limit, starting with the most overdue shard. Returns the shards whose
-/// revision changed.
+/// Removes expired keys and writers up to the log entry's limit, starting with the most overdue shard. Returns the
+/// shards whose revision changed.
 fn expire_due(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
@@ -259,14 +259,14 @@ fn expire_due(
 }
 
 impl ShardState {
-    /// A lower bound on the next expiry of a key or writer, in shard time. After [`ExpiryIndex::refresh`] it is exact
-    /// if it has been reached.
+    /// A lower bound on when the next key or writer expires, on the shard's replicated clock. After
+    /// [`ExpiryIndex::refresh`] it is exact if that time has been reached.
     pub(super) fn next_expiry_ms(&self) -> Option<u64> {
         let expiries = [self.deadlines.next_ms(), self.writers.next_expiry_ms()];
         expiries.into_iter().flatten().min()
     }
 
-    /// Expires this shard's due keys and writers in deadline order, up to the entry's limit.
+    /// Removes this shard's expired keys and writers, earliest first, up to the log entry's limit.
     fn expire_due(
         &mut self,
         engine: &dyn Engine,
@@ -305,7 +305,7 @@ impl ShardState {
         Point { revision, epoch, shard_time_ms: self.head.shard_time_ms(group_time_ms) }
     }
 
-    /// Executes one operation, or rejects it if this shard does not own its keys or token.
+    /// Executes one operation, or rejects it if its keys or key hash belong to another shard.
     fn execute(
         &mut self,
         mutation: Option<MutationId>,
@@ -327,7 +327,7 @@ impl ShardState {
         keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Outcome {
-        // The shard may have been created earlier in this entry.
+        // The keys are not loaded yet if the shard was created earlier in this log entry.
         let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
         let is_ours = |token: Token| {
             self.head.owns(token)
@@ -354,7 +354,7 @@ impl ShardState {
     }
 }
 
-/// The row keys for the scope of a mutation.
+/// The engine keys that a mutation reads or changes.
 pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
     let row_key = |namespace, user_key: &Bytes| {
         let token = token_of(user_key);

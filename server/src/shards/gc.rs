@@ -23,11 +23,11 @@ struct PendingDeletion {
     reader: Weak<Shard>,
 }
 
-/// The prefixes that are waiting to be deleted.
+/// The engine key prefixes whose data is waiting to be deleted.
 pub(super) struct PendingDeletions(Mutex<Vec<PendingDeletion>>);
 
 impl PendingDeletions {
-    /// Queues prefixes that have no readers.
+    /// Creates the queue from key prefixes that have no readers.
     pub(super) fn new(prefixes: Vec<Prefix>) -> Self {
         let deletions =
             prefixes.into_iter().map(|prefix| PendingDeletion { prefix, reader: Weak::new() });
@@ -38,7 +38,7 @@ impl PendingDeletions {
         self.0.lock().push(PendingDeletion { prefix, reader });
     }
 
-    /// Removes and returns the prefixes that have no readers left.
+    /// Removes and returns the key prefixes that have no readers left.
     pub(super) fn take_unpinned(&self) -> Vec<Prefix> {
         let mut free = Vec::new();
         self.0.lock().retain(|deletion| {
@@ -52,26 +52,26 @@ impl PendingDeletions {
     }
 }
 
-/// The result of scanning the engine's prefixes at startup.
+/// The result of scanning the engine's key prefixes at startup.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PrefixScan {
-    /// Prefixes that have data but no record.
+    /// Key prefixes that have data but belong to no shard.
     pub(super) orphans: Vec<Prefix>,
-    /// Higher than every prefix that has a record or data.
+    /// Higher than every key prefix that belongs to a shard or has data.
     pub(super) next: u64,
 }
 
-/// Finds the prefixes that have data but no record. Costs one seek per shard and one per gap between referenced
-/// prefixes, and reads no shard data.
+/// Finds the key prefixes that have data but belong to no shard. Costs one seek per shard and one per gap between the
+/// shards' prefixes, and reads no shard data.
 pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineError> {
     let mut referenced = BTreeSet::new();
     // Skip the manager, which is the first group and has no shards.
     let mut records = key::records_range(GroupId(GroupId::MANAGER.0 + 1)).start
         ..key::records_range(GroupId(u64::MAX)).end;
     while let Some((record, stored)) = engine.rows(records.clone(), 1)?.into_iter().next() {
-        // The head is the first row of a record.
+        // The first row of a shard's record holds its metadata.
         let Some(RecordKey { group, shard, part: HEAD, rest: [] }) = parse_key(&record) else {
-            return Err(unreadable("shard record has no head row"));
+            return Err(unreadable("shard record has no metadata row"));
         };
         referenced.insert(ShardHead::decode(stored).map_err(unreadable)?.prefix);
         records.start = key::record_range(group, shard).end;
@@ -88,7 +88,7 @@ pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineErr
     Ok(PrefixScan { orphans, next })
 }
 
-/// The prefixes that have data in a range, in order.
+/// The key prefixes that have data in a range, in order.
 fn prefixes_in(engine: &dyn Engine, mut rest: Range<Bytes>) -> Result<Vec<Prefix>, EngineError> {
     let mut found = Vec::new();
     while !rest.is_empty()

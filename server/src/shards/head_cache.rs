@@ -1,4 +1,4 @@
-//! Caches a group's shard heads and group time, so that a read fetches only its values from the engine.
+//! Caches a group's shard metadata (heads) and replicated clock, so that a read fetches only values from the engine.
 //!
 //! The cache works like a seqlock. A reader gets the head and time, reads the values, and then checks with
 //! [`HeadCache::is_current`] that no entry was being applied in between. If the check fails, it reads everything from
@@ -19,10 +19,10 @@ use parking_lot::RwLock;
 
 use crate::stored::ShardHead;
 
-/// The cached heads and time of one group.
+/// The cached shard metadata and replicated clock of one group.
 #[derive(Debug, Default)]
 pub(super) struct HeadCache {
-    /// Odd while the cache is invalid.
+    /// The seqlock counter, which is odd while the cache is invalid.
     sequence: AtomicU64,
     records: RwLock<Records>,
 }
@@ -33,7 +33,7 @@ struct Records {
     heads: BTreeMap<ShardId, ShardHead>,
 }
 
-/// A head and group time, with the sequence number at which they were read.
+/// A shard's metadata and the group's clock, with the seqlock counter at which they were read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedHead {
     pub(super) head: ShardHead,
@@ -52,13 +52,13 @@ impl HeadCache {
 
     /// Call this before a batch that changes the group's data becomes visible.
     pub(super) fn invalidate(&self) {
-        // Calls never race: entries are applied one at a time, and a replaced state machine applies nothing.
+        // Calls never race: log entries are applied one at a time, and a replaced state machine applies nothing.
         if self.sequence.load(Ordering::SeqCst).is_multiple_of(2) {
             self.sequence.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    /// Publishes the changed heads and the group time once their batch is visible.
+    /// Publishes the changed shard metadata and the group's clock once their engine batch is visible.
     pub(super) fn publish(
         &self,
         group_time_ms: u64,
@@ -72,13 +72,13 @@ impl HeadCache {
         }
     }
 
-    /// Replaces all heads. The cache stays invalid until the next entry.
+    /// Replaces the metadata of all shards. The cache stays invalid until the next log entry is applied.
     pub(super) fn replace(&self, heads: impl IntoIterator<Item = (ShardId, ShardHead)>) {
         self.invalidate();
         self.records.write().heads = heads.into_iter().collect();
     }
 
-    /// Returns `None` if the caller must read the head from the engine.
+    /// Returns `None` if the caller must read the shard's metadata from the engine.
     pub(super) fn get(&self, shard: ShardId) -> Option<CachedHead> {
         let records = self.records.read();
         let sequence = self.sequence.load(Ordering::SeqCst);

@@ -26,7 +26,7 @@ pub(super) const WRITER: u8 = 1;
 /// The number of rows per engine read.
 const PAGE: usize = 256;
 
-/// The parsed key of a record row.
+/// The parsed engine key of a row in a shard's record (its metadata and writers).
 pub(super) struct RecordKey<'a> {
     pub(super) group: GroupId,
     pub(super) shard: ShardId,
@@ -60,7 +60,7 @@ pub(super) fn writer_of(rest: &[u8]) -> Option<Revision> {
     <[u8; 8]>::try_from(rest).ok().map(|id| Revision(u64::from_be_bytes(id)))
 }
 
-/// Visits all record rows of a group in key order.
+/// Visits the metadata and writer rows of all shards of a group, in key order.
 pub(super) fn for_each_row(
     engine: &dyn Engine,
     group: GroupId,
@@ -82,7 +82,7 @@ pub(super) fn for_each_row(
     }
 }
 
-/// Loads the record and the earliest deadline of every shard in a group.
+/// Loads the metadata, writers and earliest expiry time of every shard in a group.
 pub(super) fn load(
     engine: &dyn Engine,
     group: GroupId,

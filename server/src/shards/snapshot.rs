@@ -33,7 +33,7 @@ use crate::writers::Writers;
 
 const DATA: u8 = 1;
 const RECORD: u8 = 2;
-/// The length of a data key's tag and prefix.
+/// The length of the tag byte and shard prefix that start the engine key of a data row.
 const PREFIX_BYTES: usize = 9;
 
 /// One snapshot file per shard.
@@ -45,7 +45,7 @@ pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> V
     shards.iter().map(file).collect()
 }
 
-/// The size of the data rows in these files. Records and deadlines add to it.
+/// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the expiry index.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
     /// The two length fields, the fixed part of the key, and the header of a stored value.
     const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
@@ -89,7 +89,7 @@ struct ImportedShard {
     prefix: Prefix,
     head: Option<ShardHead>,
     writers: Writers,
-    /// Loaded after all rows have been written.
+    /// The shard's expiry index, loaded after all rows have been written.
     deadlines: ExpiryIndex,
 }
 
@@ -97,7 +97,7 @@ struct ImportedShard {
 pub(super) struct SnapshotImport {
     machine: Arc<ShardMachine>,
     shards: BTreeMap<ShardId, ImportedShard>,
-    /// The switch may have been applied, so the new prefixes must not be deleted.
+    /// Whether the engine may already have switched to the imported shards, whose data must then not be deleted.
     is_switching: bool,
 }
 
@@ -148,7 +148,7 @@ impl Import for SnapshotImport {
         let mut rows = Vec::new();
         for (shard, ImportedShard { prefix, head, writers, deadlines }) in &mut self.shards {
             *deadlines = ExpiryIndex::load(shards.engine.as_ref(), *prefix)?;
-            let head = head.ok_or_else(|| unreadable("shard in a snapshot has no head row"))?;
+            let head = head.ok_or_else(|| unreadable("shard in a snapshot has no metadata row"))?;
             rows.push((records::head_key(*group, *shard), head.encode()));
             let writer_key = |writer| records::writer_key(*group, *shard, writer);
             rows.extend(writers.rows().map(|(writer, row)| (writer_key(writer), row)));
@@ -166,7 +166,7 @@ impl Import for SnapshotImport {
     }
 
     fn switched(mut self: Box<Self>) {
-        // `switch` has checked that every shard has a head.
+        // `switch` has checked that every shard has its metadata row.
         let arrived = std::mem::take(&mut self.shards).into_iter();
         let states =
             arrived.filter_map(|(shard, ImportedShard { head, writers, deadlines, .. })| {

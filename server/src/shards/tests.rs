@@ -22,7 +22,7 @@ struct Fixture {
     shards: Arc<Shards>,
     machine: Arc<ShardMachine>,
     index: u64,
-    /// Added to the group time, which otherwise advances by 10 ms per entry.
+    /// Added to the group's replicated clock, which otherwise advances by 10 ms per log entry.
     later_ms: u64,
 }
 
@@ -62,7 +62,7 @@ impl Fixture {
         ApplyContext { group: GroupId(9), id, version: 1, group_time_ms, wall_ms: 0 }
     }
 
-    /// The group time of the last entry.
+    /// The group's replicated clock at the last log entry.
     fn time_ms(&self) -> u64 {
         self.index * 10 + self.later_ms
     }
@@ -79,7 +79,7 @@ impl Fixture {
         replies.into_iter().map(|reply| Outcome::decode(reply).unwrap()).collect()
     }
 
-    /// Applies one operation to [`SHARD`] in its own entry.
+    /// Applies one operation to [`SHARD`] in its own log entry.
     fn one(&mut self, op: Op) -> Outcome {
         self.apply(vec![(SHARD, op)]).remove(0)
     }
@@ -125,7 +125,7 @@ fn version(outcome: &Outcome) -> u64 {
 }
 
 #[test]
-fn operations_in_an_entry_see_earlier_ones_and_fail_independently() {
+fn operations_in_a_log_entry_see_earlier_ones_and_fail_independently() {
     let mut fixture = Fixture::new();
     let outcomes = fixture.apply(vec![
         (SHARD, put("a", "1")),
@@ -141,7 +141,7 @@ fn operations_in_an_entry_see_earlier_ones_and_fail_independently() {
     assert_eq!(version(&outcomes[2]), 2);
     assert_eq!(outcomes[3], Outcome::NotHere);
     assert_eq!((version(&outcomes[4]), version(&outcomes[5])), (0, 0));
-    assert_eq!(version(&outcomes[6]), 4, "the second delete changed nothing and took no revision");
+    assert_eq!(version(&outcomes[6]), 4, "a no-op delete does not advance the revision");
     assert_eq!(fixture.read("a").value, None);
     let seen = fixture.read("b");
     assert_eq!(seen.value.unwrap().value.as_ref(), b"5");
@@ -149,7 +149,7 @@ fn operations_in_an_entry_see_earlier_ones_and_fail_independently() {
 }
 
 #[test]
-fn overwriting_and_deleting_keep_the_counts_exact() {
+fn key_and_byte_counts_stay_exact_after_overwrites_and_deletes() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("key", "long value"))]);
     fixture.apply(vec![(SHARD, put("key", "v")), (SHARD, put("other", ""))]);
@@ -161,7 +161,7 @@ fn overwriting_and_deleting_keep_the_counts_exact() {
 }
 
 #[test]
-fn shard_is_created_once_and_rejects_foreign_keys() {
+fn shard_is_created_only_once_and_rejects_keys_outside_its_range() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
     let mut fixture = Fixture::open(engine);
     let create = |epoch| Op::Create(op::Create { first: 8, count: 8, epoch: Epoch(epoch) });
@@ -173,7 +173,7 @@ fn shard_is_created_once_and_rejects_foreign_keys() {
 }
 
 #[test]
-fn restart_restores_shards_and_never_reuses_a_prefix() {
+fn restart_restores_the_shards_and_never_reuses_a_key_prefix() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1"))]);
     let prefix = fixture.read("a").head.prefix;
@@ -248,7 +248,7 @@ fn two_shards() -> Fixture {
 }
 
 #[test]
-fn snapshot_installs_the_same_shards_under_new_prefixes() {
+fn installing_a_snapshot_recreates_the_shards_under_new_key_prefixes() {
     let source = two_shards();
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("only here", "1"))]);
@@ -262,7 +262,11 @@ fn snapshot_installs_the_same_shards_under_new_prefixes() {
             let there = node.shards.find(token).unwrap();
             let head = source.shards.head(&shard).unwrap().unwrap();
             let found = node.shards.head(&there).unwrap().unwrap();
-            assert_eq!(ShardHead { prefix: head.prefix, ..found }, head, "only the prefix differs");
+            assert_eq!(
+                ShardHead { prefix: head.prefix, ..found },
+                head,
+                "only the key prefix differs"
+            );
             assert!(head.keys > 0 && found.prefix > old);
         }
         for number in 0..20 {
@@ -272,7 +276,7 @@ fn snapshot_installs_the_same_shards_under_new_prefixes() {
             assert_eq!(value, source.read(&key).value);
         }
         assert_eq!(node.read("only here").value, None);
-        assert_eq!(files_of(node), files_of(&source), "equal states export equal files");
+        assert_eq!(files_of(node), files_of(&source), "equal states produce equal snapshot files");
     }
     let shard = target.shards.find(token_of(b"key 1")).unwrap().id;
     let version = source.read("key 1").value.unwrap().revision;
@@ -281,7 +285,7 @@ fn snapshot_installs_the_same_shards_under_new_prefixes() {
 }
 
 #[test]
-fn replaced_data_is_kept_until_its_reader_finishes() {
+fn data_replaced_by_a_snapshot_is_kept_until_its_reader_finishes() {
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("a", "1"))]);
     let pinned = target.shards.find(token_of(b"a")).unwrap();
@@ -290,7 +294,7 @@ fn replaced_data_is_kept_until_its_reader_finishes() {
 
     assert_eq!(target.read("a").value, None);
     let seen = target.shards.read(&pinned, DEFAULT, b"a").unwrap();
-    assert_eq!(seen, None, "a replaced shard must not report the key as absent");
+    assert_eq!(seen, None, "a read of a replaced shard must not report that the key is missing");
     assert_eq!(target.shards.sweep().unwrap(), 0);
     let rows = target.engine.rows(data.clone(), 9).unwrap();
     assert_eq!(key::user_key(&rows[0].0), Some(&b"a"[..]), "the old data still exists");
@@ -301,7 +305,7 @@ fn replaced_data_is_kept_until_its_reader_finishes() {
 }
 
 #[test]
-fn interrupted_install_changes_nothing_and_is_cleaned_up() {
+fn interrupted_snapshot_install_changes_nothing_and_is_cleaned_up() {
     let mut target = Fixture::new();
     target.apply(vec![(SHARD, put("a", "1"))]);
     let rows_of_all = |fixture: &Fixture| {
@@ -311,13 +315,13 @@ fn interrupted_install_changes_nothing_and_is_cleaned_up() {
     let import = fill(&target, files_of(&two_shards()));
     assert_eq!(rows_of_all(&target), 17);
 
-    // After a crash, the startup scan finds the new prefixes.
+    // After a crash, the startup scan finds the partly imported data.
     let again = Fixture::open(Arc::clone(&target.engine));
     assert_eq!(again.read("a").value.unwrap().value.as_ref(), b"1");
     assert_eq!((again.shards.sweep().unwrap(), rows_of_all(&again)), (2, 1));
     assert!(again.shards.allocate_prefix().unwrap().0 > again.read("a").head.prefix.0 + 2);
 
-    // Without a crash, dropping the import queues them for deletion.
+    // Without a crash, dropping the import queues its data for deletion.
     drop(import);
     let import = fill(&target, files_of(&two_shards()));
     drop(import);
@@ -326,7 +330,7 @@ fn interrupted_install_changes_nothing_and_is_cleaned_up() {
 }
 
 #[test]
-fn snapshot_rows_omit_the_prefix_and_are_validated() {
+fn snapshot_rows_omit_the_local_key_prefix_and_are_validated_on_import() {
     let source = two_shards();
     let (_, rows) = files_of(&source).remove(0);
     let (name, head) = rows[0].clone();
@@ -337,9 +341,9 @@ fn snapshot_rows_omit_the_prefix_and_are_validated() {
     let mut import = Arc::clone(&target.machine).import();
     let mut batch = Batch::default();
     import.rows(3, rows[1..].to_vec(), &mut batch).unwrap();
-    assert!(import.switch(&mut batch).is_err(), "the head row is missing");
+    assert!(import.switch(&mut batch).is_err(), "the shard's metadata row is missing");
     let later = vec![(Bytes::from_static(b"\x02\x07"), Bytes::new())];
-    assert!(import.rows(3, later, &mut batch).is_err(), "the record part is unknown");
+    assert!(import.rows(3, later, &mut batch).is_err(), "the kind of metadata row is unknown");
     let foreign = key::record(GroupId(8), SHARD, 0, &[]);
     assert!(target.machine.export(3, (foreign, Bytes::new())).is_err());
 }

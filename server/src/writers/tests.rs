@@ -1,4 +1,4 @@
-//! Tests the writer table's part of W3 and the encoding of its rows.
+//! Tests how the writer (client session) table deduplicates retries (W3), and the encoding of its rows.
 
 use annulus_types::Epoch;
 
@@ -15,7 +15,7 @@ fn hash(request: &str) -> RequestHash {
     RequestHash::of(request.as_bytes())
 }
 
-/// The outcome of a mutation that took `revision`.
+/// The outcome of a mutation that was applied at `revision`.
 fn result(revision: u64) -> Outcome {
     let revision = Revision(revision);
     Outcome::done(revision, Point { revision, epoch: Epoch(1), shard_time_ms: 9 })
@@ -56,7 +56,7 @@ fn retry_gets_the_original_outcome() {
 }
 
 #[test]
-fn failed_condition_is_replayed() {
+fn retry_gets_the_original_failed_precondition() {
     let mut writers = table();
     let failed = Outcome::PreconditionFailed { current: None };
     assert_eq!(writers.admit(&id(1, 1), hash("cas"), 0), Verdict::Fresh);
@@ -74,7 +74,7 @@ fn reused_sequence_number_is_rejected() {
 }
 
 #[test]
-fn settled_sequence_number_is_rejected() {
+fn acknowledged_sequence_number_is_rejected() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "one", 6);
     execute(&mut writers, id(3, 3), "three", 7);
@@ -82,7 +82,7 @@ fn settled_sequence_number_is_rejected() {
     // Number 1 was executed and number 2 never arrived. The table can no longer tell them apart.
     assert_eq!(writers.admit(&id(1, 1), hash("one"), 0), rejected);
     assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), rejected);
-    // A delayed message with a lower `lowest_unacked` does not unsettle them.
+    // A delayed message with a lower `lowest_unacked` does not undo the acknowledgement.
     execute(&mut writers, id(4, 1), "four", 8);
     assert_eq!(writers.admit(&id(2, 1), hash("two"), 0), rejected);
     assert_eq!(writers.admit(&id(3, 1), hash("three"), 0), Verdict::Replay(result(7)));
@@ -110,11 +110,11 @@ fn sequence_number_outside_the_window_is_rejected() {
     execute(&mut writers, id(9_000, 9_000), "later", 7);
     assert_eq!(writers.admit(&id(9_000 + WRITER_WINDOW, 1), hash("far"), 0), outside);
     assert_eq!(writers.rows().count(), 1);
-    assert_eq!(writers.writers[&WRITER].slots.len(), 1, "settled outcomes are dropped");
+    assert_eq!(writers.writers[&WRITER].slots.len(), 1, "acknowledged outcomes are dropped");
 }
 
 #[test]
-fn writer_stores_at_most_one_window_of_outcomes() {
+fn stored_outcomes_per_writer_session_are_limited_to_the_window_size() {
     let mut writers = table();
     for seq in 1..=5 * WRITER_WINDOW {
         let lowest = seq.saturating_sub(WRITER_WINDOW - 1).max(1);
@@ -126,7 +126,7 @@ fn writer_stores_at_most_one_window_of_outcomes() {
 }
 
 #[test]
-fn unknown_writer_is_rejected() {
+fn mutation_from_an_unknown_writer_session_is_rejected() {
     let mut writers = Writers::default();
     let rejected = Verdict::Rejected(Rejection::WriterExpired);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), rejected);
@@ -139,7 +139,7 @@ fn unknown_writer_is_rejected() {
 }
 
 #[test]
-fn writer_expires_after_ten_idle_minutes() {
+fn writer_session_expires_after_ten_idle_minutes() {
     let mut writers = table();
     assert_eq!(writers.next_expiry_ms(), Some(600_000));
     assert!(writers.expire(599_999, 9).is_empty());
@@ -157,7 +157,7 @@ fn writer_expires_after_ten_idle_minutes() {
 }
 
 #[test]
-fn writers_expire_in_deadline_order_up_to_the_limit() {
+fn writer_sessions_expire_oldest_first_up_to_the_given_limit() {
     let mut writers = Writers::default();
     for (opened, number) in [(30, 1), (10, 2), (20, 3), (10, 4)] {
         assert!(writers.open(Revision(number), opened));
@@ -169,7 +169,7 @@ fn writers_expire_in_deadline_order_up_to_the_limit() {
 }
 
 #[test]
-fn full_table_rejects_new_writers_and_serves_existing_ones() {
+fn full_session_table_rejects_new_writers_and_serves_existing_ones() {
     let mut writers = table();
     for number in 0..SHARD_WRITERS as u64 - 1 {
         assert!(writers.open(Revision(10 + number), 0));
@@ -182,7 +182,7 @@ fn full_table_rejects_new_writers_and_serves_existing_ones() {
 }
 
 #[test]
-fn table_is_full_at_its_byte_limit() {
+fn session_table_rejects_new_writers_at_its_byte_limit() {
     let mut writers = table();
     assert_eq!(writers.limits, Limits { writers: 8_192, result_bytes: 64 << 20 });
     writers.limits.result_bytes = 200;
@@ -193,18 +193,18 @@ fn table_is_full_at_its_byte_limit() {
     }
     assert!(writers.result_bytes >= 200 && writers.result_bytes < 300);
     execute(&mut writers, id(seq + 1, seq + 1), "put", 9_999);
-    assert!(writers.open(Revision(1 << 40), 0), "settling outcomes frees space");
+    assert!(writers.open(Revision(1 << 40), 0), "acknowledging outcomes frees space");
 }
 
 #[test]
-fn not_applied_status_is_final() {
+fn mutation_reported_as_not_applied_is_rejected_from_then_on() {
     let mut writers = table();
     execute(&mut writers, id(2, 2), "two", 6);
     for _ in 0..2 {
         assert_eq!(writers.status(WRITER, 1), Lookup::Settled);
         assert_eq!(writers.status(WRITER, 2), Lookup::Executed(result(6)));
         assert_eq!(writers.status(WRITER, 3), Lookup::NotApplied);
-        assert_eq!(writers.status(WRITER, 1 << 40), Lookup::NotApplied, "outside the window");
+        assert_eq!(writers.status(WRITER, 1 << 40), Lookup::NotApplied, "even beyond the window");
         assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
     }
     // The delayed original is rejected, even if its `lowest_unacked` would move the window to it.
@@ -212,7 +212,7 @@ fn not_applied_status_is_final() {
     assert_eq!(writers.admit(&id(3, 2), hash("three"), 0), rejected);
     assert_eq!(writers.admit(&id(1 << 40, 1 << 40), hash("far"), 0), rejected);
     execute(&mut writers, id(4, 2), "four", 7);
-    // A blocked number is dropped too once it is settled.
+    // A number blocked by a status query is also dropped once the client acknowledges it.
     execute(&mut writers, id(5, 4), "five", 8);
     assert_eq!(writers.status(WRITER, 3), Lookup::Settled);
     writers.close(WRITER);
@@ -220,7 +220,7 @@ fn not_applied_status_is_final() {
 }
 
 #[test]
-fn blocked_numbers_per_writer_are_limited() {
+fn status_queries_can_block_only_a_limited_count_of_sequence_numbers() {
     let mut writers = table();
     for seq in 0..WRITER_WINDOW {
         assert_eq!(writers.status(WRITER, 10 * seq + 10), Lookup::NotApplied);
@@ -228,12 +228,12 @@ fn blocked_numbers_per_writer_are_limited() {
     assert_eq!(writers.status(WRITER, 7), Lookup::TooManyBlocked);
     execute(&mut writers, id(7, 7), "put", 6);
     execute(&mut writers, id(11, 11), "put", 7);
-    assert_eq!(writers.status(WRITER, 12), Lookup::NotApplied, "one blocked number was settled");
+    assert_eq!(writers.status(WRITER, 12), Lookup::NotApplied, "an acknowledgement made room");
     assert_eq!(writers.result_bytes, 9 * WRITER_WINDOW + 26 + 33);
 }
 
 #[test]
-fn rows_are_pinned_and_restore_the_table() {
+fn row_encoding_is_stable_and_restores_the_session_table() {
     let mut writers = table();
     let request = hash("put");
     assert_eq!(writers.admit(&id(3, 2), request, 7), Verdict::Fresh);
@@ -249,11 +249,11 @@ fn rows_are_pinned_and_restore_the_table() {
 
     let mut again = restored(&writers);
     writers.take_changed();
-    assert_eq!(again, writers, "equal apart from pending changes");
+    assert_eq!(again, writers, "the restored table must equal the original");
     assert!(again.restore(WRITER, Bytes::from(row.clone())).is_err(), "duplicate writer");
     for length in 0..row.len() {
         let cut = Bytes::copy_from_slice(&row[..length]);
-        assert!(Writers::default().restore(WRITER, cut).is_err(), "{length} bytes");
+        assert!(Writers::default().restore(WRITER, cut).is_err(), "accepted {length} bytes");
     }
     row.push(0);
     assert!(Writers::default().restore(WRITER, Bytes::from(row)).is_err());
@@ -286,7 +286,7 @@ fn request_hash_matches_reference_murmur3() {
 }
 
 #[test]
-fn retry_is_executed_again_without_deduplication() {
+fn retry_is_executed_again_if_deduplication_is_disabled() {
     let mut writers = table();
     execute(&mut writers, id(1, 1), "put", 6);
     writers.weaken(Weaken::NoDeduplication);

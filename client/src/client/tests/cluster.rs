@@ -46,7 +46,7 @@ pub(super) struct Refused(Option<mpsc::Sender<DuplexStream>>);
 /// The saved listeners of nodes whose advertised addresses are unreachable.
 pub(super) struct HiddenListeners(BTreeMap<String, mpsc::Sender<DuplexStream>>);
 
-/// Nodes 1, 2 and 3, with one group whose home is node 1.
+/// Nodes 1, 2 and 3, with one group whose preferred leader is node 1.
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     pub(super) env: Env,
@@ -184,7 +184,7 @@ impl Cluster {
         self.node(id).state.lock().script.extend(actions);
     }
 
-    /// Scripts how node `id` handles its next writer and status requests.
+    /// Scripts how node `id` handles its next `OpenWriter`, `CloseWriter` and `OpStatus` requests.
     pub(super) fn script_writer_calls(&self, id: u32, actions: impl IntoIterator<Item = Action>) {
         self.node(id).state.lock().writer_script.extend(actions);
     }

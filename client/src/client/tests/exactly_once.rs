@@ -16,7 +16,7 @@ async fn started() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// The writer, sequence number and attempt of every mutation that any node received.
+/// The writer id, sequence number and attempt number of every mutation that any node received.
 fn op_ids(cluster: &Cluster) -> Vec<(u64, u64, u32)> {
     cluster.shard().op_ids.iter().map(|op| (op.writer, op.seq, op.attempt)).collect()
 }
@@ -32,7 +32,7 @@ fn opened(cluster: &Cluster) -> usize {
 const MS: Duration = Duration::from_millis(1);
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_lost_reply_applies_once() {
+async fn mutation_retried_after_a_lost_reply_is_applied_once() {
     let (cluster, client) = started().await;
     cluster.script(2, [Action::LoseReply]);
     let written = client.put("k", "v").await.unwrap();
@@ -57,7 +57,7 @@ async fn retry_goes_to_the_current_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mutation_fails_over_from_a_silent_node_and_applies_once() {
+async fn mutation_fails_over_from_a_silent_node_and_is_applied_once() {
     for silence in [Action::ExecuteAndHang, Action::Hang] {
         let (cluster, client) = started().await;
         cluster.script(2, [silence]);
@@ -70,7 +70,7 @@ async fn mutation_fails_over_from_a_silent_node_and_applies_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_returns_the_original_failed_condition() {
+async fn retry_reports_the_same_failed_precondition_as_the_first_attempt() {
     let (cluster, client) = started().await;
     cluster.script(2, [Action::LoseReply]);
     // By the second attempt the condition would hold.
@@ -82,7 +82,7 @@ async fn retry_returns_the_original_failed_condition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_writer_is_replaced() {
+async fn client_opens_a_new_writer_session_when_the_old_one_has_expired() {
     let (cluster, client) = started().await;
     client.put("k", "v").await.unwrap();
     cluster.shard().expire_writers();
@@ -93,7 +93,7 @@ async fn expired_writer_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_outcome_is_never_resent_under_a_new_writer() {
+async fn mutation_with_an_unknown_outcome_is_never_resent_under_a_new_id() {
     let (cluster, client) = started().await;
     cluster.script(2, [unknown()]);
     cluster.script(3, [Action::RunFirst(Shard::expire_writers)]);
@@ -112,7 +112,7 @@ async fn unknown_outcome_is_never_resent_under_a_new_writer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn status_request_recovers_the_result_near_the_deadline() {
+async fn status_request_recovers_a_lost_result_shortly_before_the_deadline() {
     let (cluster, client) = started().await;
     cluster.script_all(&Action::ExecuteAndHang);
     let start = tokio::time::Instant::now();
@@ -140,7 +140,7 @@ async fn mutation_reported_as_not_applied_is_never_applied() {
     let executed = cluster.shard().once(Some(late), "put".to_owned(), |_| panic!("executed"));
     assert_eq!(executed.unwrap_err().kind, ErrorKind::OpIdReused);
 
-    // Same result for a mutation that was executed but failed its condition.
+    // A mutation that was executed but failed its condition is also reported as not applied.
     cluster.clear_scripts();
     cluster.script_all(&Action::ExecuteAndHang);
     let error = client.cas("k", None, "v").deadline(1_000 * MS).await.unwrap_err();
@@ -179,7 +179,7 @@ async fn unknown_outcome_carries_an_id_for_a_later_status_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_and_clones_share_one_writer() {
+async fn concurrent_calls_and_client_clones_share_one_writer_session() {
     let (cluster, client) = started().await;
     let clone = client.clone();
     let (one, two, three) = tokio::join!(
@@ -195,7 +195,7 @@ async fn calls_and_clones_share_one_writer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_open_writer_reply_only_leaves_an_idle_writer() {
+async fn losing_the_reply_to_open_writer_only_leaves_an_unused_writer_session() {
     let (cluster, client) = started().await;
     cluster.script_writer_calls(2, [Action::LoseReply]);
     let written = client.put("k", "v").await.unwrap();
@@ -204,7 +204,7 @@ async fn lost_open_writer_reply_only_leaves_an_idle_writer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_call_opens_the_writer_if_the_first_is_dropped() {
+async fn waiting_call_opens_the_writer_session_if_the_call_opening_it_is_dropped() {
     let (cluster, client) = started().await;
     cluster.script_writer_calls(2, [Action::Hang]);
     let (dropped, other) = tokio::join!(
@@ -217,7 +217,7 @@ async fn another_call_opens_the_writer_if_the_first_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failure_to_open_a_writer_reports_not_applied() {
+async fn mutation_is_reported_as_not_applied_if_no_writer_session_can_be_opened() {
     let (cluster, client) = started().await;
     for id in 1..=3 {
         let full = Action::Reject(NodeError::refused(ErrorKind::Overloaded));
@@ -229,7 +229,7 @@ async fn failure_to_open_a_writer_reports_not_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unpolled_call_that_opens_a_writer_does_not_block_others() {
+async fn call_that_stalls_while_opening_a_writer_session_does_not_block_others() {
     let (cluster, client) = started().await;
     cluster.script_writer_calls(2, [Action::Hang]);
     let mut aside = client.put("a", "1").into_future();
@@ -254,7 +254,7 @@ async fn dropped_call_releases_its_sequence_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mutations_in_flight_are_limited_to_the_window() {
+async fn mutations_in_flight_are_limited_by_the_sequence_number_window() {
     const CALLS: usize = 1_100;
     let (cluster, client) = started().await;
     cluster.script(2, [Action::Hang]);
@@ -268,7 +268,7 @@ async fn mutations_in_flight_are_limited_to_the_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writers_are_closed_and_opened_again() {
+async fn close_ends_the_writer_sessions_and_the_next_mutation_opens_a_new_one() {
     let (cluster, client) = started().await;
     client.put("k", "v").await.unwrap();
     client.close().await;
@@ -285,7 +285,7 @@ async fn writers_are_closed_and_opened_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn incr_applies_once_and_respects_bounds() {
+async fn increment_is_applied_once_and_respects_its_bounds() {
     let (cluster, client) = started().await;
     cluster.script(2, [Action::LoseReply]);
     let counted = client.incr("n", 5).max(8).await.unwrap();
@@ -303,7 +303,7 @@ async fn incr_applies_once_and_respects_bounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batch_applies_atomically_and_once() {
+async fn batch_is_applied_atomically_and_only_once() {
     let (cluster, client) = started().await;
     cluster.script(2, [Action::LoseReply]);
     let batch = || client.batch().put("{a}:1", "one").delete("{a}:2").expect_absent("{a}:3");

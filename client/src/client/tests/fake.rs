@@ -54,7 +54,7 @@ pub(super) struct Node {
 pub(super) struct NodeState {
     /// The script for key-value requests.
     pub(super) script: VecDeque<Action>,
-    /// The script for writer and status requests.
+    /// The script for `OpenWriter`, `CloseWriter` and `OpStatus` requests.
     pub(super) writer_script: VecDeque<Action>,
     /// The headers of the key-value requests received.
     pub(super) received: Vec<v1::RequestHeader>,
@@ -73,7 +73,7 @@ pub(super) struct NodeState {
     pub(super) is_frozen: watch::Sender<bool>,
 }
 
-/// The context of one read.
+/// The consistency that one read requests, and the node's state when the read arrived.
 struct View {
     mode: Mode,
     /// The revision in the session token.
@@ -131,7 +131,7 @@ impl Node {
         self.perform(action, work).await
     }
 
-    /// Handles a writer or status request according to the script.
+    /// Handles an `OpenWriter`, `CloseWriter` or `OpStatus` request according to the script.
     async fn serve_writer_call<T: Send>(
         &self,
         work: impl FnOnce(&mut Shard) -> Result<T, NodeError> + Send,

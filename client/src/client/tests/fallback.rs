@@ -5,7 +5,7 @@ use super::*;
 const GATEWAY: &str = "way-in:1";
 
 #[tokio::test(start_paused = true)]
-async fn calls_are_forwarded_until_advertised_addresses_work() {
+async fn calls_are_forwarded_until_the_advertised_addresses_become_reachable() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let inside = cluster.expose_only(2, GATEWAY);
     let client = cluster.builder().endpoints([GATEWAY]).connect().await.unwrap();
@@ -39,7 +39,7 @@ async fn calls_are_forwarded_until_advertised_addresses_work() {
     };
     tokio::time::timeout(Duration::from_secs(15), asked_directly)
         .await
-        .expect("calls go direct again");
+        .expect("calls must be sent directly again");
 }
 
 #[tokio::test(start_paused = true)]
@@ -58,7 +58,7 @@ async fn client_recovers_when_the_forwarding_endpoint_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_down_node_does_not_trigger_forwarding() {
+async fn client_does_not_switch_to_forwarding_when_one_node_is_down() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let endpoints = (1..=3).map(addr).chain([GATEWAY.to_owned()]);
     let client = cluster.builder().endpoints(endpoints).connect().await.unwrap();

@@ -18,14 +18,14 @@ async fn written(cluster: &Cluster) -> (Client, Session) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_reads_its_writes_from_any_starting_replica() {
+async fn session_reads_its_own_writes_whichever_replica_it_tries_first() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let (client, session) = written(&cluster).await;
     let old = client.get("k").consistency(Consistency::Any).from_node(NodeId(1)).await.unwrap();
     assert_eq!(
         old.value.as_deref(),
         Some(&b"value"[..]),
-        "the stale node still serves `any` reads"
+        "the stale node still serves reads at consistency `any`"
     );
 
     let clone = session.clone();
@@ -81,7 +81,7 @@ async fn session_resumes_from_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_lost_is_not_retried() {
+async fn read_that_fails_with_history_lost_is_not_retried() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
     let session = client.session();
@@ -151,7 +151,7 @@ fn keys_of_two_shards(cluster: &Cluster) -> [Bytes; 4] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_get_splits_by_node_and_follows_redirects() {
+async fn multi_get_splits_its_keys_by_node_and_follows_redirects() {
     let cluster = Cluster::start(Some(two_shards()));
     let keys = keys_of_two_shards(&cluster);
     let client = cluster.client().await;
@@ -181,7 +181,7 @@ async fn multi_get_splits_by_node_and_follows_redirects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_get_requests_omitted_keys_again() {
+async fn multi_get_asks_again_for_keys_that_did_not_fit_in_the_reply() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     let client = cluster.client().await;
     cluster.node(1).state.lock().max_reply_keys = Some(1);
@@ -221,7 +221,7 @@ async fn multi_get_error_names_the_failed_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_get_counts_a_down_node_as_an_attempt() {
+async fn multi_get_counts_a_refused_connection_as_an_attempt() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.client().await;
     cluster.refuse_at(2);

@@ -47,7 +47,7 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Starts with `k` = `value` at version 3, so the first writer gets id 4.
+    /// Starts with `k` = `value` at revision 3. Writer ids are revisions, so the first writer gets id 4.
     pub(super) fn new() -> Self {
         let held = StoredValue { value: Bytes::from_static(b"value"), version: 3 };
         Self {

@@ -14,7 +14,7 @@ async fn started() -> (Cluster, Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempts_beyond_the_first_are_retries() {
+async fn attempts_after_the_first_are_counted_as_retries() {
     let (cluster, client) = started().await;
     client.put("k", "v").await.unwrap();
     client.get("k").await.unwrap();
@@ -33,7 +33,7 @@ async fn attempts_beyond_the_first_are_retries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_writer_open_counts_as_an_attempt() {
+async fn failure_to_open_a_writer_session_counts_as_an_attempt() {
     let (cluster, client) = started().await;
     cluster.script_writer_calls(2, [not_leader(Some(3))]);
     let written = client.put("k", "v").await.unwrap();
@@ -42,7 +42,7 @@ async fn failed_writer_open_counts_as_an_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_outcome_is_counted_but_rejection_is_not() {
+async fn rejected_call_is_not_counted_as_an_unknown_outcome() {
     let (cluster, _) = started().await;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
     cluster.script(2, [Action::Reject(NodeError::unknown(ErrorKind::OutcomeUnknown))]);
@@ -53,12 +53,12 @@ async fn unknown_outcome_is_counted_but_rejection_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_get_counts_each_key() {
+async fn multi_get_counts_as_one_call_per_key() {
     let (cluster, client) = started().await;
     cluster.node(2).state.lock().max_reply_keys = Some(2);
     client.multi_get(["a", "b", "c"]).await.unwrap();
     let left_out = Stats { calls: 3, attempts: 3, ..Stats::default() };
-    assert_eq!(client.stats(), left_out, "an omitted key is not a retry");
+    assert_eq!(client.stats(), left_out, "re-requesting an omitted key is not a retry");
 
     cluster.script(2, [not_leader(Some(3))]);
     client.multi_get(["a", "b"]).await.unwrap();

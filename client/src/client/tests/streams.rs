@@ -20,7 +20,7 @@ async fn node_without_pipelining_gets_unary_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_from_a_frozen_node_applies_once() {
+async fn mutation_fails_over_from_a_frozen_node_and_is_applied_once() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     cluster.node(2).state.lock().pipeline_mode = PipelineMode::NoKeepalives;
     let client = cluster.client().await;
@@ -66,7 +66,7 @@ async fn mutation_without_op_id_times_out_with_unknown_outcome() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     cluster.node(2).state.lock().pipeline_mode = PipelineMode::NoKeepalives;
     let client = cluster.builder().exactly_once(false).connect().await.unwrap();
-    // On an established connection the put arrives first.
+    // Connect first, so that the put arrives before the get and is the request that hangs.
     client.get("k").await.unwrap();
     cluster.script(2, [Action::Hang]);
     let (put, found) = tokio::join!(
@@ -80,7 +80,7 @@ async fn mutation_without_op_id_times_out_with_unknown_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_to_an_unresponsive_node_is_not_leaked() {
+async fn stream_to_an_unresponsive_node_is_closed_when_the_client_is_dropped() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     // Each connection to the node and each call in flight holds a reference.
     let node = Arc::clone(&cluster.node(2).state);

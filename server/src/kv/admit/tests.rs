@@ -1,4 +1,4 @@
-//! A rejection names its field and reports "not applied". An admitted request keeps its content.
+//! Tests request validation: a rejection names its field and reports "not applied", and a valid request is unchanged.
 
 use std::num::NonZeroU64;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::operation::{self as op, Expect, Guard, Item, Op};
 use crate::outcome::{Outcome, Point};
 
-/// Admits a write as a unary RPC does.
+/// Validates and encodes a write, as a unary RPC does.
 fn write(request: impl Pipelined) -> Result<Write, Error> {
     let call = request.into_call();
     let id = call.header().and_then(|header| header.op);
@@ -151,7 +151,7 @@ fn only_mutations_accept_an_operation_id() {
 }
 
 #[test]
-fn close_writer_and_op_status_validate_their_ids() {
+fn close_writer_and_op_status_requests_with_invalid_ids_are_rejected() {
     let close = |writer| write(v1::CloseWriterRequest { header: None, token: 7, writer });
     assert_eq!(field(close(0).err().unwrap()).0, "writer");
     let closing = Op::CloseWriter(op::CloseWriter { token: Token(7), writer: Revision(9) });
@@ -169,7 +169,7 @@ fn close_writer_and_op_status_validate_their_ids() {
 }
 
 #[test]
-fn incr_rejects_min_above_max() {
+fn increment_is_rejected_if_its_minimum_exceeds_its_maximum() {
     let request = |min, max| v1::IncrRequest { header: None, key: text("k"), delta: -2, min, max };
     assert_eq!(rejected(request(Some(2), Some(1))).0, "max");
     let ready = write(request(Some(1), Some(1))).unwrap();
@@ -178,7 +178,7 @@ fn incr_rejects_min_above_max() {
     assert_eq!(Op::decode(ready.body), Ok(op));
 }
 
-/// Sets `{t}a` and removes `{t}b` if `{t}c` is at version 4.
+/// A valid batch that sets `{t}a` and deletes `{t}b` if `{t}c` is at version 4.
 fn good() -> v1::BatchRequest {
     v1::BatchRequest {
         header: None,
@@ -194,7 +194,7 @@ fn good() -> v1::BatchRequest {
 }
 
 #[test]
-fn a_batch_becomes_one_operation() {
+fn batch_is_encoded_as_a_single_operation() {
     let ready = write(good()).unwrap();
     assert_eq!(ready.token, token_of(b"{t}a"));
     let at = Point { revision: Revision(7), epoch: annulus_types::Epoch(1), shard_time_ms: 0 };
@@ -223,7 +223,7 @@ fn a_batch_becomes_one_operation() {
 }
 
 #[test]
-fn invalid_batch_is_rejected_with_its_field_name() {
+fn error_for_an_invalid_batch_names_the_field() {
     let bad = |mutate: &dyn Fn(&mut v1::BatchRequest)| {
         let mut request = good();
         mutate(&mut request);

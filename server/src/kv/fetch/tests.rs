@@ -103,7 +103,7 @@ async fn fetch(
 }
 
 #[tokio::test]
-async fn cached_and_disk_results_keep_request_order() {
+async fn results_from_the_cache_and_from_disk_are_returned_in_request_order() {
     let keys = ["far 1", "near 1", "far 2", "far 3", "near 2"];
     let shards = shards(&keys);
     let (results, room) = fetch(&shards, &Readers::new(Blocking::Aside, 0), &keys, 100).await;

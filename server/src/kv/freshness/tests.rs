@@ -9,7 +9,7 @@ fn all_rules() -> Weakened {
 }
 
 #[test]
-fn session_step_is_correct_for_every_input() {
+fn session_read_chooses_the_correct_next_step_for_every_input() {
     for head in 0..4 {
         for seen in 0..4 {
             for (waited, confirmed) in [(false, false), (false, true), (true, false), (true, true)]
@@ -35,7 +35,7 @@ fn session_step_is_correct_for_every_input() {
 #[derive(Clone, Copy, Debug)]
 struct Replica {
     applied: u64,
-    /// The number of entries that arrive while the read waits.
+    /// The number of log entries that arrive while the read waits.
     arriving: u64,
     leader: u64,
 }
@@ -96,9 +96,9 @@ fn session_reads_are_monotonic_and_terminate() {
     }
 }
 
-/// Disables R5.
+/// Disables the check of the session's revision (R5).
 #[test]
-fn session_goes_backwards_without_the_revision_check() {
+fn session_reads_go_back_in_time_if_the_revision_check_is_disabled() {
     assert!(find_regression(Weakened::by(Weaken::OlderThanSession)).is_some());
 }
 
@@ -118,9 +118,9 @@ fn bounded_read_is_rejected_unless_its_age_is_within_the_limit() {
     }
 }
 
-/// Disables R4.
+/// Disables the check of the staleness bound (R4).
 #[test]
-fn stale_read_passes_without_the_staleness_check() {
+fn bounded_read_returns_stale_data_if_the_staleness_check_is_disabled() {
     let weakened = Weakened::by(Weaken::OlderThanBound);
     assert!(bounded(5, None, weakened).is_ok() && bounded(5, Some(6), weakened).is_ok());
 }

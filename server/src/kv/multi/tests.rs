@@ -34,7 +34,7 @@ fn found(receipt: usize, text: &'static str) -> Item {
 }
 
 #[test]
-fn items_point_to_the_receipt_of_their_shard() {
+fn each_result_refers_to_the_receipt_of_its_shard() {
     let mut builder = ItemsBuilder::new(5);
     builder.add_values(&[1, 4], shard_values(8, vec![Some("one"), None]));
     builder.add_values(&[3, 0], shard_values(6, vec![Some(""), Some("zero")]));

@@ -55,7 +55,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         Self { readers, budget, waiting: VecDeque::new(), running: JoinSet::new() }
     }
 
-    /// Queues reads that share a context. Returns the ones that are rejected at once.
+    /// Queues reads that share a header and deadline. Returns the ones that are rejected immediately.
     pub(super) fn start(
         &mut self,
         serving: Arc<Serving>,
@@ -71,7 +71,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         rejected.collect()
     }
 
-    /// The results of the next job, with the reservation for their values. `Ready(None)` if no reads are in progress.
+    /// Polls for the results of the next job and their memory reservation. `Ready(None)` if no reads are in progress.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut task::Context<'_>,

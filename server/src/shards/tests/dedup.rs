@@ -35,7 +35,7 @@ pub(super) fn status(fixture: &mut Fixture, writer: Revision, seq: u64) -> Mutat
     }
 }
 
-/// The writers that have a row in the engine.
+/// The ids of the writers (client sessions) that are stored in the engine.
 fn stored(fixture: &Fixture) -> Vec<Revision> {
     let mut writers = Vec::new();
     let engine = fixture.engine.as_ref();
@@ -51,7 +51,7 @@ fn stored(fixture: &Fixture) -> Vec<Revision> {
 }
 
 #[test]
-fn writer_id_is_the_revision_of_its_open() {
+fn writer_session_id_is_the_revision_at_which_it_was_opened() {
     let mut fixture = Fixture::new();
     fixture.one(put("a", "1"));
     assert_eq!((open(&mut fixture), open(&mut fixture)), (Revision(2), Revision(3)));
@@ -65,7 +65,7 @@ fn writer_id_is_the_revision_of_its_open() {
 }
 
 #[test]
-fn retry_in_the_same_or_a_later_entry_gets_the_original_outcome() {
+fn retry_in_the_same_or_a_later_log_entry_gets_the_original_outcome() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     let original = with_id(writer, 1, 1, &put("a", "1"));
@@ -77,10 +77,10 @@ fn retry_in_the_same_or_a_later_entry_gets_the_original_outcome() {
     ]);
     assert_eq!(version(&outcomes[0]), 2);
     assert_eq!((outcomes[1], outcomes[3]), (outcomes[0], outcomes[0]));
-    assert_eq!(fixture.one(original), outcomes[0], "with the time and revision of the original");
+    assert_eq!(fixture.one(original), outcomes[0], "a retry gets the original outcome");
     let seen = fixture.read("a");
     assert_eq!(seen.value.unwrap().value.as_ref(), b"2");
-    assert_eq!(seen.head.revision, Revision(3), "a replay takes no revision");
+    assert_eq!(seen.head.revision, Revision(3), "a retry does not advance the revision");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn every_kind_of_mutation_takes_effect_once() {
 }
 
 #[test]
-fn retry_of_a_failed_condition_still_fails() {
+fn retry_of_a_mutation_whose_precondition_failed_still_fails() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     let original = with_id(writer, 1, 1, &cas("a", Expect::Version(Revision(2)), "x"));
@@ -121,7 +121,7 @@ fn retry_of_a_failed_condition_still_fails() {
 }
 
 #[test]
-fn writer_table_survives_restart_and_snapshot() {
+fn deduplication_state_survives_a_restart_and_a_snapshot_install() {
     let mut source = Fixture::new();
     let writer = open(&mut source);
     let original = with_id(writer, 1, 1, &incr("n", 5));
@@ -141,7 +141,7 @@ fn writer_table_survives_restart_and_snapshot() {
     for mut node in [restarted, target.restarted(), target] {
         assert_eq!(node.one(original.clone()), first);
         let rejected = with_id(writer, 2, 1, &incr("n", 5));
-        assert_eq!(node.one(rejected), Outcome::OpIdReused, "the number is still blocked");
+        assert_eq!(node.one(rejected), Outcome::OpIdReused, "the sequence number stays blocked");
         assert_eq!(node.read("n").value.unwrap().value.as_ref(), b"5");
         assert_eq!(node.revision(), 2);
     }
@@ -164,7 +164,7 @@ fn snapshot_with_an_invalid_writer_row_is_rejected() {
 }
 
 #[test]
-fn reused_settled_and_out_of_window_ids_are_rejected() {
+fn reused_acknowledged_and_out_of_window_operation_ids_are_rejected() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     fixture.one(with_id(writer, 1, 1, &put("a", "1")));
@@ -181,7 +181,7 @@ fn reused_settled_and_out_of_window_ids_are_rejected() {
 }
 
 #[test]
-fn mutation_of_an_unknown_or_closed_writer_is_rejected() {
+fn mutation_from_an_unknown_or_closed_writer_session_is_rejected() {
     let mut fixture = Fixture::new();
     let never = fixture.one(with_id(Revision(1), 1, 1, &put("a", "1")));
     assert_eq!(never, Outcome::WriterExpired);
@@ -194,11 +194,11 @@ fn mutation_of_an_unknown_or_closed_writer_is_rejected() {
 }
 
 #[test]
-fn a_status_is_final() {
+fn status_query_gives_a_final_answer_and_blocks_a_late_mutation() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     let late = with_id(writer, 1, 1, &put("a", "1"));
-    // The status query overtakes the mutation within one entry.
+    // The status query comes before the mutation in the same log entry.
     let asked = Op::OpStatus(op::OpStatus { token: Token(0), writer, seq: 1 });
     let outcomes = fixture.apply(vec![(SHARD, asked), (SHARD, late.clone())]);
     assert!(matches!(outcomes[0], Outcome::Status { status: MutationStatus::NotApplied, .. }));
@@ -214,14 +214,14 @@ fn a_status_is_final() {
     let (version, revision) = (Revision(0), Revision(3));
     let removed = MutationStatus::Applied { version, revision, number: None };
     assert_eq!(status(&mut fixture, writer, 3), removed);
-    assert_eq!(fixture.revision(), 3, "a status query takes no revision");
+    assert_eq!(fixture.revision(), 3, "a status query does not advance the revision");
     // A writer with this id could still be opened, so the query is rejected.
     let early = Op::OpStatus(op::OpStatus { token: Token(0), writer: Revision(4), seq: 1 });
     assert_eq!(fixture.one(early), Outcome::OutsideWindow);
 }
 
 #[test]
-fn writers_expire_before_the_operations_of_their_entry() {
+fn writer_sessions_expire_before_the_operations_of_a_log_entry_run() {
     let mut fixture = Fixture::new();
     let (idle, busy) = (open(&mut fixture), open(&mut fixture));
     fixture.later_ms += 599_000;
@@ -233,16 +233,20 @@ fn writers_expire_before_the_operations_of_their_entry() {
     ]);
     assert_eq!(outcomes[0], Outcome::WriterExpired);
     assert_eq!(version(&outcomes[1]), 3);
-    assert_eq!((stored(&fixture), fixture.revision()), (vec![busy], 3), "expiry takes no revision");
+    assert_eq!(
+        (stored(&fixture), fixture.revision()),
+        (vec![busy], 3),
+        "the revision is unchanged"
+    );
     assert_eq!(stored(&fixture.restarted()), [busy]);
-    // An unrelated entry also expires the writer.
+    // A log entry that does not use the writer also makes it expire.
     fixture.later_ms += 600_000;
     fixture.one(put("c", "1"));
     assert!(stored(&fixture).is_empty());
 }
 
 #[test]
-fn entry_expires_at_most_1000_writers() {
+fn at_most_1000_writer_sessions_expire_per_log_entry() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let create = |first| Op::Create(op::Create { first, count: 512, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create(0)), (ShardId(4), create(512))]);
@@ -251,7 +255,7 @@ fn entry_expires_at_most_1000_writers() {
     fixture.apply((0..600).map(|_| opening(SHARD, 0)).collect());
     assert_eq!(stored(&fixture).len(), 1_200);
     fixture.later_ms += 600_000;
-    // The last writer is overdue too, but it keeps working until an entry expires it.
+    // The last writer is overdue too, but it keeps working until a log entry removes it.
     let outcome = fixture.one(with_id(Revision(600), 1, 1, &incr("a", 1)));
     assert_eq!(counted(outcome), 1);
     let left = stored(&fixture);
@@ -262,7 +266,7 @@ fn entry_expires_at_most_1000_writers() {
 }
 
 #[test]
-fn full_table_rejects_new_writers_and_serves_existing_ones() {
+fn full_session_table_rejects_new_writers_and_serves_existing_ones() {
     let mut fixture = Fixture::new();
     let writer = open(&mut fixture);
     let openings = (1..8_192).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
@@ -272,14 +276,14 @@ fn full_table_rejects_new_writers_and_serves_existing_ones() {
         fixture.one(Op::OpenWriter(op::OpenWriter { token: Token(0) })),
         Outcome::WritersFull
     );
-    assert_eq!(fixture.revision(), 8_192, "a rejection takes no revision");
+    assert_eq!(fixture.revision(), 8_192, "a rejection does not advance the revision");
     assert_eq!(counted(fixture.one(with_id(writer, 1, 1, &incr("n", 1)))), 1);
     close(&mut fixture, Revision(8_192));
     assert_eq!(open(&mut fixture), Revision(8_194));
 }
 
 #[test]
-fn shard_rejects_foreign_tokens_and_invalid_wrappers() {
+fn shard_rejects_session_operations_that_are_misrouted_or_malformed() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     fixture.one(Op::Create(op::Create { first: 0, count: 512, epoch: Epoch(1) }));
     let (mine, other) = (Token(0), Token(u32::MAX));
@@ -289,7 +293,7 @@ fn shard_rejects_foreign_tokens_and_invalid_wrappers() {
         Op::CloseWriter(op::CloseWriter { token: other, writer }),
         Op::OpStatus(op::OpStatus { token: other, writer, seq: 1 }),
         with_id(writer, 1, 1, &put("n", "1")),
-        // The token does not match the mutation's key.
+        // The wrapper's key hash does not match the mutation's key.
         Op::Identified(op::Identified {
             id: OpId { writer, seq: 1, lowest_unacked: 1 },
             token: mine,
@@ -308,9 +312,9 @@ fn shard_rejects_foreign_tokens_and_invalid_wrappers() {
     assert_eq!(version(&fixture.one(with_id(writer, 1, 1, &put("a", "1")))), 2);
 }
 
-/// Disables W3 to show that the other tests depend on the writer table.
+/// Disables deduplication (W3) to show that the other tests depend on it.
 #[test]
-fn retry_takes_effect_again_without_deduplication() {
+fn retry_takes_effect_again_if_deduplication_is_disabled() {
     let counted_twice = |weakened: bool| {
         let mut fixture = Fixture::new();
         let writer = open(&mut fixture);

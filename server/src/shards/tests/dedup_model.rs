@@ -24,8 +24,8 @@ enum Event {
     Issue(usize),
     /// A client retries an unacknowledged mutation.
     Resend(usize, usize),
-    /// One entry applies some messages. The flags say whether a duplicate stays in flight and whether the reply
-    /// arrives.
+    /// Applies some messages in one log entry. Each message's flags say whether a duplicate stays in flight and whether
+    /// the reply arrives.
     Deliver(Vec<(usize, bool, bool)>),
     /// A message is lost.
     Lose(usize),
@@ -252,7 +252,7 @@ impl World {
                 self.rejected.insert(name);
             }
             (MutationStatus::Settled, _) => {
-                prop_assert!(!waits, "{:?} was settled while unacknowledged", name)
+                prop_assert!(!waits, "{:?} was forgotten before its acknowledgement", name)
             }
             other => return Err(TestCaseError::fail(format!("{name:?}: {other:?}"))),
         }
@@ -287,16 +287,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn mutation_takes_effect_once_and_replays_its_first_outcome(
+    fn mutation_takes_effect_once_and_every_retry_gets_its_first_outcome(
         events in vec(any_event(), 1..120),
     ) {
         run(World::new(), events)?;
     }
 }
 
-/// Disables W3.
+/// Disables deduplication (W3).
 #[test]
-fn model_detects_missing_deduplication() {
+fn model_check_fails_if_deduplication_is_disabled() {
     let events = vec![Event::Issue(0), Event::Deliver(vec![(0, true, false), (0, true, false)])];
     assert!(run(World::new(), events.clone()).is_ok());
     let weakened = World::new();

@@ -1,4 +1,4 @@
-//! Tests key expiry (W5): its timing, order, limit per entry and cleanup. `expiry_model` has the randomized tests.
+//! Tests key expiry (W5): timing, order, the limit per log entry, and cleanup. `expiry_model` has the randomized tests.
 
 use std::num::NonZeroU64;
 
@@ -30,7 +30,7 @@ pub(super) fn item_with_ttl(item: Item, ttl_ms: u64) -> Item {
     }
 }
 
-/// Sets the group time of the next entry.
+/// Sets the group's replicated clock for the next log entry.
 fn go_to(fixture: &mut Fixture, time_ms: u64) {
     fixture.later_ms = time_ms - (fixture.index + 1) * 10;
 }
@@ -61,26 +61,26 @@ fn deadline(fixture: &Fixture, key: &str) -> u64 {
 }
 
 #[test]
-fn key_expires_with_the_first_entry_that_reaches_its_deadline() {
+fn key_expires_at_the_first_log_entry_that_reaches_its_expiry_time() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.machine.next_expiry_ms(), None);
     go_to(&mut fixture, 100);
     fixture.one(with_ttl(put("a", "1"), 500));
     assert_eq!((deadline(&fixture, "a"), fixture.machine.next_expiry_ms()), (601, Some(601)));
-    // The request may have arrived in the last microsecond of the entry's millisecond.
+    // The request may have arrived up to 999 microseconds after the log entry's timestamp.
     assert!(deadline(&fixture, "a") * 1_000 - 100_999 >= 500_000, "the key lives for its full TTL");
 
     go_to(&mut fixture, 600);
     fixture.one(put("b", "2"));
     assert!(exists(&fixture, "a"));
     go_to(&mut fixture, 601);
-    assert!(fixture.apply(Vec::new()).is_empty(), "an entry without operations has no replies");
+    assert!(fixture.apply(Vec::new()).is_empty(), "a log entry without operations has no replies");
     assert!(!exists(&fixture, "a"));
     let head = fixture.read("b").head;
     assert_eq!(
         (head.revision, head.keys, head.bytes),
         (Revision(3), 1, 2),
-        "the expiry takes a revision"
+        "expiring a key advances the revision"
     );
     assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
     let row_key = key::data(head.prefix, DEFAULT, token_of(b"a"), b"a");
@@ -88,7 +88,7 @@ fn key_expires_with_the_first_entry_that_reaches_its_deadline() {
 }
 
 #[test]
-fn keys_expire_before_the_operations_of_their_entry() {
+fn keys_expire_before_the_operations_of_a_log_entry_run() {
     let mut fixture = Fixture::new();
     fixture
         .apply(vec![(SHARD, with_ttl(put("a", "1"), 500)), (SHARD, with_ttl(put("n", "7"), 500))]);
@@ -99,7 +99,7 @@ fn keys_expire_before_the_operations_of_their_entry() {
         (SHARD, incr("n", 1)),
     ]);
     assert_eq!(outcomes[0], Outcome::PreconditionFailed { current: None });
-    assert_eq!(version(&outcomes[1]), 5, "each of the two expiries takes a revision");
+    assert_eq!(version(&outcomes[1]), 5, "each of the two expired keys advances the revision");
     assert_eq!(counted(outcomes[2]), 1, "the counter restarts at 0");
     assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
     assert_eq!((fixture.read("a").head.keys, fixture.revision()), (2, 6));
@@ -125,7 +125,7 @@ fn writes_replace_the_ttl_and_increments_keep_it() {
     assert_eq!(counted(fixture.one(incr("a", 4))), 5);
     assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![941], 941), "kept");
     fixture.one(put("a", "1"));
-    assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![], 0), "no TTL");
+    assert_eq!((ends(&fixture), deadline(&fixture, "a")), (vec![], 0), "the TTL is cleared");
     let swap = with_ttl(cas("a", Expect::Version(Revision(5)), "2"), 30);
     fixture.one(swap);
     assert_eq!(ends(&fixture), [101]);
@@ -138,7 +138,7 @@ fn writes_replace_the_ttl_and_increments_keep_it() {
     assert_eq!(ends(&fixture), [1_101, 2_101]);
     fixture.one(batch(Vec::new(), vec![unset("a"), set("c", "6")]));
     assert_eq!(ends(&fixture), [2_101]);
-    // One entry changes the same key several times.
+    // One log entry changes the same key several times.
     fixture.apply(vec![
         (SHARD, delete("b")),
         (SHARD, with_ttl(put("b", "7"), 40)),
@@ -146,13 +146,13 @@ fn writes_replace_the_ttl_and_increments_keep_it() {
     ]);
     assert_eq!(ends(&fixture), [191]);
     fixture.apply(vec![(SHARD, with_ttl(put("c", "9"), 5)), (SHARD, delete("c"))]);
-    assert_eq!(ends(&fixture), [191], "a key that is set and deleted in one entry leaves no row");
+    assert_eq!(ends(&fixture), [191], "a key that is set and then deleted leaves no index row");
     fixture.apply(Vec::new());
     assert_eq!((ends(&fixture), fixture.machine.next_expiry_ms()), (vec![191], Some(191)));
 }
 
 #[test]
-fn stale_bound_is_refreshed_only_when_reached_or_idle() {
+fn cached_next_expiry_is_recomputed_only_when_it_is_reached_or_the_group_is_idle() {
     let mut fixture = Fixture::new();
     fixture
         .apply(vec![(SHARD, with_ttl(put("a", "1"), 500)), (SHARD, with_ttl(put("b", "2"), 900))]);
@@ -161,7 +161,7 @@ fn stale_bound_is_refreshed_only_when_reached_or_idle() {
     assert_eq!(
         fixture.machine.next_expiry_ms(),
         Some(521),
-        "entries with operations do not refresh it"
+        "log entries with operations do not recompute the next expiry"
     );
     go_to(&mut fixture, 521);
     fixture.one(put("c", "4"));
@@ -169,13 +169,13 @@ fn stale_bound_is_refreshed_only_when_reached_or_idle() {
     assert_eq!(fixture.revision(), 5, "no key has expired");
     fixture.one(delete("b"));
     assert_eq!(fixture.machine.next_expiry_ms(), Some(921));
-    assert_eq!(fixture.restarted().machine.next_expiry_ms(), None, "a restart reloads the bound");
+    assert_eq!(fixture.restarted().machine.next_expiry_ms(), None, "a restart recomputes it");
     fixture.apply(Vec::new());
-    assert_eq!(fixture.machine.next_expiry_ms(), None, "no more time entries are needed");
+    assert_eq!(fixture.machine.next_expiry_ms(), None, "nothing is left to expire");
 }
 
 #[test]
-fn entry_expires_at_most_1000_keys_in_deadline_order() {
+fn at_most_1000_keys_expire_per_log_entry_and_the_earliest_go_first() {
     let mut fixture = Fixture::new();
     // Keys that are written later expire earlier.
     let name = |number: u64| format!("key {number}");
@@ -184,7 +184,7 @@ fn entry_expires_at_most_1000_keys_in_deadline_order() {
     fixture.apply(writes.collect());
     fixture.later_ms += 10_000;
     fixture.apply(Vec::new());
-    assert_eq!(fixture.revision(), 2_200, "each of the 1,000 expiries takes a revision");
+    assert_eq!(fixture.revision(), 2_200, "each of the 1,000 expired keys advances the revision");
     let left: Vec<String> = index_of(&fixture).into_iter().map(|(_, name)| name).collect();
     let expected: Vec<String> = (0..200).rev().map(name).collect();
     assert_eq!(left, expected, "the keys with the latest deadlines remain");
@@ -193,14 +193,14 @@ fn entry_expires_at_most_1000_keys_in_deadline_order() {
     assert_eq!((late.value.as_ref(), late.deadline_ms), (&b"v"[..], 5_021));
     assert!(exists(&fixture, "key 199") && !exists(&fixture, "key 200"));
     let due = fixture.machine.next_expiry_ms().unwrap();
-    assert!(due <= fixture.index * 10 + fixture.later_ms, "the next time entry is due at once");
+    assert!(due <= fixture.index * 10 + fixture.later_ms, "the remaining keys are already due");
 
     fixture.apply(vec![(SHARD, put("other", "1"))]);
     assert_eq!((fixture.revision(), fixture.read("other").head.keys), (2_401, 1));
     assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
 }
 
-/// Puts for 3,000 keys that are unique to `entry`.
+/// Returns puts with a TTL for 3,000 keys whose names are unique to `entry`.
 fn many(entry: u64, ttl_ms: u64) -> Vec<(ShardId, Op)> {
     let op = |number: u64| with_ttl(put(&format!("{entry} {number}"), "v"), ttl_ms);
     (0..3_000).map(|number| (SHARD, op(number))).collect()
@@ -211,7 +211,7 @@ fn expiry_backlog_shrinks_under_load() {
     let mut fixture = Fixture::new();
     for entry in 0..20 {
         fixture.apply(many(entry, 1));
-        assert_eq!(index_of(&fixture).len(), 3_000, "only the keys of the last entry remain");
+        assert_eq!(index_of(&fixture).len(), 3_000, "only the keys of the last log entry remain");
     }
     for entry in 20..23 {
         fixture.apply(many(entry, 10_000));
@@ -225,7 +225,7 @@ fn expiry_backlog_shrinks_under_load() {
 }
 
 #[test]
-fn expiry_limit_depends_only_on_the_entry() {
+fn number_of_keys_that_may_expire_depends_only_on_the_contents_of_the_log_entry() {
     let mut fixture = Fixture::new();
     fixture.apply(many(1, 100));
     fixture.apply(many(2, 100));
@@ -237,18 +237,18 @@ fn expiry_limit_depends_only_on_the_entry() {
     };
     let outcomes = fixture.apply((0..300).flat_map(rejected).collect());
     assert!(!outcomes.iter().any(|outcome| matches!(outcome, Outcome::Done { .. })));
-    assert_eq!(index_of(&fixture).len(), 4_800, "the limit is twice the entry's 600 keys");
+    assert_eq!(index_of(&fixture).len(), 4_800, "twice the log entry's 600 keys expire");
     let guards = (0..500).map(|number| guard(&format!("{{t}}{number}"), Expect::Absent)).collect();
     let items = (0..200).map(|number| unset(&format!("{{t}}{number}"))).collect();
     fixture.one(batch(guards, items));
-    assert_eq!(index_of(&fixture).len(), 3_400, "guards and items both count");
+    assert_eq!(index_of(&fixture).len(), 3_400, "batch guards also raise the expiry limit");
     let openings = (0..600).map(|_| (SHARD, Op::OpenWriter(op::OpenWriter { token: Token(0) })));
     fixture.apply(openings.collect());
     assert_eq!(index_of(&fixture).len(), 2_200, "writers");
 }
 
 #[test]
-fn keys_and_writers_expire_in_one_deadline_order() {
+fn keys_and_writer_sessions_expire_together_in_order_of_expiry_time() {
     let mut fixture = Fixture::new();
     go_to(&mut fixture, 1_000);
     // The writer is not used again, so it expires at 601,000.
@@ -260,7 +260,7 @@ fn keys_and_writers_expire_in_one_deadline_order() {
     assert_eq!(fixture.machine.next_expiry_ms(), Some(600_999));
     go_to(&mut fixture, 700_000);
     let late = fixture.one(with_id(writer, 1, 1, &put("a", "1")));
-    assert_eq!(late, Outcome::WriterExpired, "the writer is the 1,000th expiry");
+    assert_eq!(late, Outcome::WriterExpired, "the writer is the 1,000th item to expire");
     let left: Vec<u64> = index_of(&fixture).into_iter().map(|(at, _)| at).collect();
     assert_eq!(left, [602_001, 602_001]);
     fixture.apply(Vec::new());
@@ -268,7 +268,7 @@ fn keys_and_writers_expire_in_one_deadline_order() {
 }
 
 #[test]
-fn idle_writer_triggers_time_entries_until_it_expires() {
+fn idle_writer_session_keeps_the_clock_advancing_until_it_expires() {
     let mut fixture = Fixture::new();
     go_to(&mut fixture, 1_000);
     open(&mut fixture);
@@ -279,7 +279,7 @@ fn idle_writer_triggers_time_entries_until_it_expires() {
 }
 
 #[test]
-fn deadlines_use_shard_time() {
+fn expiry_times_follow_the_clock_of_the_shard_not_that_of_its_group() {
     let mut fixture = Fixture::new();
     let shift = |fixture: &Fixture, offset_ms| {
         let mut applied = fixture.machine.applied.lock();
@@ -289,7 +289,7 @@ fn deadlines_use_shard_time() {
     go_to(&mut fixture, 100);
     fixture.one(with_ttl(put("a", "1"), 500));
     assert_eq!((deadline(&fixture, "a"), fixture.machine.next_expiry_ms()), (5_601, Some(601)));
-    // Simulates a move to a group whose time is further ahead.
+    // Simulates moving the shard to a group whose clock is further ahead.
     shift(&fixture, -2_000);
     assert_eq!(fixture.machine.next_expiry_ms(), Some(7_601));
     go_to(&mut fixture, 7_600);
@@ -329,7 +329,7 @@ fn retry_does_not_extend_a_ttl() {
 }
 
 #[test]
-fn deadlines_survive_restart_and_snapshot() {
+fn expiry_times_survive_a_restart_and_a_snapshot_install() {
     let mut source = Fixture::new();
     source.apply(vec![
         (SHARD, with_ttl(put("a", "1"), 500)),
@@ -340,7 +340,7 @@ fn deadlines_survive_restart_and_snapshot() {
     target.one(with_ttl(put("only here", "1"), 1));
     install(&target, files_of(&source));
     target.index = source.index;
-    assert_eq!(files_of(&target), files_of(&source), "the files include the index");
+    assert_eq!(files_of(&target), files_of(&source), "the snapshot files include the expiry index");
 
     let mut ends = Vec::new();
     let restarted = [source.restarted(), target.restarted()];
@@ -353,7 +353,7 @@ fn deadlines_survive_restart_and_snapshot() {
         node.machine.apply(&at, Vec::new(), &mut changes).unwrap();
         ends.push((changes.changes.len(), node.machine.next_expiry_ms()));
     }
-    assert_eq!(ends, vec![(3, Some(521)); 4], "the key, its index row and the head change");
+    assert_eq!(ends, vec![(3, Some(521)); 4], "the key, index and metadata rows change");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn expiry_index_is_deleted_with_its_shard() {
 }
 
 #[test]
-fn corrupt_index_row_stops_the_replica() {
+fn corrupt_row_in_the_expiry_index_stops_the_replica() {
     let mut fixture = Fixture::new();
     fixture.one(with_ttl(put("a", "1"), 500));
     let prefix = fixture.read("a").head.prefix;

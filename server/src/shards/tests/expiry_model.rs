@@ -16,14 +16,14 @@ use super::incr_and_batch::{batch, counted, incr, set, unset};
 use super::*;
 
 const SHARDS: [ShardId; 2] = [SHARD, ShardId(4)];
-/// The routing tags of the shards' keys. Their tokens are in the lower and the upper half of the token space.
+/// The `{tag}` of each shard's keys. They hash into the lower and the upper half of the hash space.
 const TAGS: [&str; 2] = ["{a}", "{b}"];
 /// The number of keys per shard.
 const KEYS: usize = 4;
-/// The minimum expiry limit per entry. It is low so that backlogs are common.
+/// The minimum number of expirations allowed per log entry. It is low so that backlogs are common.
 const MIN_LIMIT: usize = 3;
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
-/// The TTL of the key that a writer sets.
+/// The TTL of the key that `Action::Write` sets.
 const WRITER_TTL_MS: u64 = 300;
 
 /// The index of a shard, and of a key in that shard.
@@ -39,7 +39,7 @@ enum Action {
     Incr(Key),
     /// A batch that sets one key and deletes the next.
     Both(Key, u64),
-    /// Opens a writer in a shard.
+    /// Opens a writer (client session) in a shard.
     Open(usize),
     /// A writer sets the first key of its shard. It always uses the same operation id, so only its first write takes
     /// effect.
@@ -48,7 +48,7 @@ enum Action {
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// An entry, with the milliseconds since the previous one.
+    /// A log entry, with the milliseconds since the previous one.
     Entry(u64, Vec<Action>),
     Restart,
     Snapshot,
@@ -59,7 +59,7 @@ fn any_act() -> impl Strategy<Value = Action> {
     let ttl = prop_oneof![
         1 => Just(0u64),
         4 => 1..400u64,
-        // These keys expire at about the same time as writers.
+        // Keys with these TTLs expire at about the same time as idle writers.
         3 => IDLE_MS - 200..IDLE_MS + 200,
     ];
     let set = (key.clone(), ttl);
@@ -97,7 +97,7 @@ enum Expiry {
 /// The expected state of a shard.
 #[derive(Default)]
 struct ModelShard {
-    /// The number, version and deadline of each key.
+    /// The numeric value, version and expiry time of each key.
     keys: BTreeMap<String, (i64, u64, u64)>,
     /// The last-used time of each writer, and whether it has written.
     writers: BTreeMap<u64, (u64, bool)>,
@@ -155,7 +155,7 @@ struct Model {
 }
 
 impl Model {
-    /// Maps each `Write` to a writer that was opened before this entry, or drops it if there is none.
+    /// Maps each `Write` to a writer that was opened before this log entry, or drops it if there is none.
     fn resolve_writers(&self, acts: Vec<Action>) -> Vec<Action> {
         let known = self.opened.len();
         let resolve_writers = acts.into_iter().filter_map(|act| match act {
@@ -200,7 +200,7 @@ impl Model {
         firsts.min()
     }
 
-    /// Expires as much as an entry with these actions may. Returns whether a backlog remains.
+    /// Removes expired items up to the limit of a log entry with these actions. Returns whether a backlog remains.
     fn expire_due(&mut self, now_ms: u64, acts: &[Action]) -> bool {
         let named = acts.iter().map(|act| if matches!(act, Action::Both(..)) { 2 } else { 1 });
         let mut left = MIN_LIMIT.max(2 * named.sum::<usize>());
@@ -284,7 +284,7 @@ impl Model {
     }
 }
 
-/// Lowers the expiry limit per entry.
+/// Lowers the number of expirations allowed per log entry.
 fn with_expiry_limit(fixture: Fixture, min_expiry_limit: usize) -> Fixture {
     fixture.machine.applied.lock().min_expiry_limit = min_expiry_limit;
     fixture
@@ -297,13 +297,13 @@ fn replica(weakened: Weakened) -> Fixture {
     with_expiry_limit(fixture, MIN_LIMIT)
 }
 
-/// Runs the events and returns how many entries left a backlog.
+/// Runs the events and returns how many log entries left expired items unremoved.
 fn run(mut fixture: Fixture, events: Vec<Event>) -> Result<usize, TestCaseError> {
     let mut other = replica(Weakened::default());
     let mut model = Model::default();
     let mut backlogs = 0;
     for event in events {
-        // Whether the bound on the next expiry must be exact.
+        // Whether the replica must know the next expiry time exactly, instead of only a lower bound.
         let mut is_known = true;
         match event {
             Event::Entry(gap_ms, acts) => {
@@ -364,27 +364,27 @@ fn backlog_scenario() -> Vec<Event> {
 }
 
 #[test]
-fn shards_share_the_expiry_limit_of_an_entry() {
+fn limit_on_expirations_per_log_entry_is_shared_by_all_shards() {
     let backlogs = run(replica(Weakened::default()), backlog_scenario()).unwrap();
-    assert_eq!(backlogs, 2, "the entries expire 3, 3 and 2");
+    assert_eq!(backlogs, 2, "the three log entries remove 3, 3 and 2 expired items");
 }
 
-/// Disables W5.
+/// Makes reads hide overdue keys that no log entry has removed yet, which violates W5.
 #[test]
-fn model_detects_reads_that_check_the_time() {
+fn model_check_fails_if_reads_hide_overdue_keys() {
     let weakened = replica(Weakened::by(Weaken::ReadsCheckTime));
     assert!(run(weakened, backlog_scenario()).is_err());
 }
 
-/// With W5 disabled, an increment finds the key that a read has just reported as absent.
+/// If reads hide overdue keys (violating W5), an increment finds a key that a read has just reported as missing.
 #[test]
-fn key_reappears_if_reads_check_the_time() {
+fn key_reappears_if_reads_hide_overdue_keys() {
     let read_and_counted = |weakened| {
         let mut fixture = with_expiry_limit(Fixture::weakened(weakened), 1);
         let brief = |name, ttl_ms| (SHARD, with_ttl(put(name, "7"), ttl_ms));
         fixture.apply(vec![brief("a", 100), brief("b", 100), brief("c", 100), brief("n", 200)]);
         fixture.later_ms += 1_000;
-        // This entry expires one key, and the next entry two more.
+        // This log entry removes one expired key, and the next one removes two more.
         fixture.apply(Vec::new());
         let is_there = fixture.read("n").value.is_some();
         (is_there, counted(fixture.one(incr("n", 1))))

@@ -45,7 +45,7 @@ fn text(fixture: &Fixture, name: &str) -> Option<String> {
 }
 
 #[test]
-fn sums_are_exact_and_stored_as_text() {
+fn increments_compute_exact_sums_and_store_them_as_decimal_text() {
     let mut fixture = Fixture::new();
     let outcomes = fixture.apply(vec![
         (SHARD, incr("n", 5)),
@@ -97,7 +97,7 @@ fn increment_of_a_non_number_fails() {
         let revision = fixture.revision();
         let outcomes = fixture.apply(vec![(SHARD, incr("n", 1)), (SHARD, incr("m", 1))]);
         assert!(matches!(outcomes[0], Outcome::NotANumber { .. }), "{value:?}: {outcomes:?}");
-        assert_eq!(fixture.revision(), revision + 1, "only the other increment takes a revision");
+        assert_eq!(fixture.revision(), revision + 1, "only the valid increment is applied");
         assert_eq!(text(&fixture, "n"), Some(value.to_owned()));
     }
 }
@@ -118,7 +118,7 @@ fn incrementing_a_corrupt_value_stops_the_replica() {
 }
 
 #[test]
-fn a_batch_takes_one_revision_for_all_of_its_keys() {
+fn batch_writes_all_of_its_keys_at_one_revision() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("{t}old", "x")), (SHARD, put("{t}gone", "y"))]);
     let items = vec![set("{t}old", "1"), set("{t}new", "2"), unset("{t}gone"), unset("{t}never")];
@@ -141,7 +141,7 @@ fn a_batch_takes_one_revision_for_all_of_its_keys() {
 }
 
 #[test]
-fn failed_guard_rejects_the_whole_batch() {
+fn failed_precondition_rejects_the_whole_batch() {
     let mut fixture = Fixture::new();
     fixture.one(put("{t}a", "1"));
     let items = || vec![set("{t}a", "2"), set("{t}b", "2"), unset("{t}a")];
@@ -150,7 +150,7 @@ fn failed_guard_rejects_the_whole_batch() {
         (vec![guard("{t}a", Expect::Version(Revision(2)))], Some(Revision(1))),
         (vec![guard("{t}a", Expect::Present), guard("{t}b", Expect::Present)], None),
     ] {
-        // The next operation in the same entry must see no change.
+        // The next operation in the same log entry must see no change.
         let outcomes = fixture.apply(vec![
             (SHARD, batch(guards, items())),
             (SHARD, cas("{t}b", Expect::Present, "x")),
@@ -164,14 +164,14 @@ fn failed_guard_rejects_the_whole_batch() {
 }
 
 #[test]
-fn batch_without_changes_takes_no_revision() {
+fn batch_that_changes_nothing_does_not_advance_the_revision() {
     let mut fixture = Fixture::new();
     let outcome = fixture.one(batch(Vec::new(), vec![unset("{t}a"), unset("{t}b")]));
     assert_eq!((version(&outcome), fixture.revision()), (0, 0));
 }
 
 #[test]
-fn batch_with_a_foreign_key_or_guard_is_rejected() {
+fn batch_is_rejected_if_any_of_its_keys_belongs_to_another_shard() {
     let mut fixture = Fixture::open(Arc::new(MemoryEngine::default()));
     let first = token_of(b"{here}").micro_slice();
     fixture.one(Op::Create(op::Create { first, count: 1, epoch: Epoch(1) }));

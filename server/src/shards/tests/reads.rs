@@ -41,7 +41,7 @@ fn texts(seen: &KeysRead) -> Vec<Option<&[u8]>> {
 }
 
 #[test]
-fn values_revision_and_time_come_from_one_state() {
+fn read_takes_its_values_revision_and_time_from_one_state() {
     let mut fixture = Fixture::new();
     fixture.apply(vec![(SHARD, put("a", "1")), (SHARD, put("b", "22"))]);
     let shard = fixture.shards.find(Token(0)).unwrap();
@@ -50,7 +50,7 @@ fn values_revision_and_time_come_from_one_state() {
     assert_eq!(texts(&seen), [Some(&b"22"[..]), None, Some(&b"1"[..])]);
     assert_eq!((seen.head.revision, seen.shard_time_ms, seen.bytes()), (Revision(2), 20, 3));
 
-    // Apply the next entry step by step. Its data, revision and time must become visible together.
+    // Apply the next log entry step by step. Its data, revision and time must become visible together.
     let at = fixture.next_entry();
     let mut batch = Batch::default();
     let operation = Operation { shard: SHARD, body: put("a", "new").encode() };
@@ -64,7 +64,7 @@ fn values_revision_and_time_come_from_one_state() {
     fixture.machine.batch_visible(at.group_time_ms);
     assert_eq!(read(&fixture, &shard, &keys, usize::MAX).unwrap().unwrap(), newer);
 
-    // An entry without operations advances the time.
+    // A log entry without operations still advances the clock.
     fixture.machine.batch_visible(5_000);
     let seen = read(&fixture, &shard, &[], 1).unwrap().unwrap();
     assert_eq!((seen.shard_time_ms, seen.values.len()), (5_000, 0));
@@ -112,13 +112,13 @@ impl Engine for RacingEngine {
 }
 
 #[test]
-fn read_that_races_with_an_entry_sees_one_state() {
+fn read_that_races_with_applying_a_log_entry_sees_one_consistent_state() {
     let engine = Arc::new(RacingEngine::default());
     let mut fixture = Fixture::over(Arc::clone(&engine) as Arc<dyn Engine>, Weakened::default());
     let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
     fixture.apply(vec![(SHARD, create), (SHARD, put("a", "1"))]);
     let (shards, shard) = (Arc::clone(&fixture.shards), fixture.shards.find(Token(0)).unwrap());
-    // The entry is applied after the reader has taken the cached head and before it reads the data.
+    // The log entry is applied after the reader has taken the cached metadata and before it reads the data.
     *engine.event.lock() = Some(Box::new(move || {
         fixture.one(put("a", "2"));
     }));
@@ -140,7 +140,7 @@ fn read_stops_at_the_size_limit() {
         (seen.values.len(), seen.bytes())
     };
     assert_eq!(count(1), (1, 10), "the first key is always read");
-    assert_eq!(count(40), (3, 20), "absent keys cost nothing");
+    assert_eq!(count(40), (3, 20), "missing keys do not count against the size limit");
     assert_eq!(count(usize::MAX), (5, 40));
 }
 
