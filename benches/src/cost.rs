@@ -99,7 +99,7 @@ impl Meter {
             page.ok().flatten().map(|page| counts_of(&page)).unwrap_or_default()
         });
         let mut sum = sum_common(futures_util::future::join_all(pages).await);
-        let processes = self.processes.iter().map(|id| of_process(&id.to_string()));
+        let processes = self.processes.iter().map(|id| read_process(&id.to_string()));
         for (count, value) in sum_common(processes.map(Option::unwrap_or_default).collect()) {
             sum.entry(count).or_insert(value);
         }
@@ -132,7 +132,7 @@ pub fn spent(before: &Reading, after: &Reading) -> Reading {
 /// The CPU time of this process in microseconds, if `/proc` is available.
 #[must_use]
 pub fn own_cpu_us() -> Option<u64> {
-    of_process("self")?.get(&Count::CpuUs).copied()
+    read_process("self")?.get(&Count::CpuUs).copied()
 }
 
 /// Fetches a node's `/metrics` page.
@@ -168,16 +168,16 @@ fn counts_of(page: &str) -> Reading {
 }
 
 /// Reads the CPU time and memory of a process. `id` is a pid or `self`.
-fn of_process(id: &str) -> Option<Reading> {
+fn read_process(id: &str) -> Option<Reading> {
     // Reading `/proc` does not block on a disk.
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    of_stat(&stat)
+    parse_stat(&stat)
 }
 
-fn of_stat(stat: &str) -> Option<Reading> {
+fn parse_stat(stat: &str) -> Option<Reading> {
     // The process name may contain spaces, so count fields from its closing parenthesis.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let number = |place: usize| fields.get(place)?.parse::<u64>().ok();
+    let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
     // Assumes the usual Linux values: 10 ms ticks and 4 KiB pages.
     let cpu_us = (number(11)? + number(12)?) * 10_000;
     Some(Reading::from([(Count::CpuUs, cpu_us), (Count::ResidentBytes, number(21)? * 4_096)]))
@@ -210,7 +210,7 @@ mod tests {
     fn proc_stat_yields_cpu_time_and_memory() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4 0 0 0 0 30 12 0 0 20 0 1 0 9 1000 25 1 2";
         let expected = Reading::from([(Count::CpuUs, 420_000), (Count::ResidentBytes, 102_400)]);
-        assert_eq!(of_stat(stat), Some(expected));
-        assert_eq!(of_stat("nonsense"), None);
+        assert_eq!(parse_stat(stat), Some(expected));
+        assert_eq!(parse_stat("nonsense"), None);
     }
 }

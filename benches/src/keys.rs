@@ -48,11 +48,11 @@ fn rank(random: &Random) -> u64 {
     // An `f64` has 53 bits of precision.
     let uniform = (random.u64() >> 11) as f64 / (1u64 << 53) as f64;
     let second = 0.5f64.powf(THETA);
-    let place = uniform * ZETA;
-    if place < 1.0 {
+    let scaled = uniform * ZETA;
+    if scaled < 1.0 {
         return 0;
     }
-    if place < 1.0 + second {
+    if scaled < 1.0 + second {
         return 1;
     }
     let eta = (1.0 - (2.0 / ITEMS).powf(1.0 - THETA)) / (1.0 - (1.0 + second) / ZETA);

@@ -17,17 +17,16 @@ const MAX_SLEEP: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Pacer {
     clock: Clock,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
     open: Option<Schedule>,
 }
 
 #[derive(Debug)]
 struct Schedule {
     start_us: u64,
-    /// The interval between operations.
     step_us: f64,
     due: Semaphore,
-    begun: AtomicU64,
+    started: AtomicU64,
 }
 
 impl Schedule {
@@ -43,8 +42,7 @@ impl Schedule {
 }
 
 impl Pacer {
-    /// Starts an open loop at `rate` operations per second, or a closed loop if it is `None`. Fails if the thread
-    /// cannot be spawned.
+    /// Starts an open loop at `rate` operations per second, or a closed loop if it is `None`.
     pub(crate) fn start(
         clock: &Clock,
         tasks: &Tasks,
@@ -54,9 +52,10 @@ impl Pacer {
             start_us: clock.monotonic_us(),
             step_us: 1e6 / rate,
             due: Semaphore::new(0),
-            begun: AtomicU64::new(0),
+            started: AtomicU64::new(0),
         });
-        let pace = Arc::new(Self { clock: clock.clone(), is_over: AtomicBool::new(false), open });
+        let pace =
+            Arc::new(Self { clock: clock.clone(), is_stopped: AtomicBool::new(false), open });
         if pace.open.is_some() {
             let pacing = Arc::clone(&pace);
             tasks.spawn_thread("bench pace", OnEnd::Ignore, move || pacing.release())?;
@@ -67,7 +66,7 @@ impl Pacer {
     fn release(&self) {
         let Some(schedule) = &self.open else { return };
         let mut released = 0;
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !self.is_stopped.load(Ordering::Relaxed) {
             let now_us = self.clock.monotonic_us();
             let due = schedule.count(now_us);
             if due > released {
@@ -83,20 +82,20 @@ impl Pacer {
     /// stopped. Cancel-safe.
     pub(crate) async fn next(&self) -> Option<u64> {
         let Some(schedule) = &self.open else {
-            return (!self.is_over.load(Ordering::Relaxed)).then(|| self.clock.monotonic_us());
+            return (!self.is_stopped.load(Ordering::Relaxed)).then(|| self.clock.monotonic_us());
         };
         // The semaphore is closed when the run stops.
         schedule.due.acquire().await.ok()?.forget();
-        Some(schedule.due_us(schedule.begun.fetch_add(1, Ordering::Relaxed)))
+        Some(schedule.due_us(schedule.started.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Stops the run. Returns the number of operations that were due but had not started.
     pub(crate) fn end(&self) -> u64 {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
         let Some(schedule) = &self.open else { return 0 };
         schedule.due.close();
         let due = schedule.count(self.clock.monotonic_us());
-        due.saturating_sub(schedule.begun.load(Ordering::Relaxed))
+        due.saturating_sub(schedule.started.load(Ordering::Relaxed))
     }
 }
 
@@ -128,8 +127,8 @@ mod tests {
         let (clock, tasks) = (Clock::real(), Tasks::new());
         let pace = Pacer::start(&clock, &tasks, None).unwrap();
         let before = clock.monotonic_us();
-        let begun = pace.next().await.unwrap();
-        assert!((before..=clock.monotonic_us()).contains(&begun));
+        let started = pace.next().await.unwrap();
+        assert!((before..=clock.monotonic_us()).contains(&started));
         assert_eq!((pace.end(), pace.next().await), (0, None));
     }
 }

@@ -11,14 +11,14 @@ const SCALE: usize = 11;
 /// Plots evenly spaced `values` in at most `columns` characters per line, and averages them if they do not fit. Returns
 /// `None` if there are fewer than three values or none is positive.
 pub(crate) fn bars(values: &[f64], columns: usize) -> Option<String> {
-    let places = columns.saturating_sub(SCALE).max(1);
+    let plot_width = columns.saturating_sub(SCALE).max(1);
     let max = values.iter().copied().fold(0.0, f64::max);
     if values.len() < 3 || max <= 0.0 {
         return None;
     }
-    let each = values.len().div_ceil(places);
+    let each = values.len().div_ceil(plot_width);
     // Widen the bars if there are few values.
-    let width = (places / values.len()).clamp(1, 4);
+    let width = (plot_width / values.len()).clamp(1, 4);
     let heights: Vec<usize> = values
         .chunks(each)
         .map(|group| group.iter().sum::<f64>() / group.len() as f64 / max)

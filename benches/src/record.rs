@@ -13,7 +13,6 @@ use crate::workload::Kind;
 
 /// Longer latencies are clamped to this value.
 const MAX_LATENCY_US: u64 = 120_000_000;
-/// The precision of the histograms.
 const SIGNIFICANT_DIGITS: u8 = 3;
 /// Enough to avoid lock contention on a typical load generator.
 const LEDGERS: usize = 8;

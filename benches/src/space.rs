@@ -83,13 +83,12 @@ pub struct Space {
     inserts: Mutex<Inserts>,
     /// All keys below this number exist, except those whose insert failed.
     keys: AtomicU64,
-    /// One bit per stamp.
+    /// A bit set of the stamps of rejected writes.
     rejected: Mutex<Vec<u64>>,
 }
 
 impl Space {
-    /// Creates a space of `keys` unwritten keys named `<prefix><number>`. Values are at least [`MIN_VALUE_BYTES`]
-    /// bytes long.
+    /// Creates `keys` unwritten keys named `<prefix><number>`. Values have at least [`MIN_VALUE_BYTES`] bytes.
     #[must_use]
     pub fn new(prefix: &str, keys: u64, value_bytes: usize, random: &Random) -> Self {
         let value_bytes = value_bytes.clamp(MIN_VALUE_BYTES, MAX_VALUE_BYTES);
@@ -141,11 +140,11 @@ impl Space {
 
     fn with_state<T>(&self, number: u64, with: impl FnOnce(&mut KeyState) -> T) -> T {
         let mut part = self.states[(number % PARTITIONS) as usize].lock();
-        let place = (number / PARTITIONS) as usize;
-        if part.len() <= place {
-            part.resize(place + 1, KeyState::default());
+        let index = (number / PARTITIONS) as usize;
+        if part.len() <= index {
+            part.resize(index + 1, KeyState::default());
         }
-        with(&mut part[place])
+        with(&mut part[index])
     }
 
     /// Returns the acknowledged state of a key. Call it before sending a read.
@@ -186,11 +185,11 @@ impl Space {
     /// Records a write that was rejected as not applied.
     pub fn rejected(&self, stamp: u64) {
         let mut rejected = self.rejected.lock();
-        let place = (stamp / 64) as usize;
-        if rejected.len() <= place {
-            rejected.resize(place + 1, 0);
+        let index = (stamp / 64) as usize;
+        if rejected.len() <= index {
+            rejected.resize(index + 1, 0);
         }
-        rejected[place] |= 1 << (stamp % 64);
+        rejected[index] |= 1 << (stamp % 64);
     }
 
     fn is_rejected(&self, stamp: u64) -> bool {
@@ -234,9 +233,9 @@ impl Space {
     pub fn touched(&self) -> Vec<u64> {
         let mut touched = Vec::new();
         for (part, known) in self.states.iter().enumerate() {
-            for (place, known) in known.lock().iter().enumerate() {
+            for (index, known) in known.lock().iter().enumerate() {
                 if known.is_touched {
-                    touched.push(place as u64 * PARTITIONS + part as u64);
+                    touched.push(index as u64 * PARTITIONS + part as u64);
                 }
             }
         }

@@ -1,7 +1,4 @@
-//! `cargo xtask check`: runs rustfmt, clippy and rustdoc, then the project's own checks of files ([`tidy`]) and modules
-//! ([`cycles`]).
-//!
-//! The command stops at the first step that fails.
+//! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`] and [`cycles`], and stops at the first failure.
 
 use crate::{cycles, step, tidy};
 

@@ -13,7 +13,6 @@ use anyhow::Context;
 use syn::visit::{self, Visit};
 use syn::{Attribute, ItemUse, UseTree, Visibility};
 
-/// Maximum number of modules in one import cycle.
 const MAX_CYCLE_MODULES: usize = 3;
 
 /// A module path relative to the crate root. Empty for the root itself.

@@ -166,7 +166,6 @@ enum Kind {
     Build,
 }
 
-/// Runs `cargo metadata` and checks the result.
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     step::timed("dependency edges", || {
@@ -184,7 +183,7 @@ pub fn run() -> anyhow::Result<()> {
         let mut found = forbidden(&metadata);
         found.extend(unpinned(&manifest));
         found.extend(metadata.packages.iter().filter_map(static_log_level));
-        found.extend(metadata.packages.iter().filter_map(missing_h2_floor));
+        found.extend(metadata.packages.iter().filter_map(missing_h2_minimum));
         step::report(&found)
     })
 }
@@ -213,11 +212,11 @@ fn forbidden(metadata: &Metadata) -> Vec<String> {
                 }
             }
             for (family, owner) in CONFINED {
-                if belongs(to, family) && from != *owner {
+                if is_in_family(to, family) && from != *owner {
                     found.push(format!("{from} -> {to}: only {owner} may depend on {family}"));
                 }
             }
-            if belongs(to, "openraft") && !dependency.req.starts_with('=') {
+            if is_in_family(to, "openraft") && !dependency.req.starts_with('=') {
                 found.push(format!("{from} -> {to}: `{}` is not an exact version", dependency.req));
             }
         }
@@ -238,25 +237,24 @@ fn static_log_level(package: &Package) -> Option<String> {
 }
 
 /// Reports a package that would let its users resolve an h2 older than [`MIN_H2`].
-fn missing_h2_floor(package: &Package) -> Option<String> {
+fn missing_h2_minimum(package: &Package) -> Option<String> {
     let from = package.name.as_str();
-    let has_floor = package.dependencies.iter().any(|to| {
+    let requires_min_h2 = package.dependencies.iter().any(|to| {
         let parts = to.req.trim_start_matches(['^', '~', '>', '=']).split(['.', ',']);
         let lowest = parts.map_while(|part| part.parse::<u64>().ok());
         to.name == "h2" && to.kind.is_none() && lowest.ge(MIN_H2)
     });
     let [major, minor, patch] = MIN_H2;
-    (H2_USERS.contains(&from) && !has_floor)
+    (H2_USERS.contains(&from) && !requires_min_h2)
         .then(|| format!("{from}: must depend on h2 {major}.{minor}.{patch} or newer"))
 }
 
 /// Whether `name` is the crate `family` or starts with `family-`.
-fn belongs(name: &str, family: &str) -> bool {
+fn is_in_family(name: &str, family: &str) -> bool {
     name.strip_prefix(family).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-/// Reports the [`PINNED`] crates that have no exact version in `[workspace.dependencies]`. Expects one dependency per
-/// line.
+/// Reports [`PINNED`] crates without an exact version in `[workspace.dependencies]`. Expects one dependency per line.
 fn unpinned(manifest: &str) -> Vec<String> {
     let table: Vec<(&str, &str)> = manifest
         .lines()
@@ -405,7 +403,7 @@ mod tests {
             ("tonic", "^0.14.9", NORMAL, true),
         ] {
             let dependency = format!(r#""name":"{to}","req":"{req}","kind":{kind}"#);
-            let found = missing_h2_floor(&package("annulus-client", &dependency));
+            let found = missing_h2_minimum(&package("annulus-client", &dependency));
             assert_eq!(found.is_some(), is_reported, "{dependency}");
         }
     }

@@ -12,14 +12,14 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
         ["--voters", voters, rest @ ..] if is_number(voters) => rest,
         _ => args,
     };
-    let is_right = match seeds {
+    let is_valid = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
         ["--seeds", range] => {
             range.split_once("..").is_some_and(|(first, end)| is_number(first) && is_number(end))
         }
         _ => false,
     };
-    is_right.then(|| args.to_vec())
+    is_valid.then(|| args.to_vec())
 }
 
 /// Runs the requested seeds. Returns `None` if the arguments are invalid.

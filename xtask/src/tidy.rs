@@ -197,12 +197,12 @@ fn is_rule(word: &str) -> bool {
 
 /// Whether `line` contains `word` as a whole word.
 fn has(line: &str, word: &str) -> bool {
-    let is_wordy = |c: char| c.is_alphanumeric() || c == '_';
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
         let before = line[..at].chars().next_back();
         let after = line[at + word.len()..].chars().next();
-        let open_end = word.chars().next_back().is_some_and(is_wordy);
-        !(before.is_some_and(is_wordy) || open_end && after.is_some_and(is_wordy))
+        let open_end = word.chars().next_back().is_some_and(is_word_char);
+        !(before.is_some_and(is_word_char) || open_end && after.is_some_and(is_word_char))
     })
 }
 

@@ -52,7 +52,6 @@ pub struct Compare {
 }
 
 impl Compare {
-    /// The duration of each measurement.
     pub fn length(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }

@@ -56,7 +56,6 @@ pub struct Sample {
     pub report: Report,
 }
 
-/// The results of a whole run.
 #[derive(Debug, Serialize)]
 pub struct Results {
     pub host: Host,

@@ -15,7 +15,6 @@ pub const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Enough for one connection per operation in flight.
 const FILES_NEEDED: u64 = 16_384;
 
-/// The machine that the results were measured on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Host {
     pub processor: String,
@@ -72,7 +71,7 @@ pub fn prepare() -> Result<()> {
     );
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current.is_some_and(|current| current < FILES_NEEDED) {
-        let wanted = maximum.map_or(FILES_NEEDED, |most| most.min(FILES_NEEDED));
+        let wanted = maximum.map_or(FILES_NEEDED, |hard_limit| hard_limit.min(FILES_NEEDED));
         let limit = Rlimit { current: Some(wanted), maximum };
         setrlimit(Resource::Nofile, limit).context("raising the open file limit")?;
     }

@@ -39,7 +39,6 @@ const PEAK_DURATION: Duration = Duration::from_secs(5);
 const WARM_UP: Duration = Duration::from_secs(1);
 /// The same limit as in the client library.
 const MAX_CALLS_PER_MESSAGE: usize = 512;
-/// The width of the plot.
 const COLUMNS: usize = 80;
 const READ_CONCURRENCY: usize = 4;
 
@@ -54,10 +53,10 @@ const MIN_SENT_FACTOR: f64 = 4.0;
 pub fn run(args: &Overload) -> Result<()> {
     let program = args.program.canonicalize();
     let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
-    let (of_nodes, own) = two_cores()?;
-    println!("{}; nodes on core {of_nodes}, load on core {own}", Host::read());
+    let (node_core, own_core) = two_cores()?;
+    println!("{}; nodes on core {node_core}, load on core {own_core}", Host::read());
     #[cfg(target_os = "linux")]
-    pin(of_nodes)?;
+    pin(node_core)?;
     let starting = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let nodes = starting.block_on(async {
         tokio::select! {
@@ -67,7 +66,7 @@ pub fn run(args: &Overload) -> Result<()> {
     })?;
     drop(starting);
     #[cfg(target_os = "linux")]
-    pin(own)?;
+    pin(own_core)?;
     runtime()?.block_on(async {
         tokio::select! {
             outcome = Box::pin(overload(&nodes, Duration::from_secs(args.seconds))) => outcome,
@@ -241,11 +240,11 @@ fn memory(nodes: &Nodes, name: &str) -> Result<Vec<u64>> {
 /// Compares each node's peak memory with its idle memory. Both are in KiB.
 fn growth(idle: &[u64], peaks: &[u64]) -> Verdict {
     let grown = idle.iter().zip(peaks).map(|(idle, peak)| peak.saturating_sub(*idle) / 1_024);
-    let (most, sum) = (grown.clone().max().unwrap_or(0), grown.sum::<u64>());
+    let (max, sum) = (grown.clone().max().unwrap_or(0), grown.sum::<u64>());
     let text = format!(
-        "node memory up to {most} MiB above idle (all nodes: {sum} MiB); required: at most {MAX_MEMORY_GROWTH_MIB} MiB"
+        "node memory up to {max} MiB above idle (all nodes: {sum} MiB); required: at most {MAX_MEMORY_GROWTH_MIB} MiB"
     );
-    Verdict { holds: most <= MAX_MEMORY_GROWTH_MIB, text }
+    Verdict { holds: max <= MAX_MEMORY_GROWTH_MIB, text }
 }
 
 /// Checks that the nodes were really overloaded. Writes that waited in the load generator do not count.
@@ -272,7 +271,7 @@ fn none(count: u64, what: &str) -> Verdict {
 /// write that is present or an acknowledged write that is missing.
 async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)> {
     let touched = space.touched();
-    let questions = touched.chunks(MULTI_GET_KEYS).map(|numbers| async move {
+    let requests = touched.chunks(MULTI_GET_KEYS).map(|numbers| async move {
         let keys = numbers.iter().map(|number| space.key(*number));
         let all = client.multi_get(keys).deadline(MAX_DEADLINE).await?;
         let wrong = numbers.iter().zip(all).filter_map(|(number, found)| {
@@ -282,7 +281,7 @@ async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)>
         });
         anyhow::Ok(wrong.collect::<Vec<String>>())
     });
-    let answers = stream::iter(questions).buffer_unordered(READ_CONCURRENCY);
+    let answers = stream::iter(requests).buffer_unordered(READ_CONCURRENCY);
     let wrong: Vec<Vec<String>> = answers.try_collect().await.context("reading the keys back")?;
     Ok((touched.len() as u64, wrong.concat()))
 }

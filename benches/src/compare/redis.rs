@@ -23,7 +23,6 @@ pub const INSTALL_HINT: &str = "install it with `apt-get install redis-server`, 
 
 const MASTERS: u16 = 3;
 const SLOTS: u16 = 16_384;
-/// The maximum number of operations in one pipelined batch.
 const MAX_BATCH: usize = 1_024;
 
 /// The hash slot of a key: CRC-16 (XMODEM) modulo the number of slots.
@@ -165,8 +164,8 @@ async fn run_connection(mut connection: Connection, mut operations: mpsc::Receiv
 }
 
 macro_rules! target {
-    ($($way:ident),*) => {$(
-        impl Target for $way {
+    ($($client_type:ident),*) => {$(
+        impl Target for $client_type {
             async fn read(&self, key: Bytes) -> Result<Found, Failure> {
                 self.execute(key, None).await
             }
@@ -246,11 +245,11 @@ async fn join(env: &Env, ports: &PortBlock, addrs: &[String]) -> Result<()> {
         servers.push(Connection::new(env.network.connect(addr).await?));
     }
     let mut ids = Vec::new();
-    for (place, server) in (0..).zip(&mut servers) {
+    for (index, server) in (0..).zip(&mut servers) {
         ids.push(text(server, "CLUSTER MYID").await?);
-        text(server, &format!("CLUSTER SET-CONFIG-EPOCH {}", place + 1)).await?;
-        if place < MASTERS {
-            let (first, last) = slots_of(place);
+        text(server, &format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1)).await?;
+        if index < MASTERS {
+            let (first, last) = slots_of(index);
             text(server, &format!("CLUSTER ADDSLOTSRANGE {first} {last}")).await?;
         }
         let (port, bus) = (ports.client(1), ports.peer(1));
@@ -266,12 +265,12 @@ async fn join(env: &Env, ports: &PortBlock, addrs: &[String]) -> Result<()> {
     await_line(env, &addrs[masters.len()..], "INFO replication", "master_link_status:up").await
 }
 
-/// Waits until every server's reply to `question` contains `line`.
-async fn await_line(env: &Env, addrs: &[String], question: &str, line: &str) -> Result<()> {
+/// Waits until every server's reply to `query` contains `line`.
+async fn await_line(env: &Env, addrs: &[String], query: &str, line: &str) -> Result<()> {
     for addr in addrs {
         wait_until(&format!("Redis at {addr} reports {line}"), START_TIMEOUT, || async {
             let Ok(stream) = env.network.connect(addr).await else { return false };
-            let reply = text(&mut Connection::new(stream), question).await;
+            let reply = text(&mut Connection::new(stream), query).await;
             reply.is_ok_and(|reply| reply.lines().any(|found| found == line))
         })
         .await?;

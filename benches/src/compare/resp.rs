@@ -44,7 +44,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a single command and returns its reply.
     pub async fn command(&mut self, command: &str) -> io::Result<Reply> {
         let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
         self.add(&words);

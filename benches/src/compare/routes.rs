@@ -23,14 +23,14 @@ pub async fn connect(addr: &str) -> Result<Channel> {
 #[derive(Clone, Debug)]
 pub struct Routes {
     pub addrs: Vec<String>,
-    places: Vec<usize>,
+    addr_indexes: Vec<usize>,
 }
 
 impl Routes {
     /// Spreads keys over several connections to one server.
     pub fn spread(addr: &str, connections: usize) -> Self {
-        let places = (0..SLICES).map(|slice| slice % connections).collect();
-        Self { addrs: vec![addr.to_owned(); connections], places }
+        let addr_indexes = (0..SLICES).map(|slice| slice % connections).collect();
+        Self { addrs: vec![addr.to_owned(); connections], addr_indexes }
     }
 
     /// Waits until every group is led by its home, and routes keys to those leaders. Later leader changes are not
@@ -52,13 +52,13 @@ impl Routes {
             let leader = table.group(shard.group)?.leader?;
             table.nodes.iter().position(|node| node.id == leader)
         };
-        let places: Option<Vec<usize>> = table.shards.iter().map(leader).collect();
-        let places = places.context("the routing table does not name every leader")?;
-        Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), places })
+        let addr_indexes: Option<Vec<usize>> = table.shards.iter().map(leader).collect();
+        let addr_indexes = addr_indexes.context("the routing table does not name every leader")?;
+        Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), addr_indexes })
     }
 
     /// The index in `addrs` for `key`.
     pub fn index_of(&self, key: &[u8]) -> usize {
-        self.places[token_of(key).slice(self.places.len() as u32) as usize]
+        self.addr_indexes[token_of(key).slice(self.addr_indexes.len() as u32) as usize]
     }
 }

@@ -80,10 +80,10 @@ impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
         let id = self.calls.fetch_add(1, Ordering::Relaxed);
         let call = PipelineCall { id, call: Some(call), ..PipelineCall::default() };
         let broken = || Failure::from(Error::unknown(ErrorKind::OutcomeUnknown));
-        let room = queue.reserve().await.map_err(|_| broken())?;
+        let permit = queue.reserve().await.map_err(|_| broken())?;
         let (answer, answered) = oneshot::channel();
         waiting.lock().as_mut().ok_or_else(broken)?.insert(id, answer);
-        room.send(call);
+        permit.send(call);
         match answered.await.map_err(|_| broken())? {
             Answer::Error(detail) => Err(Error::from(annulus_types::Error::from(detail)).into()),
             answer => Ok(answer),

@@ -39,7 +39,7 @@ impl Subject {
         }
     }
 
-    fn is_ours(self) -> bool {
+    fn is_annulus(self) -> bool {
         matches!(self, Self::Annulus | Self::AnnulusUnary | Self::AnnulusForwarded)
     }
 }
@@ -56,7 +56,6 @@ Redis: one connection per operation in flight; pipelined: three connections, lik
 echo: an empty gRPC call; stream: an empty message over a gRPC stream; sync: a synced append to one log file.
 ";
 
-/// Renders the whole report.
 pub fn show(results: &Results) -> String {
     let rounds = results.samples.iter().map(|sample| sample.round).max().unwrap_or(0);
     let mut text = format!("\n{}\n", results.host);
@@ -106,11 +105,11 @@ fn table(samples: &[Sample], workload: Workload) -> String {
     let samples: Vec<&Sample> = samples.iter().filter(|s| s.report.workload == workload).collect();
     let subjects: BTreeSet<Subject> = samples.iter().map(|sample| sample.subject).collect();
     let numbers: BTreeSet<usize> = samples.iter().map(|sample| sample.report.in_flight).collect();
-    let others: Vec<Subject> = subjects.iter().copied().filter(|one| !one.is_ours()).collect();
+    let others: Vec<Subject> = subjects.iter().copied().filter(|one| !one.is_annulus()).collect();
     let of = |subject: Subject, in_flight: usize, figure: fn(&Report) -> Option<f64>| {
-        let those =
+        let matching =
             samples.iter().filter(|s| s.subject == subject && s.report.in_flight == in_flight);
-        median(those.filter_map(|sample| figure(&sample.report)).collect())
+        median(matching.filter_map(|sample| figure(&sample.report)).collect())
     };
     let throughput = |subject, in_flight| of(subject, in_flight, |report| Some(report.throughput));
 
@@ -134,7 +133,7 @@ fn table(samples: &[Sample], workload: Workload) -> String {
             );
             row.extend(others.iter().map(|other| {
                 let other = throughput(*other, in_flight).filter(|other| *other > 0.0);
-                let ratio = other.filter(|_| subject.is_ours()).map(|other| own / other);
+                let ratio = other.filter(|_| subject.is_annulus()).map(|other| own / other);
                 ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
             }));
             rows.push(row);
@@ -154,14 +153,12 @@ fn thousands(value: f64) -> String {
     HumanCount(value.round_ties_even() as u64).to_string()
 }
 
-/// Renders an aligned Markdown table. The first row is the header. The second column is
-/// left-aligned text, and the other columns are right-aligned numbers.
+/// Renders an aligned Markdown table whose first row is the header. Only the second column is left-aligned.
 fn markdown(rows: &[Vec<String>]) -> String {
     let mut table = Builder::from_iter(rows).build();
     table.with(Style::markdown()).with(Alignment::right());
     table.modify(Columns::one(1), Alignment::left());
-    // `tabled` does not write Markdown's alignment markers. Add one to every column, then remove
-    // the second.
+    // `tabled` writes no Markdown alignment markers. Add one to every column, then remove the second.
     let text = format!("{table}\n").replace("|-", "| ").replace("--|", ": |");
     text.replacen(": |", "- |", 2).replacen("- |", ": |", 1)
 }

@@ -42,8 +42,8 @@ impl<const KEEPS_VALUES: bool> Unary<KEEPS_VALUES> {
     }
 
     fn connection(&self, key: &[u8]) -> KvClient<Channel> {
-        let place = (self.routes.index_of(key) + self.leader_offset) % self.connections.len();
-        self.connections[place].clone()
+        let index = (self.routes.index_of(key) + self.leader_offset) % self.connections.len();
+        self.connections[index].clone()
     }
 }
 

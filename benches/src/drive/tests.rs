@@ -25,7 +25,6 @@ struct Inner {
     rejects_every: u64,
     /// Rejected writes are applied anyway.
     applies_rejected: bool,
-    /// The latency of each call.
     delay: Duration,
 }
 
@@ -44,9 +43,9 @@ impl Target for MockStore {
         let call = self.0.calls.fetch_add(1, Ordering::Relaxed) + 1;
         let mut rows = self.0.rows.lock();
         let version = rows.get(&key).map_or(1, |(version, _)| version + 1);
-        let is_turn = |every: u64| every > 0 && call.is_multiple_of(every);
-        let rejected = is_turn(self.0.rejects_every);
-        if !is_turn(self.0.loses_every) && (!rejected || self.0.applies_rejected) {
+        let is_nth = |every: u64| every > 0 && call.is_multiple_of(every);
+        let rejected = is_nth(self.0.rejects_every);
+        if !is_nth(self.0.loses_every) && (!rejected || self.0.applies_rejected) {
             rows.insert(key, (version, value));
         }
         if rejected {
@@ -137,11 +136,12 @@ async fn interrupted_run_returns_partial_results() {
     let env = Env::real().unwrap();
     let space = Arc::new(Space::new("k", 10, 64, &Random::seeded(2)));
     let long = Plan { length: Duration::from_secs(3_600), ..plan(Workload::Put) };
-    let soon = tokio::time::sleep(Duration::from_millis(100));
+    let interrupt = tokio::time::sleep(Duration::from_millis(100));
     let meter = Meter::default();
     let mut calls = 0;
     let store = MockStore::default();
-    let outcome = drive(&env, store.clone(), &space, &long, &meter, soon, |_| calls += 1).await;
+    let outcome =
+        drive(&env, store.clone(), &space, &long, &meter, interrupt, |_| calls += 1).await;
     let outcome = outcome.unwrap();
     assert!(outcome.was_interrupted && outcome.ledger.succeeded() > 0);
     assert_eq!((outcome.seconds.len(), calls), (1, 1));

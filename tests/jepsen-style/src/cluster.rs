@@ -1,9 +1,9 @@
 //! A test cluster of real processes that can be killed, paused and restarted.
 //!
 //! Each node keeps its data directory for the lifetime of the [`Cluster`], unless the directory is swapped while the
-//! node is down ([`Cluster::stash_data_dir`]). Between restarts, all ports can change together ([`Cluster::reassign_ports`]) and
-//! a node can switch binaries ([`Cluster::set_program`]). Nodes can be added ([`Cluster::add_node`]), and peer
-//! traffic can be routed through a proxy (`cluster/proxied.rs`).
+//! node is down ([`Cluster::stash_data_dir`]). Between restarts, all ports can change together
+//! ([`Cluster::reassign_ports`]) and a node can switch binaries ([`Cluster::set_program`]). Nodes can be added
+//! ([`Cluster::add_node`]), and peer traffic can be routed through a proxy (`cluster/proxied.rs`).
 //!
 //! Dropping the cluster kills every process and removes the working directory. The directory is kept if the thread is
 //! panicking or [`Cluster::keep`] was called.
@@ -31,26 +31,21 @@ pub const READY: Duration = Duration::from_secs(60);
 /// Time allowed for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
     /// Initial number of nodes.
     pub nodes: u16,
-    /// Storage engine of all nodes.
     pub engine: String,
     /// Groups per node, or 0 for the default.
     pub lanes: u32,
-    /// Extra command-line flags for every node.
     pub flags: Vec<String>,
-    /// Extra environment variables for every node.
     pub variables: Vec<(String, String)>,
-    /// The value of `annulus start --roles` for each node, starting with node 1. Nodes beyond the list get the default
-    /// roles.
+    /// The value of `annulus start --roles` for nodes 1, 2, ... Nodes beyond the list get the default roles.
     pub roles: Vec<String>,
     /// Whether peer traffic goes through a proxy ([`Cluster::proxy`]).
     pub proxied: bool,
     /// Data directories of nodes that store their data outside the cluster's working directory.
-    pub folders: BTreeMap<u16, PathBuf>,
+    pub data_dirs: BTreeMap<u16, PathBuf>,
 }
 
 impl Default for Layout {
@@ -64,7 +59,7 @@ impl Default for Layout {
             variables: Vec::new(),
             roles: Vec::new(),
             proxied: false,
-            folders: BTreeMap::new(),
+            data_dirs: BTreeMap::new(),
         }
     }
 }
@@ -79,7 +74,6 @@ impl Layout {
     }
 }
 
-/// A cluster of node processes on this machine.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
@@ -170,16 +164,14 @@ impl Cluster {
         self.dir.keep();
     }
 
-    /// The cluster's working directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The data directory of a node.
     #[must_use]
     pub fn data_dir(&self, node: u16) -> PathBuf {
-        let elsewhere = self.layout.folders.get(&node).cloned();
+        let elsewhere = self.layout.data_dirs.get(&node).cloned();
         elsewhere.unwrap_or_else(|| self.dir.path().join(format!("node-{node}")))
     }
 
@@ -199,7 +191,6 @@ impl Cluster {
         format!("127.0.0.1:{}", block.client(at))
     }
 
-    /// The HTTP address of a node.
     #[must_use]
     pub fn http(&self, node: u16) -> String {
         let (block, at) = self.block(node);
@@ -217,7 +208,6 @@ impl Cluster {
         self.nodes().map(|node| self.endpoint(node)).collect()
     }
 
-    /// The process id of a running node.
     #[must_use]
     pub fn process_id(&self, node: u16) -> Option<u32> {
         self.running.get(usize::from(node) - 1)?.as_ref().map(Process::id)
@@ -379,7 +369,6 @@ impl Cluster {
         slot.as_mut().with_context(|| format!("node {node} is not running"))?.pause()
     }
 
-    /// Resumes a paused node.
     pub fn resume(&mut self, node: u16) -> Result<()> {
         let slot = self.slot(node)?;
         slot.as_mut().with_context(|| format!("node {node} is not running"))?.resume()

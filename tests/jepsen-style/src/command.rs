@@ -90,10 +90,10 @@ struct Arguments<'a>(&'a [String]);
 
 impl Arguments<'_> {
     fn text(&self, name: &str) -> Result<Option<&str>> {
-        let Some(place) = self.0.iter().position(|argument| argument == name) else {
+        let Some(index) = self.0.iter().position(|argument| argument == name) else {
             return Ok(None);
         };
-        let value = self.0.get(place + 1).with_context(|| format!("{name} needs a value"))?;
+        let value = self.0.get(index + 1).with_context(|| format!("{name} needs a value"))?;
         Ok(Some(value))
     }
 

@@ -34,7 +34,6 @@ pub enum Call {
     Delete,
 }
 
-/// The response to a [`Call`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Value {
@@ -59,7 +58,6 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns whether this is a possible outcome of `call`.
     #[must_use]
     pub fn fits(self, call: Call) -> bool {
         matches!(
@@ -257,8 +255,7 @@ impl Recorder {
         inner.write(|| Event::Complete { operation: id.0, outcome, at_us });
     }
 
-    /// Flushes the sink and returns the history so far, with in-flight operations as unknown. Fails if any write to the
-    /// sink failed.
+    /// Flushes the sink and returns the history, with in-flight operations as unknown. Fails if the sink ever failed.
     pub fn history(&self) -> io::Result<History> {
         let mut inner = self.lock();
         if let Some(error) = &inner.sink_error {
@@ -346,8 +343,8 @@ mod tests {
         let _in_flight = recorder.invoke(3, "k \"2\"", Call::Delete);
         let lost = other.invoke(2, "k", Call::Write(9));
         other.complete(lost, Outcome::Unknown);
-        let refused = other.invoke(2, "k", Call::Read);
-        other.complete(refused, Outcome::Failed);
+        let rejected = other.invoke(2, "k", Call::Read);
+        other.complete(rejected, Outcome::Failed);
     }
 
     #[test]
@@ -403,7 +400,7 @@ mod tests {
             verdict(&[invoke(0, 5), complete(0, response, 6)]).unwrap().operations().len(),
             1
         );
-        for (events, complaint) in [
+        for (events, expected_error) in [
             (vec![invoke(1, 5)], "missing"),
             (vec![invoke(0, 5), complete(1, response, 6)], "never invoked"),
             (vec![invoke(0, 5), complete(0, response, 5)], "time"),
@@ -414,7 +411,7 @@ mod tests {
             ),
         ] {
             let error = verdict(&events).unwrap_err();
-            assert!(error.contains(complaint), "{error}");
+            assert!(error.contains(expected_error), "{error}");
         }
         let whole = serde_json::to_string(&invoke(0, 5)).unwrap();
         assert!(History::read(&whole.as_bytes()[..whole.len() - 1]).is_err());

@@ -40,7 +40,6 @@ impl From<Outcome> for Completion<()> {
     }
 }
 
-/// One recorded operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<C, A> {
     /// The client. Each client has at most one operation in flight.

@@ -58,7 +58,7 @@ pub async fn run(program: &Path, kills: u64, seed: u64) -> Result<()> {
 async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64) -> Result<()> {
     let random = Random::seeded(seed);
     let writers = Arc::new(Writers::default());
-    for turn in 0..kills {
+    for round in 0..kills {
         let (victim, led) = pick_leader(cluster, &random).await?;
         let client_tasks = start_writers(env, cluster, &writers).await?;
         wait_for_acks(&writers, 300).await?;
@@ -74,14 +74,14 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         let gap = longest_gap(&writers, &led, killed_at);
         println!(
             "kill {} of leader node {victim} ({} shards): gap {} ms",
-            turn + 1,
+            round + 1,
             led.len(),
             gap / 1000
         );
         cluster.start_node(victim)?;
         cluster.wait_ready().await?;
     }
-    for turn in 0..kills {
+    for round in 0..kills {
         let client_tasks = start_writers(env, cluster, &writers).await?;
         wait_for_acks(&writers, 300).await?;
         cluster.kill_all()?;
@@ -95,7 +95,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         let serving_ms = (env.clock.monotonic_us() - started_at) / 1000;
         println!(
             "kill {} of all nodes: every shard was serving {serving_ms} ms after the restart",
-            turn + 1
+            round + 1
         );
     }
     let client = cluster.client().await?;
@@ -106,7 +106,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         "keys: {} acknowledged, {} unknown, {} definitely not applied; {} found",
         outcomes.acknowledged.len(),
         outcomes.unknown.len(),
-        outcomes.refused.len(),
+        outcomes.rejected.len(),
         found.len()
     );
     outcomes.check(&found)?;
@@ -192,9 +192,9 @@ pub async fn minority(program: &Path, writes: u64) -> Result<()> {
     let deadline = Duration::from_secs(2);
     client.put("seen", "before").deadline(READY).await?;
     // A replica serves reads locally only after it has learned the commit index from a leader.
-    let alone = NodeId(3);
+    let survivor = NodeId(3);
     wait_until("the node that will survive serves local reads", READY, || async {
-        let read = client.get("seen").consistency(Consistency::Any).from_node(alone).await;
+        let read = client.get("seen").consistency(Consistency::Any).from_node(survivor).await;
         read.is_ok_and(|found| found.value.is_some())
     })
     .await?;
@@ -234,14 +234,14 @@ pub async fn minority(program: &Path, writes: u64) -> Result<()> {
     println!(
         "{writes} writes sent a second after the kill: {} definitely not applied, {} unknown, {} acknowledged; \
             slowest response {} ms",
-        outcomes.refused.len(),
+        outcomes.rejected.len(),
         outcomes.unknown.len(),
         outcomes.acknowledged.len(),
         longest / 1000
     );
     outcomes.check(&found)?;
     ensure!(
-        outcomes.refused.len() as u64 * 100 >= writes * 99,
+        outcomes.rejected.len() as u64 * 100 >= writes * 99,
         "fewer than 99% of the writes were rejected"
     );
     println!("no rejected write appeared after the restart");

@@ -18,10 +18,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
 
-/// Parameters of the load.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Path of the `annulus` binary.
     pub program: PathBuf,
     pub nodes: u16,
     /// Number of concurrent callers of the shared client, each running a closed loop.
@@ -50,10 +48,8 @@ struct Cost {
     terms: u64,
 }
 
-/// Size of the key space.
 const KEYS: u64 = 100_000;
 
-/// Runs the load and prints the measurements.
 pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     let cluster = Cluster::start(&options.program, options.nodes, "load").await?;
@@ -135,8 +131,8 @@ fn print_figures(
     };
     samples.sort_unstable();
     let at = |per_mille: usize| {
-        let place = samples.len() * per_mille / 1000;
-        samples.get(place.min(samples.len().saturating_sub(1))).copied().unwrap_or(0)
+        let index = samples.len() * per_mille / 1000;
+        samples.get(index.min(samples.len().saturating_sub(1))).copied().unwrap_or(0)
     };
     println!(
         "{seconds:.1} s: {:.0} puts/s, {:.0} gets/s",
@@ -170,7 +166,7 @@ async fn costs(cluster: &Cluster) -> Result<Vec<Cost>> {
     for node in cluster.nodes() {
         let id = cluster.process_id(node).with_context(|| format!("node {node} is not running"))?;
         let metrics = metrics(&cluster.http(node)).await?;
-        let (cpu_us, resident_bytes) = of_process(id)?;
+        let (cpu_us, resident_bytes) = process_usage(id)?;
         costs.push(Cost {
             cpu_us,
             resident_bytes,
@@ -183,13 +179,13 @@ async fn costs(cluster: &Cluster) -> Result<Vec<Cost>> {
 }
 
 /// Reads a process's CPU time in microseconds and its resident memory in bytes from `/proc`.
-fn of_process(id: u32) -> Result<(u64, u64)> {
+fn process_usage(id: u32) -> Result<(u64, u64)> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).context("reading /proc")?;
     // The process name may contain spaces, so count fields from its closing parenthesis.
     let fields: Vec<&str> =
         stat.rsplit_once(')').context("/proc/stat")?.1.split_whitespace().collect();
-    let number = |place: usize| -> Result<u64> {
-        Ok(fields.get(place).context("/proc/stat has too few fields")?.parse()?)
+    let number = |index: usize| -> Result<u64> {
+        Ok(fields.get(index).context("/proc/stat has too few fields")?.parse()?)
     };
     // A tick is 10 ms on every Linux that Rust supports. Assumes 4 KiB pages.
     Ok(((number(11)? + number(12)?) * 10_000, number(21)? * 4096))
@@ -206,7 +202,6 @@ pub(crate) async fn http_get(addr: &str, path: &str) -> Result<String> {
     Ok(response)
 }
 
-/// Fetches a node's metrics page.
 pub(crate) async fn metrics(addr: &str) -> Result<String> {
     http_get(addr, "/metrics").await
 }

@@ -27,10 +27,8 @@ use crate::cluster::Cluster;
 use crate::process::wait_until;
 use crate::workloads::Run;
 
-/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Nemesis {
-    /// No fault.
     None,
     /// SIGKILL of one node, which restarts shortly afterwards.
     Kill,
@@ -48,7 +46,6 @@ pub enum Nemesis {
     OneWay,
     /// Drains a node, then undoes the drain.
     Drain,
-    /// Adds a node.
     AddNode,
     /// Changes a node's weight and rebalances, then reverts both.
     Weight,
@@ -111,7 +108,6 @@ pub enum Step {
     Skipped(String),
 }
 
-/// The context of a nemesis step.
 pub struct StepContext<'a> {
     pub cluster: &'a mut Cluster,
     /// The running workload, used to check that clients make progress.
@@ -137,12 +133,10 @@ impl StepContext<'_> {
         200 + self.random.below(300)
     }
 
-    /// A random fault duration.
     fn random_duration(&self) -> Duration {
         Duration::from_millis(500 + self.random.below(2500))
     }
 
-    /// Picks a random node.
     fn victim(&self) -> Result<u16> {
         let nodes = u64::from(*self.cluster.nodes().end());
         u16::try_from(self.random.below(nodes) + 1).context("node id out of range")
@@ -165,11 +159,11 @@ pub async fn run_step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result
             Step::Installed("all nodes".to_owned())
         }
         Nemesis::Pause => {
-            let (victim, away) = (context.victim()?, context.random_duration());
+            let (victim, duration) = (context.victim()?, context.random_duration());
             context.cluster.pause(victim)?;
-            tokio::time::sleep(away).await;
+            tokio::time::sleep(duration).await;
             context.cluster.resume(victim)?;
-            Step::Installed(format!("node {victim} for {away:?}"))
+            Step::Installed(format!("node {victim} for {duration:?}"))
         }
         Nemesis::Halves | Nemesis::Isolate | Nemesis::OneWay => {
             Box::pin(partition::step(nemesis, context)).await?

@@ -21,7 +21,6 @@ const ESTABLISHED: &str = "01";
 pub struct Owners(Arc<Mutex<BTreeMap<u16, u32>>>);
 
 impl Owners {
-    /// Records a node's current process id.
     pub fn set(&self, node: u16, process: u32) {
         self.0.lock().insert(node, process);
     }
@@ -40,13 +39,13 @@ impl Owners {
     /// Returns the nodes that have an established connection to `remote`.
     pub fn connected_to(&self, remote: SocketAddr) -> io::Result<Vec<u16>> {
         let table = std::fs::read_to_string("/proc/net/tcp")?;
-        let those: BTreeSet<u64> = sockets(&table)
+        let socket_inodes: BTreeSet<u64> = sockets(&table)
             .filter(|socket| socket.is_established && socket.remote == remote)
             .map(|socket| socket.inode)
             .collect();
         let nodes = self.0.lock().clone();
         let connected =
-            nodes.into_iter().filter(|(_, process)| !inodes(*process).is_disjoint(&those));
+            nodes.into_iter().filter(|(_, process)| !inodes(*process).is_disjoint(&socket_inodes));
         Ok(connected.map(|(node, _)| node).collect())
     }
 }

@@ -23,8 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-/// Interval between two checks of a condition. It is short compared with a startup or an election, and long compared
-/// with a check.
+/// Short compared with a startup or an election, and long compared with checking a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A child process that is killed on drop.
@@ -38,8 +37,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `program` without stdin, and appends its stdout and stderr to `<name>.log` in `log_dir`, which must
-    /// exist.
+    /// Starts `program` without stdin, and appends its output to `<name>.log` in the existing directory `log_dir`.
     pub fn spawn<I, A>(name: &str, program: &Path, args: I, log_dir: &Path) -> Result<Self>
     where
         I: IntoIterator<Item = A>,
@@ -89,7 +87,6 @@ impl Process {
         self.child.id()
     }
 
-    /// The path of the process's log file.
     #[must_use]
     pub fn log(&self) -> &Path {
         &self.log
@@ -162,14 +159,12 @@ impl Process {
         }
     }
 
-    /// Call this only directly after [`Self::reap`] has returned `None`. If the child has exited since, the signal has
-    /// no effect.
+    /// Call only directly after [`Self::reap`] returned `None`. If the child has exited since, this has no effect.
     fn send(&self, signal: Signal) -> Result<()> {
         kill_process(Pid::from_child(&self.child), signal)
             .with_context(|| format!("signalling {} (process {})", self.name, self.id()))
     }
 
-    /// Returns the exit status if the process has exited.
     fn reap(&mut self) -> Result<Option<ExitStatus>> {
         if self.status.is_none() {
             self.status = self
@@ -279,10 +274,10 @@ impl PortBlock {
     pub fn reserve(nodes: u16) -> Result<Self> {
         ensure!((1..=MAX_NODES).contains(&nodes), "a port block must have 1 to {MAX_NODES} nodes");
         let length = nodes * PORTS_PER_NODE;
-        let places = (PORTS.end - PORTS.start - length) / PORTS_PER_NODE + 1;
-        let first = fastrand::u16(..places);
-        for step in 0..places {
-            let base = PORTS.start + (first + step) % places * PORTS_PER_NODE;
+        let candidates = (PORTS.end - PORTS.start - length) / PORTS_PER_NODE + 1;
+        let first = fastrand::u16(..candidates);
+        for step in 0..candidates {
+            let base = PORTS.start + (first + step) % candidates * PORTS_PER_NODE;
             if let Some(claims) = claim(base, length) {
                 return Ok(Self { base, claims });
             }
@@ -290,13 +285,11 @@ impl PortBlock {
         bail!("no {length} consecutive ports are free on {}", Ipv4Addr::LOCALHOST)
     }
 
-    /// The first port of the block.
     #[must_use]
     pub fn base(&self) -> u16 {
         self.base
     }
 
-    /// The number of nodes in the block.
     #[must_use]
     pub fn nodes(&self) -> u16 {
         u16::try_from(self.claims.len()).unwrap_or(u16::MAX)
@@ -313,13 +306,11 @@ impl PortBlock {
         self.base + (node - 1) * PORTS_PER_NODE
     }
 
-    /// The peer port of a node.
     #[must_use]
     pub fn peer(&self, node: u16) -> u16 {
         self.client(node) + 1
     }
 
-    /// The HTTP port of a node.
     #[must_use]
     pub fn http(&self, node: u16) -> u16 {
         self.client(node) + 2

@@ -45,8 +45,7 @@ pub const BUFFER_BYTES: usize = 64 * 1024;
 /// file descriptors.
 pub const MAX_WAITING: usize = 64;
 
-/// Identifies the calling node from the connection's source address and the listener's address. May block for a few
-/// milliseconds.
+/// Identifies the calling node from the source address and the listener's address. May block for a few milliseconds.
 pub type Identify = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<u16> + Send + Sync>;
 
 /// A directed link between two nodes: `(from, to)`.
@@ -61,7 +60,6 @@ pub enum Cut {
     Reset,
 }
 
-/// The currently active cuts.
 #[derive(Clone, Debug, Default)]
 struct Cuts {
     held: BTreeSet<DirectedLink>,
@@ -70,16 +68,16 @@ struct Cuts {
 }
 
 impl Cuts {
-    fn passes(&self, way: DirectedLink) -> bool {
-        !self.held.contains(&way) && !self.resets(way)
+    fn passes(&self, link: DirectedLink) -> bool {
+        !self.held.contains(&link) && !self.resets(link)
     }
 
-    fn resets(&self, way: DirectedLink) -> bool {
-        self.reset.contains(&way)
+    fn resets(&self, link: DirectedLink) -> bool {
+        self.reset.contains(&link)
     }
 
-    fn serves(&self, way: DirectedLink) -> bool {
-        self.passes(way) && self.passes(reverse(way))
+    fn serves(&self, link: DirectedLink) -> bool {
+        self.passes(link) && self.passes(reverse(link))
     }
 }
 
@@ -87,7 +85,6 @@ fn reverse((from, to): DirectedLink) -> DirectedLink {
     (to, from)
 }
 
-/// A TCP proxy that can partition pairs of nodes.
 pub struct Proxy {
     env: Env,
     shared: Arc<Shared>,
@@ -116,7 +113,6 @@ struct Route {
 }
 
 impl Proxy {
-    /// Creates a proxy with no nodes and no cuts.
     #[must_use]
     pub fn new(env: Env, identify: Identify) -> Self {
         let shared = Shared {
@@ -143,12 +139,12 @@ impl Proxy {
         Ok(addr)
     }
 
-    /// Adds `ways` to the active cuts. A reset applies to both directions of each pair. No byte passes once this
+    /// Adds `links` to the active cuts. A reset applies to both directions of each pair. No byte passes once this
     /// returns, but closing the connections takes a moment ([`Proxy::connections`]).
-    pub fn cut(&self, ways: &[DirectedLink], cut: Cut) {
+    pub fn cut(&self, links: &[DirectedLink], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
-            Cut::Hold => cuts.held.extend(ways.iter().copied()),
-            Cut::Reset => cuts.reset.extend(ways.iter().flat_map(|way| [*way, reverse(*way)])),
+            Cut::Hold => cuts.held.extend(links.iter().copied()),
+            Cut::Reset => cuts.reset.extend(links.iter().flat_map(|link| [*link, reverse(*link)])),
         });
     }
 
@@ -161,7 +157,7 @@ impl Proxy {
     #[must_use]
     pub fn connections(&self, one: u16, other: u16) -> usize {
         let open_connections = self.shared.open_connections.lock();
-        [(one, other), (other, one)].iter().filter_map(|way| open_connections.get(way)).sum()
+        [(one, other), (other, one)].iter().filter_map(|link| open_connections.get(link)).sum()
     }
 }
 
@@ -187,26 +183,26 @@ async fn forward(shared: Arc<Shared>, route: Arc<Route>, stream: Stream, caller:
     let (identify, addr) = (Arc::clone(&shared.identify), route.addr);
     let identified = tokio::task::spawn_blocking(move || identify(caller, addr)).await;
     let Ok(Some(from)) = identified else { return };
-    let way = (from, route.node);
+    let link = (from, route.node);
     let mut cuts = shared.cuts.subscribe();
     let (is_served, is_reset) = {
         let now = cuts.borrow();
-        (now.serves(way), now.resets(way))
+        (now.serves(link), now.resets(link))
     };
     if !is_served {
         if let Ok(_waiting) = route.waiting.try_acquire()
             && !is_reset
         {
-            until(&mut cuts, |cuts| cuts.serves(way) || cuts.resets(way)).await;
+            until(&mut cuts, |cuts| cuts.serves(link) || cuts.resets(link)).await;
         }
         return;
     }
     let Ok(callee) = shared.network.connect(&route.target).await else { return };
-    let _carried = ConnectionGuard::new(&shared, way);
+    let _carried = ConnectionGuard::new(&shared, link);
     tokio::select! {
         // Errors can be ignored: both sides see the connection close.
-        _ = relay(stream, callee, way, &shared) => {}
-        () = until(&mut cuts, |cuts| cuts.resets(way)) => {}
+        _ = relay(stream, callee, link, &shared) => {}
+        () = until(&mut cuts, |cuts| cuts.resets(link)) => {}
     }
 }
 
@@ -214,9 +210,9 @@ async fn forward(shared: Arc<Shared>, route: Arc<Route>, stream: Stream, caller:
 struct ConnectionGuard<'a>(&'a Shared, DirectedLink);
 
 impl<'a> ConnectionGuard<'a> {
-    fn new(shared: &'a Shared, way: DirectedLink) -> Self {
-        *shared.open_connections.lock().entry(way).or_default() += 1;
-        Self(shared, way)
+    fn new(shared: &'a Shared, link: DirectedLink) -> Self {
+        *shared.open_connections.lock().entry(link).or_default() += 1;
+        Self(shared, link)
     }
 }
 
@@ -228,10 +224,9 @@ impl Drop for ConnectionGuard<'_> {
     }
 }
 
-/// Waits until the active cuts satisfy the predicate.
 async fn until(cuts: &mut watch::Receiver<Cuts>, predicate: impl Fn(&Cuts) -> bool) {
-    let is_over = cuts.wait_for(predicate).await.is_err();
-    if is_over {
+    let is_closed = cuts.wait_for(predicate).await.is_err();
+    if is_closed {
         // The proxy is being dropped, which cancels this task.
         std::future::pending::<()>().await;
     }
@@ -240,21 +235,21 @@ async fn until(cuts: &mut watch::Receiver<Cuts>, predicate: impl Fn(&Cuts) -> bo
 async fn relay(
     caller: Stream,
     callee: Stream,
-    way: DirectedLink,
+    link: DirectedLink,
     shared: &Shared,
 ) -> io::Result<()> {
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_callee, to_callee) = tokio::io::split(callee);
-    let there = pump(from_caller, to_callee, way, shared.cuts.subscribe());
-    let here = pump(from_callee, to_caller, reverse(way), shared.cuts.subscribe());
-    tokio::try_join!(there, here).map(|_| ())
+    let upstream = pump(from_caller, to_callee, link, shared.cuts.subscribe());
+    let downstream = pump(from_callee, to_caller, reverse(link), shared.cuts.subscribe());
+    tokio::try_join!(upstream, downstream).map(|_| ())
 }
 
 /// Copies one direction of a connection, including EOF.
 async fn pump<R, W>(
     mut from: R,
     mut to: W,
-    way: DirectedLink,
+    link: DirectedLink,
     mut cuts: watch::Receiver<Cuts>,
 ) -> io::Result<()>
 where
@@ -265,21 +260,21 @@ where
     loop {
         let length = from.read(&mut buffer).await?;
         if length == 0 {
-            until(&mut cuts, |cuts| cuts.passes(way)).await;
+            until(&mut cuts, |cuts| cuts.passes(link)).await;
             return to.shutdown().await;
         }
         let mut sent = 0;
         while sent < length {
             let wrote = poll_fn(|cx| {
                 let now = cuts.borrow();
-                if !now.passes(way) {
+                if !now.passes(link) {
                     return Poll::Ready(Ok(None));
                 }
                 // Write while holding the borrow, so that `Proxy::cut` waits for this non-blocking write.
                 Pin::new(&mut to).poll_write(cx, &buffer[sent..length]).map_ok(Some)
             });
             match wrote.await? {
-                None => until(&mut cuts, |cuts| cuts.passes(way)).await,
+                None => until(&mut cuts, |cuts| cuts.passes(link)).await,
                 Some(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Some(bytes) => sent += bytes,
             }

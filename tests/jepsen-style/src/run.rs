@@ -22,13 +22,10 @@ use crate::workloads::{ClientContext, Counts, Kind, Run, Shape, Workload};
 /// A nemesis step waits for client progress for at most the length of the run plus this margin.
 const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
 
-/// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     pub workload: Kind,
-    /// The numbers of nodes, clients and keys.
     pub shape: Shape,
     /// Applied in rotation, each at least once.
     pub nemeses: Vec<Nemesis>,
@@ -43,7 +40,6 @@ pub struct Options {
 pub struct Report {
     /// The directory that holds the history.
     pub dir: PathBuf,
-    /// Operation counts by outcome.
     pub counts: Counts,
     /// A description of each nemesis step.
     pub steps: Vec<String>,
@@ -145,11 +141,11 @@ async fn run_nemeses(
             Step::Installed(_) if nemesis == Nemesis::None => {
                 missing.remove(&nemesis);
             }
-            Step::Installed(about) => {
+            Step::Installed(description) => {
                 missing.remove(&nemesis);
-                steps.push(format!("{} {about}: installed", nemesis.name()));
+                steps.push(format!("{} {description}: installed", nemesis.name()));
             }
-            Step::Skipped(why) => steps.push(format!("{} skipped: {why}", nemesis.name())),
+            Step::Skipped(reason) => steps.push(format!("{} skipped: {reason}", nemesis.name())),
         }
     }
     let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();

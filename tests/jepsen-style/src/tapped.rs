@@ -7,7 +7,6 @@ use std::task::{Context, Poll, ready};
 use annulus_runtime::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A [`Stream`] with an observer.
 pub struct Tapped<F> {
     stream: Stream,
     observer: F,

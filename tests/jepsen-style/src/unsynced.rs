@@ -104,11 +104,11 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 fn find_files(dir: &Path, paths: &mut BTreeMap<u64, PathBuf>) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let about = entry.metadata()?;
-        if about.is_dir() {
+        let file_info = entry.metadata()?;
+        if file_info.is_dir() {
             find_files(&entry.path(), paths)?;
         } else {
-            paths.insert(about.ino(), entry.path());
+            paths.insert(file_info.ino(), entry.path());
         }
     }
     Ok(())
@@ -215,11 +215,11 @@ mod tests {
     fn pages_reach_the_disk_in_any_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        let (former, latter) = ([b'a'; 3 * PAGE], [b'b'; 5 * PAGE]);
-        let record = record(0, former.len() as u64, &former);
+        let (old_bytes, new_bytes) = ([b'a'; 3 * PAGE], [b'b'; 5 * PAGE]);
+        let record = record(0, old_bytes.len() as u64, &old_bytes);
         let mut found = std::collections::BTreeSet::new();
         for seed in 0..40 {
-            write(&path, &latter).unwrap();
+            write(&path, &new_bytes).unwrap();
             undo_writes(&path, &parse_undo_log(&record), Kept::Pages, &Random::seeded(seed))
                 .unwrap();
             let pages: Vec<u8> = read(&path).unwrap().chunks(PAGE).map(|page| page[7]).collect();

@@ -19,15 +19,14 @@ const READ_DEADLINE: Duration = Duration::from_secs(30);
 pub(crate) struct WriteOutcomes {
     pub(crate) acknowledged: BTreeMap<String, String>,
     pub(crate) unknown: BTreeMap<String, String>,
-    pub(crate) refused: BTreeMap<String, String>,
+    pub(crate) rejected: BTreeMap<String, String>,
 }
 
 impl WriteOutcomes {
-    /// Records the outcome of a write.
     pub(crate) fn record(&mut self, key: String, value: String, outcome: &Result<Written, Error>) {
         let map = match outcome {
             Ok(_) => &mut self.acknowledged,
-            Err(error) if error.may_have_applied == MayHaveApplied::No => &mut self.refused,
+            Err(error) if error.may_have_applied == MayHaveApplied::No => &mut self.rejected,
             Err(_) => &mut self.unknown,
         };
         map.insert(key, value);
@@ -35,13 +34,13 @@ impl WriteOutcomes {
 
     /// Every key that was written.
     pub(crate) fn keys(&self) -> Vec<String> {
-        let outcomes = [&self.acknowledged, &self.unknown, &self.refused];
+        let outcomes = [&self.acknowledged, &self.unknown, &self.rejected];
         outcomes.into_iter().flat_map(BTreeMap::keys).cloned().collect()
     }
 
     /// Fails if `found` lacks an acknowledged write or contains a rejected one.
     pub(crate) fn check(&self, found: &BTreeMap<String, String>) -> Result<(), Findings> {
-        acknowledged::check(&self.acknowledged, &self.unknown, &self.refused, found)
+        acknowledged::check(&self.acknowledged, &self.unknown, &self.rejected, found)
     }
 }
 

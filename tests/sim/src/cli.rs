@@ -29,7 +29,6 @@ usage: annulus-sim [--voters V] --seed N [--trace] [--seconds S] [--log]
   --log         print node and client logs to standard error
   --story NAME  print the message trace of one put or one replica move";
 
-/// Parsed arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Args {
     first: u64,
@@ -66,7 +65,6 @@ fn parse(argv: &[&str]) -> Option<Args> {
     (first < end).then_some(Args { first, end, prints, active, voters, logs })
 }
 
-/// Parses the process arguments and runs the requested simulations.
 #[must_use]
 pub fn main() -> ExitCode {
     let argv: Vec<String> = std::env::args().skip(1).collect();
@@ -84,13 +82,13 @@ pub fn main() -> ExitCode {
         init_logging();
     }
     let mut failed = 0_u64;
-    let at_once = std::thread::available_parallelism().map_or(1, usize::from);
+    let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
     let mut seeds = args.first..args.end;
     while !seeds.is_empty() {
         let options =
             |seed| Options { seed, active: args.active, voters: args.voters, prints: args.prints };
-        let some: Vec<Options> = seeds.by_ref().take(at_once).map(options).collect();
-        for (options, outcome) in some.iter().zip(run_in_parallel(&some)) {
+        let batch: Vec<Options> = seeds.by_ref().take(parallelism).map(options).collect();
+        for (options, outcome) in batch.iter().zip(run_in_parallel(&batch)) {
             failed += u64::from(!print_outcome(options, outcome));
         }
     }
@@ -116,12 +114,12 @@ fn print_scenario(scenario: Scenario) -> ExitCode {
 /// Runs independent simulations in parallel, one thread each.
 fn run_in_parallel(all: &[Options]) -> Vec<anyhow::Result<Report>> {
     std::thread::scope(|scope| {
-        let begun: Vec<_> = all.iter().map(|options| scope.spawn(|| run(options))).collect();
-        let ended = begun.into_iter().map(|begun| match begun.join() {
+        let threads: Vec<_> = all.iter().map(|options| scope.spawn(|| run(options))).collect();
+        let outcomes = threads.into_iter().map(|threads| match threads.join() {
             Ok(outcome) => outcome,
             Err(_) => Err(anyhow::anyhow!("simulation thread panicked, see above")),
         });
-        ended.collect()
+        outcomes.collect()
     })
 }
 

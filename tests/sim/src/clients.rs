@@ -31,7 +31,6 @@ mod ttl_key;
 const OP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for connecting to the cluster, even during faults.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay between retries.
 const RETRY_DELAY: Duration = Duration::from_millis(15);
 /// Added to a client's id to form the id of its second loop.
 const TWIN_ID_OFFSET: u64 = 10;
@@ -68,8 +67,8 @@ impl Client {
     pub(crate) async fn connect(world: Arc<World>, id: u64, random: Random) -> Option<Self> {
         let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, find_cluster(&world, id)).await
         else {
-            let what = format!("client {id} could not connect to any node");
-            world.violation(Violation::new("liveness", what));
+            let detail = format!("client {id} could not connect to any node");
+            world.violation(Violation::new("liveness", detail));
             return None;
         };
         Some(Self::new(world, id, random, library))
@@ -149,7 +148,7 @@ impl Client {
         let name = key_name(index);
         let key = Bytes::from(name.clone());
         let shard = world.routes().shard_of(token_of(&key));
-        let floor = world.seen.lock().revisions.floor(shard);
+        let min_revision = world.seen.lock().revisions.min_revision(shard);
         let started = Instant::now();
         let operation = world.recorder.invoke(self.id, &name, call);
         let result = execute(&self.library, key, request, limit).await;
@@ -161,12 +160,12 @@ impl Client {
         ));
         self.remember(index, call, &result);
         self.count(Some(&result));
-        self.report(check_reply(&world, &name, shard, floor, call, &result));
+        self.report(check_reply(&world, &name, shard, min_revision, call, &result));
         result
     }
 
-    fn trace(&self, what: impl fmt::Display) {
-        self.world.trace.line(format_args!("client {}", self.id), what);
+    fn trace(&self, detail: impl fmt::Display) {
+        self.world.trace.line(format_args!("client {}", self.id), detail);
     }
 
     /// Counts an operation. `None` means that it succeeded.
@@ -224,7 +223,7 @@ fn check_reply(
     world: &World,
     key: &str,
     shard: ShardId,
-    floor: Revision,
+    min_revision: Revision,
     call: Call,
     result: &OpResult,
 ) -> Option<Violation> {
@@ -242,14 +241,14 @@ fn check_reply(
             }
             None
         }
-        OpResult::Bug(what) => Some(Violation::new("R3 stored data is readable", what.clone())),
+        OpResult::Bug(detail) => Some(Violation::new("R3 stored data is readable", detail.clone())),
         OpResult::Answered(Answer::Read { revision, .. }) => {
-            seen.revisions.answered(shard, floor, *revision, false)
+            seen.revisions.answered(shard, min_revision, *revision, false)
         }
         OpResult::Answered(Answer::Done { revision, .. }) => {
             seen.ledger.acknowledged(key, *revision, left);
             // Deleting an absent key does not consume a revision.
-            seen.revisions.answered(shard, floor, *revision, left.is_some())
+            seen.revisions.answered(shard, min_revision, *revision, left.is_some())
         }
     }
 }

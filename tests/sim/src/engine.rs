@@ -48,7 +48,6 @@ impl EngineDisk {
         Self { state: Arc::default(), random }
     }
 
-    /// Simulates a process kill.
     pub(crate) fn kill(&self) {
         let mut state = self.state.lock();
         state.process += 1;
@@ -57,7 +56,6 @@ impl EngineDisk {
         state.since.truncate(kept);
     }
 
-    /// Simulates a power failure.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         state.process += 1;
@@ -127,18 +125,18 @@ impl Engine for EngineHandle {
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.rows.get_within(always, keys, bytes_most)
+        self.rows.get_within(always, keys, max_bytes)
     }
 
     fn get_cached(
         &self,
         always: &[&[u8]],
         keys: &[&[u8]],
-        bytes_most: usize,
+        max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
-        self.rows.get_cached(always, keys, bytes_most)
+        self.rows.get_cached(always, keys, max_bytes)
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {

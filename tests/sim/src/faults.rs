@@ -148,11 +148,11 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
     machine.fail_next_log_sync();
     let stopped = tokio::time::timeout(STOP_TIMEOUT, process.env.tasks.stop_requested()).await;
     // Every batch is synced and the first sync fails, so no further batch may complete.
-    let went_on = before.is_some() && batches() > before;
+    let made_progress = before.is_some() && batches() > before;
     if !world.end_process(node, Some(&process), Exit::Kill) {
         return;
     }
-    if stopped.is_err() && went_on {
+    if stopped.is_err() && made_progress {
         world.violation(alive::outlived_its_log(node));
     }
     restart(world, node, down_ms).await;

@@ -48,8 +48,8 @@ pub(crate) async fn check(world: &Arc<World>) {
     read_every_key(world).await;
     let converged = world.wait_until(CONVERGENCE_TIMEOUT, || difference(world).is_none());
     if !converged.await {
-        let what = difference(world).unwrap_or_default();
-        world.violation(Violation::new("liveness", format!("not converged: {what}")));
+        let detail = difference(world).unwrap_or_default();
+        world.violation(Violation::new("liveness", format!("not converged: {detail}")));
         return;
     }
     // The rest of this function never awaits, so no other task can change the cluster.
@@ -82,11 +82,11 @@ async fn await_idle(world: &Arc<World>) {
         } else {
             Some("the operator has steps left".to_owned())
         };
-        let Some(what) = pending_work else { break };
+        let Some(detail) = pending_work else { break };
         if Instant::now() >= deadline {
             world.violation(Violation::new(
                 "liveness",
-                format!("the cluster is still busy: {what}"),
+                format!("the cluster is still busy: {detail}"),
             ));
             break;
         }
@@ -121,12 +121,12 @@ async fn read_every_key(world: &Arc<World>) {
     let id = world.plan.clients + 1;
     let reader = Client::connect(Arc::clone(world), id, Random::seeded(id)).await;
     let Some(mut reader) = reader else { return };
-    for place in 0..world.plan.keys {
+    for position in 0..world.plan.keys {
         let request = Request::Read { strict: true };
-        let ended = reader.operate(place, Call::Read, request, READ_TIMEOUT).await;
+        let ended = reader.operate(position, Call::Read, request, READ_TIMEOUT).await;
         if !matches!(ended, OpResult::Answered(_)) {
-            let what = format!("{} is unreadable after all faults ended", key_name(place));
-            world.violation(Violation::new("liveness", what));
+            let detail = format!("{} is unreadable after all faults ended", key_name(position));
+            world.violation(Violation::new("liveness", detail));
         }
     }
     reader.check_counters(READ_TIMEOUT).await;
@@ -141,8 +141,8 @@ fn members<'a>(world: &World, processes: &'a [Arc<Process>]) -> Result<Vec<Membe
     if processes.len() < world.node_ids().len() {
         return Err("not every node is up".to_owned());
     }
-    if let Some(what) = idle::membership_problem(world, processes) {
-        return Err(what);
+    if let Some(detail) = idle::membership_problem(world, processes) {
+        return Err(detail);
     }
     let mut all = Vec::new();
     for (id, leader) in idle::leaders(processes) {
@@ -169,19 +169,19 @@ fn difference(world: &World) -> Option<String> {
     let processes = world.processes();
     let members = match members(world, &processes) {
         Ok(members) => members,
-        Err(what) => return Some(what),
+        Err(detail) => return Some(detail),
     };
     members.iter().find_map(|(leader, hosts)| {
         let status_of = |process: &&Arc<Process>| Some(process.group(leader.group)?.status());
-        let places: Vec<(u64, u64)> = hosts
+        let positions: Vec<(u64, u64)> = hosts
             .iter()
             .filter_map(status_of)
             .map(|status| (status.last_index, status.applied_index))
             .collect();
-        let first = *places.first()?;
-        let is_even = first.0 == first.1 && places.iter().all(|place| *place == first);
+        let first = *positions.first()?;
+        let is_even = first.0 == first.1 && positions.iter().all(|position| *position == first);
         (!is_even)
-            .then(|| format!("group {}: (last, applied) indexes are {places:?}", leader.group))
+            .then(|| format!("group {}: (last, applied) indexes are {positions:?}", leader.group))
     })
 }
 
@@ -201,13 +201,13 @@ fn compare(world: &World) -> Result<(), EngineError> {
             let states: Vec<_> =
                 hosts.iter().map(|process| process.node()?.manager()?.state().ok()).collect();
             if states.windows(2).any(|pair| pair[0] != pair[1]) {
-                let what = "the manager's state differs between replicas";
-                world.violation(Violation::new("W8 replicas are equal", what));
+                let detail = "the manager's state differs between replicas";
+                world.violation(Violation::new("W8 replicas are equal", detail));
             }
         }
     }
-    for place in 0..world.plan.keys {
-        let name = key_name(place);
+    for position in 0..world.plan.keys {
+        let name = key_name(position);
         let found = held(world, &members, &name)?;
         let violation = world.seen.lock().ledger.check(&name, found);
         if let Some(violation) = violation {
@@ -241,15 +241,15 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
 
 /// Reads a key from the engine of one member of its group.
 fn held(world: &World, members: &[Members<'_>], name: &str) -> Result<StoredKey, EngineError> {
-    let nothing = StoredKey { revision: Revision(0), value: None };
+    let absent = StoredKey { revision: Revision(0), value: None };
     let token = token_of(name.as_bytes());
     let route = world.routes().group_of(world.routes().shard_of(token));
     let found = members.iter().find(|(leader, _)| route.is_some_and(|it| it.id == leader.group));
     let process = found.and_then(|(_, hosts)| hosts.first());
-    let Some(node) = process.and_then(|process| process.node()) else { return Ok(nothing) };
-    let Some(shard) = node.shards().find(token) else { return Ok(nothing) };
+    let Some(node) = process.and_then(|process| process.node()) else { return Ok(absent) };
+    let Some(shard) = node.shards().find(token) else { return Ok(absent) };
     let Some(seen) = node.shards().read(&shard, NamespaceId::default(), name.as_bytes())? else {
-        return Ok(nothing);
+        return Ok(absent);
     };
     let value = seen.value.and_then(|value| Some((number_of(&value.value)?, value.revision)));
     Ok(StoredKey { revision: seen.head.revision, value })

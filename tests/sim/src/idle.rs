@@ -32,8 +32,7 @@ pub(crate) fn leaders(processes: &[Arc<Process>]) -> BTreeMap<GroupId, GroupStat
     statuses.map(|status| (status.group, status)).collect()
 }
 
-/// Describes the first group without a leader or a stable membership, or else the first orphan replica. `None` if there
-/// is neither.
+/// Describes the first group without a leader or a stable membership, or else the first orphan replica.
 pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> Option<String> {
     let leaders = leaders(processes);
     let all = world.routes().groups.iter().map(|route| route.id).chain([GroupId::MANAGER]);
@@ -61,8 +60,8 @@ pub(crate) fn pending_work(world: &World) -> Option<String> {
     if processes.len() < world.node_ids().len() || !processes.iter().all(|it| it.host().is_some()) {
         return Some("not every node is up".to_owned());
     }
-    if let Some(what) = membership_problem(world, &processes) {
-        return Some(what);
+    if let Some(detail) = membership_problem(world, &processes) {
+        return Some(detail);
     }
     let Some((_, manager)) = manager(world) else {
         return Some("the manager has no leader".to_owned());
@@ -91,10 +90,10 @@ fn pending_manager_work(state: &v1::ManagerState) -> Option<String> {
     if let Some(node) = state.nodes.iter().find(|node| !is_up(node)) {
         return Some(format!("the manager does not consider node {} up", id_of(node)));
     }
-    let damaged = BTreeSet::new();
-    if let Some(step) = plan(state, &damaged, 0, WeightSource::Applied).steps.first() {
+    let corrupt = BTreeSet::new();
+    if let Some(step) = plan(state, &corrupt, 0, WeightSource::Applied).steps.first() {
         return Some(format!("group {} still needs a move: {}", step.group, step.rule));
     }
-    let step = voters::next_step(state, &damaged, 0)?;
+    let step = voters::next_step(state, &corrupt, 0)?;
     Some(format!("the manager group still needs a move: {}", step.rule))
 }

@@ -77,7 +77,6 @@ pub use invariants::Violation;
 /// Stack size of the simulation thread. Unoptimised futures are large.
 const STACK_BYTES: usize = 32 << 20;
 
-/// The parameters of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Determines every random choice.
@@ -94,7 +93,6 @@ impl Options {
     /// The default duration of the fault phase.
     pub const ACTIVE: Duration = Duration::from_secs(24);
 
-    /// Returns the default options for `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { seed, active: Self::ACTIVE, voters: Size::DEFAULT.voters, prints: false }
@@ -115,7 +113,6 @@ impl Options {
     }
 }
 
-/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Operations that got a definite reply.
@@ -130,7 +127,6 @@ pub struct Counts {
     pub moves: u64,
 }
 
-/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub options: Options,

@@ -31,7 +31,6 @@ pub(crate) struct Machine {
     sync_fails: AtomicBool,
 }
 
-/// One boot of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Boot {
     /// The machine's boot count.
@@ -129,12 +128,12 @@ impl Machine {
     /// Removes and returns the current process. With `only`, does so only if that process is the current one.
     pub(crate) fn take(&self, only: Option<&Arc<Process>>) -> Option<Arc<Process>> {
         let mut slot = self.slot.lock();
-        let is_meant = match (&slot.process, only) {
+        let is_target = match (&slot.process, only) {
             (Some(running), Some(only)) => Arc::ptr_eq(running, only),
             (running, None) => running.is_some(),
             (None, Some(_)) => false,
         };
-        if is_meant { slot.process.take() } else { None }
+        if is_target { slot.process.take() } else { None }
     }
 
     /// Marks the process as about to be killed by a fault. Returns `None` if there is none or it is already marked.

@@ -1,5 +1,4 @@
-//! Samples every replica every 20 simulated milliseconds, checks the invariants that must always hold, and traces
-//! changes.
+//! Samples every replica every 20 simulated milliseconds, checks the continuous invariants, and traces changes.
 //!
 //! A sample is taken in one simulation step, so it is consistent across replicas. Killed processes are skipped, because
 //! no client can reach them.
@@ -72,7 +71,7 @@ fn sample(world: &World) -> Vec<Sample> {
         (process, statuses)
     };
     let mut seen: Vec<Sample> = world.processes().into_iter().map(status_of).collect();
-    // A new manager has a new group with the same id. Ignore the previous manager's replicas, which are fenced (H6).
+    // A replacement manager reuses the group id. Ignore the previous manager's replicas, which are fenced (H6).
     let epochs = seen.iter().filter_map(|(process, _)| Some(process.host()?.manager_epoch()));
     let epoch = epochs.max().unwrap_or_default();
     for (_, statuses) in &mut seen {
@@ -122,7 +121,7 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
             continue;
         };
         for shard in &route.shards {
-            let acknowledged = revisions.floor(*shard);
+            let acknowledged = revisions.min_revision(*shard);
             let held = held.get(shard).map(|(_, revision)| *revision);
             violations.extend(fresh_lease::check(node, *shard, held, acknowledged));
         }

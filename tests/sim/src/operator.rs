@@ -35,7 +35,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Performs all steps of the plan.
 pub(crate) async fn run(world: &Arc<World>) {
     let began = Instant::now();
     for (at_ms, step) in world.plan.steps.clone() {
@@ -66,8 +65,8 @@ async fn drain(world: &Arc<World>, node: NodeId) {
         if let Some((_, manager)) = idle::manager(world) {
             let change = Some(Change::Draining(true));
             let change = v1::NodeChange { node: node.0, change };
-            let asked = Box::pin(manager.change_node(change, false));
-            if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, asked).await {
+            let pending = Box::pin(manager.change_node(change, false));
+            if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, pending).await {
                 return;
             }
         }
@@ -90,20 +89,21 @@ async fn wipe(world: &Arc<World>, node: NodeId, down_ms: u64) {
 async fn replace_manager(world: &Arc<World>, coordinators: usize) {
     loop {
         if let Some((_, manager)) = idle::manager(world)
-            && let Ok(former) = manager.state()
-            && may_be_replaced(world, &former)
+            && let Ok(previous) = manager.state()
+            && may_be_replaced(world, &previous)
         {
             let endpoints: Vec<String> = world.node_ids().into_iter().map(client_addr).collect();
-            let asked = endpoints.iter().take(coordinators);
-            let made =
-                join_all(asked.map(|coordinator| make_manager(world, coordinator, &endpoints)))
-                    .await;
-            for status in made.iter().filter_map(|made| made.as_ref().err()) {
+            let chosen = endpoints.iter().take(coordinators);
+            let results = join_all(
+                chosen.map(|coordinator| request_adoption(world, coordinator, &endpoints)),
+            )
+            .await;
+            for status in results.iter().filter_map(|results| results.as_ref().err()) {
                 let what = format_args!("adoption failed: {}", status.message());
                 world.trace.line("operator", what);
             }
-            if made.iter().any(Result::is_ok) {
-                return world.count_moves(&former);
+            if results.iter().any(Result::is_ok) {
+                return world.count_moves(&previous);
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -111,7 +111,7 @@ async fn replace_manager(world: &Arc<World>, coordinators: usize) {
 }
 
 /// Asks one node to coordinate an adoption.
-async fn make_manager(
+async fn request_adoption(
     world: &World,
     coordinator: &str,
     endpoints: &[String],
@@ -131,9 +131,10 @@ async fn make_manager(
 fn may_be_replaced(world: &World, state: &v1::ManagerState) -> bool {
     let processes = world.processes();
     // A node whose disk is about to fail could not store the new era, so the adoption would fail halfway.
-    let is_here = |process: &Arc<Process>| process.host().is_some() && !process.is_ending(world);
+    let is_available =
+        |process: &Arc<Process>| process.host().is_some() && !process.is_exiting(world);
     processes.len() == world.node_ids().len()
-        && processes.iter().all(is_here)
+        && processes.iter().all(is_available)
         && state.running().next().is_none()
         && idle::membership_problem(world, &processes).is_none()
 }

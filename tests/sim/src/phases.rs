@@ -90,7 +90,7 @@ impl World {
 
     async fn run_fault_phase(self: &Arc<Self>, active: Duration) {
         let stop = Arc::new(AtomicBool::new(false));
-        let (done, mut dones) = mpsc::channel(1);
+        let (done, mut done_receiver) = mpsc::channel(1);
         for id in 1..=self.plan.clients {
             let client = Client::connect(Arc::clone(self), id, Random::seeded(self.random.u64()));
             let (stop, done) = (Arc::clone(&stop), done.clone());
@@ -124,7 +124,7 @@ impl World {
         stop.store(true, Ordering::Relaxed);
         let mut ended = 0;
         // Ends when the last client drops its sender. Operations have deadlines, so this cannot hang.
-        while dones.recv().await.is_some() {
+        while done_receiver.recv().await.is_some() {
             ended += 1;
         }
         self.trace.line("world", format_args!("{ended} clients finished"));

@@ -31,7 +31,6 @@ impl fmt::Display for Span {
     }
 }
 
-/// The properties of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachinePlan {
     pub(crate) node: NodeId,
@@ -134,12 +133,10 @@ impl fmt::Display for Step {
     }
 }
 
-/// The plan of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) size: Size,
     pub(crate) shards: u32,
-    /// Network latency.
     pub(crate) latency_ms: Span,
     /// In node id order.
     pub(crate) machines: Vec<MachinePlan>,
@@ -155,7 +152,6 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<(u64, Fault)>,
     /// Whether the cluster upgrades to the newest state machine version once all nodes are up (W8).
     pub(crate) upgrades_version: bool,
-    /// Whether to capture network traffic.
     pub(crate) captures_traffic: bool,
 }
 
@@ -265,7 +261,7 @@ fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
 /// one. Omits steps that do not fit into a short run.
 fn draw_steps(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Step)> {
     let nodes = u64::from(size.nodes());
-    let nth = |place: u64| NodeId(u32::try_from(place % nodes).unwrap_or(0) + 1);
+    let nth = |index: u64| NodeId(u32::try_from(index % nodes).unwrap_or(0) + 1);
     let drained = random.below(u64::from(size.voters));
     // Do not wipe the drained node, which would have no data to lose.
     let wiped = nth(drained + 1 + random.below(nodes - 1));
@@ -293,9 +289,9 @@ fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)>
 
 fn draw_fault(random: &Random, size: Size) -> Fault {
     let nodes = u64::from(size.nodes());
-    let nth = |place: u64| NodeId(u32::try_from(place % nodes).unwrap_or(0) + 1);
-    let place = random.below(nodes);
-    let (node, other) = (nth(place), nth(place + 1 + random.below(nodes - 1)));
+    let nth = |index: u64| NodeId(u32::try_from(index % nodes).unwrap_or(0) + 1);
+    let index = random.below(nodes);
+    let (node, other) = (nth(index), nth(index + 1 + random.below(nodes - 1)));
     let how = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
     let down_ms = Span { min: 50, max: 2500 }.draw(random);
     let for_ms = Span { min: 100, max: 2500 }.draw(random);

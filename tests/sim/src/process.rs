@@ -83,7 +83,7 @@ impl Process {
                 Err(error) => error,
             };
             // Startup errors are expected if the process is being killed.
-            if !process.is_ending(&world) {
+            if !process.is_exiting(&world) {
                 world.violation(alive::did_not_start(process.id, &format!("{error:#}")));
             }
         });
@@ -146,7 +146,7 @@ impl Process {
     }
 
     /// Whether the process is stopping or a fault is about to kill it.
-    pub(crate) fn is_ending(&self, world: &World) -> bool {
+    pub(crate) fn is_exiting(&self, world: &World) -> bool {
         self.env.tasks.is_stopping() || world.machine(self.id).is_doomed()
     }
 }
@@ -191,8 +191,7 @@ struct WriterLoop {
 }
 
 impl WriterLoop {
-    /// Writes until the log fails or the process stops. Dropping the writer fails all pending writes, so no caller
-    /// hangs.
+    /// Writes until the log fails or the process stops. Dropping the writer fails pending writes, so none hangs.
     async fn run(mut self) {
         loop {
             tokio::select! {
@@ -206,8 +205,7 @@ impl WriterLoop {
                 _ = self.tasks.stop_requested() => return,
                 () = tokio::time::sleep(time) => {}
             }
-            // Inject the failure here so that it hits the log, and not another file such as the peers' boot history
-            // (N1).
+            // Inject the failure here so that it hits the log, not another file such as the peers' boot history (N1).
             let fails = self.machine.take_sync_failure();
             if fails {
                 self.machine.disk.fail_next_syncs(1);

@@ -8,7 +8,6 @@ use std::time::Duration;
 use annulus_client::{Client as Library, Error, ErrorKind, MayHaveApplied, Revision};
 use bytes::Bytes;
 
-/// An operation on one key.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// A linearizable read. `strict` bypasses the leader lease.
@@ -120,7 +119,6 @@ async fn read(library: &Library, key: Bytes, strict: bool, limit: Duration) -> O
     OpResult::Answered(Answer::Read { value, revision })
 }
 
-/// Classifies a client error.
 pub(crate) fn classify_error(error: &Error) -> OpResult {
     match (&error.kind, error.may_have_applied) {
         (ErrorKind::PreconditionFailed { .. }, _) => OpResult::Answered(Answer::VersionMismatch),

@@ -50,7 +50,6 @@ impl Size {
     }
 }
 
-/// The IP address of a node in the simulated network.
 pub(crate) fn host_of(node: NodeId) -> IpAddr {
     IpAddr::from([10, 0, 0, u8::try_from(node.0).unwrap_or(u8::MAX)])
 }
@@ -60,18 +59,17 @@ pub(crate) fn client_host() -> IpAddr {
     IpAddr::from([10, 0, 1, 1])
 }
 
-/// A node's client address.
 pub(crate) fn client_addr(node: NodeId) -> String {
     SocketAddr::new(host_of(node), CLIENT_PORT).to_string()
 }
 
 impl Routes {
     pub(crate) fn new(table: RoutingTable) -> Self {
-        let of_group = |id: GroupId| {
+        let route_of = |id: GroupId| {
             let shards = table.shards.iter().filter(move |shard| shard.group == id);
             GroupRoute { id, shards: shards.map(|shard| shard.id).collect() }
         };
-        let groups = table.groups.iter().map(|group| of_group(group.id)).collect();
+        let groups = table.groups.iter().map(|group| route_of(group.id)).collect();
         Self { groups, table }
     }
 

@@ -28,7 +28,6 @@ const TIMES: &str = "\
 Each message and each log sync takes 1 ms. Requests are shown at their send time and replies at their
 arrival time. Followers learn of a commit with the next entry, or after 5 ms.";
 
-/// A scenario to trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
     /// A client writes a key.
@@ -38,7 +37,6 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    /// Looks up a scenario by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         match name {
@@ -79,8 +77,8 @@ impl Scenario {
 }
 
 async fn settle(world: &World) -> anyhow::Result<()> {
-    let rests = world.wait_until(WAIT_TIMEOUT, || idle::pending_work(world).is_none()).await;
-    anyhow::ensure!(rests, "the cluster is still busy: {:?}", idle::pending_work(world));
+    let is_idle = world.wait_until(WAIT_TIMEOUT, || idle::pending_work(world).is_none()).await;
+    anyhow::ensure!(is_idle, "the cluster is still busy: {:?}", idle::pending_work(world));
     Ok(())
 }
 
@@ -103,8 +101,8 @@ async fn put(world: &World) -> anyhow::Result<String> {
     applied_everywhere(world, group).await?;
 
     let messages = messages(world);
-    let about = messages[before..].iter().filter(|it| it.group.is_none_or(|id| id == group.0));
-    Ok(text(about))
+    let relevant = messages[before..].iter().filter(|it| it.group.is_none_or(|id| id == group.0));
+    Ok(text(relevant))
 }
 
 /// Waits until all replicas of the group have the same applied index.
@@ -126,8 +124,8 @@ async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
     let first = || {
         let (_, manager) = idle::manager(world)?;
         let state = manager.state().ok()?;
-        let comes = |it: &&v1::Move| it.to.as_ref().is_some_and(|to| to.node == node.0);
-        state.moves.iter().find(|it| it.state() == v1::MoveState::Done && comes(it)).cloned()
+        let targets_node = |it: &&v1::Move| it.to.as_ref().is_some_and(|to| to.node == node.0);
+        state.moves.iter().find(|it| it.state() == v1::MoveState::Done && targets_node(it)).cloned()
     };
     anyhow::ensure!(
         world.wait_until(WAIT_TIMEOUT, || first().is_some()).await,
@@ -135,8 +133,8 @@ async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
     );
     let done = first().context("the completed move disappeared")?;
     let messages = messages(world);
-    let about = messages.iter().filter(|it| it.group == Some(done.group));
-    Ok(text(about.skip_while(|it| it.from != Party::Manager)))
+    let relevant = messages.iter().filter(|it| it.group == Some(done.group));
+    Ok(text(relevant.skip_while(|it| it.from != Party::Manager)))
 }
 
 /// Formats one line per message, with milliseconds since the first. Each manager command starts a paragraph. Identical,

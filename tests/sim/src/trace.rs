@@ -35,10 +35,10 @@ impl Trace {
         self.0.lock().clock = Some(clock);
     }
 
-    pub(crate) fn line(&self, who: impl Display, what: impl Display) {
+    pub(crate) fn line(&self, actor: impl Display, event: impl Display) {
         let mut inner = self.0.lock();
         let at_us = inner.clock.as_ref().map_or(0, Clock::monotonic_us);
-        let line = format!("{at_us:>10} {who}: {what}");
+        let line = format!("{at_us:>10} {actor}: {event}");
         if inner.prints {
             // A closed standard output must not fail the run.
             let _ = writeln!(std::io::stdout(), "{line}");

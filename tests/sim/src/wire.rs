@@ -19,7 +19,6 @@ mod http2;
 pub(crate) use describe::{Described, Party};
 use http2::Connection;
 
-/// A gRPC message.
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     pub(crate) at_us: u64,

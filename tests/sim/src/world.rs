@@ -40,7 +40,6 @@ pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before restarting a process that stopped unexpectedly.
 const RESTART_MS: u64 = 500;
 
-/// How a process exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// The process exits or is killed. Only its memory is lost.
@@ -49,7 +48,6 @@ pub(crate) enum Exit {
     PowerCut,
 }
 
-/// The observations so far.
 #[derive(Default)]
 pub(crate) struct Observations {
     pub(crate) revisions: Revisions,
@@ -142,7 +140,6 @@ impl World {
         self.net.set_latency(min..=max);
     }
 
-    /// Whether the operator has completed all steps.
     pub(crate) fn operator_done(&self) -> bool {
         self.operator_done.load(Ordering::Relaxed)
     }
@@ -153,7 +150,6 @@ impl World {
         self.seen.lock().counts.moves += u64::try_from(done).unwrap_or(u64::MAX);
     }
 
-    /// Whether fault injection has stopped.
     pub(crate) fn faults_stopped(&self) -> bool {
         self.faults_stopped.load(Ordering::Relaxed)
     }
@@ -192,8 +188,7 @@ impl World {
         })
     }
 
-    /// Handles a process's stop request. It is a violation unless the simulation killed the process or a fault is about
-    /// to.
+    /// Handles a process's stop request, which is a violation unless the process was killed or is about to be.
     async fn stopped(self: &Arc<Self>, process: &Arc<Process>, reason: &str) {
         let node = process.id;
         let is_expected = self.machine(node).is_doomed();

@@ -177,7 +177,7 @@ impl SimDisk {
     #[must_use]
     pub fn process(&self) -> Self {
         let process = self.state.lock().process;
-        self.of_process(process)
+        self.with_process(process)
     }
 
     /// Simulates a power loss: ends the process, clears injected faults, and loses a random part of the unsynced data.
@@ -239,7 +239,7 @@ impl SimDisk {
         self.state.lock().counters
     }
 
-    fn of_process(&self, process: u64) -> Self {
+    fn with_process(&self, process: u64) -> Self {
         Self { state: Arc::clone(&self.state), process: Some(process) }
     }
 
@@ -275,7 +275,7 @@ impl Disk for SimDisk {
             (_, Ok(Node::Dir(_))) => return Err(io::ErrorKind::IsADirectory.into()),
             (_, Err(error)) => return Err(error),
         };
-        let disk = self.of_process(state.process);
+        let disk = self.with_process(state.process);
         Ok(Arc::new(SimFile { disk, content, writable: how != Open::Read }))
     }
 
@@ -357,7 +357,7 @@ impl Disk for SimDisk {
         if !state.locks.insert(dir_id) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Box::new(SimLock { disk: self.of_process(state.process), dir_id }))
+        Ok(Box::new(SimLock { disk: self.with_process(state.process), dir_id }))
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
@@ -401,12 +401,12 @@ impl DiskFile for SimFile {
         };
         let mut content = self.content.lock();
         let before = content.len();
-        let room = before.saturating_add(state.free()).saturating_sub(offset);
+        let available = before.saturating_add(state.free()).saturating_sub(offset);
         let (kept, outcome): (u64, io::Result<()>) = if !state.passes(Step::Write) {
             let kept = (offset + state.random.below(count)) / SECTOR * SECTOR;
-            (kept.saturating_sub(offset).min(room), Err(Errno::IO.into()))
-        } else if end > before && room < count {
-            (room, Err(Errno::NOSPC.into()))
+            (kept.saturating_sub(offset).min(available), Err(Errno::IO.into()))
+        } else if end > before && available < count {
+            (available, Err(Errno::NOSPC.into()))
         } else {
             (count, Ok(()))
         };

@@ -1,5 +1,5 @@
-//! The server of two floors: it has the interface of a node, keeps nothing, and answers every read with the same
-//! value. So what is left of a node's time is the transport.
+//! The server for the `echo` and `stream` baselines. It has a node's gRPC interface, but stores nothing and returns a
+//! fixed value for every read, so it measures only the cost of the transport.
 
 use std::net::SocketAddr;
 
@@ -20,7 +20,7 @@ use crate::bench::VALUE_BYTES;
 
 static VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
 
-/// Serves until the process is ended.
+/// Serves until the process is killed.
 pub async fn serve(addr: SocketAddr) -> Result<()> {
     let server = tonic::transport::Server::builder()
         .initial_stream_window_size(CLIENT_WINDOW_BYTES)

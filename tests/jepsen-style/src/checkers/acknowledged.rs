@@ -29,7 +29,6 @@ pub enum WriteOutcome {
     Rejected,
 }
 
-/// An append of one element to a sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
     /// Unique within its sequence.
@@ -171,9 +170,9 @@ pub fn check_sequences(
 
 fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut Vec<Finding>) {
     let key = || key.to_owned();
-    let mut places: BTreeMap<&str, usize> = BTreeMap::new();
-    for (place, append) in sent.iter().enumerate() {
-        if places.insert(append.element.as_str(), place).is_some() {
+    let mut positions: BTreeMap<&str, usize> = BTreeMap::new();
+    for (send_index, append) in sent.iter().enumerate() {
+        if positions.insert(append.element.as_str(), send_index).is_some() {
             findings.push(Finding::Ambiguous { key: key(), value: append.element.clone() });
         }
     }
@@ -182,25 +181,25 @@ fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut V
     let mut newest: Option<usize> = None;
     for element in found {
         let value = element.clone();
-        let Some(&place) = places.get(element.as_str()) else {
+        let Some(&send_index) = positions.get(element.as_str()) else {
             findings.push(Finding::NeverSent { key: key(), value });
             continue;
         };
-        if std::mem::replace(&mut is_present[place], true) {
+        if std::mem::replace(&mut is_present[send_index], true) {
             findings.push(Finding::Repeated { key: key(), value });
             continue;
         }
-        match (sent[place].outcome, newest) {
+        match (sent[send_index].outcome, newest) {
             (WriteOutcome::Rejected, _) => {
                 findings.push(Finding::Resurrected { key: key(), value })
             }
-            (WriteOutcome::Acknowledged, Some(before)) if before > place => {
+            (WriteOutcome::Acknowledged, Some(before)) if before > send_index => {
                 let by = sent[before].element.clone();
                 findings.push(Finding::Overtaken { key: key(), value, by });
             }
             (WriteOutcome::Acknowledged | WriteOutcome::Unknown, _) => {}
         }
-        newest = newest.max(Some(place));
+        newest = newest.max(Some(send_index));
     }
     for (append, is_present) in sent.iter().zip(is_present) {
         if append.outcome == WriteOutcome::Acknowledged && !is_present {
@@ -214,7 +213,7 @@ mod tests {
     use super::WriteOutcome::{Acknowledged, Rejected, Unknown};
     use super::*;
 
-    const NOTHING: [Finding; 0] = [];
+    const NO_FINDINGS: [Finding; 0] = [];
 
     fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
@@ -231,8 +230,8 @@ mod tests {
 
     #[test]
     fn unknown_write_may_be_present_or_absent() {
-        assert_eq!(after_kills(&[("a", "1")]), NOTHING);
-        assert_eq!(after_kills(&[("a", "1"), ("b", "2")]), NOTHING);
+        assert_eq!(after_kills(&[("a", "1")]), NO_FINDINGS);
+        assert_eq!(after_kills(&[("a", "1"), ("b", "2")]), NO_FINDINGS);
     }
 
     #[test]
@@ -309,8 +308,8 @@ mod tests {
         let sent = BTreeMap::from([("s".to_owned(), vec![append])]);
         let found = BTreeMap::from([("t".to_owned(), vec!["2".to_owned()])]);
         let lost = Finding::Lost { key: "s".to_owned(), value: "1".to_owned() };
-        let strange = Finding::NeverSent { key: "t".to_owned(), value: "2".to_owned() };
-        assert_eq!(check_sequences(&sent, &found), Err(Findings(vec![lost, strange])));
+        let never_sent = Finding::NeverSent { key: "t".to_owned(), value: "2".to_owned() };
+        assert_eq!(check_sequences(&sent, &found), Err(Findings(vec![lost, never_sent])));
     }
 
     #[test]

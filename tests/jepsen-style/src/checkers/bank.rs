@@ -20,7 +20,6 @@ use serde::Serialize;
 use super::Violations;
 use crate::journal::{Completion, Entry};
 
-/// A bank operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
@@ -30,7 +29,6 @@ pub enum Call {
     Read { is_linearizable: bool },
 }
 
-/// The response to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
@@ -48,7 +46,6 @@ pub enum Response {
     },
 }
 
-/// The opening and final balances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountBalances {
     /// The initial balance of every account.
@@ -86,7 +83,6 @@ struct Checker<'a> {
     /// The balances that snapshot reads saw at each revision.
     states: BTreeMap<u64, Vec<Option<i64>>>,
     snapshot_reads: usize,
-    /// Number of linearizable snapshot reads.
     linearizable_reads: usize,
     violations: Vec<String>,
 }
@@ -165,10 +161,10 @@ impl Checker<'_> {
                 continue;
             };
             let count = completed.partition_point(|(at_us, _)| *at_us < entry.invoked_us);
-            let floor = count.checked_sub(1).map_or(0, |last| completed[last].1);
-            if revisions.iter().any(|revision| *revision < floor) {
+            let highest = count.checked_sub(1).map_or(0, |last| completed[last].1);
+            if revisions.iter().any(|revision| *revision < highest) {
                 self.violations.push(format!(
-                    "a linearizable read invoked at {} us saw revisions {revisions:?}, but {floor} was seen before",
+                    "a linearizable read invoked at {} us saw revisions {revisions:?}, but {highest} was seen before",
                     entry.invoked_us
                 ));
             }
@@ -212,7 +208,7 @@ impl Checker<'_> {
 mod tests {
     use super::*;
 
-    const BOOKS: [i64; 2] = [70, 130];
+    const FINAL: [i64; 2] = [70, 130];
 
     fn transfer(
         amount: i64,
@@ -257,16 +253,16 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_bad(more: Vec<Entry<Call, Response>>, last: [i64; 2], what: &str) {
+    fn assert_bad(more: Vec<Entry<Call, Response>>, last: [i64; 2], fragment: &str) {
         let Err(Violations(found)) = run_checker(more, last) else {
-            panic!("expected a violation: {what}")
+            panic!("expected a violation: {fragment}")
         };
-        assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:#?}");
+        assert!(found.len() == 1 && found[0].contains(fragment), "{fragment}: {found:#?}");
     }
 
     #[test]
     fn accepts_valid_histories() {
-        assert_eq!(run_checker(vec![], BOOKS), Ok(1));
+        assert_eq!(run_checker(vec![], FINAL), Ok(1));
         assert_eq!(
             run_checker(vec![], [50, 150]),
             Ok(1),
@@ -279,27 +275,27 @@ mod tests {
             read(true, [4, 5], [Some(100), Some(130)], 12),
             read(true, [4, 4], [Some(70), Some(130)], 30),
         ];
-        assert_eq!(run_checker(more, BOOKS), Ok(4));
+        assert_eq!(run_checker(more, FINAL), Ok(4));
     }
 
     #[test]
     fn detects_wrong_totals_and_invalid_accounts() {
         let torn = [Some(70), Some(100)];
-        assert_bad(vec![read(false, [4, 4], torn, 30)], BOOKS, "total is 170, expected 200");
-        assert_bad(vec![read(true, [4, 4], torn, 30)], BOOKS, "total is 170, expected 200");
+        assert_bad(vec![read(false, [4, 4], torn, 30)], FINAL, "total is 170, expected 200");
+        assert_bad(vec![read(true, [4, 4], torn, 30)], FINAL, "total is 170, expected 200");
         let below = [Some(-1), Some(201)];
-        assert_bad(vec![read(true, [5, 5], below, 30)], BOOKS, "below zero");
+        assert_bad(vec![read(true, [5, 5], below, 30)], FINAL, "below zero");
         let half = [Some(100), None];
-        assert_bad(vec![read(false, [2, 2], half, 30)], BOOKS, "missing");
-        assert_bad(vec![read(true, [4, 5], half, 30)], BOOKS, "missing");
+        assert_bad(vec![read(false, [2, 2], half, 30)], FINAL, "missing");
+        assert_bad(vec![read(true, [4, 5], half, 30)], FINAL, "missing");
     }
 
     #[test]
     fn detects_diverged_replicas_and_stale_reads() {
         let other = [Some(90), Some(110)];
-        assert_bad(vec![read(false, [3, 3], other, 30)], BOOKS, "another read of that revision");
+        assert_bad(vec![read(false, [3, 3], other, 30)], FINAL, "another read of that revision");
         let old = [Some(100), Some(100)];
-        assert_bad(vec![read(true, [3, 3], old, 30)], BOOKS, "4 was seen before");
+        assert_bad(vec![read(true, [3, 3], old, 30)], FINAL, "4 was seen before");
     }
 
     #[test]
@@ -308,16 +304,16 @@ mod tests {
         one.truncate(1);
         let expected = |last: [i64; 2]| AccountBalances { opening: 100, last: last.to_vec() };
         assert_eq!(check(&one, &expected([100, 100])), Ok(1));
-        for (last, what) in [([100, 100], "account 0 ends at 100"), ([40, 160], "ends at 40")] {
+        for (last, fragment) in [([100, 100], "account 0 ends at 100"), ([40, 160], "ends at 40")] {
             let Err(found) = run_checker(vec![], last) else {
                 panic!("expected a violation for {last:?}")
             };
-            assert!(found.to_string().contains(what), "{found}");
+            assert!(found.to_string().contains(fragment), "{found}");
         }
         assert!(
             run_checker(vec![], [70, 120]).unwrap_err().to_string().contains("final total is 190")
         );
-        let nothing = check(&[], &expected([100, 100])).unwrap_err().to_string();
-        assert!(nothing.contains("no linearizable read"), "{nothing}");
+        let empty_error = check(&[], &expected([100, 100])).unwrap_err().to_string();
+        assert!(empty_error.contains("no linearizable read"), "{empty_error}");
     }
 }

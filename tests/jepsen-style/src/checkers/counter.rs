@@ -17,7 +17,6 @@ use serde::Serialize;
 use super::Violations;
 use crate::journal::{Completion, Entry};
 
-/// A counter operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
@@ -76,10 +75,10 @@ struct Timeline {
 impl Timeline {
     fn new(mut points: Vec<(u64, i64)>, join: fn(i64, i64) -> i64) -> Self {
         points.sort_unstable();
-        let mut so_far = 0;
+        let mut aggregate = 0;
         for (_, value) in &mut points {
-            so_far = join(so_far, *value);
-            *value = so_far;
+            aggregate = join(aggregate, *value);
+            *value = aggregate;
         }
         Self { points }
     }
@@ -97,7 +96,7 @@ fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnM
         adds().filter_map(|add| Some((add.response()?.1, add.call.amount()))).collect(),
         |sum, amount| sum + amount,
     );
-    let begun = Timeline::new(
+    let invoked = Timeline::new(
         adds()
             .filter(|add| add.end != Completion::Failed)
             .map(|add| (add.invoked_us, add.call.amount()))
@@ -127,24 +126,24 @@ fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnM
         if value < min {
             report(format!("{shown}, but {min} was acknowledged before"));
         }
-        let max = begun.before(ended_us);
+        let max = invoked.before(ended_us);
         if value > max {
             report(format!("{shown}, but only {max} had been added by then"));
         }
-        let floor = seen.before(entry.invoked_us) + own;
-        if value < floor {
-            report(format!("{shown}, but earlier results imply at least {floor}"));
+        let min_observed = seen.before(entry.invoked_us) + own;
+        if value < min_observed {
+            report(format!("{shown}, but earlier results imply at least {min_observed}"));
         }
         if own > 0 && !sums.insert(value) {
             report(format!("{shown} as the sum of two additions"));
         }
     }
-    let sure = acknowledged.before(u64::MAX);
+    let acked = acknowledged.before(u64::MAX);
     let unknown: Vec<i64> =
         adds().filter(|add| add.end == Completion::Unknown).map(|add| add.call.amount()).collect();
-    if !is_sum_of_some(last - sure, &unknown) {
+    if !is_sum_of_some(last - acked, &unknown) {
         report(format!(
-            "ends at {last}; {sure} was acknowledged, and no subset of the unknown increments {unknown:?} explains \
+            "ends at {last}; {acked} was acknowledged, and no subset of the unknown increments {unknown:?} explains \
                 the difference"
         ));
     }
@@ -195,7 +194,7 @@ mod tests {
     }
 
     /// Three increments: 3 is acknowledged, 5 has an unknown outcome, and 7 failed.
-    fn begun() -> Vec<Entry<Call, Response>> {
+    fn history() -> Vec<Entry<Call, Response>> {
         vec![
             add(3, Completion::Ok(Some(3)), 0, 10),
             add(5, Completion::Unknown, 20, 30),
@@ -206,7 +205,7 @@ mod tests {
     /// Asserts that some violation contains the text `what`.
     #[track_caller]
     fn assert_bad(more: Vec<Entry<Call, Response>>, last: i64, what: &str) {
-        let mut entries = begun();
+        let mut entries = history();
         entries.extend(more);
         let found = run_checker(&entries, last);
         assert!(found.iter().any(|found| found.contains(what)), "{what}: {found:#?}");
@@ -214,13 +213,13 @@ mod tests {
 
     #[test]
     fn accepts_valid_histories() {
-        assert_eq!(run_checker(&begun(), 3), [""; 0]);
+        assert_eq!(run_checker(&history(), 3), [""; 0]);
         assert_eq!(
-            run_checker(&begun(), 8),
+            run_checker(&history(), 8),
             [""; 0],
             "the unknown increment may have been applied"
         );
-        let mut entries = begun();
+        let mut entries = history();
         entries.extend([
             read(0, 1, 2),
             read(3, 3, 4),
@@ -248,7 +247,7 @@ mod tests {
         assert_bad(vec![], 6, "ends at 6");
         assert_bad(vec![], 10, "ends at 10");
         assert_bad(vec![], 13, "ends at 13");
-        let unread = check(&begun(), &BTreeMap::new()).unwrap_err().to_string();
+        let unread = check(&history(), &BTreeMap::new()).unwrap_err().to_string();
         assert!(unread.contains("final value was not read"), "{unread}");
     }
 

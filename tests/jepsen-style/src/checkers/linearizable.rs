@@ -45,23 +45,22 @@ const STEPS_PER_OPERATION: u64 = 64;
 /// Step budget for each candidate counterexample. A candidate that needs more is too large to be useful.
 const STEPS_PER_SET: u64 = 300_000;
 
-/// Maximum length of [`Counterexample::related`].
 const MAX_RELATED: usize = 8;
 
-/// The result of checking a history.
 #[derive(Clone, Debug)]
 #[must_use]
 pub enum Verdict {
-    /// Every key is linearizable.
     Linearizable,
     /// At least one key is not linearizable.
     Violation(Box<Counterexample>),
     /// No violation was found, but these keys could not be decided within the step limit.
-    Indeterminate { keys: Vec<String> },
+    Indeterminate {
+        keys: Vec<String>,
+    },
 }
 
 impl Verdict {
-    /// Converts the verdict to a result, which is `Ok` only for [`Verdict::Linearizable`].
+    /// Returns `Ok` only for [`Verdict::Linearizable`].
     pub fn into_result(self) -> Result<()> {
         match self {
             Self::Linearizable => Ok(()),
@@ -272,9 +271,9 @@ impl CounterexampleSearch {
     }
 
     /// Returns whether the given operations provably cannot be linearized when all others are weakened.
-    fn is_invalid(&self, some: &[usize], more: &[usize]) -> bool {
+    fn is_invalid(&self, indices: &[usize], more: &[usize]) -> bool {
         let mut is_kept = vec![false; self.ops.len()];
-        for &index in some.iter().chain(more) {
+        for &index in indices.iter().chain(more) {
             is_kept[index] = true;
         }
         let ops: Vec<SearchOp> = self
@@ -295,10 +294,10 @@ fn describe(key: &str, operations: &[&Operation], core: &BTreeSet<usize>) -> Cou
         .filter_map(|operation| as_search_op(operation)?.step.expects().flatten())
         .collect();
     let is_related = |operation: &Operation| {
-        let refused = Outcome::Ok(Value::Swapped(false));
+        let mismatch = Outcome::Ok(Value::Swapped(false));
         match operation.call {
             Call::Write(value) => seen.contains(&value),
-            Call::Cas { to, .. } => operation.outcome != refused && seen.contains(&to),
+            Call::Cas { to, .. } => operation.outcome != mismatch && seen.contains(&to),
             Call::Read | Call::Delete => false,
         }
     };

@@ -28,7 +28,6 @@ const MAX_SHOWN: usize = 20;
 pub struct Violations(pub Vec<String>);
 
 impl Violations {
-    /// Returns `Ok` if `violations` is empty.
     fn verdict(violations: Vec<String>) -> Result<(), Self> {
         if violations.is_empty() { Ok(()) } else { Err(Self(violations)) }
     }

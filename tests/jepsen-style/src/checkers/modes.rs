@@ -7,10 +7,10 @@
 //! - *any*: the value comes from a write that began before the read completed and did not definitely fail.
 //! - *bounded*: like `any`, and the read reflects every write acknowledged more than the bound ago. All clients run in
 //!   one process and share a clock.
-//! - *session*: like `any`, and the value is at least the session's *floor* for the key, the highest value that the
-//!   session has written or read (read your writes, monotonic reads). Reading a write also inherits the floors that the
-//!   writing session had in that shard when it sent the write (monotonic writes, writes follow reads). `HistoryLost` is
-//!   a violation (R5), because no test here restores a shard or forces its recovery.
+//! - *session*: like `any`, and the value is at least the session's *lower bound* for the key, the highest value that
+//!   the session has written or read (read your writes, monotonic reads). Reading a write also inherits the lower
+//!   bounds that the writing session had in that shard when it sent the write (monotonic writes, writes follow reads).
+//!   `HistoryLost` is a violation (R5), because no test here restores a shard or forces its recovery.
 //!
 //! A history without a successful read in each mode proves nothing and fails the check.
 
@@ -33,7 +33,6 @@ pub enum Mode {
     Session,
 }
 
-/// An operation of the workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
@@ -48,7 +47,6 @@ pub enum Call {
     },
 }
 
-/// The response to a [`Call`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Response {
@@ -68,7 +66,7 @@ pub struct Counts {
 }
 
 /// For each key, the lowest sequence number that a session may read.
-type Floors<'a> = BTreeMap<&'a str, u64>;
+type LowerBounds<'a> = BTreeMap<&'a str, u64>;
 
 /// Returns the prefix that keys of the same shard share.
 fn shard_prefix(key: &str) -> &str {
@@ -109,29 +107,29 @@ struct Checker<'a> {
     writes: BTreeMap<(&'a str, u64), WriteInfo<'a>>,
     /// Each key's acknowledged writes, sorted by time and therefore by sequence number.
     acknowledged: BTreeMap<&'a str, Vec<(u64, u64)>>,
-    /// The floors of each session.
-    floors: BTreeMap<u64, Floors<'a>>,
-    /// For each read in flight, the session's floor when the read was invoked.
-    floor_at_invoke: BTreeMap<usize, u64>,
+    /// Keyed by session.
+    lower_bounds: BTreeMap<u64, LowerBounds<'a>>,
+    /// For each read in flight, the session's lower bound when the read was invoked.
+    lower_bound_at_invoke: BTreeMap<usize, u64>,
     counts: Counts,
     violations: Vec<String>,
 }
 
 struct WriteInfo<'a> {
     is_failed: bool,
-    /// The writing session's floors in this shard, which readers of the write inherit.
-    inherited_floors: Floors<'a>,
+    /// The writing session's lower bounds in this shard, which readers of the write inherit.
+    inherited_bounds: LowerBounds<'a>,
 }
 
 impl<'a> Checker<'a> {
     fn write_begun(&mut self, entry: &'a Entry<Call, Response>, key: &'a str, sequence: u64) {
-        let floors = self.floors.entry(entry.process).or_default();
-        let inherited_floors = floors
+        let lower_bounds = self.lower_bounds.entry(entry.process).or_default();
+        let inherited_bounds = lower_bounds
             .iter()
             .filter(|(other, _)| shard_prefix(other) == shard_prefix(key))
-            .map(|(other, floor)| (*other, *floor))
+            .map(|(other, lower_bound)| (*other, *lower_bound))
             .collect();
-        let written = WriteInfo { is_failed: entry.end == Completion::Failed, inherited_floors };
+        let written = WriteInfo { is_failed: entry.end == Completion::Failed, inherited_bounds };
         if self.writes.insert((key, sequence), written).is_some() {
             self.violations.push(format!("{key}: the workload wrote {sequence} twice"));
         }
@@ -140,13 +138,13 @@ impl<'a> Checker<'a> {
     fn write_ended(&mut self, entry: &'a Entry<Call, Response>, key: &'a str, sequence: u64) {
         if let Some((Response::Written, ended_us)) = entry.response() {
             self.acknowledged.entry(key).or_default().push((ended_us, sequence));
-            raise_floor(self.floors.entry(entry.process).or_default(), key, sequence);
+            raise_lower_bound(self.lower_bounds.entry(entry.process).or_default(), key, sequence);
         }
     }
 
     fn read_begun(&mut self, at: usize, entry: &'a Entry<Call, Response>, key: &'a str) {
-        let floors = self.floors.entry(entry.process).or_default();
-        self.floor_at_invoke.insert(at, floors.get(key).copied().unwrap_or(0));
+        let lower_bounds = self.lower_bounds.entry(entry.process).or_default();
+        self.lower_bound_at_invoke.insert(at, lower_bounds.get(key).copied().unwrap_or(0));
     }
 
     fn read_ended(
@@ -156,7 +154,7 @@ impl<'a> Checker<'a> {
         key: &'a str,
         mode: Mode,
     ) {
-        let floor_at_invoke = self.floor_at_invoke.remove(&at).unwrap_or(0);
+        let lower_bound_at_invoke = self.lower_bound_at_invoke.remove(&at).unwrap_or(0);
         let Some((response, ended_us)) = entry.response() else { return };
         let saw = match response {
             Response::Saw(saw) => *saw,
@@ -197,25 +195,26 @@ impl<'a> Checker<'a> {
             }
             Mode::Session => {
                 self.counts.session += 1;
-                if saw < floor_at_invoke {
-                    self.violations
-                        .push(format!("{shown}: the session had already seen {floor_at_invoke}"));
+                if saw < lower_bound_at_invoke {
+                    self.violations.push(format!(
+                        "{shown}: the session had already seen {lower_bound_at_invoke}"
+                    ));
                 }
             }
         }
-        let floors = self.floors.entry(entry.process).or_default();
-        raise_floor(floors, key, saw);
+        let lower_bounds = self.lower_bounds.entry(entry.process).or_default();
+        raise_lower_bound(lower_bounds, key, saw);
         if let Some(written) = self.writes.get(&(key, saw)) {
-            for (&other, &floor) in &written.inherited_floors {
-                raise_floor(floors, other, floor);
+            for (&other, &lower_bound) in &written.inherited_bounds {
+                raise_lower_bound(lower_bounds, other, lower_bound);
             }
         }
     }
 }
 
-fn raise_floor<'a>(floors: &mut Floors<'a>, key: &'a str, to: u64) {
-    let floor = floors.entry(key).or_default();
-    *floor = to.max(*floor);
+fn raise_lower_bound<'a>(lower_bounds: &mut LowerBounds<'a>, key: &'a str, to: u64) {
+    let lower_bound = lower_bounds.entry(key).or_default();
+    *lower_bound = to.max(*lower_bound);
 }
 
 #[cfg(test)]

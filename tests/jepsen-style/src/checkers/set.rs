@@ -24,7 +24,6 @@ pub struct Add {
     pub element: u64,
 }
 
-/// The final contents of a collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     pub collection: String,
@@ -48,9 +47,9 @@ pub fn check(adds: &[Entry<Add, ()>], found: &[Found]) -> Result<(), Findings> {
     for collection in found {
         check_one(collection, &sent, &mut seen, &mut findings);
     }
-    for (place, add) in &sent {
-        if add.response().is_some() && !seen.contains(place) {
-            let (key, value) = (place.0.to_owned(), place.1.to_string());
+    for (send_index, add) in &sent {
+        if add.response().is_some() && !seen.contains(send_index) {
+            let (key, value) = (send_index.0.to_owned(), send_index.1.to_string());
             findings.push(Finding::Lost { key, value });
         }
     }
@@ -66,13 +65,13 @@ fn check_one<'a>(
     // The most recently sent element seen so far.
     let mut newest: Option<&Entry<Add, ()>> = None;
     for &element in &found.elements {
-        let place = (found.collection.as_str(), element);
+        let send_index = (found.collection.as_str(), element);
         let (key, value) = (found.collection.clone(), element.to_string());
-        let Some(&add) = sent.get(&place) else {
+        let Some(&add) = sent.get(&send_index) else {
             findings.push(Finding::NeverSent { key, value });
             continue;
         };
-        if !seen.insert(place) {
+        if !seen.insert(send_index) {
             findings.push(Finding::Repeated { key, value });
             continue;
         }

@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result};
 use super::Cluster;
 use crate::load;
 
-/// Resource usage of one node process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gauges {
     pub(crate) resident_mib: u64,

@@ -1,5 +1,4 @@
-//! Waits for leadership to settle. For a few seconds after a start, groups transfer leadership back to their home nodes
-//! one by one.
+//! Waits for leadership to settle: for a few seconds after a start, groups transfer it back to their home nodes.
 
 use annulus_client::{Client, StatusReply};
 use anyhow::Result;

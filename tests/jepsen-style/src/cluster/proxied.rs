@@ -24,7 +24,6 @@ impl Cluster {
         Self::start_with_layout(program, name, &layout).await
     }
 
-    /// The proxy between the nodes, if they have one.
     #[must_use]
     pub fn proxy(&self) -> Option<&Proxy> {
         self.proxy.as_ref()
@@ -73,7 +72,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// The peer address that a node advertises.
     pub(super) fn advertised_peer(&self, node: u16) -> String {
         match self.proxy {
             Some(_) => format!("{}:{}", Ipv4Addr::LOCALHOST, self.proxy_port(node)),

@@ -27,8 +27,7 @@ const REPLICAS: usize = 3;
 const WEIGHT: u32 = 100;
 const WEIGHT_HEAVY: u32 = 300;
 
-/// Drains a node, then undoes the drain. The node loses its leaderships, and also its replicas if other nodes can take
-/// them.
+/// Drains a node, then undrains it. The node loses its leaderships, and its replicas if other nodes can take them.
 pub(super) async fn drain(context: &mut StepContext<'_>) -> Result<Step> {
     let victim = context.victim()?;
     let client = context.cluster.client().await?;
@@ -90,9 +89,9 @@ pub(super) async fn weight(context: &mut StepContext<'_>) -> Result<Step> {
     wait_settled(&admin).await?;
     let back = rebalance(&admin, victim, WEIGHT).await?;
     wait_settled(&admin).await?;
-    let about =
+    let description =
         format!("node {victim}: {heavy} moves after raising the weight, {back} after restoring it");
-    Ok(if heavy + back > 0 { Step::Installed(about) } else { Step::Skipped(about) })
+    Ok(if heavy + back > 0 { Step::Installed(description) } else { Step::Skipped(description) })
 }
 
 /// Sets a node's weight, then plans and applies a rebalance. Returns the number of moves in the accepted plan.

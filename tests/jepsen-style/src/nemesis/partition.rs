@@ -24,31 +24,31 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The links that a step cuts, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
-    ways: Vec<DirectedLink>,
+    links: Vec<DirectedLink>,
     cut: Cut,
-    about: String,
+    description: String,
 }
 
 /// Installs a partition, keeps it while the clients run, and heals it.
 pub(super) async fn step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
     let plan = random_plan(nemesis, *context.cluster.nodes().end(), context.random);
-    if plan.ways.is_empty() {
+    if plan.links.is_empty() {
         return Ok(Step::Skipped("the cluster has only one node".to_owned()));
     }
     let proxy = context.cluster.proxy().context("the cluster has no proxy")?;
     let connections = || -> usize {
-        let pairs = plan.ways.iter().map(|(from, to)| proxy.connections(*from, *to));
+        let pairs = plan.links.iter().map(|(from, to)| proxy.connections(*from, *to));
         pairs.sum()
     };
     wait_until("the nodes to be partitioned are connected", RECONNECT_TIMEOUT, || async {
         connections() > 0
     })
     .await?;
-    proxy.cut(&plan.ways, plan.cut);
+    proxy.cut(&plan.links, plan.cut);
     let kept = hold(&plan, context, connections).await;
     proxy.heal();
     kept?;
-    Ok(Step::Installed(plan.about))
+    Ok(Step::Installed(plan.description))
 }
 
 /// Confirms that the partition is in effect and keeps it for a random duration.
@@ -62,9 +62,9 @@ async fn hold(
             .await?;
     }
     context.cluster.ensure_no_bypass()?;
-    let away = tokio::time::sleep(context.random_duration());
+    let timer = tokio::time::sleep(context.random_duration());
     context.wait_for_ops(context.random_op_count()).await?;
-    away.await;
+    timer.await;
     context.cluster.ensure_no_bypass()
 }
 
@@ -72,24 +72,24 @@ async fn hold(
 fn random_plan(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
     let mut all: Vec<u16> = (1..=nodes).collect();
     // Shuffle the nodes, then cut the first ones off from the rest.
-    for place in (1..all.len()).rev() {
-        let other = usize::try_from(random.below(place as u64 + 1)).unwrap_or(place);
-        all.swap(place, other);
+    for index in (1..all.len()).rev() {
+        let other = usize::try_from(random.below(index as u64 + 1)).unwrap_or(index);
+        all.swap(index, other);
     }
     let size = if nemesis == Nemesis::Halves { all.len() / 2 } else { 1 };
-    let (some, rest) = all.split_at(size.min(all.len()));
-    let out = some.iter().flat_map(|one| rest.iter().map(move |other| (*one, *other)));
+    let (cut_off, rest) = all.split_at(size.min(all.len()));
+    let out = cut_off.iter().flat_map(|one| rest.iter().map(move |other| (*one, *other)));
     let out: Vec<DirectedLink> = out.collect();
     let back = out.iter().map(|(one, other)| (*other, *one));
     if nemesis == Nemesis::OneWay {
-        let is_mute = random.below(2) == 0;
-        let what = if is_mute { "no traffic from" } else { "no traffic to" };
-        let ways = if is_mute { out.clone() } else { back.collect() };
-        return Plan { ways, cut: Cut::Hold, about: format!("{what} nodes {some:?}") };
+        let is_outgoing = random.below(2) == 0;
+        let what = if is_outgoing { "no traffic from" } else { "no traffic to" };
+        let links = if is_outgoing { out.clone() } else { back.collect() };
+        return Plan { links, cut: Cut::Hold, description: format!("{what} nodes {cut_off:?}") };
     }
     let cut = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
-    let ways = out.iter().copied().chain(back).collect();
-    Plan { ways, cut, about: format!("nodes {some:?} from {rest:?} ({cut:?})") }
+    let links = out.iter().copied().chain(back).collect();
+    Plan { links, cut, description: format!("nodes {cut_off:?} from {rest:?} ({cut:?})") }
 }
 
 #[cfg(test)]
@@ -105,9 +105,9 @@ mod tests {
     #[test]
     fn halves_are_cut_in_both_directions() {
         for plan in plans(Nemesis::Halves, 5) {
-            let ways: BTreeSet<DirectedLink> = plan.ways.iter().copied().collect();
-            assert_eq!((ways.len(), plan.ways.len()), (12, 12), "2 times 3 pairs");
-            assert!(ways.iter().all(|(from, to)| from != to && ways.contains(&(*to, *from))));
+            let links: BTreeSet<DirectedLink> = plan.links.iter().copied().collect();
+            assert_eq!((links.len(), plan.links.len()), (12, 12), "2 times 3 pairs");
+            assert!(links.iter().all(|(from, to)| from != to && links.contains(&(*to, *from))));
         }
         let cuts: Vec<Cut> = plans(Nemesis::Halves, 5).into_iter().map(|plan| plan.cut).collect();
         assert!(cuts.contains(&Cut::Hold) && cuts.contains(&Cut::Reset));
@@ -117,9 +117,10 @@ mod tests {
     fn isolated_node_is_cut_from_all_others() {
         let mut victims = BTreeSet::new();
         for plan in plans(Nemesis::Isolate, 3) {
-            let victim = (1..=3).find(|node| plan.ways.iter().all(|(a, b)| a == node || b == node));
+            let victim =
+                (1..=3).find(|node| plan.links.iter().all(|(a, b)| a == node || b == node));
             let victim = victim.unwrap();
-            assert_eq!(plan.ways.len(), 4);
+            assert_eq!(plan.links.len(), 4);
             victims.insert(victim);
         }
         assert_eq!(victims, BTreeSet::from([1, 2, 3]), "every node should be chosen at least once");
@@ -127,18 +128,21 @@ mod tests {
 
     #[test]
     fn one_way_cuts_one_direction_only() {
-        let (mut mute, mut deaf) = (0, 0);
+        let (mut outgoing, mut incoming) = (0, 0);
         for plan in plans(Nemesis::OneWay, 3) {
-            assert_eq!((plan.ways.len(), plan.cut), (2, Cut::Hold));
-            let from: BTreeSet<u16> = plan.ways.iter().map(|way| way.0).collect();
+            assert_eq!((plan.links.len(), plan.cut), (2, Cut::Hold));
+            let from: BTreeSet<u16> = plan.links.iter().map(|link| link.0).collect();
             if from.len() == 1 {
-                mute += 1
+                outgoing += 1
             } else {
-                deaf += 1
+                incoming += 1
             }
-            assert!(plan.ways.iter().all(|(from, to)| !plan.ways.contains(&(*to, *from))));
+            assert!(plan.links.iter().all(|(from, to)| !plan.links.contains(&(*to, *from))));
         }
-        assert!(mute > 0 && deaf > 0, "{mute} outgoing and {deaf} incoming partitions");
-        assert!(random_plan(Nemesis::Isolate, 1, &Random::seeded(1)).ways.is_empty());
+        assert!(
+            outgoing > 0 && incoming > 0,
+            "{outgoing} outgoing and {incoming} incoming partitions"
+        );
+        assert!(random_plan(Nemesis::Isolate, 1, &Random::seeded(1)).links.is_empty());
     }
 }

@@ -34,8 +34,8 @@ fn state_of(id: u32) -> Option<char> {
 #[cfg(target_os = "linux")]
 fn state_of(id: u32) -> Option<char> {
     let text = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    let (_, behind_the_name) = text.rsplit_once(") ")?;
-    behind_the_name.chars().next()
+    let (_, after_name) = text.rsplit_once(") ")?;
+    after_name.chars().next()
 }
 
 #[tokio::test]
@@ -54,13 +54,13 @@ async fn kill9_is_immediate_and_the_log_survives_restarts() {
 #[tokio::test]
 async fn stop_falls_back_from_sigterm_to_sigkill() {
     let dir = WorkDir::new("process").unwrap();
-    let mut polite = idle("", &dir).await;
-    assert_eq!(polite.stop(TIMEOUT).await.unwrap().signal(), Some(15));
+    let mut graceful = idle("", &dir).await;
+    assert_eq!(graceful.stop(TIMEOUT).await.unwrap().signal(), Some(15));
 
     let other = WorkDir::new("process").unwrap();
     // An ignored signal stays ignored across exec.
-    let mut stubborn = idle("trap '' TERM;", &other).await;
-    let status = stubborn.stop(Duration::from_millis(30)).await.unwrap();
+    let mut ignores_term = idle("trap '' TERM;", &other).await;
+    let status = ignores_term.stop(Duration::from_millis(30)).await.unwrap();
     assert_eq!(status.signal(), Some(9));
 }
 

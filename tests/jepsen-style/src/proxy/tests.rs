@@ -104,12 +104,12 @@ async fn forwards_data_and_eof_in_both_directions() {
 async fn held_traffic_is_delivered_after_the_heal() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
-    let (mut third, mut for_third) = front.pair(3).await;
+    let (mut third, mut third_callee) = front.pair(3).await;
     front.proxy.cut(&[(1, 2), (2, 1)], Cut::Hold);
     send(&mut caller, "there").await;
     send(&mut callee, "back").await;
     send(&mut third, "through").await;
-    expect(&mut for_third, "through").await;
+    expect(&mut third_callee, "through").await;
     assert!(is_silent(&mut callee).await && is_silent(&mut caller).await);
     assert_eq!(front.proxy.connections(1, 2), 1, "the connection should stay open");
     front.proxy.heal();
@@ -140,9 +140,9 @@ async fn hold_applies_backpressure_to_the_sender() {
     let (mut caller, mut callee) = front.pair(1).await;
     front.proxy.cut(&[(1, 2)], Cut::Hold);
     // Far more than the kernel buffers of two sockets.
-    let much = vec![7_u8; 64 << 20];
+    let payload = vec![7_u8; 64 << 20];
     let sending = async {
-        caller.write_all(&much).await.unwrap();
+        caller.write_all(&payload).await.unwrap();
     };
     let mut sending = std::pin::pin!(sending);
     assert!(
@@ -150,19 +150,19 @@ async fn hold_applies_backpressure_to_the_sender() {
         "the write should block"
     );
     front.proxy.heal();
-    let mut arrived = vec![0; much.len()];
+    let mut arrived = vec![0; payload.len()];
     let receiving = callee.read_exact(&mut arrived);
     let (read, ()) =
         tokio::time::timeout(TIMEOUT, async { tokio::join!(receiving, sending) }).await.unwrap();
     read.unwrap();
-    assert!(arrived == much, "all data should arrive intact");
+    assert!(arrived == payload, "all data should arrive intact");
 }
 
 #[tokio::test]
 async fn reset_closes_and_refuses_connections() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
-    let (mut third, mut for_third) = front.pair(3).await;
+    let (mut third, mut third_callee) = front.pair(3).await;
     front.proxy.cut(&[(2, 1)], Cut::Reset);
     expect_end(&mut caller).await;
     expect_end(&mut callee).await;
@@ -174,11 +174,11 @@ async fn reset_closes_and_refuses_connections() {
     let mut refused = front.connect(Some(1)).await;
     expect_end(&mut refused).await;
     send(&mut third, "through").await;
-    expect(&mut for_third, "through").await;
+    expect(&mut third_callee, "through").await;
     front.proxy.heal();
-    let (mut again, mut for_again) = front.pair(1).await;
-    send(&mut again, "again").await;
-    expect(&mut for_again, "again").await;
+    let (mut reconnected, mut reconnected_callee) = front.pair(1).await;
+    send(&mut reconnected, "again").await;
+    expect(&mut reconnected_callee, "again").await;
 }
 
 #[tokio::test]
@@ -199,7 +199,7 @@ async fn connection_opened_during_a_hold_is_never_forwarded() {
 #[tokio::test]
 async fn unidentified_caller_is_not_forwarded() {
     let front = Front::new().await;
-    let mut stranger = front.connect(None).await;
-    expect_end(&mut stranger).await;
+    let mut unidentified = front.connect(None).await;
+    expect_end(&mut unidentified).await;
     assert!(tokio::time::timeout(SILENCE, front.node.accept()).await.is_err());
 }

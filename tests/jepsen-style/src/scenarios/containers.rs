@@ -46,7 +46,6 @@ const FORWARDED_INCREMENTS: i64 = 1_000;
 /// Number of successful operations to wait for between two steps.
 const OPS_PER_STEP: u64 = 500;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The image build context that `cargo xtask dist` produced.
@@ -83,22 +82,23 @@ impl Network for Published {
 }
 
 /// Runs a program to completion and fails unless it succeeds.
-async fn run_program(program: &str, words: &[&str], image: &str) -> Result<()> {
+async fn run_program(program: &str, arguments: &[&str], image: &str) -> Result<()> {
     let mut command = Command::new(program);
-    let ended = command.args(words).env("ANNULUS_IMAGE", image).kill_on_drop(true).output().await;
+    let ended =
+        command.args(arguments).env("ANNULUS_IMAGE", image).kill_on_drop(true).output().await;
     let output = ended.with_context(|| format!("failed to start {program}"))?;
     ensure!(
         output.status.success(),
         "{program} {}: {}: {}",
-        words.join(" "),
+        arguments.join(" "),
         output.status,
         String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(())
 }
 
-async fn podman(words: &[&str]) -> Result<()> {
-    run_program("podman", words, "").await
+async fn podman(arguments: &[&str]) -> Result<()> {
+    run_program("podman", arguments, "").await
 }
 
 /// Paths of the compose files for three and five nodes.
@@ -113,12 +113,12 @@ impl Compose {
         Self { three: file("compose.yaml"), five: file("compose.five.yaml") }
     }
 
-    async fn run(&self, image: &str, is_five: bool, words: &[&str]) -> Result<()> {
+    async fn run(&self, image: &str, has_five_nodes: bool, arguments: &[&str]) -> Result<()> {
         let mut line = vec!["-p", PROJECT, "-f", &self.three];
-        if is_five {
+        if has_five_nodes {
             line.extend(["-f", &self.five]);
         }
-        line.extend(words);
+        line.extend(arguments);
         run_program("podman-compose", &line, image).await
     }
 }

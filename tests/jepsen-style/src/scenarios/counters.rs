@@ -13,7 +13,6 @@ use annulus_types::{GroupId, token_of};
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 
-/// Number of counters.
 pub(super) const COUNTERS: u64 = 32;
 /// Deadline of each increment and read.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -56,10 +55,9 @@ impl Counters {
         })
     }
 
-    /// Picks a random counter.
     pub(super) fn any(&self, random: &Random) -> Result<&Counter> {
-        let place = usize::try_from(random.below(COUNTERS))?;
-        self.counters.get(place).context("counter index out of range")
+        let index = usize::try_from(random.below(COUNTERS))?;
+        self.counters.get(index).context("counter index out of range")
     }
 
     /// Increments a random counter and records the result.
@@ -116,7 +114,6 @@ impl Counters {
         !self.failures.lock().is_empty()
     }
 
-    /// Returns an error if any increment failed.
     pub(super) fn ensure_no_failures(&self) -> Result<()> {
         let failures = self.failures.lock();
         ensure!(

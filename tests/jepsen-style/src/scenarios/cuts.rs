@@ -24,19 +24,15 @@ use super::cutting::{Cuts, CuttingNetwork, Direction};
 use crate::client_tasks::ClientTasks;
 use crate::cluster::Cluster;
 
-/// Number of increments in flight.
 const CONCURRENCY: u64 = 64;
 /// A connection is cut after at most this many bytes, roughly a hundred increments.
 const MAX_CONNECTION_BYTES: u64 = 8 * 1024;
 /// Each direction needs at least one mid-message cut per this many increments.
 const MAX_INCREMENTS_PER_CUT: u64 = 1_000;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
-    /// Total number of increments.
     pub increments: u64,
     /// Seeds the choice of counters and cuts. Timing is not reproducible.
     pub seed: u64,
@@ -56,7 +52,6 @@ async fn count(client: Client, work: Arc<Work>, random: Random) {
     }
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(&options.program, 3, "cuts").await?;
     let outcome = drive(&cluster, options).await;
@@ -76,9 +71,10 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         counters: Counters::new(&*verifier.routes().await?)?,
     });
     let cuts = Arc::new(Cuts::default());
-    let dice = Random::seeded(random.u64());
+    let network_random = Random::seeded(random.u64());
     let network = Arc::clone(&env.network);
-    let network = CuttingNetwork::new(network, dice, MAX_CONNECTION_BYTES, Arc::clone(&cuts));
+    let network =
+        CuttingNetwork::new(network, network_random, MAX_CONNECTION_BYTES, Arc::clone(&cuts));
     let building = Client::builder().endpoints(cluster.endpoints()).network(Arc::new(network));
     let client = building.connect().await?;
     let began_us = env.clock.monotonic_us();
@@ -102,11 +98,11 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         "connections cut: {}; {to_node} inside a request, {to_client} inside a response",
         cuts.all()
     );
-    enough(done, to_node, to_client)
+    ensure_enough_cuts(done, to_node, to_client)
 }
 
 /// Fails if too few cuts fell inside messages for the run to be meaningful.
-fn enough(increments: u64, to_node: u64, to_client: u64) -> Result<()> {
+fn ensure_enough_cuts(increments: u64, to_node: u64, to_client: u64) -> Result<()> {
     let min = increments.div_ceil(MAX_INCREMENTS_PER_CUT).max(1);
     ensure!(
         to_node.min(to_client) >= min,
@@ -121,9 +117,9 @@ mod tests {
 
     #[test]
     fn run_needs_enough_cuts_in_both_directions() {
-        enough(10_000, 10, 10).unwrap();
+        ensure_enough_cuts(10_000, 10, 10).unwrap();
         for (increments, to_node, to_client) in [(0, 0, 0), (1, 1, 0), (1, 0, 1), (10_000, 10, 9)] {
-            assert!(enough(increments, to_node, to_client).is_err());
+            assert!(ensure_enough_cuts(increments, to_node, to_client).is_err());
         }
     }
 }

@@ -23,7 +23,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::http2::Messages;
 
-/// A direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     ToNode,
@@ -33,7 +32,7 @@ pub enum Direction {
 impl Direction {
     fn messages(self) -> Messages {
         match self {
-            Self::ToNode => Messages::of_client(),
+            Self::ToNode => Messages::with_preface(),
             Self::ToClient => Messages::default(),
         }
     }
@@ -47,7 +46,6 @@ pub struct Cuts {
 }
 
 impl Cuts {
-    /// Total number of cuts.
     #[must_use]
     pub fn all(&self) -> u64 {
         self.all.load(Ordering::Relaxed)
@@ -106,7 +104,7 @@ struct CuttingStream {
     /// `None` after the cut.
     inner: Option<Stream>,
     direction: Direction,
-    /// Bytes that may still pass in the direction `direction`.
+    /// Bytes that may still pass in `direction`.
     left: usize,
     /// Tracks message boundaries in that direction.
     messages: Messages,
@@ -189,10 +187,10 @@ mod tests {
 
     /// Returns the offsets in the conversation at which a cut falls inside the last message of stream 1.
     fn inside(bytes: &[u8]) -> std::ops::Range<usize> {
-        let place = |text: &[u8]| bytes.windows(text.len()).position(|window| window == text);
+        let offset = |text: &[u8]| bytes.windows(text.len()).position(|window| window == text);
         // Three bytes of the message's prefix are in an earlier frame.
-        let begin = place(b"alone").unwrap() - 5 - 9 - 2;
-        begin..place(b"halved").unwrap() + 6
+        let begin = offset(b"alone").unwrap() - 5 - 9 - 2;
+        begin..offset(b"halved").unwrap() + 6
     }
 
     fn cutting_stream(
@@ -209,21 +207,21 @@ mod tests {
     async fn cut_delivers_earlier_bytes_and_counts_only_inside_shared_messages() {
         let (bytes, _) = conversation();
         let inside = inside(&bytes);
-        for place in 1..=bytes.len() {
+        for offset in 1..=bytes.len() {
             let cuts = Arc::new(Cuts::default());
             let (near, mut far) = tokio::io::duplex(1024);
-            let mut near = cutting_stream(near, Direction::ToClient, place, &cuts);
+            let mut near = cutting_stream(near, Direction::ToClient, offset, &cuts);
             near.write_all(b"not cut").await.unwrap();
             far.write_all(&bytes).await.unwrap();
             let mut read = Vec::new();
             let error = near.read_to_end(&mut read).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
-            assert_eq!(read, &bytes[..place]);
-            let expected = u64::from(inside.contains(&place));
+            assert_eq!(read, &bytes[..offset]);
+            let expected = u64::from(inside.contains(&offset));
             assert_eq!(
                 (cuts.all(), cuts.inside(Direction::ToClient)),
                 (1, expected),
-                "cut at {place}"
+                "cut at {offset}"
             );
             assert_eq!(cuts.inside(Direction::ToNode), 0);
         }
@@ -236,18 +234,18 @@ mod tests {
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         let preface = bytes.len();
         bytes.extend(frames);
-        for (place, expected) in [(preface + inside.start, 1), (preface + inside.end, 0), (9, 0)] {
+        for (offset, expected) in [(preface + inside.start, 1), (preface + inside.end, 0), (9, 0)] {
             let cuts = Arc::new(Cuts::default());
             let (near, mut far) = tokio::io::duplex(1024);
-            let mut near = cutting_stream(near, Direction::ToNode, place, &cuts);
+            let mut near = cutting_stream(near, Direction::ToNode, offset, &cuts);
             assert!(near.write_all(&bytes).await.is_err());
             let mut arrived = Vec::new();
             far.read_to_end(&mut arrived).await.unwrap();
-            assert_eq!(arrived, &bytes[..place]);
+            assert_eq!(arrived, &bytes[..offset]);
             assert_eq!(
                 (cuts.all(), cuts.inside(Direction::ToNode)),
                 (1, expected),
-                "cut at {place}"
+                "cut at {offset}"
             );
         }
     }

@@ -43,7 +43,7 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Names of the stashed data directories.
 const OLD: &str = "old";
-const FORMER: &str = "former";
+const PREVIOUS: &str = "former";
 /// A light load. An overloaded machine would cause elections that look like a disruption.
 const LOAD: Shape = Shape {
     clients: 8,
@@ -146,17 +146,17 @@ async fn wiped_first(
 
     client.admin().pause_rebalance(true, false).await?;
     stop(cluster, client, node).await?;
-    cluster.stash_data_dir(node, FORMER)?;
+    cluster.stash_data_dir(node, PREVIOUS)?;
     cluster.restore_data_dir(node, OLD)?;
-    let Rejoin::Refused(status) = old_returns(cluster, client, node).await? else {
+    let Rejoin::Refused(status) = start_on_old_dir(cluster, client, node).await? else {
         anyhow::bail!("node {node} rejoined with the data directory of a previous incarnation");
     };
     println!("the old data directory was rejected, and its process exited: {status}");
     cluster.start_node(node)?;
-    let again = wait_for_exit(cluster, node).await?;
+    let second_exit = wait_for_exit(cluster, node).await?;
     ensure!(
-        !again.success(),
-        "a node with a rejected data directory exited with {again} on its next start"
+        !second_exit.success(),
+        "a node with a rejected data directory exited with {second_exit} on its next start"
     );
 
     // The node is permanently gone again.
@@ -173,7 +173,7 @@ async fn old_first(
     all_nodes: &[u32],
 ) -> Result<()> {
     client.admin().pause_rebalance(true, false).await?;
-    match old_returns(cluster, client, node).await? {
+    match start_on_old_dir(cluster, client, node).await? {
         Rejoin::Refused(status) => {
             println!("the old data directory was rejected, and its process exited: {status}");
             client.admin().pause_rebalance(false, false).await?;
@@ -206,7 +206,7 @@ async fn stop(cluster: &mut Cluster, client: &Client, node: u16) -> Result<()> {
 }
 
 /// Starts a node on its old data directory and returns the result. Fails if any leader or term changes.
-async fn old_returns(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Rejoin> {
+async fn start_on_old_dir(cluster: &mut Cluster, client: &Client, node: u16) -> Result<Rejoin> {
     let before = leaders(client).await?;
     cluster.start_node(node)?;
     let wait_for_rejoin = wait_for_rejoin(cluster, client, node).await?;
@@ -292,14 +292,14 @@ fn is_settled(status: &StatusReply, nodes: &[u32]) -> bool {
     let known = overview.nodes.iter().filter(|known| nodes.contains(&known.node));
     let up = known.filter(|known| known.state() == NodeState::Up);
     let seats: Vec<u32> = up.map(|known| known.seats).collect();
-    let is_level = match (seats.iter().min(), seats.iter().max()) {
+    let is_balanced = match (seats.iter().min(), seats.iter().max()) {
         (Some(min), Some(max)) => max - min <= 1,
         _ => false,
     };
     let leaders = leased_leaders(status);
     let is_led = |group: u64, home: u32| leaders.get(&group).is_some_and(|(node, _)| *node == home);
     seats.len() == nodes.len()
-        && is_level
+        && is_balanced
         && overview.moves.is_empty()
         && has_live_members(status, nodes)
         && nodes.iter().all(|node| {
@@ -346,10 +346,11 @@ async fn leaders(client: &Client) -> Result<BTreeMap<u64, (u32, u64)>> {
         let open = leased_leaders(&status);
         let is_led = |group: u64| open.contains_key(&group);
         let table = status.table.as_ref();
-        let are_all = table.is_some_and(|table| table.groups.iter().all(|group| is_led(group.id)));
-        let are_all = are_all && is_led(0);
+        let all_have_leaders =
+            table.is_some_and(|table| table.groups.iter().all(|group| is_led(group.id)));
+        let all_have_leaders = all_have_leaders && is_led(0);
         seen.replace(open);
-        are_all
+        all_have_leaders
     })
     .await?;
     Ok(seen.into_inner())

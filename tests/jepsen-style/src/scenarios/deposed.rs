@@ -42,7 +42,7 @@ const NEW: &[u8] = b"new";
 struct Tally {
     new: u64,
     older: u64,
-    refused: BTreeMap<&'static str, u64>,
+    rejected: BTreeMap<&'static str, u64>,
 }
 
 impl Tally {
@@ -50,12 +50,12 @@ impl Tally {
         match response {
             Ok(found) if found.value.as_deref() == Some(NEW) => self.new += 1,
             Ok(_) => self.older += 1,
-            Err(error) => *self.refused.entry(error.kind.name()).or_default() += 1,
+            Err(error) => *self.rejected.entry(error.kind.name()).or_default() += 1,
         }
     }
 
     fn total(&self) -> u64 {
-        self.new + self.older + self.refused.values().sum::<u64>()
+        self.new + self.older + self.rejected.values().sum::<u64>()
     }
 }
 
@@ -64,7 +64,6 @@ fn is_expected_rejection(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::NotLeader { .. } | ErrorKind::NoQuorum | ErrorKind::NotReady { .. })
 }
 
-/// The clients of a run.
 struct Clients {
     /// Can reach every node.
     any: Client,
@@ -128,7 +127,7 @@ async fn rounds(env: &Env, cluster: &mut Cluster, times: u64, seed: u64) -> Resu
         tally.total(),
         tally.new,
         tally.older,
-        tally.refused
+        tally.rejected
     );
     ensure!(tally.older == 0, "{} reads returned a stale value", tally.older);
     ensure!(tally.total() == times * READS as u64, "some reads were not counted");
@@ -152,8 +151,8 @@ async fn one_round(
     }
     succeeded?;
     clients.written.clear();
-    let reads = (0..READS).map(|place| {
-        let read = clients.reader.get(key.to_owned()).strict(place % 3 == 2).from_node(leader);
+    let reads = (0..READS).map(|index| {
+        let read = clients.reader.get(key.to_owned()).strict(index % 3 == 2).from_node(leader);
         read.deadline(DEADLINE).into_future()
     });
     let (responses, resumed) = tokio::join!(join_all(reads), async {
@@ -214,7 +213,7 @@ mod tests {
         {
             tally.take(&Err(Error::refused(kind)));
         }
-        assert_eq!(tally.refused, BTreeMap::from([("NoQuorum", 2), ("NotLeader", 1)]));
+        assert_eq!(tally.rejected, BTreeMap::from([("NoQuorum", 2), ("NotLeader", 1)]));
         assert_eq!((tally.new, tally.older, tally.total()), (0, 0, 3));
     }
 

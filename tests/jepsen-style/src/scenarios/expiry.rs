@@ -31,10 +31,8 @@ const VALUE_BYTES: u64 = 104;
 const BATCH_KEYS: u64 = 250;
 const BATCHES_IN_FLIGHT: usize = 16;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// Number of keys that expire.
     pub keys: u64,
@@ -44,7 +42,6 @@ pub struct Options {
     pub rate: u64,
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(&options.program, 3, "expiry").await?;
     Box::pin(drive(&cluster, options)).await.inspect_err(|_| cluster.keep())
@@ -125,11 +122,11 @@ async fn has_expired(client: &Client, keys: u64) -> bool {
 
 /// The size of the engine's table files on the node that has the most.
 fn table_bytes(cluster: &Cluster) -> u64 {
-    let of_node = |node| {
+    let node_bytes = |node| {
         let dir = cluster.data_dir(node).join("engine-fjall/keyspaces/1/tables");
         let names = RealDisk.list(&dir).ok()?;
         let files = names.iter().filter_map(|name| dir.join(name).metadata().ok());
         Some(files.map(|file| file.len()).sum())
     };
-    cluster.nodes().map(|node| of_node(node).unwrap_or(u64::MAX)).max().unwrap_or(0)
+    cluster.nodes().map(|node| node_bytes(node).unwrap_or(u64::MAX)).max().unwrap_or(0)
 }

@@ -22,10 +22,8 @@ use super::open_loop::{OpenLoop, Wait};
 use crate::cluster::Cluster;
 use crate::kills::pick_leader;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// Number of faults of each kind.
     pub times: u64,
@@ -74,7 +72,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     ensure!(options.rate >= 1, "--rate must be at least 1, got {}", options.rate);
     ensure!(options.times >= 1, "--times must be at least 1, got {}", options.times);

@@ -55,11 +55,10 @@ struct Tally {
     starts: u64,
     /// Restarts after the node exited on its own.
     restarts: u64,
-    refusals: u64,
+    rejections: u64,
     slowest_ms: u64,
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
     let variable = |name: &str, value: &str| (format!("ANNULUS_{name}"), value.to_owned());
     let variables = vec![
@@ -77,21 +76,21 @@ pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
     outcome
 }
 
-fn key(place: u64) -> String {
-    format!("flips-{place}")
+fn key(index: u64) -> String {
+    format!("flips-{index}")
 }
 
 /// Returns an incompressible value, so that every byte is stored on disk.
-fn value(place: u64) -> Vec<u8> {
-    let random = Random::seeded(place);
+fn value(index: u64) -> Vec<u8> {
+    let random = Random::seeded(index);
     (0..VALUE_BYTES / 8).flat_map(|_| random.u64().to_le_bytes()).collect()
 }
 
 async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
     let (env, random) = (Env::real()?, Random::seeded(seed));
     let client = cluster.client().await?;
-    for place in 0..KEYS {
-        client.put(key(place), value(place)).deadline(REPAIR_TIMEOUT).await?;
+    for index in 0..KEYS {
+        client.put(key(index), value(index)).deadline(REPAIR_TIMEOUT).await?;
     }
     settle(cluster, &client).await?;
     let mut tallies: BTreeMap<&str, Tally> = BTreeMap::new();
@@ -123,9 +122,9 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
     }
     println!("class             flips  starts  restarts reads rejected       slowest repair");
     for (name, tally) in &tallies {
-        let Tally { flips, starts, restarts, refusals, slowest_ms } = tally;
+        let Tally { flips, starts, restarts, rejections, slowest_ms } = tally;
         println!(
-            "{name:<16} {flips:>6} {starts:>7} {restarts:>9} {refusals:>14} {slowest_ms:>17} ms"
+            "{name:<16} {flips:>6} {starts:>7} {restarts:>9} {rejections:>14} {slowest_ms:>17} ms"
         );
     }
     println!(
@@ -134,8 +133,7 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
     Ok(())
 }
 
-/// Waits until every node's log records the keys as committed. Until then a follower may legitimately lack the last
-/// ones.
+/// Waits until every node's log records the keys as committed. Until then a follower may lack the last ones.
 async fn settle(cluster: &Cluster, client: &Client) -> Result<()> {
     let marks = client.routes().await?.key_in_each_shard("settled");
     // The commit index is persisted with later entries, so write every marker twice.
@@ -168,9 +166,9 @@ fn files(root: &Path, below: &Path, found: &mut Vec<(String, PathBuf)>) -> Resul
 fn flip(dir: &Path, class: &Class, random: &Random) -> Result<u64> {
     let mut all = Vec::new();
     files(dir, dir, &mut all)?;
-    let is_of = |name: &str| name.starts_with(class.prefix) && name.ends_with(class.suffix);
+    let is_in_class = |name: &str| name.starts_with(class.prefix) && name.ends_with(class.suffix);
     let mut written = Vec::new();
-    for (_, path) in all.into_iter().filter(|(name, _)| is_of(name)) {
+    for (_, path) in all.into_iter().filter(|(name, _)| is_in_class(name)) {
         let content = read_file(&RealDisk, &path, u64::MAX)?;
         let end = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         written.push((path, content[..end].to_vec()));
@@ -207,28 +205,31 @@ async fn heal(
             tally.restarts += 1;
             cluster.start_node(node)?;
         }
-        let refused = refused(client, NodeId(node.into())).await?;
-        if refused == 0 && is_healthy(client).await {
+        let rejected_reads = rejected_reads(client, NodeId(node.into())).await?;
+        if rejected_reads == 0 && is_healthy(client).await {
             return Ok(());
         }
-        tally.refusals += refused;
-        ensure!(tokio::time::Instant::now() < limit, "reads of {refused} keys are still rejected");
+        tally.rejections += rejected_reads;
+        ensure!(
+            tokio::time::Instant::now() < limit,
+            "reads of {rejected_reads} keys are still rejected"
+        );
         sleep_for(env, PAUSE).await?;
     }
 }
 
 /// Reads all keys from the node, verifies the values, and returns the number of rejected reads.
-async fn refused(client: &Client, node: NodeId) -> Result<u64> {
-    let reads = futures_util::stream::iter(0..KEYS).map(|place| async move {
-        let read = client.get(key(place)).consistency(Consistency::Any).from_node(node);
+async fn rejected_reads(client: &Client, node: NodeId) -> Result<u64> {
+    let reads = futures_util::stream::iter(0..KEYS).map(|index| async move {
+        let read = client.get(key(index)).consistency(Consistency::Any).from_node(node);
         match read.deadline(Duration::from_secs(1)).await {
             Ok(found) => match found.value {
-                Some(read) if read == value(place) => Ok(0),
-                Some(_) => bail!("{} has a wrong value", key(place)),
-                None => bail!("{} was reported as absent", key(place)),
+                Some(read) if read == value(index) => Ok(0),
+                Some(_) => bail!("{} has a wrong value", key(index)),
+                None => bail!("{} was reported as absent", key(index)),
             },
             Err(error) if matches!(error.kind, ErrorKind::Internal { .. }) => {
-                bail!("{}: {error}", key(place))
+                bail!("{}: {error}", key(index))
             }
             Err(_) => Ok(1),
         }
@@ -237,8 +238,7 @@ async fn refused(client: &Client, node: NodeId) -> Result<u64> {
     responses.into_iter().sum()
 }
 
-/// Returns whether every group has three healthy members and no move is in progress, so that the next node can be
-/// corrupted.
+/// Returns whether every group has three healthy members and no move is running, so the next node can be corrupted.
 async fn is_healthy(client: &Client) -> bool {
     let Ok(status) = client.status(false).await else { return false };
     let replicas = || status.nodes.iter().flat_map(|node| &node.replicas);

@@ -28,7 +28,6 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// The size of a flood. Puts and keys are rounded up to a multiple of `callers`.
 #[derive(Clone, Copy, Debug)]
 pub struct Volume {
-    /// Total number of puts.
     pub puts: u64,
     /// Number of distinct keys.
     pub keys: u64,
@@ -94,7 +93,6 @@ fn tags_by_group(table: &RoutingTable) -> Vec<Vec<String>> {
     table.groups.iter().map(|group| tags_of(group.id)).collect()
 }
 
-/// A running flood of puts.
 pub(super) struct Flood(Arc<Work>);
 
 impl Flood {

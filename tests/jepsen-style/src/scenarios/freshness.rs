@@ -71,7 +71,6 @@ const FOLLOWERS_ONE_IN: u64 = 3;
 /// Time allowed for the clients to complete a required number of reads.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Kills a node with SIGKILL and restarts it.
@@ -96,10 +95,8 @@ impl Fault {
     }
 }
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// Minimum number of successful reads, half in each mode.
     pub reads: u64,
@@ -111,7 +108,6 @@ pub struct Options {
     pub seed: u64,
 }
 
-/// State shared by all clients.
 struct Shared {
     clock: Clock,
     stop: AtomicBool,
@@ -131,7 +127,6 @@ struct Reader {
     seen: BTreeMap<String, u64>,
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     ensure!(options.clients > 0, "--clients must be at least 1");
     let env = Env::real()?;
@@ -148,13 +143,13 @@ async fn drive(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()
     let random = Random::seeded(options.seed);
     let shared = Arc::new(Shared::new(env.clock.clone(), options.clients)?);
     let mut client_tasks = ClientTasks::new(&env.tasks);
-    for place in 0..options.clients {
+    for index in 0..options.clients {
         let reader = Reader {
             shared: Arc::clone(&shared),
             session: cluster.client().await?.session(),
             seen: BTreeMap::new(),
         };
-        client_tasks.add(reader.run(place, Random::seeded(options.seed.wrapping_add(place + 1))));
+        client_tasks.add(reader.run(index, Random::seeded(options.seed.wrapping_add(index + 1))));
     }
     let bounds = shared.watch_followers(&cluster.client().await?, &random).await;
     shared.begin(Phase::Calm);
@@ -174,7 +169,7 @@ async fn drive(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()
 impl Shared {
     fn new(clock: Clock, clients: u64) -> Result<Self> {
         let keys = usize::try_from(clients)? * KEYS_EACH;
-        let key = |place: usize| Mutex::new(Arc::new(Key::new(format!("fresh-{place}-0"))));
+        let key = |index: usize| Mutex::new(Arc::new(Key::new(format!("fresh-{index}-0"))));
         Ok(Self {
             clock,
             stop: AtomicBool::new(false),
@@ -186,8 +181,8 @@ impl Shared {
         })
     }
 
-    fn key(&self, place: usize) -> Arc<Key> {
-        Arc::clone(&self.keys[place].lock())
+    fn key(&self, index: usize) -> Arc<Key> {
+        Arc::clone(&self.keys[index].lock())
     }
 
     fn some_place(&self, random: &Random) -> usize {
@@ -195,9 +190,9 @@ impl Shared {
     }
 
     /// Replaces the key in a slot after a write with an unknown outcome.
-    fn renew(&self, place: usize) {
-        let doubt = self.unknown_writes.fetch_add(1, Ordering::Relaxed) + 1;
-        *self.keys[place].lock() = Arc::new(Key::new(format!("fresh-{place}-{doubt}")));
+    fn renew(&self, index: usize) {
+        let suffix = self.unknown_writes.fetch_add(1, Ordering::Relaxed) + 1;
+        *self.keys[index].lock() = Arc::new(Key::new(format!("fresh-{index}-{suffix}")));
     }
 
     fn begin(&self, phase: Phase) {
@@ -253,7 +248,7 @@ impl Shared {
             let count = |kind: Kind| tally.count(|at, of| at == phase && of == kind);
             let (session, bounded) = (count(Kind::Session), count(Kind::Bounded));
             let errors: Vec<String> = tally
-                .refusals
+                .rejections
                 .iter()
                 .filter(|((at, _), _)| *at == phase)
                 .map(|((_, error), times)| format!("{error} {times}"))
@@ -263,10 +258,10 @@ impl Shared {
                     followers, {} rejected [{}]",
                 session.succeeded,
                 session.followers_percent(),
-                session.refused,
+                session.rejected,
                 bounded.succeeded,
                 bounded.followers_percent(),
-                bounded.refused,
+                bounded.rejected,
                 errors.join(", ")
             );
         }
@@ -297,9 +292,9 @@ impl Shared {
         for (name, phase) in Phase::ALL.into_iter().filter(|(_, phase)| *phase != Phase::Kill) {
             let count = tally.count(|at, _| at == phase);
             ensure!(
-                count.refused * 100 <= count.all(),
+                count.rejected * 100 <= count.all(),
                 "{name}: {} of {} reads were rejected, limit 1%",
-                count.refused,
+                count.rejected,
                 count.all()
             );
         }
@@ -322,8 +317,8 @@ impl Bounds {
         let mut all_us = self.known_us.clone();
         all_us.resize(usize::try_from(samples).unwrap_or(usize::MAX), u64::MAX);
         all_us.sort_unstable();
-        let place = (samples * percent / 100).min(samples.saturating_sub(1));
-        all_us.get(usize::try_from(place).unwrap_or(usize::MAX)).copied().unwrap_or(u64::MAX)
+        let index = (samples * percent / 100).min(samples.saturating_sub(1));
+        all_us.get(usize::try_from(index).unwrap_or(usize::MAX)).copied().unwrap_or(u64::MAX)
     }
 
     /// Total number of samples. A failed read counts as a follower that did not respond.
@@ -370,8 +365,8 @@ impl Reader {
         }
     }
 
-    async fn write(&mut self, place: usize) {
-        let key = self.shared.key(place);
+    async fn write(&mut self, index: usize) {
+        let key = self.shared.key(index);
         let written = key.next();
         let put = self.session.put(key.name.clone(), written.to_string());
         match put.deadline(WRITE_DEADLINE).await {
@@ -381,31 +376,31 @@ impl Reader {
                 self.seen.insert(key.name.clone(), written);
             }
             Err(error) if error.may_have_applied == MayHaveApplied::No => {}
-            Err(_) => self.shared.renew(place),
+            Err(_) => self.shared.renew(index),
         }
     }
 
-    async fn read(&mut self, place: usize, kind: Kind) {
-        let (key, begin) = (self.shared.key(place), self.shared.now());
+    async fn read(&mut self, index: usize, kind: Kind) {
+        let (key, begin) = (self.shared.key(index), self.shared.now());
         let sent_us = self.shared.clock.monotonic_us();
         let seen = self.seen.get(&key.name).copied().unwrap_or(0);
-        let (floor, consistency) = match kind {
+        let (lower_bound, consistency) = match kind {
             Kind::Session => (seen, Consistency::Session),
             Kind::Bounded => {
-                (key.floor(sent_us.saturating_sub(BOUND_US)), Consistency::Bounded(BOUND))
+                (key.lower_bound(sent_us.saturating_sub(BOUND_US)), Consistency::Bounded(BOUND))
             }
         };
         let get = self.session.get(key.name.clone()).consistency(consistency);
         let response = get.deadline(READ_DEADLINE).await;
         let phase = begin.until(self.shared.now());
-        let checked = check_read(&key, kind, floor, &response);
+        let checked = check_read(&key, kind, lower_bound, &response);
         if let Ok(Some(found)) = checked {
             self.seen.insert(key.name.clone(), found.max(seen));
         }
         let mut tally = self.shared.tally.lock();
         match &response {
             Ok(found) => tally.record_response(phase, kind, found.receipt.role),
-            Err(error) => tally.refused(phase, kind, error.kind.name()),
+            Err(error) => tally.rejected(phase, kind, error.kind.name()),
         }
         if let Err(problem) = checked {
             let name = &key.name;
@@ -418,7 +413,7 @@ impl Reader {
 fn check_read(
     key: &Key,
     kind: Kind,
-    floor: u64,
+    lower_bound: u64,
     response: &Result<Found, Error>,
 ) -> Result<Option<u64>, String> {
     let found = match response {
@@ -433,8 +428,8 @@ fn check_read(
         None => 0,
         Some(text) => number_of(found).ok_or_else(|| format!("{text:?} was never written"))?,
     };
-    if value_read < floor {
-        return Err(format!("found {value_read}, expected {floor} or later; {receipt:?}"));
+    if value_read < lower_bound {
+        return Err(format!("found {value_read}, expected {lower_bound} or later; {receipt:?}"));
     }
     if value_read > key.sent() {
         return Err(format!(

@@ -26,7 +26,7 @@ enum Part<'a> {
 struct Frames {
     head: [u8; HEAD_BYTES],
     /// Bytes of `head` received so far.
-    have: usize,
+    received: usize,
     /// Payload bytes still to come.
     rest: usize,
 }
@@ -41,12 +41,12 @@ impl Frames {
             return Some(Part::Payload(payload));
         }
         while let Some((byte, remaining)) = bytes.split_first() {
-            self.head[self.have] = *byte;
-            self.have += 1;
+            self.head[self.received] = *byte;
+            self.received += 1;
             *bytes = remaining;
-            if self.have == HEAD_BYTES {
+            if self.received == HEAD_BYTES {
                 let [high, middle, low, kind, _, stream @ ..] = self.head;
-                self.have = 0;
+                self.received = 0;
                 self.rest =
                     (usize::from(high) << 16) | (usize::from(middle) << 8) | usize::from(low);
                 return Some(Part::Head { kind, stream: u32::from_be_bytes(stream) });
@@ -61,7 +61,7 @@ impl Frames {
 struct Message {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of `prefix` received so far.
-    have: usize,
+    received: usize,
     /// Body bytes still to come.
     rest: usize,
     /// Number of completed messages.
@@ -78,9 +78,9 @@ impl Message {
             taken = self.rest.min(available);
             self.rest -= taken;
         } else {
-            self.prefix[self.have] = byte;
-            self.have += 1;
-            if self.have < PREFIX_BYTES {
+            self.prefix[self.received] = byte;
+            self.received += 1;
+            if self.received < PREFIX_BYTES {
                 return (taken, false);
             }
             let [_, length @ ..] = self.prefix;
@@ -88,7 +88,7 @@ impl Message {
             begins = self.rest > 0;
         }
         if self.rest == 0 {
-            self.have = 0;
+            self.received = 0;
             self.completed += 1;
         }
         (taken, begins)
@@ -106,7 +106,7 @@ pub(super) struct Messages {
 
 impl Messages {
     /// Creates a tracker for the client's direction, which starts with the preface.
-    pub(super) fn of_client() -> Self {
+    pub(super) fn with_preface() -> Self {
         let frames = Frames { rest: PREFACE_BYTES, ..Frames::default() };
         Self { frames, ..Self::default() }
     }
@@ -139,7 +139,7 @@ impl Messages {
 
     /// Returns whether any stream is in the middle of a message other than its first.
     pub(super) fn is_mid_shared_message(&self) -> bool {
-        self.streams.values().any(|message| message.have > 0 && message.completed > 0)
+        self.streams.values().any(|message| message.received > 0 && message.completed > 0)
     }
 }
 
@@ -166,11 +166,11 @@ pub(super) mod tests {
     /// Builds a server's output and returns it with the offsets of the message bodies. Stream 1 has two messages, the
     /// second split across two frames with a message of stream 3 in between. Stream 5 has an empty message.
     pub(in crate::scenarios) fn conversation() -> (Vec<u8>, [usize; 3]) {
-        let lure = message(b"lure");
+        let decoy = message(b"lure");
         let (halved, head) = (message(b"halved"), HEAD_BYTES + PREFIX_BYTES);
-        let mut bytes = frame(HEADERS, 1, &lure);
+        let mut bytes = frame(HEADERS, 1, &decoy);
         let first = bytes.len() + head;
-        bytes.extend(frame(DATA, 1, &message(&lure)));
+        bytes.extend(frame(DATA, 1, &message(&decoy)));
         bytes.extend(frame(DATA, 5, &message(b"")));
         bytes.extend(frame(DATA, 1, &halved[..3]));
         let alone = bytes.len() + head;
@@ -178,7 +178,7 @@ pub(super) mod tests {
         // Two bytes of the prefix are in this frame.
         let second = bytes.len() + HEAD_BYTES + 2;
         bytes.extend(frame(DATA, 1, &halved[3..]));
-        bytes.extend(frame(HEADERS, 1, &lure));
+        bytes.extend(frame(HEADERS, 1, &decoy));
         (bytes, [first, alone, second])
     }
 
@@ -190,7 +190,7 @@ pub(super) mod tests {
             let (before, remaining) = bytes.split_at(cut);
             let mut messages = Messages::default();
             let mut found = messages.take(before);
-            found.extend(messages.take(remaining).into_iter().map(|place| cut + place));
+            found.extend(messages.take(remaining).into_iter().map(|offset| cut + offset));
             assert_eq!(found, bodies, "cut at {cut}");
         }
         let mut messages = Messages::default();

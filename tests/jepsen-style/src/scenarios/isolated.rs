@@ -51,7 +51,6 @@ const FRESH_US: u64 = 1_000_000;
 struct Sample {
     at_us: u64,
     bound_us: u64,
-    /// Latency of the read.
     took_us: u64,
     led: bool,
 }
@@ -67,14 +66,14 @@ pub async fn run(program: &Path) -> Result<()> {
     outcome
 }
 
-fn key(place: u64) -> String {
-    format!("isolated-{place}")
+fn key(index: u64) -> String {
+    format!("isolated-{index}")
 }
 
 async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
     let client = cluster.client().await?;
-    for place in 0..KEYS {
-        client.put(key(place), "before").deadline(READY).await?;
+    for index in 0..KEYS {
+        client.put(key(index), "before").deadline(READY).await?;
     }
     let cut = vec![cluster.endpoint(2), cluster.endpoint(3)];
     let connecting = Client::builder()
@@ -89,10 +88,10 @@ async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
     cluster.pause(2)?;
     cluster.pause(3)?;
     let paused_us = env.clock.monotonic_us();
-    let (samples, refusals) = tokio::join!(watch(env, &inside), expect_rejections(env, &inside));
+    let (samples, rejections) = tokio::join!(watch(env, &inside), expect_rejections(env, &inside));
     cluster.resume(2)?;
     cluster.resume(3)?;
-    let (samples, longest_us) = (samples?, refusals?);
+    let (samples, longest_us) = (samples?, rejections?);
     check_samples(&samples, paused_us)?;
     println!(
         "{} linearizable reads: all rejected with NoQuorum, the slowest after {} ms (deadline {} ms)",
@@ -104,30 +103,29 @@ async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Samples one key at node 1.
-async fn sample(env: &Env, inside: &Client, place: u64) -> Result<Sample> {
+async fn sample(env: &Env, inside: &Client, index: u64) -> Result<Sample> {
     let sent_us = env.clock.monotonic_us();
-    let read = inside.get(key(place)).consistency(Consistency::Any).from_node(ISOLATED_NODE);
+    let read = inside.get(key(index)).consistency(Consistency::Any).from_node(ISOLATED_NODE);
     let found = read.deadline(DEADLINE).await;
     let answered_us = env.clock.monotonic_us();
-    let found = found.with_context(|| format!("`any` read of {}", key(place)))?;
+    let found = found.with_context(|| format!("`any` read of {}", key(index)))?;
     ensure!(
         found.value.as_deref() == Some(b"before".as_slice()),
         "{} is missing or has a wrong value",
-        key(place)
+        key(index)
     );
     let bound_us = found.receipt.staleness_bound_us;
     Ok(Sample {
         at_us: sent_us.midpoint(answered_us),
         bound_us: bound_us
-            .with_context(|| format!("the staleness bound of {} is unknown", key(place)))?,
+            .with_context(|| format!("the staleness bound of {} is unknown", key(index)))?,
         took_us: answered_us - sent_us,
         led: found.receipt.role == Role::Leader,
     })
 }
 
-/// Samples every key once.
 async fn sample_all(env: &Env, inside: &Client) -> Result<Vec<Sample>> {
-    try_join_all((0..KEYS).map(|place| sample(env, inside, place))).await
+    try_join_all((0..KEYS).map(|index| sample(env, inside, index))).await
 }
 
 /// Samples every key repeatedly, and returns the samples grouped by key.
@@ -140,8 +138,8 @@ async fn watch(env: &Env, inside: &Client) -> Result<Vec<Vec<Sample>>> {
         if turn < WARMUP_SAMPLES {
             continue;
         }
-        for (of_key, sample) in by_key.iter_mut().zip(samples) {
-            of_key.push(sample);
+        for (key_samples, sample) in by_key.iter_mut().zip(samples) {
+            key_samples.push(sample);
         }
     }
     Ok(by_key)
@@ -152,13 +150,13 @@ async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
     tokio::time::sleep(LEASE_EXPIRY).await;
     let mut longest_us = 0;
     for _ in 0..REJECTION_ROUNDS {
-        let reads = (0..KEYS).map(|place| async move {
+        let reads = (0..KEYS).map(|index| async move {
             let sent_us = env.clock.monotonic_us();
-            let read = inside.get(key(place)).deadline(DEADLINE).await;
-            (place, read, env.clock.monotonic_us() - sent_us)
+            let read = inside.get(key(index)).deadline(DEADLINE).await;
+            (index, read, env.clock.monotonic_us() - sent_us)
         });
-        for (place, read, took_us) in join_all(reads).await {
-            let name = key(place);
+        for (index, read, took_us) in join_all(reads).await {
+            let name = key(index);
             let Err(error) = read else {
                 anyhow::bail!("a linearizable read of {name} succeeded without a majority");
             };
@@ -178,8 +176,7 @@ async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
     Ok(longest_us)
 }
 
-/// Returns the largest difference between the bound's growth and the elapsed time in any one-second window, in
-/// microseconds.
+/// Returns the largest difference between the bound's growth and the elapsed time in any one-second window.
 fn drift_us(samples: &[Sample]) -> u64 {
     let drift = |first: Sample, last: Sample| {
         let grown = i128::from(last.bound_us) - i128::from(first.bound_us);
@@ -205,9 +202,11 @@ fn check_samples(by_key: &[Vec<Sample>], paused_us: u64) -> Result<()> {
     let samples = by_key.iter().flatten();
     let longest_us = samples.clone().map(|sample| sample.took_us).max().unwrap_or(0);
     let bound_us = samples.clone().map(|sample| sample.bound_us).max().unwrap_or(0);
-    let led = by_key.iter().filter(|of_key| of_key.iter().any(|sample| sample.led)).count();
-    let worst_us = by_key.iter().map(|of_key| drift_us(of_key)).max().unwrap_or(0);
-    let short_us = by_key.iter().map(|of_key| shortfall_us(of_key, paused_us)).max().unwrap_or(0);
+    let led =
+        by_key.iter().filter(|key_samples| key_samples.iter().any(|sample| sample.led)).count();
+    let worst_us = by_key.iter().map(|key_samples| drift_us(key_samples)).max().unwrap_or(0);
+    let short_us =
+        by_key.iter().map(|key_samples| shortfall_us(key_samples, paused_us)).max().unwrap_or(0);
     println!(
         "{} `any` reads of {KEYS} keys, {led} of them led by the isolated node: all succeeded, the slowest after {} ms",
         samples.count(),
@@ -240,12 +239,12 @@ async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) 
     })
     .await?;
     let healed_ms = (env.clock.monotonic_us() - resumed_us) / 1000;
-    for place in 0..KEYS {
-        let found = client.get(key(place)).deadline(READY).await?;
-        ensure!(found.value.as_deref() == Some(b"before".as_slice()), "{} is lost", key(place));
-        client.put(key(place), "after").deadline(READY).await?;
-        let found = client.get(key(place)).deadline(READY).await?;
-        ensure!(found.value.as_deref() == Some(b"after".as_slice()), "{} is stale", key(place));
+    for index in 0..KEYS {
+        let found = client.get(key(index)).deadline(READY).await?;
+        ensure!(found.value.as_deref() == Some(b"before".as_slice()), "{} is lost", key(index));
+        client.put(key(index), "after").deadline(READY).await?;
+        let found = client.get(key(index)).deadline(READY).await?;
+        ensure!(found.value.as_deref() == Some(b"after".as_slice()), "{} is stale", key(index));
     }
     println!(
         "ready with fresh bounds {healed_ms} ms after the other nodes resumed; all keys are intact"
@@ -271,15 +270,15 @@ mod tests {
         assert_eq!(drift_us(&stopped), 1_000_000);
         let fast = samples((0_u64..20).map(|turn| 70_000 + turn * 220_000));
         assert_eq!(drift_us(&fast), 100_000);
-        let fallen = samples((0_u64..20).map(|turn| if turn < 10 { turn * 200_000 } else { 0 }));
-        assert!(drift_us(&fallen) > 1_000_000);
+        let dropping = samples((0_u64..20).map(|turn| if turn < 10 { turn * 200_000 } else { 0 }));
+        assert!(drift_us(&dropping) > 1_000_000);
     }
 
     #[test]
     fn detects_bounds_below_the_time_since_the_pause() {
         let paused_us = 10_000;
-        let all_the_time = samples((0_u64..20).map(|turn| turn * 200_000));
-        assert_eq!(shortfall_us(&all_the_time, paused_us), 0);
+        let accurate = samples((0_u64..20).map(|turn| turn * 200_000));
+        assert_eq!(shortfall_us(&accurate, paused_us), 0);
         let late = samples((0_u64..20).map(|turn| (turn * 200_000).saturating_sub(300_000)));
         assert_eq!(drift_us(&late[2..]), 0, "the bound should track elapsed time");
         assert_eq!(shortfall_us(&late, paused_us), 290_000);

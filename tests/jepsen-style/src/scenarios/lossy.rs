@@ -54,10 +54,9 @@ impl Losses {
 #[derive(Debug)]
 pub struct LossyNetwork {
     inner: Arc<dyn Network>,
-    dice: LossPolicy,
+    policy: LossPolicy,
 }
 
-/// Decides which replies are lost.
 #[derive(Clone, Debug)]
 struct LossPolicy {
     random: Random,
@@ -84,7 +83,7 @@ impl LossyNetwork {
     /// Drops one in `one_in` of the replies received over `inner`.
     #[must_use]
     pub fn new(inner: Arc<dyn Network>, random: Random, one_in: u64, losses: Arc<Losses>) -> Self {
-        Self { inner, dice: LossPolicy { random, one_in, losses } }
+        Self { inner, policy: LossPolicy { random, one_in, losses } }
     }
 }
 
@@ -96,8 +95,8 @@ impl Network for LossyNetwork {
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let inner = self.inner.connect(addr).await?;
-            let dice = self.dice.clone();
-            let stream = LossyStream { inner: Some(inner), messages: Messages::default(), dice };
+            let policy = self.policy.clone();
+            let stream = LossyStream { inner: Some(inner), messages: Messages::default(), policy };
             Ok(Box::new(stream) as Stream)
         })
     }
@@ -108,7 +107,7 @@ struct LossyStream {
     /// `None` once the connection is broken.
     inner: Option<Stream>,
     messages: Messages,
-    dice: LossPolicy,
+    policy: LossPolicy,
 }
 
 fn broken() -> io::Error {
@@ -126,7 +125,7 @@ impl AsyncRead for LossyStream {
         let before = buf.filled().len();
         ready!(Pin::new(inner).poll_read(cx, buf))?;
         let replies = this.messages.take(&buf.filled()[before..]);
-        if let Some(kept) = replies.into_iter().find(|_| this.dice.loses()) {
+        if let Some(kept) = replies.into_iter().find(|_| this.policy.loses()) {
             this.inner = None;
             buf.set_filled(before + kept);
         }
@@ -168,8 +167,9 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     fn stream(inner: tokio::io::DuplexStream, losses: &Arc<Losses>) -> LossyStream {
-        let dice = LossPolicy { random: Random::seeded(1), one_in: 1, losses: Arc::clone(losses) };
-        LossyStream { inner: Some(Box::new(inner)), messages: Messages::default(), dice }
+        let policy =
+            LossPolicy { random: Random::seeded(1), one_in: 1, losses: Arc::clone(losses) };
+        LossyStream { inner: Some(Box::new(inner)), messages: Messages::default(), policy }
     }
 
     #[tokio::test]

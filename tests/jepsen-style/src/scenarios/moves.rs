@@ -46,10 +46,8 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of retries, as a percentage of all requests.
 const MAX_RETRY_PERCENT: u64 = 2;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// Number of keys for puts and gets, at least one per client. Each client also has 64 counters.
     pub keys: u64,
@@ -70,7 +68,6 @@ pub struct Options {
 /// A change of the cluster's size.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A new node joins.
     Join,
     /// A node is drained, removed and stopped.
     Leave(u32),
@@ -79,7 +76,6 @@ enum Step {
 /// 3 → 4 → 5 → 4 → 3 nodes. One original node and one new node leave.
 const STEPS: [Step; 4] = [Step::Join, Step::Join, Step::Leave(1), Step::Leave(4)];
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     ensure!(options.clients > 0, "--clients must be at least 1");
     let (keys, clients) = (options.keys, options.clients);
@@ -151,8 +147,8 @@ async fn grow_and_shrink(env: &Env, cluster: &mut Cluster, options: &Options) ->
             "{step:?}: nodes {nodes:?} after {took_ms} ms, homes and replicas match the quotas"
         );
         println!("  {}", load_summary(&load));
-        traffic.step_over(cluster).await?;
-        println!("  {}", traffic.so_far(cluster, &nodes).await?);
+        traffic.finish_step(cluster).await?;
+        println!("  {}", traffic.since_start(cluster, &nodes).await?);
         println!("  {}", traffic.live());
     }
     check_results(cluster, &load, &traffic, &nodes).await
@@ -178,13 +174,13 @@ async fn leave(
 }
 
 fn load_summary(load: &Load) -> String {
-    let load::Stats { calls, retries, refused, unknown, longest } = load.stats();
+    let load::Stats { calls, retries, rejected, unknown, longest } = load.stats();
     let percent = retries as f64 * 100.0 / calls.max(1) as f64;
     let anomalies = load.anomalies();
     format!(
-        "{calls} requests, {} failed ({refused} rejected, {unknown} unknown), {retries} retries ({percent:.3}%), the \
+        "{calls} requests, {} failed ({rejected} rejected, {unknown} unknown), {retries} retries ({percent:.3}%), the \
             slowest took {} ms; {} keys: {} lost, {} duplicated, {} wrong",
-        refused + unknown,
+        rejected + unknown,
         longest.as_millis(),
         load.keys(),
         anomalies.lost,
@@ -207,10 +203,10 @@ async fn check_results(
         "one continuously written key per group, across leader or term changes",
         load.probe_gaps(),
     );
-    let bytes = traffic.so_far(cluster, nodes).await?;
+    let bytes = traffic.since_start(cluster, nodes).await?;
     let stats = load.stats();
     let mut violated = violations_of_load(load);
-    if stats.refused + stats.unknown > 0 {
+    if stats.rejected + stats.unknown > 0 {
         violated.push("some requests failed".to_owned());
     }
     if stats.retries * 100 > stats.calls * MAX_RETRY_PERCENT {

@@ -50,10 +50,8 @@ const INCREMENTS_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Number of increments to wait for while the killed node is down.
 const INCREMENTS_WHILE_DOWN: u64 = 100;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// Minimum number of increments.
     pub increments: u64,
@@ -70,21 +68,21 @@ struct Work {
     counters: Counters,
     claimed: AtomicU64,
     /// Set once all faults are over.
-    is_calm: AtomicBool,
+    faults_finished: AtomicBool,
 }
 
 impl Work {
     /// Returns whether to send another increment.
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         let is_missing = self.claimed.fetch_add(1, Ordering::Relaxed) < self.increments;
-        !self.counters.has_failed() && (is_missing || !self.is_calm.load(Ordering::Relaxed))
+        !self.counters.has_failed() && (is_missing || !self.faults_finished.load(Ordering::Relaxed))
     }
 
     /// Waits until `done` increments have succeeded. Fails if any increment has failed.
-    async fn reach(&self, done: u64) -> Result<()> {
+    async fn wait_for_increments(&self, done: u64) -> Result<()> {
         wait_until("enough increments have completed", INCREMENTS_TIMEOUT, || {
-            let is_there = self.counters.done() >= done;
-            std::future::ready(is_there || self.counters.has_failed())
+            let is_reached = self.counters.done() >= done;
+            std::future::ready(is_reached || self.counters.has_failed())
         })
         .await?;
         self.counters.ensure_no_failures()
@@ -92,12 +90,11 @@ impl Work {
 }
 
 async fn count(client: Client, work: Arc<Work>, random: Random) {
-    while work.goes_on() {
+    while work.should_continue() {
         work.counters.add(&client, &random).await;
     }
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start_with_lanes(&options.program, NODES, "once", LANES).await?;
     let outcome = drive(&mut cluster, options).await;
@@ -115,13 +112,13 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         increments: options.increments,
         counters: Counters::new(&table)?,
         claimed: AtomicU64::new(0),
-        is_calm: AtomicBool::new(false),
+        faults_finished: AtomicBool::new(false),
     });
     let losses = Arc::new(Losses::default());
     let client_tasks = start(&env, cluster, options, &work, &losses).await?;
     let replacements =
         inject_faults(cluster, &client, &work, &Random::seeded(options.seed)).await?;
-    work.is_calm.store(true, Ordering::Relaxed);
+    work.faults_finished.store(true, Ordering::Relaxed);
     client_tasks.join().await?;
     let counters = &work.counters;
     counters.ensure_no_failures()?;
@@ -157,9 +154,13 @@ async fn start(
     let random = Random::seeded(options.seed.wrapping_add(1));
     let mut clients = Vec::new();
     for _ in 0..options.clients.saturating_mul(HANDLES) {
-        let dice = Random::seeded(random.u64());
-        let network =
-            LossyNetwork::new(Arc::clone(&env.network), dice, DROP_ONE_IN, Arc::clone(losses));
+        let network_random = Random::seeded(random.u64());
+        let network = LossyNetwork::new(
+            Arc::clone(&env.network),
+            network_random,
+            DROP_ONE_IN,
+            Arc::clone(losses),
+        );
         let building = Client::builder().endpoints(cluster.endpoints());
         clients.push(building.network(Arc::new(network)).connect().await?);
     }
@@ -171,31 +172,30 @@ async fn start(
     Ok(client_tasks)
 }
 
-/// Injects the three faults as the increments progress. Returns the number of replicas replaced in the counters'
-/// groups.
+/// Injects the three faults as the increments progress. Returns how many replicas the counters' groups replaced.
 async fn inject_faults(
     cluster: &mut Cluster,
     client: &Client,
     work: &Work,
     random: &Random,
 ) -> Result<usize> {
-    work.reach(work.increments / 4).await?;
+    work.wait_for_increments(work.increments / 4).await?;
     let before = replacements(client, work).await?;
     let drained = u16::try_from(random.below(u64::from(NODES)) + 1)?;
     drain(client, u32::from(drained)).await?;
     let replacements = replacements(client, work).await?.saturating_sub(before);
     println!("node {drained} is drained");
 
-    work.reach(work.increments / 2).await?;
+    work.wait_for_increments(work.increments / 2).await?;
     let counter = work.counters.any(random)?;
     let killed = cluster.leader_of(client, &counter.key).await?;
     cluster.kill(killed)?;
-    work.reach(work.counters.done() + INCREMENTS_WHILE_DOWN).await?;
+    work.wait_for_increments(work.counters.done() + INCREMENTS_WHILE_DOWN).await?;
     cluster.start_node(killed)?;
     cluster.wait_ready().await?;
     println!("node {killed} was killed and restarted");
 
-    work.reach(work.increments / 4 * 3).await?;
+    work.wait_for_increments(work.increments / 4 * 3).await?;
     let to = move_leader(client, counter.group).await?;
     println!("leadership of group {} was transferred to node {to}", counter.group);
     Ok(replacements)

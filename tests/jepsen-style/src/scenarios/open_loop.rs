@@ -39,12 +39,12 @@ pub(super) struct Wait {
     pub(super) length: Duration,
     pub(super) p99: Duration,
     /// A description of the slowest operation.
-    about: String,
+    description: String,
 }
 
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ms ({})", self.length.as_millis(), self.about)
+        write!(f, "{} ms ({})", self.length.as_millis(), self.description)
     }
 }
 
@@ -65,7 +65,6 @@ struct State {
     failures: Vec<String>,
     span_began_us: u64,
     longest: Wait,
-    /// All waits of this span.
     waits: Vec<Duration>,
     /// Shards that have served an operation scheduled in this span.
     served: BTreeSet<ShardId>,
@@ -96,8 +95,8 @@ impl State {
         self.waits.push(length);
         if length > self.longest.length {
             let Receipt { shard, node, .. } = receipt;
-            let about = format!("{kind}, shard {shard}, {attempts} attempts, node {node}");
-            self.longest = Wait { length, about, ..Wait::default() };
+            let description = format!("{kind}, shard {shard}, {attempts} attempts, node {node}");
+            self.longest = Wait { length, description, ..Wait::default() };
         }
     }
 
@@ -112,7 +111,7 @@ impl State {
     }
 
     /// Returns whether all operations scheduled before `at_us` have completed.
-    fn is_over_before(&self, at_us: u64) -> bool {
+    fn all_completed_before(&self, at_us: u64) -> bool {
         // Numbers increase with time, so the first entry is the oldest.
         self.open.values().next().is_none_or(|due_us| *due_us >= at_us)
     }
@@ -145,8 +144,8 @@ impl Shared {
 
     fn some_written(&self) -> Option<u64> {
         let state = self.state.lock();
-        let place = self.random.below((state.written.len() as u64).max(1));
-        state.written.get(usize::try_from(place).ok()?).copied()
+        let index = self.random.below((state.written.len() as u64).max(1));
+        state.written.get(usize::try_from(index).ok()?).copied()
     }
 
     async fn write(&self, due: Due) {
@@ -208,7 +207,6 @@ async fn pace(shared: Arc<Shared>, rate: u64) {
     while let Some(()) = open.next().await {}
 }
 
-/// A running open-loop load.
 pub(super) struct OpenLoop {
     shared: Arc<Shared>,
     client_tasks: ClientTasks,
@@ -240,7 +238,7 @@ impl OpenLoop {
         .await?;
         let now_us = self.shared.env.clock.monotonic_us();
         wait_until("all earlier operations have completed", DEADLINE * 2, || async {
-            self.shared.state.lock().is_over_before(now_us)
+            self.shared.state.lock().all_completed_before(now_us)
         })
         .await
     }

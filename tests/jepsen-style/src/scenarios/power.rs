@@ -26,12 +26,9 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Number of successful operations between two crashes.
 const OPS_BETWEEN_CRASHES: u64 = 400;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
-    /// The storage engine.
     pub engine: String,
     /// Number of times that all nodes are killed.
     pub kills: u64,
@@ -81,10 +78,10 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
         }
         cluster.wait_ready().await?;
         check_logs(cluster)?;
-        let damaged = damaged_engines(cluster)?;
+        let quarantined = quarantined_engines(cluster)?;
         ensure!(
-            damaged.is_empty() || options.engine == "sled",
-            "engines failed to open: {damaged:?}"
+            quarantined.is_empty() || options.engine == "sled",
+            "engines failed to open: {quarantined:?}"
         );
     }
     load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
@@ -97,7 +94,7 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
         options.kills,
         options.cuts,
         lost >> 10,
-        damaged_engines(cluster)?.len(),
+        quarantined_engines(cluster)?.len(),
         load.succeeded(),
         load.failed(),
         log_files(cluster, 1)?.last().copied().unwrap_or(0)
@@ -112,15 +109,15 @@ fn log_files(cluster: &Cluster, node: u16) -> Result<Vec<u64>> {
 }
 
 /// The engine directories that nodes have quarantined.
-fn damaged_engines(cluster: &Cluster) -> Result<Vec<PathBuf>> {
-    let mut damaged = Vec::new();
+fn quarantined_engines(cluster: &Cluster) -> Result<Vec<PathBuf>> {
+    let mut quarantined = Vec::new();
     for dir in cluster.nodes().map(|node| cluster.data_dir(node)) {
         let names = RealDisk.list(&dir)?;
-        damaged.extend(
+        quarantined.extend(
             names.iter().filter(|name| name.contains(".damaged-")).map(|name| dir.join(name)),
         );
     }
-    Ok(damaged)
+    Ok(quarantined)
 }
 
 fn check_logs(cluster: &Cluster) -> Result<()> {

@@ -33,10 +33,8 @@ const MAX_IDLE_WRITE_MIB: u64 = 20;
 /// Polling interval during the catch-up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
     /// The puts sent while the node is down. Every key is also written once beforehand.
     pub volume: Volume,
@@ -46,11 +44,10 @@ pub struct Options {
     pub away_dir: Option<PathBuf>,
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let away = options.away_dir.as_ref().map(|dir| WorkDir::new_in(dir, "refill")).transpose()?;
-    let folders = away.iter().map(|dir| (AWAY, dir.path().to_owned())).collect();
-    let layout = Layout { folders, ..Layout::default() };
+    let data_dirs = away.iter().map(|dir| (AWAY, dir.path().to_owned())).collect();
+    let layout = Layout { data_dirs, ..Layout::default() };
     let mut cluster = Cluster::start_with_layout(&options.program, "refill", &layout).await?;
     Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
 }
@@ -100,8 +97,9 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     }
     ensure!(sent > 0, "no snapshot was sent because the logs retained everything; increase --puts");
     ensure!(sent <= live + live / 20, "a snapshot was sent more than once");
-    let is_flat = idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
-    ensure!(is_flat, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
+    let is_memory_bounded =
+        idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
+    ensure!(is_memory_bounded, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
     ensure!(
         during.p99 <= before.min(after) * MAX_SLOWDOWN,
         "p99 is more than {MAX_SLOWDOWN} times the baseline"
@@ -118,13 +116,13 @@ async fn baseline_p99(
 ) -> Result<Duration> {
     let written =
         || nodes.iter().map(|node| Ok(cluster.gauges(*node)?.written_mib)).sum::<Result<u64>>();
-    let is_calm = || async {
+    let is_idle = || async {
         let before = written()?;
         sleep_for(env, Duration::from_secs(1)).await?;
         anyhow::Ok(written()? - before <= MAX_IDLE_WRITE_MIB)
     };
     wait_until("compactions finish (try a lower --rate)", 3 * READY, || async {
-        is_calm().await.is_ok_and(|is| is)
+        is_idle().await.is_ok_and(|is| is)
     })
     .await?;
     load.begin_span();
@@ -139,8 +137,7 @@ async fn applied(client: &Client, node: u16) -> BTreeMap<u64, u64> {
     own.flat_map(|own| own.replicas).map(|held| (held.group, held.applied_index)).collect()
 }
 
-/// Waits until the returning node reaches node 1's current applied indexes. Returns each node's peak memory during the
-/// wait, in MiB.
+/// Waits until the returning node reaches node 1's current applied indexes. Returns each node's peak memory in MiB.
 async fn wait_caught_up(cluster: &Cluster, client: &Client) -> Result<Vec<u64>> {
     wait_until("the node is serving", READY, || async { !applied(client, AWAY).await.is_empty() })
         .await?;

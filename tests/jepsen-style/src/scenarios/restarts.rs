@@ -34,22 +34,16 @@ const BUDGET_MIB: u64 = 512;
 const SPARE_SEGMENTS: u64 = 2;
 const KEY: &str = "restarted";
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
-    /// The storage engine.
     pub engine: String,
-    /// The size of the flood of puts.
     pub volume: Volume,
     /// Number of kills during the flood.
     pub kills: u64,
-    /// Size of a log segment.
     pub segment_mib: u64,
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let layout = Layout {
         engine: options.engine.clone(),
@@ -161,7 +155,7 @@ async fn restart(
 
 /// Connects a client that cannot reach any advertised address, and reaches only this node under another host name.
 async fn outsider(cluster: &Cluster, node: u16) -> Result<Client> {
-    let way_in = cluster.endpoint(node).replace("127.0.0.1", "localhost");
+    let alias = cluster.endpoint(node).replace("127.0.0.1", "localhost");
     let network = Arc::new(Wire::without(cluster.endpoints()));
-    Ok(Client::builder().endpoints([way_in]).network(network).connect().await?)
+    Ok(Client::builder().endpoints([alias]).network(network).connect().await?)
 }

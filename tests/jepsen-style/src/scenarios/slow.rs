@@ -27,7 +27,6 @@ use crate::run::history_file;
 use crate::workloads::register::{check, outcome_of};
 use crate::workloads::{Run, seen_in};
 
-/// Number of clients in each role.
 const CLIENTS_PER_ROLE: u64 = 4;
 const KEYS: u64 = 6;
 /// Long enough for several apply delays and an election.
@@ -35,12 +34,9 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// A read that sees a write this long before its acknowledgement did not merely win a network race.
 const AHEAD_US: u64 = 10_000;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The binary under test.
     pub program: PathBuf,
-    /// Duration of the workload.
     pub length: Duration,
     /// Maximum delay before a leader applies a batch of entries.
     pub max_apply_delay_ms: u64,
@@ -50,13 +46,13 @@ pub struct Options {
 
 /// The fixed role of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum ClientRole {
     Writer,
     LeaseReader,
     FollowerReader,
 }
 
-impl Part {
+impl ClientRole {
     fn of(process: u64) -> Self {
         match process % 3 {
             0 => Self::Writer,
@@ -77,8 +73,8 @@ struct Shared {
     follower_reads: AtomicU64,
 }
 
-fn key(place: u64) -> String {
-    format!("slow-{place}")
+fn key(index: u64) -> String {
+    format!("slow-{index}")
 }
 
 /// Runs the scenario. Fails if the history is not linearizable or no follower was ever ahead of its leader.
@@ -142,8 +138,8 @@ async fn followers(cluster: &Cluster) -> Result<Vec<Vec<NodeId>>> {
     let client = cluster.client().await?;
     let table = client.routes().await?;
     let mut followers = Vec::new();
-    for place in 0..KEYS {
-        let name = key(place);
+    for index in 0..KEYS {
+        let name = key(index);
         let leader = client.get(name.clone()).deadline(READY).await?.receipt.node;
         let shard =
             table.shard_of(token_of(name.as_bytes())).context("the routing table is empty")?;
@@ -158,27 +154,27 @@ async fn followers(cluster: &Cluster) -> Result<Vec<Vec<NodeId>>> {
 
 /// Runs one client until the run is stopped.
 async fn work(process: u64, shared: Arc<Shared>, client: Client, random: Random) {
-    let part = Part::of(process);
+    let role = ClientRole::of(process);
     while !shared.run.is_over() {
-        let place = random.below(KEYS);
-        let outcome = match part {
-            Part::Writer => write(process, &shared, &client, place).await,
-            Part::LeaseReader => read(process, &shared, place, client.get(key(place))).await,
-            Part::FollowerReader => {
-                let nodes = &shared.followers[place as usize];
+        let index = random.below(KEYS);
+        let outcome = match role {
+            ClientRole::Writer => write(process, &shared, &client, index).await,
+            ClientRole::LeaseReader => read(process, &shared, index, client.get(key(index))).await,
+            ClientRole::FollowerReader => {
+                let nodes = &shared.followers[index as usize];
                 let node = nodes[random.below(nodes.len() as u64) as usize];
-                let get = client.get(key(place)).strict(true).from_node(node);
-                read(process, &shared, place, get).await
+                let get = client.get(key(index)).strict(true).from_node(node);
+                read(process, &shared, index, get).await
             }
         };
         shared.run.count(&Completion::from(outcome));
     }
 }
 
-async fn write(process: u64, shared: &Shared, client: &Client, place: u64) -> Outcome {
+async fn write(process: u64, shared: &Shared, client: &Client, index: u64) -> Outcome {
     let value = shared.run.fresh_value();
-    let operation = shared.recorder.invoke(process, &key(place), Call::Write(value));
-    let outcome = match client.put(key(place), value.to_string()).deadline(DEADLINE).await {
+    let operation = shared.recorder.invoke(process, &key(index), Call::Write(value));
+    let outcome = match client.put(key(index), value.to_string()).deadline(DEADLINE).await {
         Ok(_) => Outcome::Ok(Value::Done),
         Err(error) => outcome_of(&error),
     };
@@ -186,8 +182,8 @@ async fn write(process: u64, shared: &Shared, client: &Client, place: u64) -> Ou
     outcome
 }
 
-async fn read(process: u64, shared: &Shared, place: u64, get: Get) -> Outcome {
-    let operation = shared.recorder.invoke(process, &key(place), Call::Read);
+async fn read(process: u64, shared: &Shared, index: u64, get: Get) -> Outcome {
+    let operation = shared.recorder.invoke(process, &key(index), Call::Read);
     let found = get.deadline(DEADLINE).await;
     let outcome = match &found {
         Ok(found) => Outcome::Ok(Value::Read(seen_in(found))),
@@ -221,7 +217,8 @@ fn ahead(history: &History) -> usize {
         else {
             return false;
         };
-        Part::of(read.process) == Part::FollowerReader && seen_us + AHEAD_US <= *acknowledged_us
+        ClientRole::of(read.process) == ClientRole::FollowerReader
+            && seen_us + AHEAD_US <= *acknowledged_us
     });
     reads.count()
 }

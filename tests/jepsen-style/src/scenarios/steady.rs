@@ -32,7 +32,6 @@ const READ_CONCURRENCY: usize = 32;
 /// Maximum number of failures or wrong reads to include in an error.
 const MAX_SHOWN: usize = 10;
 
-/// Parameters of the load.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Number of clients, each running its own loop.
@@ -164,7 +163,6 @@ async fn work(client: Client, number: u64, shape: Shape, shared: Arc<Shared>) {
     }
 }
 
-/// A running steady load.
 #[derive(Debug)]
 pub struct Steady {
     shared: Arc<Shared>,
@@ -193,7 +191,6 @@ impl Steady {
         Self { shared, client_tasks: Some(client_tasks) }
     }
 
-    /// Number of successful operations.
     #[must_use]
     pub fn succeeded(&self) -> u64 {
         self.shared.succeeded.load(Ordering::Relaxed)
@@ -283,8 +280,8 @@ mod tests {
     fn older_values_may_not_reappear_after_a_read() {
         let mut known = KeyModel { sent: 6, settled: 1, unknown: BTreeSet::from([3, 4, 6]) };
         assert!(known.found(Some(1)) && known.found(Some(4)));
-        for gone in [None, Some(1), Some(3)] {
-            assert!(!known.found(gone), "{gone:?} is older than the value read");
+        for outdated in [None, Some(1), Some(3)] {
+            assert!(!known.found(outdated), "{outdated:?} is older than the value read");
         }
         assert!(known.found(Some(4)) && known.found(Some(6)) && !known.found(Some(4)));
     }

@@ -46,12 +46,10 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const OLD_CLIENTS: u64 = 2;
 /// The state machine version that the new nodes upgrade the cluster to.
 const NEXT_VERSION: u64 = 2;
-/// Interval between two leadership transfers.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of operations that each kind of client must complete between two steps.
 const OPS_PER_STEP: u64 = 100;
 
-/// Parameters of the scenario.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The binary to upgrade from.
@@ -77,17 +75,17 @@ impl Kvctl {
     }
 
     /// Runs a command and parses its JSON output.
-    async fn run(&self, timeout: Duration, words: &[&str]) -> Result<Value> {
+    async fn run(&self, timeout: Duration, arguments: &[&str]) -> Result<Value> {
         let timeout = format!("{}ms", timeout.as_millis());
         let output = tokio::process::Command::new(&self.program)
             .args(["kvctl", "-o", "json", "--endpoints", &self.endpoints, "--timeout", &timeout])
-            .args(words)
+            .args(arguments)
             .kill_on_drop(true)
             .output()
             .await?;
         if !output.status.success() {
             let output_text = String::from_utf8_lossy(&output.stderr);
-            bail!("kvctl {}: {}: {}", words.join(" "), output.status, output_text.trim());
+            bail!("kvctl {}: {}: {}", arguments.join(" "), output.status, output_text.trim());
         }
         Ok(serde_json::from_slice(&output.stdout)?)
     }
@@ -152,9 +150,9 @@ impl Counting {
         let before = done.map(|done| done.load(Ordering::Relaxed));
         wait_until("more increments complete", READY, || {
             let mut pairs = done.iter().zip(before);
-            let are_there =
+            let have_progressed =
                 pairs.all(|(done, before)| done.load(Ordering::Relaxed) >= before + count);
-            std::future::ready(are_there || !self.failures.lock().is_empty())
+            std::future::ready(have_progressed || !self.failures.lock().is_empty())
         })
         .await?;
         self.ensure_no_failures()
@@ -200,23 +198,22 @@ async fn transfer_leadership(client: Client, random: Random, transfers: Arc<Tran
     while !transfers.stop.load(Ordering::Relaxed) {
         pace.tick().await;
         let Ok(table) = client.routes().await else { continue };
-        let place = usize::try_from(random.below(table.groups.len().max(1) as u64)).unwrap_or(0);
-        let Some(group) = table.groups.get(place) else { continue };
+        let index = usize::try_from(random.below(table.groups.len().max(1) as u64)).unwrap_or(0);
+        let Some(group) = table.groups.get(index) else { continue };
         let others: Vec<u32> = group
             .members
             .iter()
             .filter(|member| member.role == MemberRole::Voter && Some(member.node) != group.leader)
             .map(|member| member.node.0)
             .collect();
-        let place = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
-        let Some(to) = others.get(place) else { continue };
+        let index = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
+        let Some(to) = others.get(index) else { continue };
         if client.admin().deadline(DEADLINE).move_leader(group.id.0, *to, false).await.is_ok() {
             transfers.targets.lock().push(*to);
         }
     }
 }
 
-/// Runs the scenario and checks its pass criteria.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(&options.old, NODES, "upgrade").await?;
     let outcome = drive(&mut cluster, options).await;
@@ -255,8 +252,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     // The first release has neither this metric nor the next version.
     let can_roll_back = !versions(cluster, 1).await?.is_empty();
     for node in cluster.nodes() {
-        let words = ["node", "can-stop", &node.to_string(), "--wait"];
-        let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &words)).await;
+        let arguments = ["node", "can-stop", &node.to_string(), "--wait"];
+        let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &arguments)).await;
         can_stop.with_context(|| format!("node {node} cannot be stopped"))??;
         cluster.stop(node).await?;
         run_new(cluster, node, options)?;

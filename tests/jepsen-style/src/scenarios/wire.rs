@@ -22,7 +22,6 @@ use crate::tapped::Tapped;
 pub struct Written(Arc<Mutex<Vec<u8>>>);
 
 impl Written {
-    /// Discards the bytes recorded so far.
     pub fn clear(&self) {
         self.0.lock().clear();
     }

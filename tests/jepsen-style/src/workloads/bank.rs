@@ -18,10 +18,8 @@ use crate::journal::{Completion, Journal};
 
 /// The initial balance of every account.
 const OPENING: i64 = 100;
-/// Maximum amount of a transfer.
 const MAX_AMOUNT: u64 = 20;
 
-/// The bank workload.
 pub struct Bank {
     journal: Journal<Call, Response>,
     last: Arc<Mutex<Vec<i64>>>,
@@ -133,8 +131,8 @@ async fn transfer(
     if amount <= 0 {
         return None;
     }
-    let place = |account: u64| usize::try_from(account).unwrap_or(0);
-    let call = Call::Transfer { from: place(from), to: place(to), amount };
+    let index = |account: u64| usize::try_from(account).unwrap_or(0);
+    let call = Call::Transfer { from: index(from), to: index(to), amount };
     let ticket = journal.invoke(ctx.process, call);
     let [source_key, target_key] = keys;
     let batch = ctx

@@ -16,10 +16,8 @@ use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
 use crate::checkers::counter::{self, Call, Response};
 use crate::journal::{Completion, Journal};
 
-/// Maximum amount of an increment.
 const MAX_AMOUNT: u64 = 9;
 
-/// The counter workload.
 pub struct Counter {
     journal: Journal<Call, Response>,
     last: Arc<Mutex<BTreeMap<String, i64>>>,

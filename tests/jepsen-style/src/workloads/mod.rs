@@ -33,7 +33,6 @@ use crate::journal::Completion;
 /// Deadline for the setup and the final reads, which run without faults and must succeed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The available workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Register,
@@ -96,7 +95,6 @@ pub struct Shape {
     pub deadline: Duration,
 }
 
-/// The context of one client in a run.
 #[derive(Clone)]
 pub struct ClientContext {
     /// The client's number, starting at 0. The setup and the final reads use `shape.clients`.
@@ -125,15 +123,13 @@ pub trait Workload: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Checks the recorded history and returns a summary of what was verified. Fails on a violation or an inconclusive
-    /// history.
+    /// Checks the history and summarises what was verified. Fails on a violation or an inconclusive history.
     fn check(&self) -> Result<String>;
 }
 
 /// Operation counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Completed successfully.
     pub succeeded: u64,
     /// Definitely not applied.
     pub failed: u64,
@@ -179,7 +175,6 @@ impl Run {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// The operation counts so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         Counts {
@@ -200,7 +195,6 @@ impl Run {
         1..self.next_value.load(Ordering::Relaxed)
     }
 
-    /// Counts a completed operation.
     pub fn count<A>(&self, end: &Completion<A>) {
         let counter = match end {
             Completion::Ok(_) => &self.succeeded,

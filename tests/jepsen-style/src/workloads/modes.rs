@@ -24,7 +24,6 @@ const TAGS: u64 = 4;
 /// The staleness bounds to request.
 const LIMITS_MS: [u64; 3] = [200, 500, 1000];
 
-/// The read modes workload.
 pub struct Modes {
     journal: Journal<Call, Response>,
     /// For each key slot, the number of times that its key was replaced.
@@ -59,7 +58,6 @@ impl Workload for Modes {
     }
 }
 
-/// One client's state.
 struct Worker {
     ctx: ClientContext,
     session: Session,

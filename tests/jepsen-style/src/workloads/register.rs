@@ -22,7 +22,6 @@ use crate::journal::Completion;
 /// Short deadline for a read pinned to one node, which may be down.
 const PINNED_READ_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The register workload.
 pub struct Register {
     recorder: Recorder,
     at_followers: Arc<AtomicU64>,
@@ -69,7 +68,6 @@ pub(crate) fn outcome_of(error: &Error) -> Outcome {
     }
 }
 
-/// One client's state.
 struct Worker {
     ctx: ClientContext,
     recorder: Recorder,
@@ -84,14 +82,14 @@ impl Worker {
         while !self.ctx.run.is_over() {
             let number = random.below(self.ctx.shape.keys);
             let key = format!("register-{number}");
-            let place = usize::try_from(number).unwrap_or(0);
-            let outcome = match (random.below(20), self.seen[place]) {
-                (0..6, _) => self.read(key, place, None).await,
+            let index = usize::try_from(number).unwrap_or(0);
+            let outcome = match (random.below(20), self.seen[index]) {
+                (0..6, _) => self.read(key, index, None).await,
                 (6..8, _) => {
                     let one = u32::try_from(random.below(u64::from(self.ctx.shape.nodes)));
-                    self.read(key, place, Some(NodeId(one.unwrap_or(0) + 1))).await
+                    self.read(key, index, Some(NodeId(one.unwrap_or(0) + 1))).await
                 }
-                (8..12, Some((from, version))) => self.swap(key, place, from, version).await,
+                (8..12, Some((from, version))) => self.swap(key, index, from, version).await,
                 (12..14, _) => self.delete(key).await,
                 _ => self.write(key).await,
             };
@@ -99,7 +97,7 @@ impl Worker {
         }
     }
 
-    async fn read(&mut self, key: String, place: usize, one: Option<NodeId>) -> Outcome {
+    async fn read(&mut self, key: String, index: usize, one: Option<NodeId>) -> Outcome {
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Read);
         let read = self.ctx.client.get(key).deadline(self.ctx.shape.deadline);
         let found = match one {
@@ -112,7 +110,7 @@ impl Worker {
                     self.at_followers.fetch_add(1, Ordering::Relaxed);
                 }
                 let value = seen_in(&found);
-                self.seen[place] = value.map(|value| (value, found.version));
+                self.seen[index] = value.map(|value| (value, found.version));
                 Outcome::Ok(Value::Read(value))
             }
             Err(error) => outcome_of(&error),
@@ -121,13 +119,13 @@ impl Worker {
         outcome
     }
 
-    async fn swap(&mut self, key: String, place: usize, from: u64, version: Revision) -> Outcome {
+    async fn swap(&mut self, key: String, index: usize, from: u64, version: Revision) -> Outcome {
         let to = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
         let swap = self.ctx.client.cas(key, Some(version), to.to_string());
         let outcome = match swap.deadline(self.ctx.shape.deadline).await {
             Ok(written) => {
-                self.seen[place] = Some((to, written.version));
+                self.seen[index] = Some((to, written.version));
                 Outcome::Ok(Value::Swapped(true))
             }
             Err(Error {
@@ -135,7 +133,7 @@ impl Worker {
                 may_have_applied: MayHaveApplied::No,
                 ..
             }) => {
-                self.seen[place] = None;
+                self.seen[index] = None;
                 Outcome::Ok(Value::Swapped(false))
             }
             Err(error) => outcome_of(&error),

@@ -27,7 +27,6 @@ const ROWS: u64 = 4;
 /// Number of keys read back per call.
 const READ_BATCH_KEYS: usize = 200;
 
-/// The set workload.
 pub struct Set {
     journal: Journal<Add, ()>,
     /// The highest list number in any row.
@@ -89,9 +88,10 @@ fn key_of(element: u64) -> String {
 async fn read_keys(ctx: &ClientContext) -> Result<Found> {
     let keys: Vec<String> = ctx.run.values().map(key_of).collect();
     let mut elements = Vec::new();
-    for some in keys.chunks(READ_BATCH_KEYS) {
-        let responses = ctx.client.multi_get(some.iter().cloned()).deadline(SETUP_DEADLINE).await?;
-        for (key, response) in some.iter().zip(&responses) {
+    for batch in keys.chunks(READ_BATCH_KEYS) {
+        let responses =
+            ctx.client.multi_get(batch.iter().cloned()).deadline(SETUP_DEADLINE).await?;
+        for (key, response) in batch.iter().zip(&responses) {
             if response.value.is_some() {
                 let element: Option<u64> = number_of(response);
                 let element =
@@ -113,7 +113,6 @@ async fn read_list(ctx: &ClientContext, key: String) -> Result<Found> {
     Ok(Found { collection: key, elements, is_ordered: true })
 }
 
-/// One client's state.
 struct Worker {
     ctx: ClientContext,
     journal: Journal<Add, ()>,
@@ -148,8 +147,7 @@ impl Worker {
         end
     }
 
-    /// Appends an element to a random row. Returns `None` if the current list is full or unreadable, so nothing was
-    /// attempted.
+    /// Appends an element to a random row. Returns `None`, without trying, if the current list is full or unreadable.
     async fn append(&mut self) -> Option<Completion<()>> {
         let row = self.ctx.random.below(ROWS);
         let number = self.lists.get_mut(usize::try_from(row).ok()?)?;

@@ -17,7 +17,7 @@ impl Client {
     /// Adds 1 to a random counter.
     pub(super) async fn increment(&self) {
         let name = counter_name(self.random.below(COUNTER_KEYS));
-        let floor = self.world.seen.lock().counters.sent(&name);
+        let prior_sum = self.world.seen.lock().counters.sent(&name);
         let result = match self.library.incr(name.clone(), 1).deadline(OP_TIMEOUT).await {
             Ok(counted) => Ok(counted.sum().unwrap_or_default()),
             Err(error) => Err(classify_error(&error)),
@@ -29,7 +29,7 @@ impl Client {
         self.count(result.as_ref().err());
         let mut seen = self.world.seen.lock();
         let violation = match result {
-            Ok(sum) => seen.counters.added(&name, floor, sum),
+            Ok(sum) => seen.counters.added(&name, prior_sum, sum),
             Err(OpResult::Failed) => {
                 seen.counters.rejected(&name);
                 None
@@ -40,7 +40,6 @@ impl Client {
         self.report(violation);
     }
 
-    /// Checks the final value of every counter.
     pub(crate) async fn check_counters(&self, limit: Duration) {
         for name in (0..COUNTER_KEYS).map(counter_name) {
             let violation = match self.library.incr(name.clone(), 0).deadline(limit).await {
@@ -49,8 +48,8 @@ impl Client {
                     self.world.seen.lock().counters.check(&name, sum)
                 }
                 Err(error) => {
-                    let what = format!("{name} is unreadable after all faults ended: {error}");
-                    Some(Violation::new("liveness", what))
+                    let detail = format!("{name} is unreadable after all faults ended: {error}");
+                    Some(Violation::new("liveness", detail))
                 }
             };
             self.report(violation);

@@ -75,12 +75,12 @@ impl Ledger {
             None if value.is_none() || outcomes.unknown_delete => return None,
             None => "its value is lost",
         };
-        let what = format!(
+        let detail = format!(
             "key {key:?}: {problem}; last acknowledged {value:?} at {last}, found {:?} in a shard \
              at {}",
             held.value, held.revision
         );
-        Some(Violation::new(RULE, what))
+        Some(Violation::new(RULE, detail))
     }
 }
 

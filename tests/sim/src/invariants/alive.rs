@@ -37,6 +37,6 @@ mod tests {
     fn detects_a_halted_replica() {
         assert!(halted(NodeId(1), GroupId(2), None).is_none());
         let found = halted(NodeId(1), GroupId(2), Some("apply failed"));
-        assert!(found.is_some_and(|found| found.what.ends_with("has halted: apply failed")));
+        assert!(found.is_some_and(|found| found.detail.ends_with("has halted: apply failed")));
     }
 }

@@ -33,12 +33,12 @@ impl Counters {
         self.0.entry(key.to_owned()).or_default().possible -= 1;
     }
 
-    /// Records an acknowledged increment. `floor` comes from [`Counters::sent`].
-    pub(crate) fn added(&mut self, key: &str, floor: i64, sum: i64) -> Option<Violation> {
+    /// Records an acknowledged increment. `prior_sum` comes from [`Counters::sent`].
+    pub(crate) fn added(&mut self, key: &str, prior_sum: i64, sum: i64) -> Option<Violation> {
         let counter = self.0.entry(key.to_owned()).or_default();
         let problem = if !counter.sums.insert(sum) {
             "which another increment also returned"
-        } else if sum <= floor {
+        } else if sum <= prior_sum {
             "which does not exceed earlier sums"
         } else if sum > counter.possible {
             "which exceeds the number of increments sent"
@@ -46,10 +46,10 @@ impl Counters {
             return None;
         };
         let Counter { possible, .. } = counter;
-        let what = format!(
-            "{key}: an increment returned {sum}, {problem}; previous sum {floor}, {possible} sent"
+        let detail = format!(
+            "{key}: an increment returned {sum}, {problem}; previous sum {prior_sum}, {possible} sent"
         );
-        Some(Violation::new(RULE, what))
+        Some(Violation::new(RULE, detail))
     }
 
     /// Checks a counter's final value. No increments may be in flight.
@@ -61,8 +61,8 @@ impl Counters {
             return None;
         }
         let possible = counter.possible;
-        let what = format!("{key} holds {sum}; {acknowledged} acknowledged, {possible} possible");
-        Some(Violation::new(RULE, what))
+        let detail = format!("{key} holds {sum}; {acknowledged} acknowledged, {possible} possible");
+        Some(Violation::new(RULE, detail))
     }
 }
 
@@ -74,8 +74,8 @@ mod tests {
     fn one_of_two(sum: i64) -> (Counters, Option<Violation>) {
         let mut counters = Counters::default();
         counters.sent("key");
-        let floor = counters.sent("key");
-        let found = counters.added("key", floor, sum);
+        let prior_sum = counters.sent("key");
+        let found = counters.added("key", prior_sum, sum);
         (counters, found)
     }
 

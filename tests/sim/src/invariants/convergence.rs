@@ -46,11 +46,11 @@ impl GroupCopy {
             if one.head != two.head {
                 return Some(format!("shard {shard}: {:?} and {:?}", one.head, two.head));
             }
-            for (what, one, two) in
+            for (detail, one, two) in
                 [("rows", &one.rows, &two.rows), ("record", &one.record, &two.record)]
             {
                 if let Some(at) = first_difference(one, two) {
-                    return Some(format!("shard {shard}: {what} differ at {at}"));
+                    return Some(format!("shard {shard}: {detail} differ at {at}"));
                 }
             }
         }
@@ -67,13 +67,12 @@ fn first_difference(one: &[(Bytes, Bytes)], two: &[(Bytes, Bytes)]) -> Option<St
     Some(key.unwrap_or_else(|| "the end (different row counts)".to_owned()))
 }
 
-/// Compares the copies of a group.
 pub(crate) fn check(group: GroupId, copies: &[(NodeId, GroupCopy)]) -> Option<Violation> {
     let ((first, one), others) = copies.split_first()?;
     others.iter().find_map(|(node, two)| {
         let difference = one.difference(two)?;
-        let what = format!("group {group} on node {first} and node {node}: {difference}");
-        Some(Violation::new(RULE, what))
+        let detail = format!("group {group} on node {first} and node {node}: {difference}");
+        Some(Violation::new(RULE, detail))
     })
 }
 

@@ -22,9 +22,9 @@ pub(crate) fn check<'a>(
         let stream = StreamId { group, replica: *replica };
         tombstones(*node).is_some_and(|destroyed| destroyed.contains(&stream))
     })?;
-    let what =
+    let detail =
         format!("replica {replica} is a voter of group {group}, but node {node} destroyed it");
-    Some(Violation::new(RULE, what))
+    Some(Violation::new(RULE, detail))
 }
 
 #[cfg(test)]
@@ -36,8 +36,8 @@ mod tests {
         let destroyed = BTreeSet::from([StreamId { group: GroupId(1), replica: ReplicaId(12) }]);
         let found = |node: u32, replica: u64| {
             let voters = [(NodeId(1), ReplicaId(11)), (NodeId(node), ReplicaId(replica))];
-            let of_node = |node: NodeId| (node == NodeId(2)).then_some(&destroyed);
-            check(GroupId(1), voters.into_iter(), of_node).is_some()
+            let tombstones_of = |node: NodeId| (node == NodeId(2)).then_some(&destroyed);
+            check(GroupId(1), voters.into_iter(), tombstones_of).is_some()
         };
         assert!(found(2, 12));
         assert!(!found(2, 13) && !found(3, 12));

@@ -20,10 +20,10 @@ pub(crate) fn check(
         return None;
     }
     let held = held.map_or_else(|| "nothing".to_owned(), |held| format!("revision {held}"));
-    let what = format!(
+    let detail = format!(
         "shard {shard}: node {node} has a valid lease and holds {held}, but {acknowledged} was acknowledged"
     );
-    Some(Violation::new(RULE, what))
+    Some(Violation::new(RULE, detail))
 }
 
 #[cfg(test)]

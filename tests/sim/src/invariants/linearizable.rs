@@ -1,7 +1,6 @@
 //! R1 to R3, W4: the client history is linearizable, with one register per key.
 //!
-//! Uses the same checker as the harness for real processes. A history that the checker cannot decide counts as a
-//! failure.
+//! Uses the same checker as the harness for real processes. An undecided history counts as a failure.
 
 use annulus_harness::checkers::linearizable::{self, STEP_LIMIT};
 use annulus_harness::history::History;
@@ -10,7 +9,6 @@ use super::Violation;
 
 const RULE: &str = "R1 linearizable";
 
-/// Checks a complete history.
 pub(crate) fn check(history: &History) -> Option<Violation> {
     let verdict = linearizable::check(history, STEP_LIMIT).into_result();
     verdict.err().map(|error| Violation::new(RULE, format!("{error:#}")))

@@ -22,23 +22,21 @@ pub(crate) mod single_lease;
 pub(crate) mod time_to_live;
 pub(crate) mod voters;
 
-/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the rule.
     pub rule: &'static str,
     /// Describes the observation that violates the rule.
-    pub what: String,
+    pub detail: String,
 }
 
 impl Violation {
-    pub(crate) fn new(rule: &'static str, what: impl Into<String>) -> Self {
-        Self { rule, what: what.into() }
+    pub(crate) fn new(rule: &'static str, detail: impl Into<String>) -> Self {
+        Self { rule, detail: detail.into() }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule, self.what)
+        write!(f, "{}: {}", self.rule, self.detail)
     }
 }

@@ -12,7 +12,6 @@ use super::Violation;
 
 const RULE: &str = "W1 revisions never decrease";
 
-/// The revisions observed so far.
 #[derive(Default)]
 pub(crate) struct Revisions {
     answered: BTreeMap<ShardId, Revision>,
@@ -22,26 +21,27 @@ pub(crate) struct Revisions {
 
 impl Revisions {
     /// The highest revision returned to any client. Requests sent from now on must not get an older one.
-    pub(crate) fn floor(&self, shard: ShardId) -> Revision {
+    pub(crate) fn min_revision(&self, shard: ShardId) -> Revision {
         self.answered.get(&shard).copied().unwrap_or_default()
     }
 
-    /// Checks a reply. `floor` is the value of [`Revisions::floor`] when the request was sent. `is_new` means that the
-    /// request itself created `revision`.
+    /// Checks a reply. `min_revision` is the value of [`Revisions::min_revision`] when the request was sent. `is_new`
+    /// means that the request itself created `revision`.
     pub(crate) fn answered(
         &mut self,
         shard: ShardId,
-        floor: Revision,
+        min_revision: Revision,
         revision: Revision,
         is_new: bool,
     ) -> Option<Violation> {
         let newest = self.answered.entry(shard).or_default();
         *newest = revision.max(*newest);
-        if revision > floor || (revision == floor && !is_new) {
+        if revision > min_revision || (revision == min_revision && !is_new) {
             return None;
         }
-        let what = format!("shard {shard}: revision {revision} was returned after {floor}");
-        Some(Violation::new(RULE, what))
+        let detail =
+            format!("shard {shard}: revision {revision} was returned after {min_revision}");
+        Some(Violation::new(RULE, detail))
     }
 
     /// Checks a replica's current revision.
@@ -52,10 +52,10 @@ impl Revisions {
         shard: ShardId,
         revision: Revision,
     ) -> Option<Violation> {
-        let former = self.held.insert((replica, boot, shard), revision);
-        let former = former.filter(|former| *former > revision)?;
-        let what = format!("shard {shard} of replica {replica}: {revision} after {former}");
-        Some(Violation::new(RULE, what))
+        let previous = self.held.insert((replica, boot, shard), revision);
+        let previous = previous.filter(|previous| *previous > revision)?;
+        let detail = format!("shard {shard} of replica {replica}: {revision} after {previous}");
+        Some(Violation::new(RULE, detail))
     }
 }
 
@@ -68,20 +68,20 @@ mod tests {
     #[test]
     fn detects_a_reply_below_the_floor() {
         let mut revisions = Revisions::default();
-        assert_eq!(revisions.floor(SHARD), Revision(0));
+        assert_eq!(revisions.min_revision(SHARD), Revision(0));
         assert!(revisions.answered(SHARD, Revision(0), Revision(0), false).is_none());
         assert!(revisions.answered(SHARD, Revision(0), Revision(5), true).is_none());
-        let floor = revisions.floor(SHARD);
-        assert_eq!(floor, Revision(5));
-        assert!(revisions.answered(SHARD, floor, Revision(5), false).is_none());
+        let min_revision = revisions.min_revision(SHARD);
+        assert_eq!(min_revision, Revision(5));
+        assert!(revisions.answered(SHARD, min_revision, Revision(5), false).is_none());
         assert!(
-            revisions.answered(SHARD, floor, Revision(5), true).is_some(),
+            revisions.answered(SHARD, min_revision, Revision(5), true).is_some(),
             "revision used twice"
         );
-        assert!(revisions.answered(SHARD, floor, Revision(4), false).is_some());
+        assert!(revisions.answered(SHARD, min_revision, Revision(4), false).is_some());
         let concurrent = revisions.answered(SHARD, Revision(0), Revision(3), true);
         assert!(concurrent.is_none(), "the request was sent before the newer reply arrived");
-        assert_eq!(revisions.floor(SHARD), Revision(5));
+        assert_eq!(revisions.min_revision(SHARD), Revision(5));
     }
 
     #[test]

@@ -18,10 +18,10 @@ pub(crate) fn holders(open: &[(GroupId, Holder)]) -> Result<BTreeMap<GroupId, Ho
     for (group, holder) in open {
         if let Some((node, term)) = holders.insert(*group, *holder) {
             let (other, later) = holder;
-            let what = format!(
+            let detail = format!(
                 "group {group}: lease valid at node {node} in term {term} and at node {other} in term {later}"
             );
-            return Err(Violation::new(RULE, what));
+            return Err(Violation::new(RULE, detail));
         }
     }
     Ok(holders)
@@ -36,6 +36,6 @@ mod tests {
         let open = |group, node| (GroupId(group), (NodeId(node), 5));
         assert_eq!(holders(&[open(1, 1), open(2, 2), open(3, 1)]).unwrap().len(), 3);
         let both = holders(&[open(1, 1), open(2, 2), open(1, 3)]).unwrap_err();
-        assert!(both.what.starts_with("group 1: lease valid at node 1"), "{both}");
+        assert!(both.detail.starts_with("group 1: lease valid at node 1"), "{both}");
     }
 }

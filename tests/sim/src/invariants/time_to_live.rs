@@ -16,12 +16,12 @@ pub(crate) fn check_expired(key: &str, ttl: Duration, since: Duration) -> Option
     if since * FASTEST_PER_MILLE / 1000 >= ttl {
         return None;
     }
-    let what = format!(
+    let detail = format!(
         "{key} expired after {} ms, but its TTL was {} ms",
         since.as_millis(),
         ttl.as_millis()
     );
-    Some(Violation::new(RULE, what))
+    Some(Violation::new(RULE, detail))
 }
 
 /// A key still exists long after its TTL and after all faults have ended.

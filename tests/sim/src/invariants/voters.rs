@@ -43,40 +43,45 @@ impl Voters {
         now_ms: u64,
     ) -> Option<Violation> {
         let known = self.settled.get(&group).cloned();
-        // A new manager has a new group with the same id.
-        let is_another =
-            |former: &BTreeSet<ReplicaId>| group == GroupId::MANAGER && former.is_disjoint(&voters);
-        let known = known.filter(|(_, former)| !is_another(former));
+        // A replacement manager reuses the group id with entirely different voters.
+        let is_new_manager = |previous: &BTreeSet<ReplicaId>| {
+            group == GroupId::MANAGER && previous.is_disjoint(&voters)
+        };
+        let known = known.filter(|(_, previous)| !is_new_manager(previous));
         if known.as_ref().is_some_and(|(before, _)| *before >= index) {
             return None;
         }
         self.settled.insert(group, (index, voters.clone()));
-        let (_, former) = known?;
-        if former == voters {
+        let (_, previous) = known?;
+        if previous == voters {
             return None;
         }
-        let begun_ms = now_ms.saturating_sub(WINDOW_MS);
-        let surely =
-            |replica: &&ReplicaId| self.since_ms.get(*replica).is_some_and(|at| *at <= begun_ms);
-        let possibly =
-            |replica: &&ReplicaId| self.last_ms.get(*replica).is_some_and(|at| *at >= begun_ms);
-        let (had, has) =
-            (former.iter().filter(surely).count(), voters.iter().filter(possibly).count());
+        let window_start_ms = now_ms.saturating_sub(WINDOW_MS);
+        let is_surely_live = |replica: &&ReplicaId| {
+            self.since_ms.get(*replica).is_some_and(|at| *at <= window_start_ms)
+        };
+        let is_possibly_live = |replica: &&ReplicaId| {
+            self.last_ms.get(*replica).is_some_and(|at| *at >= window_start_ms)
+        };
+        let (live_before, live_after) = (
+            previous.iter().filter(is_surely_live).count(),
+            voters.iter().filter(is_possibly_live).count(),
+        );
         let (removed, added) =
-            (former.difference(&voters).count(), voters.difference(&former).count());
+            (previous.difference(&voters).count(), voters.difference(&previous).count());
         let problem = if removed > 1 || added > 1 {
             format!("{removed} voters were removed and {added} added at once")
-        } else if added > 0 && has < had {
-            format!("live voters dropped from {had} to {has}")
-        } else if 2 * has <= voters.len() {
-            format!("of {} voters, only {has} are live", voters.len())
+        } else if added > 0 && live_after < live_before {
+            format!("live voters dropped from {live_before} to {live_after}")
+        } else if 2 * live_after <= voters.len() {
+            format!("of {} voters, only {live_after} are live", voters.len())
         } else {
             return None;
         };
-        let what = format!(
-            "group {group} changed from {former:?} to {voters:?} at entry {index}: {problem}"
+        let detail = format!(
+            "group {group} changed from {previous:?} to {voters:?} at entry {index}: {problem}"
         );
-        Some(Violation::new(RULE, what))
+        Some(Violation::new(RULE, detail))
     }
 }
 
@@ -94,8 +99,8 @@ mod tests {
         let mut voters = Voters::default();
         assert!(voters.settled(GroupId(1), (4, set(&[1, 2, 3])), 0).is_none());
         for now_ms in (0..=30_000).step_by(1_000) {
-            let is_there = (start_ms..end_ms).contains(&now_ms);
-            voters.sample(now_ms, &if is_there { set(&[1, 2, 3, 4]) } else { set(&[1, 2, 3]) });
+            let is_running = (start_ms..end_ms).contains(&now_ms);
+            voters.sample(now_ms, &if is_running { set(&[1, 2, 3, 4]) } else { set(&[1, 2, 3]) });
         }
         assert!(voters.settled(GroupId(1), (4, set(&[9])), 30_000).is_none(), "index already seen");
         voters.settled(GroupId(1), (5, set(to)), 30_000)

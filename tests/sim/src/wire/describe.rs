@@ -1,5 +1,4 @@
-//! Renders captured messages as readable text. Omits periodic traffic: pings, polls, Raft heartbeats and node
-//! heartbeats.
+//! Renders captured messages as text. Omits periodic traffic: pings, polls, and Raft and node heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +25,6 @@ pub(crate) enum Party {
     Manager,
 }
 
-/// A message rendered as text.
 #[derive(Clone, Debug)]
 pub(crate) struct Described {
     pub(crate) at_us: u64,
@@ -64,7 +62,7 @@ struct Describer {
     /// One for each direction of each link.
     assemblers: BTreeMap<((usize, u32), bool), Assembler>,
     /// The group that each command or snapshot call concerns.
-    about: BTreeMap<(usize, u32), u64>,
+    call_groups: BTreeMap<(usize, u32), u64>,
     /// Heartbeats and appends without entries, whose replies are omitted.
     notices: BTreeSet<((usize, u32), u64)>,
 }
@@ -94,7 +92,7 @@ impl Describer {
             }
             ("/annulus.v1.Peer/Command", true) => {
                 let request = v1::CommandRequest::decode(bytes).unwrap_or_default();
-                self.about.insert(*call, request.group);
+                self.call_groups.insert(*call, request.group);
                 let command = request.command.as_ref().map(describe_command);
                 command.map(|what| (Some(request.group), what)).into_iter().collect()
             }
@@ -104,12 +102,12 @@ impl Describer {
                     v1::CommandReply { equal: true, .. } => "done, digests match",
                     _ => "done",
                 };
-                vec![(self.about.get(call).copied(), what.to_owned())]
+                vec![(self.call_groups.get(call).copied(), what.to_owned())]
             }
             ("/annulus.v1.Peer/SendSnapshot", true) => {
                 let what = match v1::SnapshotPart::decode(bytes).unwrap_or_default().part {
                     Some(Part::Header(header)) => {
-                        self.about.insert(*call, header.group);
+                        self.call_groups.insert(*call, header.group);
                         let what = if header.probe {
                             "probe: is there room for a snapshot?"
                         } else {
@@ -120,13 +118,13 @@ impl Describer {
                     Some(Part::Data(data)) => format!("snapshot data, file {}", data.file),
                     None => return Vec::new(),
                 };
-                vec![(self.about.get(call).copied(), what)]
+                vec![(self.call_groups.get(call).copied(), what)]
             }
             ("/annulus.v1.Peer/SendSnapshot", false) => {
                 let reply = v1::SnapshotReply::decode(bytes).unwrap_or_default();
                 let what =
                     if reply.vote.is_some() { "snapshot installed" } else { "probe accepted" };
-                vec![(self.about.get(call).copied(), what.to_owned())]
+                vec![(self.call_groups.get(call).copied(), what.to_owned())]
             }
             _ => Vec::new(),
         }
@@ -213,7 +211,7 @@ fn describe_body(body: &Body) -> Option<String> {
             Appended::Partial(id) => format!("ack (durable up to entry {})", id.index),
             Appended::Conflict(_) => "conflict: previous entry is missing".to_owned(),
             Appended::HigherVote(vote) => format!("rejected: higher term {}", vote.term),
-            Appended::Failed(why) => format!("failed: {why}"),
+            Appended::Failed(reason) => format!("failed: {reason}"),
         },
         Body::Vote(vote) => {
             let term = vote.vote.map_or(0, |vote| vote.term);
@@ -242,7 +240,7 @@ fn describe_body(body: &Body) -> Option<String> {
             v1::digest_reply::Result::Digest(_) => "digest".to_owned(),
             v1::digest_reply::Result::Pending(_) => "digest pending, retry".to_owned(),
             v1::digest_reply::Result::Missed(_) => "no digest for that entry".to_owned(),
-            v1::digest_reply::Result::Unreadable(why) => format!("data is unreadable: {why}"),
+            v1::digest_reply::Result::Unreadable(reason) => format!("data is unreadable: {reason}"),
         },
         _ => return None,
     })

@@ -1,5 +1,4 @@
-//! Extracts length-prefixed gRPC messages from the bytes of an HTTP/2 connection. Ignores all frames except HEADERS and
-//! DATA.
+//! Extracts length-prefixed gRPC messages from the HEADERS and DATA frames of an HTTP/2 connection.
 //!
 //! The parser must see the connection from its first byte, because HPACK header compression is stateful.
 
@@ -23,7 +22,7 @@ pub(super) struct Connection {
     target: IpAddr,
     /// Bytes of an incomplete frame, for the request and the response direction.
     rest: [Vec<u8>; 2],
-    is_begun: bool,
+    has_preface: bool,
     headers: Decoder<'static>,
     /// For each stream, the method path and the bytes of an incomplete message in each direction.
     streams: BTreeMap<u32, (String, [Vec<u8>; 2])>,
@@ -35,7 +34,7 @@ impl Connection {
             caller,
             target,
             rest: [Vec::new(), Vec::new()],
-            is_begun: false,
+            has_preface: false,
             headers: Decoder::new(),
             streams: BTreeMap::new(),
         }
@@ -48,17 +47,17 @@ impl Connection {
 
     /// Consumes `bytes` and returns the messages that they complete, each with its stream id and path.
     pub(super) fn feed(&mut self, is_request: bool, bytes: &[u8]) -> Vec<(u32, String, Vec<u8>)> {
-        let way = usize::from(!is_request);
-        self.rest[way].extend_from_slice(bytes);
-        if is_request && !self.is_begun {
-            if self.rest[way].len() < PREFACE_BYTES {
+        let direction = usize::from(!is_request);
+        self.rest[direction].extend_from_slice(bytes);
+        if is_request && !self.has_preface {
+            if self.rest[direction].len() < PREFACE_BYTES {
                 return Vec::new();
             }
-            self.rest[way].drain(..PREFACE_BYTES);
-            self.is_begun = true;
+            self.rest[direction].drain(..PREFACE_BYTES);
+            self.has_preface = true;
         }
         let mut messages = Vec::new();
-        while let Some((kind, flags, stream, payload)) = take_frame(&mut self.rest[way]) {
+        while let Some((kind, flags, stream, payload)) = take_frame(&mut self.rest[direction]) {
             match kind {
                 HEADERS if is_request => {
                     let path = self.path_in(flags, &payload);
@@ -66,8 +65,8 @@ impl Connection {
                 }
                 DATA => {
                     let Some((path, parts)) = self.streams.get_mut(&stream) else { continue };
-                    parts[way].extend_from_slice(&payload);
-                    while let Some(message) = take_message(&mut parts[way]) {
+                    parts[direction].extend_from_slice(&payload);
+                    while let Some(message) = take_message(&mut parts[direction]) {
                         messages.push((stream, path.clone(), message));
                     }
                 }

@@ -24,7 +24,6 @@ fn host(id: u8) -> IpAddr {
     IpAddr::from([10, 0, 0, id])
 }
 
-/// The client address of node `id`.
 pub fn addr(id: u8) -> String {
     format!("{}:7400", host(id))
 }

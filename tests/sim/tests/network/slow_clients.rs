@@ -46,8 +46,7 @@ async fn calls_survive_a_jump_in_latency() {
     }
 }
 
-/// Writes, then reads, `count` values concurrently over a link that needs `seconds` for them. The deadline is 10%
-/// longer.
+/// Writes, then reads, `count` values concurrently. The link needs `seconds` for them; the deadline is 10% longer.
 async fn transfer(bottleneck: Bottleneck, is_shallow: bool, count: u32, bytes: u32, seconds: u32) {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);

@@ -27,7 +27,7 @@ pub(super) struct Content {
     len: u64,
     durable_len: u64,
     /// A sync failed while `len` was not durable. Later syncs persist the length only after the file grows again.
-    len_doubtful: bool,
+    len_sync_failed: bool,
     unsynced: BTreeMap<u64, Unsynced>,
     durable: BTreeMap<u64, Box<Sector>>,
 }
@@ -36,7 +36,7 @@ struct Unsynced {
     /// `None` represents a sector of zeros.
     data: Option<Box<Sector>>,
     /// A sync failed after this write, so later syncs skip the sector.
-    doubtful: bool,
+    sync_failed: bool,
 }
 
 impl Content {
@@ -71,7 +71,7 @@ impl Content {
             rest = after;
             let mut sector = self.sector(index);
             sector[within..within + count].copy_from_slice(part);
-            let written = Unsynced { data: pack(sector), doubtful: false };
+            let written = Unsynced { data: pack(sector), sync_failed: false };
             // The kernel may write back dirty pages at any time, so a crash can expose any version.
             if let Some(previous) = self.unsynced.insert(index, written)
                 && random.below(WRITEBACK_ODDS) == 0
@@ -82,19 +82,19 @@ impl Content {
         let end = offset + to_u64(data.len());
         if end > self.len {
             self.len = end;
-            self.len_doubtful = false;
+            self.len_sync_failed = false;
         }
     }
 
     pub(super) fn sync(&mut self) {
         for (index, sector) in std::mem::take(&mut self.unsynced) {
-            if sector.doubtful {
+            if sector.sync_failed {
                 self.unsynced.insert(index, sector);
             } else {
                 store(&mut self.durable, index, sector.data);
             }
         }
-        if !self.len_doubtful {
+        if !self.len_sync_failed {
             self.durable_len = self.len;
         }
     }
@@ -102,9 +102,9 @@ impl Content {
     /// Like a real kernel, the cache keeps returning data that may never reach the disk.
     pub(super) fn fail_sync(&mut self) {
         for sector in self.unsynced.values_mut() {
-            sector.doubtful = true;
+            sector.sync_failed = true;
         }
-        self.len_doubtful = self.len > self.durable_len;
+        self.len_sync_failed = self.len > self.durable_len;
     }
 
     pub(super) fn crash(&mut self, random: &Random) {
@@ -146,7 +146,7 @@ impl Content {
 
     fn cut(&mut self, len: u64) {
         self.len = len;
-        self.len_doubtful = false;
+        self.len_sync_failed = false;
         self.durable.retain(|index, _| *index < len.div_ceil(SECTOR));
         if let Some(last) = self.durable.get_mut(&(len / SECTOR)) {
             let (_, beyond) = last.split_at_mut(within(len));

@@ -54,14 +54,14 @@ fn kind<T>(result: io::Result<T>) -> Option<io::ErrorKind> {
 fn durably_created_directory_and_parents_survive_every_crash() {
     let mut vanished = 0;
     for seed in 0..SEEDS {
-        let (careful, careless) = (disk(seed), disk(seed));
+        let (with_sync, without_sync) = (disk(seed), disk(seed));
         let dir = Path::new("/new/node");
-        create_dir_durably(&careful, dir).expect("disk has space");
-        careless.create_dir_all(dir).expect("disk has space");
-        careful.crash();
-        careless.crash();
-        assert!(careful.exists(dir).expect("no injected fault"), "seed {seed}");
-        vanished += usize::from(!careless.exists(dir).expect("no injected fault"));
+        create_dir_durably(&with_sync, dir).expect("disk has space");
+        without_sync.create_dir_all(dir).expect("disk has space");
+        with_sync.crash();
+        without_sync.crash();
+        assert!(with_sync.exists(dir).expect("no injected fault"), "seed {seed}");
+        vanished += usize::from(!without_sync.exists(dir).expect("no injected fault"));
     }
     assert!(vanished > 0, "unsynced directories must sometimes be lost");
 }

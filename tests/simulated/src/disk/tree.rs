@@ -38,16 +38,16 @@ pub(super) struct Change {
     removed: Option<Slot>,
     added: Option<(Slot, Node)>,
     /// A sync failed after this change, so later syncs skip it.
-    doubtful: bool,
+    sync_failed: bool,
 }
 
 impl Change {
     pub(super) fn link(slot: Slot, node: Node) -> Self {
-        Self { removed: None, added: Some((slot, node)), doubtful: false }
+        Self { removed: None, added: Some((slot, node)), sync_failed: false }
     }
 
     pub(super) fn unlink(slot: Slot) -> Self {
-        Self { removed: Some(slot), added: None, doubtful: false }
+        Self { removed: Some(slot), added: None, sync_failed: false }
     }
 
     fn slots(&self) -> impl Iterator<Item = &Slot> {
@@ -85,7 +85,7 @@ impl Change {
 pub(super) struct Tree {
     visible: Names,
     durable: Names,
-    /// Oldest first.
+    /// Unsynced changes, oldest first.
     pending: Vec<Change>,
     next_dir: Dir,
 }
@@ -137,10 +137,10 @@ impl Tree {
                 }
                 Some(Node::File(_)) => return Err(io::ErrorKind::NotADirectory.into()),
                 None => {
-                    let made = self.next_dir;
+                    let created = self.next_dir;
                     self.next_dir += 1;
-                    changes.push(Change::link(slot, Node::Dir(made)));
-                    made
+                    changes.push(Change::link(slot, Node::Dir(created)));
+                    created
                 }
             };
         }
@@ -154,7 +154,7 @@ impl Tree {
         if from == to {
             return Ok(None);
         }
-        let refusal = match (&node, self.visible.get(&to)) {
+        let error = match (&node, self.visible.get(&to)) {
             (Node::Dir(moved), _) if self.below(*moved).contains(&to.0) => {
                 Some(io::ErrorKind::InvalidInput)
             }
@@ -165,11 +165,13 @@ impl Tree {
             }
             _ => None,
         };
-        match refusal {
+        match error {
             Some(kind) => Err(kind.into()),
-            None => {
-                Ok(Some(Change { removed: Some(from), added: Some((to, node)), doubtful: false }))
-            }
+            None => Ok(Some(Change {
+                removed: Some(from),
+                added: Some((to, node)),
+                sync_failed: false,
+            })),
         }
     }
 
@@ -206,8 +208,11 @@ impl Tree {
 
     /// Makes a directory's entries durable, along with the earlier changes that they depend on.
     pub(super) fn sync(&mut self, dir_id: Dir) {
-        let mut durable: Vec<bool> =
-            self.pending.iter().map(|change| change.touches(dir_id) && !change.doubtful).collect();
+        let mut durable: Vec<bool> = self
+            .pending
+            .iter()
+            .map(|change| change.touches(dir_id) && !change.sync_failed)
+            .collect();
         for later in (0..durable.len()).rev() {
             if !durable[later] {
                 continue;
@@ -229,7 +234,7 @@ impl Tree {
 
     pub(super) fn fail_sync(&mut self, dir_id: Dir) {
         for change in self.pending.iter_mut().filter(|change| change.touches(dir_id)) {
-            change.doubtful = true;
+            change.sync_failed = true;
         }
     }
 
@@ -237,8 +242,8 @@ impl Tree {
         let odds = random.below(5);
         let mut lost: Vec<Change> = Vec::new();
         for change in std::mem::take(&mut self.pending) {
-            let lucky = random.below(4) < odds;
-            if lucky && !lost.iter().any(|earlier| change.needs(earlier)) {
+            let survives = random.below(4) < odds;
+            if survives && !lost.iter().any(|earlier| change.needs(earlier)) {
                 change.apply(&mut self.durable);
             } else {
                 lost.push(change);

@@ -16,7 +16,7 @@ impl Bits {
     }
 }
 
-/// Returns whether `some` is a subset of `all`. Both must have the same number of words.
-pub(super) fn is_subset(some: &[u64], all: &[u64]) -> bool {
-    some.iter().zip(all).all(|(some, all)| some & !all == 0)
+/// Both sets must have the same number of words.
+pub(super) fn is_subset(subset: &[u64], superset: &[u64]) -> bool {
+    subset.iter().zip(superset).all(|(subset, superset)| subset & !superset == 0)
 }

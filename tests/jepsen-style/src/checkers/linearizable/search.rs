@@ -57,7 +57,6 @@ impl<V: Copy + PartialEq> Step<V> {
         }
     }
 
-    /// The value that the step writes, if any.
     pub(super) fn writes(self) -> Option<V> {
         match self {
             Self::Set(value) | Self::Swap { to: value, .. } => Some(value),
@@ -101,12 +100,10 @@ pub(super) struct SearchOp {
 pub(super) enum Feasibility {
     Possible,
     Impossible,
-    /// The step limit was reached.
     GaveUp,
 }
 
-/// The result of a search. `stuck_us` is the latest return that the search could not get past, which is where to look
-/// for a counterexample.
+/// `stuck_us` is the latest return that the search could not get past. A counterexample is likely to be near it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SearchResult {
     pub(super) feasibility: Feasibility,
@@ -285,14 +282,13 @@ impl Search {
         Feasibility::Possible
     }
 
-    /// Returns the completion time of the first operation that observed a value which is neither in the register nor
-    /// written by any operation.
+    /// Returns the completion time of the first operation that observed an orphan other than the register's value.
     fn first_orphaned(&self) -> Option<u64> {
-        let is_hopeless = |op: &&Definite| {
-            let demanded = op.step.expects();
-            demanded.is_some_and(|value| value != self.state && self.value_counts.is_orphan(value))
+        let observes_orphan = |op: &&Definite| {
+            let expected = op.step.expects();
+            expected.is_some_and(|value| value != self.state && self.value_counts.is_orphan(value))
         };
-        self.definite.iter().find(is_hopeless).map(|op| op.returned_us)
+        self.definite.iter().find(observes_orphan).map(|op| op.returned_us)
     }
 
     fn start(&self) -> Cursor {
@@ -358,18 +354,18 @@ impl Search {
 
     /// Places one operation and all placements that it forces. Returns `false` and changes nothing if the operation
     /// does not apply, or leads to a dead end or an already visited configuration.
-    fn choose(&mut self, cursor: Cursor, which: Placed, step: Step<usize>) -> bool {
+    fn choose(&mut self, cursor: Cursor, candidate: Placed, step: Step<usize>) -> bool {
         let Some(after) = step.after(self.state) else { return false };
         let depth = self.frames.len();
         let mut choice = Some(cursor);
         if self.mismatches_left == 0 && matches!(step, Step::Set(_)) {
-            let spared = match which {
+            let excluded = match candidate {
                 Placed::Definite(index) => Some(self.definite[index].call_entry),
                 Placed::Optional(_) => None,
             };
-            choice = self.sweep(Sweep::IdleWrites, choice, spared);
+            choice = self.sweep(Sweep::IdleWrites, choice, excluded);
         }
-        self.place(which, step, after, choice);
+        self.place(candidate, step, after, choice);
         if self.value_counts.allows(self.state) {
             self.settle();
             if self.placed_count == self.definite.len() || self.memoize() {
@@ -391,13 +387,13 @@ impl Search {
         }
     }
 
-    /// Places every enabled operation of the given kind, except the one at entry `spared`. The first new frame records
-    /// `choice`; if nothing is placed, `choice` is returned.
+    /// Places every enabled operation of the given kind, except the one at entry `excluded`. The first new frame
+    /// records `choice`; if nothing is placed, `choice` is returned.
     fn sweep(
         &mut self,
         kind: Sweep,
         mut choice: Option<Cursor>,
-        spared: Option<usize>,
+        excluded: Option<usize>,
     ) -> Option<Cursor> {
         let mut entry = self.entries[HEAD].next;
         loop {
@@ -408,7 +404,7 @@ impl Search {
             self.steps += 1;
             let step = self.definite[definite].step;
             let after = match (kind, step) {
-                _ if spared == Some(entry) => None,
+                _ if excluded == Some(entry) => None,
                 (Sweep::Reads, Step::Expect(_) | Step::Differ(_)) => step.after(self.state),
                 (Sweep::IdleWrites, Step::Set(value)) if !self.value_counts.is_needed(value) => {
                     Some(UNOBSERVED)
@@ -539,11 +535,11 @@ fn is_mismatch<V>(step: Step<V>) -> bool {
 fn value_ids(ops: &[SearchOp]) -> HashMap<u64, usize> {
     let mut ids = HashMap::new();
     for op in ops {
-        let looked_for = match op.step {
+        let expected = match op.step {
             Step::Differ(value) => value,
             step => step.expects().flatten(),
         };
-        if let Some(value) = looked_for {
+        if let Some(value) = expected {
             let fresh = FIRST_VALUE + ids.len();
             ids.entry(value).or_insert(fresh);
         }
@@ -570,13 +566,13 @@ fn link(spans: &[(u64, u64)], definite: &mut [Definite]) -> Vec<Entry> {
         at_us: u64::MAX,
     });
     for (at_us, is_return, index) in events {
-        let here = entries.len();
-        let next = (here + 1) % count;
-        entries.push(Entry { previous: here - 1, next, definite: index, is_return, at_us });
+        let position = entries.len();
+        let next = (position + 1) % count;
+        entries.push(Entry { previous: position - 1, next, definite: index, is_return, at_us });
         if is_return {
-            definite[index].return_entry = here;
+            definite[index].return_entry = position;
         } else {
-            definite[index].call_entry = here;
+            definite[index].call_entry = position;
         }
     }
     entries

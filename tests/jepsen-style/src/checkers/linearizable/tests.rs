@@ -164,14 +164,18 @@ fn unknown_write_may_apply_late_or_never() {
 
 #[test]
 fn unknown_deletes_and_swaps_may_take_effect() {
-    for ending in [saw(1), ABSENT] {
-        assert_good(vec![write(1, DONE, 0, 1), delete(Outcome::Unknown, 2, 3), read(ending, 4, 5)]);
+    for final_read in [saw(1), ABSENT] {
+        assert_good(vec![
+            write(1, DONE, 0, 1),
+            delete(Outcome::Unknown, 2, 3),
+            read(final_read, 4, 5),
+        ]);
     }
-    for ending in [saw(1), saw(2)] {
+    for final_read in [saw(1), saw(2)] {
         assert_good(vec![
             write(1, DONE, 0, 1),
             cas(1, 2, Outcome::Unknown, 2, 3),
-            read(ending, 4, 5),
+            read(final_read, 4, 5),
         ]);
     }
     let chain = |last| {
@@ -216,11 +220,11 @@ fn checks_compare_and_swap() {
 
 #[test]
 fn unknown_write_can_explain_a_cas_mismatch() {
-    let refused = cas(1, 2, MISMATCH, 10, 11);
+    let mismatch = cas(1, 2, MISMATCH, 10, 11);
     let first = write(1, DONE, 0, 1);
-    assert_good(vec![first.clone(), write(9, Outcome::Unknown, 2, 3), refused.clone()]);
+    assert_good(vec![first.clone(), write(9, Outcome::Unknown, 2, 3), mismatch.clone()]);
     let restored = read(saw(1), 12, 13);
-    assert_bad(vec![first, write(9, Outcome::Unknown, 2, 3), refused, restored], &[0, 2, 3]);
+    assert_bad(vec![first, write(9, Outcome::Unknown, 2, 3), mismatch, restored], &[0, 2, 3]);
 }
 
 #[test]

@@ -36,8 +36,7 @@ impl ValueCounts {
         self.observers[value] > 0 || self.optional_observers[value] > 0
     }
 
-    /// Returns whether the only orphan, if there is one, is the current register value. Otherwise no linearization is
-    /// possible.
+    /// Returns whether no value but the current one, `state`, is an orphan. Otherwise no linearization is possible.
     pub(super) fn allows(&self, state: usize) -> bool {
         self.orphans == usize::from(self.is_orphan(state))
     }

@@ -50,9 +50,9 @@ fn assert_good(operations: &[&dyn Fn(u64) -> One]) {
 }
 
 #[track_caller]
-fn assert_bad(operations: &[&dyn Fn(u64) -> One], what: &str) {
+fn assert_bad(operations: &[&dyn Fn(u64) -> One], fragment: &str) {
     let found = run_checker(operations);
-    assert!(found.len() == 1 && found[0].contains(what), "{what}: {found:#?}");
+    assert!(found.len() == 1 && found[0].contains(fragment), "{fragment}: {found:#?}");
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn session_reads_are_monotonic() {
     let (newer, older) = (saw(Mode::Session, 2), saw(Mode::Session, 1));
     assert_good(&[&one, &two, &older, &newer]);
     assert_bad(&[&one, &two, &newer, &older], "the session had already seen 2");
-    // A read in any mode raises the session's floor.
+    // A read in any mode raises the session's lower bound.
     assert_bad(&[&one, &two, &saw(Mode::Any, 2), &older], "the session had already seen 2");
 }
 

@@ -19,7 +19,7 @@ use crate::process::wait_until;
 /// How long a fault's phase continues after the cluster is ready again.
 const COOLDOWN: Duration = Duration::from_secs(2);
 /// Number of successful reads to wait for while a killed node is down.
-const READS_AWAY: u64 = 2_000;
+const READS_WHILE_DOWN: u64 = 2_000;
 /// Each calm period lasts for one in this many of the required reads.
 const CALM_ONE_IN: u64 = 20;
 /// Time allowed for a round of moves.
@@ -27,11 +27,9 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
 /// Minimum number of rounds through all faults, so that a node is added, drained and undrained.
 const MIN_ROUNDS: u64 = 3;
 
-/// Injects the faults in rotation.
 pub(super) struct Nemesis<'a> {
     shared: &'a Shared,
     random: Random,
-    /// The node that is currently drained.
     drained: Option<u16>,
     moves: u64,
 }
@@ -45,7 +43,7 @@ impl<'a> Nemesis<'a> {
     pub(super) async fn run(mut self, cluster: &mut Cluster, options: &Options) -> Result<()> {
         let min = options.faults.len() as u64 * MIN_ROUNDS;
         let mut turns = 0;
-        while turns < min || self.fewest_reads() < options.reads.div_ceil(2) {
+        while turns < min || self.min_reads_per_mode() < options.reads.div_ceil(2) {
             self.shared
                 .wait_for_reads(options.reads / CALM_ONE_IN + 1, |phase| phase == Phase::Calm)
                 .await?;
@@ -61,7 +59,7 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Number of successful reads in the mode that has fewer.
-    fn fewest_reads(&self) -> u64 {
+    fn min_reads_per_mode(&self) -> u64 {
         let reads = |kind: Kind| self.shared.reads(|_, of| of == kind).succeeded;
         reads(Kind::Session).min(reads(Kind::Bounded))
     }
@@ -71,7 +69,7 @@ impl<'a> Nemesis<'a> {
         let began_us = self.shared.clock.monotonic_us();
         self.shared.begin(Phase::Kill);
         cluster.kill(victim)?;
-        self.shared.wait_for_reads(READS_AWAY, |phase| phase == Phase::Kill).await?;
+        self.shared.wait_for_reads(READS_WHILE_DOWN, |phase| phase == Phase::Kill).await?;
         cluster.start_node(victim)?;
         cluster.wait_ready().await?;
         let nodes = usize::from(*cluster.nodes().end());
@@ -80,7 +78,7 @@ impl<'a> Nemesis<'a> {
             client.status(false).await.is_ok_and(|status| status.nodes.len() == nodes)
         })
         .await?;
-        self.calm_down().await;
+        self.cool_down().await;
         println!(
             "fault: node {victim} killed and restarted, {} ms in total",
             self.passed_ms(began_us)
@@ -113,12 +111,12 @@ impl<'a> Nemesis<'a> {
         })
         .await?;
         cluster.wait_ready().await?;
-        self.calm_down().await;
+        self.cool_down().await;
         println!("fault: {what}, {} ms in total", self.passed_ms(began_us));
         Ok(())
     }
 
-    async fn calm_down(&self) {
+    async fn cool_down(&self) {
         tokio::time::sleep(COOLDOWN).await;
         self.shared.begin(Phase::Calm);
     }

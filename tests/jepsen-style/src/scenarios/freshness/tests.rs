@@ -52,7 +52,7 @@ fn stale_invented_and_unbounded_reads_are_violations() {
 #[test]
 fn key_with_an_unknown_write_is_replaced() {
     let shared = Shared::new(Clock::real(), 2).unwrap();
-    let names = || (0..2 * KEYS_EACH).map(|place| shared.key(place).name.clone());
+    let names = || (0..2 * KEYS_EACH).map(|index| shared.key(index).name.clone());
     let before: Vec<String> = names().collect();
     shared.renew(3);
     let after: Vec<String> = names().collect();

@@ -4,7 +4,7 @@
 //! returns *n* therefore reflects write *n* and all earlier ones. An absent key counts as 0.
 //!
 //! Invariants:
-//! - An acknowledgement is timestamped when the writer receives it, after the commit, so a floor is never too high.
+//! - An acknowledgement is timestamped on receipt, after the commit, so a lower bound is never too high.
 //! - A write with an unknown outcome may take effect after later writes. Its key is replaced, and is never written or
 //!   read again.
 
@@ -43,8 +43,8 @@ impl Key {
     }
 
     /// Returns the last number acknowledged before `since_us`, which is the lowest that a fresh read may return. If
-    /// calls arrive slightly out of order, the one with the earlier time gets a lower floor.
-    pub(super) fn floor(&self, since_us: u64) -> u64 {
+    /// calls arrive slightly out of order, the one with the earlier time gets a smaller bound.
+    pub(super) fn lower_bound(&self, since_us: u64) -> u64 {
         let mut acknowledged = self.acknowledged.lock();
         while acknowledged.get(1).is_some_and(|(_, at_us)| *at_us < since_us) {
             acknowledged.pop_front();
@@ -61,7 +61,6 @@ pub(super) enum Kind {
     Bounded,
 }
 
-/// The phase of the scenario in which a read happens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     /// Before the first fault.
@@ -97,7 +96,7 @@ pub(super) struct Count {
     pub(super) succeeded: u64,
     /// The part of `succeeded` that followers served.
     pub(super) by_followers: u64,
-    pub(super) refused: u64,
+    pub(super) rejected: u64,
 }
 
 impl Count {
@@ -105,29 +104,27 @@ impl Count {
         Self {
             succeeded: self.succeeded + other.succeeded,
             by_followers: self.by_followers + other.by_followers,
-            refused: self.refused + other.refused,
+            rejected: self.rejected + other.rejected,
         }
     }
 
-    /// Percentage of successful reads that followers served.
     pub(super) fn followers_percent(self) -> u64 {
         self.by_followers * 100 / self.succeeded.max(1)
     }
 
     pub(super) fn all(self) -> u64 {
-        self.succeeded + self.refused
+        self.succeeded + self.rejected
     }
 }
 
 /// Maximum number of violation descriptions to keep.
 const MAX_SHOWN: usize = 10;
 
-/// The results of all reads.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     counts: BTreeMap<(Phase, Kind), Count>,
     /// Rejected reads by phase and error kind.
-    pub(super) refusals: BTreeMap<(Phase, &'static str), u64>,
+    pub(super) rejections: BTreeMap<(Phase, &'static str), u64>,
     pub(super) violations: u64,
     /// Descriptions of the first violations.
     pub(super) shown: Vec<String>,
@@ -140,9 +137,9 @@ impl Tally {
         count.by_followers += u64::from(by == Role::Follower);
     }
 
-    pub(super) fn refused(&mut self, phase: Phase, kind: Kind, error: &'static str) {
-        self.counts.entry((phase, kind)).or_default().refused += 1;
-        *self.refusals.entry((phase, error)).or_default() += 1;
+    pub(super) fn rejected(&mut self, phase: Phase, kind: Kind, error: &'static str) {
+        self.counts.entry((phase, kind)).or_default().rejected += 1;
+        *self.rejections.entry((phase, error)).or_default() += 1;
     }
 
     pub(super) fn violated(&mut self, what: String) {
@@ -166,16 +163,17 @@ mod tests {
     #[test]
     fn floor_is_the_last_write_acknowledged_before_the_given_time() {
         let key = Key::new("k".to_owned());
-        assert_eq!((key.floor(u64::MAX), key.sent()), (0, 0));
+        assert_eq!((key.lower_bound(u64::MAX), key.sent()), (0, 0));
         for (number, at_us) in [(1, 100), (2, 200), (4, 400)] {
             while key.next() < number {}
             key.acknowledge(number, at_us);
         }
         assert_eq!(key.sent(), 4);
-        let floors: Vec<u64> =
-            [99, 100, 101, 200, 201, 400, 401, 9_000].map(|since_us| key.floor(since_us)).into();
-        assert_eq!(floors, [0, 0, 1, 1, 2, 2, 4, 4]);
-        assert!(key.floor(300) <= 2, "dropping old entries must never raise a floor");
+        let lower_bounds: Vec<u64> = [99, 100, 101, 200, 201, 400, 401, 9_000]
+            .map(|since_us| key.lower_bound(since_us))
+            .into();
+        assert_eq!(lower_bounds, [0, 0, 1, 1, 2, 2, 4, 4]);
+        assert!(key.lower_bound(300) <= 2, "dropping old entries must never raise a floor");
     }
 
     #[test]
@@ -198,11 +196,11 @@ mod tests {
         tally.record_response(Phase::Calm, Kind::Session, Role::Leader);
         tally.record_response(Phase::Calm, Kind::Session, Role::Follower);
         tally.record_response(Phase::Calm, Kind::Bounded, Role::Leader);
-        tally.refused(Phase::Kill, Kind::Bounded, "TooStale");
+        tally.rejected(Phase::Kill, Kind::Bounded, "TooStale");
         assert_eq!(tally.count(|phase, _| phase == Phase::Calm).succeeded, 4);
         assert_eq!(tally.count(|_, kind| kind == Kind::Bounded).all(), 2);
         let killed = tally.count(|phase, _| phase == Phase::Kill);
-        assert_eq!(killed, Count { refused: 1, ..Count::default() });
+        assert_eq!(killed, Count { rejected: 1, ..Count::default() });
         let session = tally.count(|_, kind| kind == Kind::Session);
         assert_eq!((session.by_followers, session.followers_percent()), (2, 66));
         assert_eq!(killed.followers_percent(), 0);

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 
-/// An acknowledged write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ack {
     pub(super) node: u32,
@@ -31,7 +30,6 @@ impl Gaps {
         self.last.clear();
     }
 
-    /// Records an acknowledged write.
     pub(super) fn acknowledged(&mut self, key: u64, ack: Ack) {
         let last = self.last.entry(key).or_insert(ack);
         if ack.term < last.term {

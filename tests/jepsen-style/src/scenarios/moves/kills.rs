@@ -72,7 +72,6 @@ pub enum Kill {
     Joining,
     /// The leader of the group being moved.
     GroupLeader,
-    /// The leader of the manager group.
     ManagerLeader,
 }
 
@@ -109,7 +108,6 @@ impl Kill {
     }
 }
 
-/// The state of one run.
 struct KillRun<'a> {
     cluster: &'a mut Cluster,
     load: Load,
@@ -137,9 +135,9 @@ pub(super) async fn run(
     kill_run.load.start();
     let mut kill_counts = KillCounts::default();
     for turn in 0..options.times {
-        let place = usize::try_from(turn)? % STATES.len();
-        Box::pin(kill_run.kill_once(turn + 1, STATES[place])).await?;
-        kill_counts[place] += 1;
+        let index = usize::try_from(turn)? % STATES.len();
+        Box::pin(kill_run.kill_once(turn + 1, STATES[index])).await?;
+        kill_counts[index] += 1;
     }
     Box::pin(kill_run.finish()).await?;
     Ok(kill_counts)
@@ -148,7 +146,7 @@ pub(super) async fn run(
 impl KillRun<'_> {
     /// Performs one kill and waits for the cluster to recover.
     async fn kill_once(&mut self, number: u64, state: MoveState) -> Result<()> {
-        let (step, victim) = self.catch(state).await?;
+        let (step, victim) = self.wait_for_state(state).await?;
         self.cluster.kill(victim)?;
         // Taken after the process has exited, so it cannot respond to any later request.
         let killed_at = self.env.clock.monotonic_us();
@@ -173,7 +171,7 @@ impl KillRun<'_> {
     }
 
     /// Waits for a replica replacement in `state`, and returns it with the victim.
-    async fn catch(&mut self, state: MoveState) -> Result<(Move, u16)> {
+    async fn wait_for_state(&mut self, state: MoveState) -> Result<(Move, u16)> {
         let span_us = u64::try_from(MOVES_TIMEOUT.as_micros())?;
         let deadline_us = self.env.clock.monotonic_us() + span_us;
         loop {
@@ -215,7 +213,7 @@ impl KillRun<'_> {
 
     /// Toggles the drain once the previous round of moves has finished.
     async fn keep_moving(&mut self) -> Result<()> {
-        if placement::is_even(&self.client, &self.sharing()).await {
+        if placement::is_even(&self.client, &self.target_nodes()).await {
             self.draining = !self.draining;
             placement::drain(&self.client, TOGGLED, self.draining).await?;
         }
@@ -223,7 +221,7 @@ impl KillRun<'_> {
     }
 
     /// The nodes that should hold replicas once all moves have finished.
-    fn sharing(&self) -> Vec<u32> {
+    fn target_nodes(&self) -> Vec<u32> {
         let nodes = self.nodes.iter().copied();
         nodes.filter(|node| !self.draining || *node != TOGGLED).collect()
     }

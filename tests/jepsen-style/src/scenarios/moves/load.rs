@@ -92,7 +92,6 @@ impl KeySet {
     }
 }
 
-/// State shared by all clients.
 #[derive(Debug)]
 struct Shared {
     env: Env,
@@ -107,7 +106,7 @@ struct Shared {
     /// The highest request latency.
     longest_us: AtomicU64,
     anomalies: Mutex<Anomalies>,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     unknown: AtomicU64,
 }
 
@@ -119,7 +118,6 @@ impl Shared {
         now_us
     }
 
-    /// Records an acknowledged write.
     fn acknowledged(&self, receipt: &Receipt, sent_us: u64, at_us: u64) {
         self.gaps.lock().acknowledged(receipt.shard.0, ack_of(receipt, sent_us, at_us));
     }
@@ -127,7 +125,7 @@ impl Shared {
     /// Records a failed request and returns whether it may have been applied.
     fn failed(&self, what: &str, error: &Error) -> bool {
         let is_in_doubt = error.may_have_applied != MayHaveApplied::No;
-        let counter = if is_in_doubt { &self.unknown } else { &self.refused };
+        let counter = if is_in_doubt { &self.unknown } else { &self.rejected };
         if counter.fetch_add(1, Ordering::Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{what} failed: {error} (may have applied: {:?})", error.may_have_applied);
         }
@@ -280,16 +278,16 @@ impl Worker {
             (registers, (0..key_set.counters.len()).map(|slot| key_set.counter(slot)).collect())
         };
         for (keys, is_register) in [(registers, true), (counters, false)] {
-            for (part, some) in keys.chunks(READ_BATCH_KEYS).enumerate() {
-                let found = reader.multi_get(some.to_vec()).deadline(READY).await?;
+            for (part, batch) in keys.chunks(READ_BATCH_KEYS).enumerate() {
+                let found = reader.multi_get(batch.to_vec()).deadline(READY).await?;
                 ensure!(
-                    found.len() == some.len(),
+                    found.len() == batch.len(),
                     "got {} results for {} keys",
                     found.len(),
-                    some.len()
+                    batch.len()
                 );
                 let mut key_set = self.key_set.lock();
-                for (at, (key, found)) in some.iter().zip(found).enumerate() {
+                for (at, (key, found)) in batch.iter().zip(found).enumerate() {
                     let slot = part * READ_BATCH_KEYS + at;
                     let value = found.value.as_deref();
                     let verdict = if is_register {
@@ -312,7 +310,7 @@ pub(super) struct Stats {
     pub(super) calls: u64,
     pub(super) retries: u64,
     /// Failed and definitely not applied.
-    pub(super) refused: u64,
+    pub(super) rejected: u64,
     /// Failed with an unknown outcome.
     pub(super) unknown: u64,
     /// The highest request latency.
@@ -352,7 +350,7 @@ impl Load {
             probed: Mutex::default(),
             longest_us: AtomicU64::new(0),
             anomalies: Mutex::default(),
-            refused: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         });
         let mut workers = Vec::new();
@@ -376,13 +374,13 @@ impl Load {
         let first_writes = workers.iter().map(Worker::preload);
         futures_util::future::try_join_all(first_writes).await?;
         let probes = if options.kills.is_empty() {
-            Probe::of_each_group(cluster, &table, &shared).await?
+            Probe::for_each_group(cluster, &table, &shared).await?
         } else {
             Vec::new()
         };
         let keys = options.keys + options.clients * COUNTERS as u64 + probes.len() as u64;
         let mut load = Self { workers, probes, shared, keys, before: (0, 0), client_tasks: None };
-        load.before = load.taken();
+        load.before = load.call_totals();
         Ok(load)
     }
 
@@ -494,18 +492,18 @@ impl Load {
     }
 
     pub(super) fn stats(&self) -> Stats {
-        let (calls, retries) = self.taken();
+        let (calls, retries) = self.call_totals();
         Stats {
             calls: calls - self.before.0,
             retries: retries - self.before.1,
-            refused: self.shared.refused.load(Ordering::Relaxed),
+            rejected: self.shared.rejected.load(Ordering::Relaxed),
             unknown: self.shared.unknown.load(Ordering::Relaxed),
             longest: Duration::from_micros(self.shared.longest_us.load(Ordering::Relaxed)),
         }
     }
 
     /// Total calls and retries of all clients.
-    fn taken(&self) -> (u64, u64) {
+    fn call_totals(&self) -> (u64, u64) {
         let stats = self.workers.iter().map(|worker| worker.client.stats());
         stats.fold((0, 0), |(calls, retries), it| (calls + it.calls, retries + it.retries))
     }

@@ -139,7 +139,6 @@ pub(super) struct Anomalies {
     pub(super) examples: Vec<String>,
 }
 
-/// Maximum number of examples to keep.
 const MAX_EXAMPLES: usize = 10;
 
 impl Anomalies {
@@ -172,10 +171,10 @@ mod tests {
         register.acknowledged(first);
         let unknown = register.begin();
         register.record_unknown(unknown);
-        let refused = register.begin();
-        assert_eq!((first, unknown, refused), (1, 2, 3));
+        let rejected = register.begin();
+        assert_eq!((first, unknown, rejected), (1, 2, 3));
         assert_eq!(register.check(Some(first)), Verdict::Correct);
-        assert_eq!(register.check(Some(refused)), Verdict::Wrong);
+        assert_eq!(register.check(Some(rejected)), Verdict::Wrong);
         assert_eq!(register.check(None), Verdict::Lost);
         assert_eq!(register.check(Some(unknown)), Verdict::Correct);
         assert_eq!(

@@ -128,7 +128,7 @@ pub(super) struct Traffic {
     /// Counter values at the start of the run.
     before: Bytes,
     /// Final counter values of the nodes that have left.
-    gone: Bytes,
+    departed: Bytes,
     /// The groups before the current step.
     sizes: GroupSizes,
     live_bytes: u64,
@@ -138,11 +138,11 @@ impl Traffic {
     /// Starts tracking from the current counter values of `nodes`.
     pub(super) async fn begin(cluster: &Cluster, nodes: &[u32]) -> Result<Self> {
         let (before, sizes) = (read(cluster, nodes).await?, fetch_sizes(cluster).await?);
-        Ok(Self { before, gone: Bytes::default(), sizes, live_bytes: 0 })
+        Ok(Self { before, departed: Bytes::default(), sizes, live_bytes: 0 })
     }
 
     /// Call this after each step, once all moves have finished.
-    pub(super) async fn step_over(&mut self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn finish_step(&mut self, cluster: &Cluster) -> Result<()> {
         let after = fetch_sizes(cluster).await?;
         self.live_bytes += self.sizes.copied_by(&after);
         self.sizes = after;
@@ -156,13 +156,13 @@ impl Traffic {
 
     /// Saves the counters of a node that is about to leave.
     pub(super) async fn leaves(&mut self, cluster: &Cluster, node: u32) -> Result<()> {
-        self.gone = self.gone + read(cluster, &[node]).await?;
+        self.departed = self.departed + read(cluster, &[node]).await?;
         Ok(())
     }
 
     /// Returns the traffic since the start. `nodes` are the current nodes.
-    pub(super) async fn so_far(&self, cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
-        Ok(read(cluster, nodes).await? + self.gone - self.before)
+    pub(super) async fn since_start(&self, cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
+        Ok(read(cluster, nodes).await? + self.departed - self.before)
     }
 }
 
@@ -230,11 +230,14 @@ mod tests {
     #[test]
     fn limit_is_a_quarter_more_than_needed() {
         let needed = Bytes { state_needed: 900, log_needed: 100, ..Bytes::default() };
-        let just = Bytes { state_sent: 1_200, log_sent: 50, ..needed };
-        assert!(just.are_in_bounds());
-        assert!(!Bytes { log_sent: 51, ..just }.are_in_bounds());
+        let at_limit = Bytes { state_sent: 1_200, log_sent: 50, ..needed };
+        assert!(at_limit.are_in_bounds());
+        assert!(!Bytes { log_sent: 51, ..at_limit }.are_in_bounds());
         assert!(!Bytes::default().are_in_bounds(), "empty counters should not pass");
-        assert_eq!(just + needed - needed, just);
-        assert!(just.to_string().ends_with("1000 needed (900 + 100): 1.250 times"), "{just}");
+        assert_eq!(at_limit + needed - needed, at_limit);
+        assert!(
+            at_limit.to_string().ends_with("1000 needed (900 + 100): 1.250 times"),
+            "{at_limit}"
+        );
     }
 }

@@ -1,8 +1,6 @@
-//! Probes write one key per group continuously, to measure directly how long writes are unavailable during a leader
-//! change.
+//! Probes write one key per group continuously, to measure how long a leader change blocks writes.
 //!
-//! Their failures count like those of any other request (see [`super`]), and their final values are checked like
-//! registers.
+//! Their failures count like any other request's (see [`super`]), and their final values are checked like registers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +24,7 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Creates one probe per group and writes its key once. Fails if no key is found for a group.
-    pub(super) async fn of_each_group(
+    pub(super) async fn for_each_group(
         cluster: &Cluster,
         table: &RoutingTable,
         shared: &Arc<Shared>,
