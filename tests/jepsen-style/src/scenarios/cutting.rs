@@ -12,15 +12,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
 
 use annulus_runtime::{Listener, Network, Random, Stream};
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::breakable::{BreakPolicy, BreakableStream};
 use super::http2::Messages;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,16 +91,14 @@ impl Network for CuttingNetwork {
             let left = usize::try_from(self.random.below(self.max_bytes) + 1).unwrap_or(1);
             let messages = direction.messages();
             let cuts = Arc::clone(&self.cuts);
-            Ok(Box::new(CuttingStream { inner: Some(inner), direction, left, messages, cuts })
-                as Stream)
+            let limit = ByteLimit { direction, left, messages, cuts };
+            Ok(Box::new(BreakableStream::new(inner, limit)) as Stream)
         })
     }
 }
 
-/// A connection that is cut when its byte limit is reached.
-struct CuttingStream {
-    /// `None` after the cut.
-    inner: Option<Stream>,
+/// Cuts a connection after a number of bytes in one direction.
+struct ByteLimit {
     direction: Direction,
     /// Bytes that may still pass in `direction`.
     left: usize,
@@ -111,70 +107,31 @@ struct CuttingStream {
     cuts: Arc<Cuts>,
 }
 
-fn reset() -> io::Error {
-    io::ErrorKind::ConnectionReset.into()
-}
-
-impl CuttingStream {
-    /// Accounts for bytes that have passed, and cuts the connection at the limit.
-    fn advance(&mut self, bytes: &[u8]) {
+impl ByteLimit {
+    /// Accounts for bytes that have passed. Returns `true` and counts a cut if the limit is reached.
+    fn advance(&mut self, bytes: &[u8]) -> bool {
         self.messages.take(bytes);
         self.left -= bytes.len();
         if self.left == 0 {
-            self.inner = None;
             self.cuts.add(self.direction, self.messages.is_mid_shared_message());
         }
+        self.left == 0
     }
 }
 
-impl AsyncRead for CuttingStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        let Some(inner) = &mut this.inner else { return Poll::Ready(Err(reset())) };
-        let before = buf.filled().len();
-        ready!(Pin::new(inner).poll_read(cx, buf))?;
-        if this.direction == Direction::ToClient {
-            let kept = (buf.filled().len() - before).min(this.left);
-            buf.set_filled(before + kept);
-            this.advance(&buf.filled()[before..]);
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for CuttingStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let Some(inner) = &mut this.inner else { return Poll::Ready(Err(reset())) };
-        if this.direction == Direction::ToClient {
-            return Pin::new(inner).poll_write(cx, bytes);
-        }
-        let bytes = &bytes[..bytes.len().min(this.left)];
-        let wrote = ready!(Pin::new(inner).poll_write(cx, bytes))?;
-        this.advance(&bytes[..wrote]);
-        Poll::Ready(Ok(wrote))
+impl BreakPolicy for ByteLimit {
+    fn on_read(&mut self, bytes: &[u8]) -> Option<usize> {
+        let allowed = bytes.len().min(self.left);
+        (self.direction == Direction::ToClient && self.advance(&bytes[..allowed]))
+            .then_some(allowed)
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().inner {
-            Some(inner) => Pin::new(inner).poll_flush(cx),
-            None => Poll::Ready(Err(reset())),
-        }
+    fn write_limit(&self) -> usize {
+        if self.direction == Direction::ToNode { self.left } else { usize::MAX }
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().inner {
-            Some(inner) => Pin::new(inner).poll_shutdown(cx),
-            None => Poll::Ready(Ok(())),
-        }
+    fn on_write(&mut self, bytes: &[u8]) -> bool {
+        self.direction == Direction::ToNode && self.advance(bytes)
     }
 }
 
@@ -198,9 +155,9 @@ mod tests {
         direction: Direction,
         left: usize,
         cuts: &Arc<Cuts>,
-    ) -> CuttingStream {
+    ) -> BreakableStream<ByteLimit> {
         let (messages, cuts) = (direction.messages(), Arc::clone(cuts));
-        CuttingStream { inner: Some(Box::new(inner)), direction, left, messages, cuts }
+        BreakableStream::new(Box::new(inner), ByteLimit { direction, left, messages, cuts })
     }
 
     #[tokio::test]

@@ -12,15 +12,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
 
 use annulus_runtime::{Listener, Network, Random, Stream};
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::breakable::{BreakPolicy, BreakableStream};
 use super::http2::Messages;
 
 /// Counts replies and losses across all networks that share it.
@@ -95,68 +93,22 @@ impl Network for LossyNetwork {
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let inner = self.inner.connect(addr).await?;
-            let policy = self.policy.clone();
-            let stream = LossyStream { inner: Some(inner), messages: Messages::default(), policy };
-            Ok(Box::new(stream) as Stream)
+            let dropper =
+                ReplyDropper { messages: Messages::default(), policy: self.policy.clone() };
+            Ok(Box::new(BreakableStream::new(inner, dropper)) as Stream)
         })
     }
 }
 
-/// A connection that may break at a reply.
-struct LossyStream {
-    /// `None` once the connection is broken.
-    inner: Option<Stream>,
+/// Breaks a connection just before the body of a lost reply.
+struct ReplyDropper {
     messages: Messages,
     policy: LossPolicy,
 }
 
-fn broken() -> io::Error {
-    io::ErrorKind::ConnectionReset.into()
-}
-
-impl AsyncRead for LossyStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        let Some(inner) = &mut this.inner else { return Poll::Ready(Err(broken())) };
-        let before = buf.filled().len();
-        ready!(Pin::new(inner).poll_read(cx, buf))?;
-        let replies = this.messages.take(&buf.filled()[before..]);
-        if let Some(kept) = replies.into_iter().find(|_| this.policy.loses()) {
-            this.inner = None;
-            buf.set_filled(before + kept);
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for LossyStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().inner {
-            Some(inner) => Pin::new(inner).poll_write(cx, bytes),
-            None => Poll::Ready(Err(broken())),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().inner {
-            Some(inner) => Pin::new(inner).poll_flush(cx),
-            None => Poll::Ready(Err(broken())),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().inner {
-            Some(inner) => Pin::new(inner).poll_shutdown(cx),
-            None => Poll::Ready(Ok(())),
-        }
+impl BreakPolicy for ReplyDropper {
+    fn on_read(&mut self, bytes: &[u8]) -> Option<usize> {
+        self.messages.take(bytes).into_iter().find(|_| self.policy.loses())
     }
 }
 
@@ -166,10 +118,16 @@ mod tests {
     use crate::scenarios::http2::tests::conversation;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    fn stream(inner: tokio::io::DuplexStream, losses: &Arc<Losses>) -> LossyStream {
+    fn stream(
+        inner: tokio::io::DuplexStream,
+        losses: &Arc<Losses>,
+    ) -> BreakableStream<ReplyDropper> {
         let policy =
             LossPolicy { random: Random::seeded(1), one_in: 1, losses: Arc::clone(losses) };
-        LossyStream { inner: Some(Box::new(inner)), messages: Messages::default(), policy }
+        BreakableStream::new(
+            Box::new(inner),
+            ReplyDropper { messages: Messages::default(), policy },
+        )
     }
 
     #[tokio::test]

@@ -10,12 +10,14 @@
 //! - [`wire`]: a network that blocks addresses and records sent bytes.
 //! - [`lossy`]: a network that drops replies.
 //! - [`cutting`]: a network that cuts connections mid-message.
+//! - `breakable`: the connection type behind `lossy` and `cutting`.
 //! - [`steady`]: a load that verifies every response.
 //! - [`flood`]: puts at full speed.
 //! - `open_loop`: operations at a fixed rate.
 //! - `counters`: increments that must apply exactly once.
 //! - `replicas`: the actual and the assigned replicas of a node.
 
+mod breakable;
 pub mod containers;
 mod counters;
 pub mod cuts;
