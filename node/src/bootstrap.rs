@@ -42,7 +42,7 @@ use crate::control::replicas::FIRST_ERA;
 /// The timeout for connecting to a peer, and again for the call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Generates a random 21-bit manager incarnation (H5). Never returns 0, which means "unknown".
+/// Generates the random 21-bit id (incarnation) of a new manager (H5). Never returns 0, which means "unknown".
 pub(crate) fn random_incarnation(node: &Node) -> u32 {
     let others = node.env.random.below((1 << 21) - 1);
     1 + u32::try_from(others).unwrap_or(0)
@@ -52,7 +52,7 @@ async fn peer(node: &Node, addr: &str) -> Result<PeerClient<Channel>, Error> {
     let connecting = annulus_peers::channel(&node.env, addr);
     match tokio::time::timeout(CALL_TIMEOUT, connecting).await {
         Ok(Ok(channel)) => Ok(PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES)),
-        Ok(Err(_)) | Err(_) => Err(Error::not_ready(format!("no node answers at {addr}"))),
+        Ok(Err(_)) | Err(_) => Err(Error::not_ready(format!("cannot connect to a node at {addr}"))),
     }
 }
 
@@ -63,7 +63,7 @@ async fn with_timeout<T>(
     match tokio::time::timeout(CALL_TIMEOUT, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(error_of(&status)),
-        Err(_) => Err(Error::not_ready(format!("the node at {addr} does not answer"))),
+        Err(_) => Err(Error::not_ready(format!("the request to the node at {addr} timed out"))),
     }
 }
 
@@ -101,10 +101,9 @@ pub(crate) async fn init(
             return Ok(v1::InitReply { cluster_id, created: false });
         }
         let plan = build_plan(node, request).await?;
-        node.data_dir
-            .lock()
-            .store_plan(&plan)
-            .map_err(|error| Error::not_ready(format!("storing the plan: {error}")))?;
+        node.data_dir.lock().store_plan(&plan).map_err(|error| {
+            Error::not_ready(format!("cannot store the bootstrap plan: {error}"))
+        })?;
         plan
     };
     execute_plan(node, &plan).await?;
@@ -128,7 +127,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
             return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
         }
         let Some(info) = reply.info else {
-            return Err(Error::not_ready("a node did not identify itself"));
+            return Err(Error::not_ready("a node in the join list did not report its id"));
         };
         let id = info.id;
         let planned = v1::PlannedNode { info: Some(info), incarnation: reply.incarnation };
@@ -136,7 +135,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
             .insert(id, planned.clone())
             .filter(|duplicate| duplicate.incarnation != planned.incarnation);
         if duplicate.is_some() {
-            return Err(Error::bad_request("join", format!("two nodes have the id {id}")));
+            return Err(Error::bad_request("join", format!("two nodes have id {id}; change one")));
         }
     }
     let plan = v1::Plan {
@@ -153,7 +152,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
     Ok(plan)
 }
 
-/// Runs steps 2 and 3 of the bootstrap. Idempotent.
+/// Assigns the planned nodes to the cluster and creates the manager group (bootstrap steps 2 and 3). Idempotent.
 async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
     let nodes: Vec<NodeInfo> =
         plan.nodes.iter().filter_map(|planned| planned.info.clone()).map(NodeInfo::from).collect();
@@ -173,7 +172,7 @@ async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
             v1::MemberRoute::from(&MemberRoute { node: *node, replica: *replica, role })
         })
         .collect();
-    // Create the initialising replica last, because the others must exist to vote for it.
+    // Create the replica that initialises the group last, because the others must exist to vote for it.
     for (position, (replica, member)) in replicas.iter().enumerate().rev() {
         let Some(info) = nodes.iter().find(|info| info.id == *member) else { continue };
         let mut client = peer(node, &info.peer_addr).await?;
@@ -234,7 +233,7 @@ pub(crate) async fn find_cluster_to_join(node: &Node) -> Result<Option<ClusterId
     let members = reply.into_iter().filter(|reply| reply.cluster_id.as_ref() == cluster.0);
     let members: Vec<(NodeInfo, u64)> =
         members.filter_map(|reply| Some((reply.info?.into(), reply.features))).collect();
-    // A member with this node's id is its previous incarnation or a misconfiguration. The manager decides which.
+    // Skip a member with this node's id: it is either an old data directory of this node or a misconfiguration.
     for (info, _) in members.iter().filter(|(info, _)| info.id != node.info.id) {
         node.book.record_self_reported(info.clone());
     }
@@ -271,10 +270,9 @@ pub(crate) async fn found(node: &Arc<Node>, request: v1::FoundRequest) -> Result
         .lock()
         .check_incarnation(request.node, planned_incarnation(&plan, request.node))?;
     if node.data_dir.lock().plan().is_none() {
-        node.data_dir
-            .lock()
-            .store_plan(&plan)
-            .map_err(|error| Error::not_ready(format!("storing the plan: {error}")))?;
+        node.data_dir.lock().store_plan(&plan).map_err(|error| {
+            Error::not_ready(format!("cannot store the bootstrap plan: {error}"))
+        })?;
     }
     for planned in &plan.nodes {
         if let Some(info) = &planned.info {

@@ -23,12 +23,12 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::relay;
 
-/// The pseudo address of a node. Advertised client addresses are unsuitable because they may not be unique.
+/// Returns a placeholder address built from the node id, because advertised client addresses may not be unique.
 fn name_of(node: NodeId) -> String {
     format!("node-{}:0", node.0)
 }
 
-/// Resolves pseudo addresses on every connect, because a node may restart with another address or release.
+/// Resolves placeholder addresses on every connect, because a node may restart with another address or release.
 struct ByNodeId {
     env: Env,
     host: Weak<Host>,
@@ -88,7 +88,7 @@ impl Forwarder {
                 let reason = "this node has not received the routing table yet".to_owned();
                 return Err(Error::not_ready(reason).into());
             };
-            // The first reply determines the client's cluster id, so use only verified peer addresses.
+            // The client adopts the cluster id of its first reply, so use only verified peer addresses.
             let own = host.options().own.info.id;
             let is_verified = |id: &NodeId| {
                 host.abilities(*id).is_some_and(|it| it.features & PEER_FORWARDING != 0)

@@ -70,7 +70,7 @@ mod tests {
             let now_us = second * 1_000_000;
             assert!(
                 !detector.is_stuck(Some(second / 20 + 1), now_us),
-                "the writer is making progress"
+                "a writer that makes progress must not be reported as stalled"
             );
         }
         assert!(!detector.is_stuck(None, 200_000_000) && !detector.is_stuck(None, 300_000_000));

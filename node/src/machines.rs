@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 pub(crate) struct Machines {
     shard_machine: Mutex<BTreeMap<GroupId, Arc<ShardMachine>>>,
     manager_machine: Mutex<Option<Arc<ManagerMachine>>>,
-    /// The manager running on this node's replica of the manager group.
+    /// The manager running on this node, with the id of the replica that it runs on.
     manager_handle: Mutex<Option<(ReplicaId, Arc<Manager>)>>,
 }
 

@@ -31,11 +31,11 @@ pub struct Node {
     pub(crate) book: Arc<AddressBook>,
     pub(crate) serving: Arc<ServingCell>,
     pub(crate) health: tonic_health::server::HealthReporter,
-    /// Holds the log until the Raft host starts and takes it.
+    /// Holds the write-ahead log until the Raft host starts and takes it.
     pub(crate) log: Mutex<Option<(Wal, Writer)>>,
     /// Serializes bootstrap, adoption, replica creation and routing table updates.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
-    /// The highest fences of the accepted manager commands.
+    /// The highest fencing tokens accepted from the manager, used to reject stale commands.
     pub(crate) fences: Arc<Fences>,
     pub(crate) running: Arc<RunningCommands>,
     pub(crate) sizes: Sizes,
@@ -44,7 +44,7 @@ pub struct Node {
     pub(crate) machines: Machines,
     /// Whether startup has tried to open every stored replica.
     pub(crate) has_opened_replicas: AtomicBool,
-    /// Readiness is waiting for replicas to catch up after the start.
+    /// Whether the node is unready because its replicas are still catching up after startup.
     pub(crate) is_catching_up: AtomicBool,
     /// Whether a graceful shutdown has started.
     pub(crate) is_leaving: AtomicBool,

@@ -52,7 +52,7 @@ pub struct Options {
     pub log_driver: Arc<dyn LogDriver>,
     /// The minimum interval between background replica comparisons; `None` disables them.
     pub verify_interval: Option<Duration>,
-    /// For fault injection: the maximum random delay before this node applies entries as a leader. Zero disables it.
+    /// For fault injection: the maximum random delay before this node, as leader, applies log entries. 0 disables it.
     pub slow_apply: Duration,
     /// The highest state machine version that this node lets the cluster upgrade to.
     pub target_machine_version: u16,

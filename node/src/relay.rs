@@ -54,7 +54,7 @@ pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<Stri
     if let Some(abilities) = host.abilities(node) {
         return Some(address(&info, abilities.features).to_owned());
     }
-    // Nodes that share no group have no link, so ask the node for its features.
+    // Nodes that share no group are not connected, so ask the node which features it supports.
     let channel = annulus_peers::channel(env, &info.peer_addr).await.ok()?;
     let reply = PeerClient::new(channel).describe(v1::DescribeRequest {}).await.ok()?.into_inner();
     let is_expected_node =
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_address_is_used_only_with_the_forwarding_feature() {
+    fn requests_go_to_the_peer_address_only_if_the_node_supports_forwarding() {
         let info = NodeInfo { addr: "a:1".into(), peer_addr: "a:2".into(), ..NodeInfo::default() };
         assert_eq!(address(&info, !PEER_FORWARDING), "a:1");
         assert_eq!(address(&info, annulus_peers::Capabilities::OWN.features), "a:2");

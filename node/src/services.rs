@@ -35,7 +35,7 @@ const MAX_PENDING_RESETS: usize = 1_024;
 
 /// An idle connection is pinged at this interval, and closed if the ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-/// On a slow link the ping queues behind a reply, so interval and timeout add up to the maximum deadline.
+/// A ping can queue behind a slow reply, so this timeout plus the ping interval equals the maximum request deadline.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Node {
@@ -86,7 +86,7 @@ impl Node {
             .add_service(admin.clone())
             .add_service(health.accept_compressed(Gzip))
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
-            // Many tools support only this version of reflection.
+            // Also serve the older `v1alpha` gRPC reflection, because many tools support only that version.
             .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
         let clients_in = incoming(client, Some(client_room()), ReplyBudget::new(reply_bytes));
         let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
@@ -103,7 +103,7 @@ impl Node {
             .add_service(InterceptedService::new(routes, reject_non_nodes))
             .add_service(InterceptedService::new(admin, reject_non_nodes))
             .add_service(peers);
-        // A separate budget: with a shared one, nodes that forward reads to each other could deadlock.
+        // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
         let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));
         let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
@@ -130,7 +130,7 @@ impl Node {
     }
 }
 
-/// Keeps a reply charged to its budget until the transport has written it.
+/// Counts a reply against the reply memory budget until the transport has written it.
 fn charge_frames(mut response: Response<Body>) -> Response<Body> {
     let Some(unsent) = response.extensions_mut().remove::<Unsent>() else { return response };
     response.map(|body| {

@@ -12,7 +12,7 @@ use annulus_runtime::Env;
 
 use crate::{Node, Options};
 
-/// Short enough for a disk that fills at a few hundred megabytes per second.
+/// The interval between free space checks, short enough for a disk that fills at a few hundred megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
 const COMPACTION_BYTES: u64 = 768 << 20;
@@ -32,8 +32,8 @@ fn reserve(options: &Options, total: u64) -> u64 {
     needed.min(total / 4)
 }
 
-/// Classifies the free space. Moving to a better level requires about an eighth more than its threshold, so that the
-/// level does not flap with every write.
+/// Classifies the free space. Leaving a low-space state requires about an eighth more than its threshold, so that the
+/// state does not flap with every write.
 fn classify(was: DiskSpace, free: u64, reserve: u64) -> DiskSpace {
     let level_for = |free: u64| match free {
         free if free < reserve / 4 => DiskSpace::None,
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn reclaims_when_enough_was_deleted_and_live_data_fits() {
+    fn space_is_reclaimed_when_enough_was_deleted_and_the_live_data_fits() {
         let mut schedule = ReclaimSchedule::default();
         assert!(schedule.is_due(100, 200, 0) && !schedule.is_due(100, 110, 0));
         schedule.last = Some((160, 5));

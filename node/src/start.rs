@@ -35,7 +35,7 @@ const MAX_LOCK_RETRIES: u32 = 25;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The time that a stopping node waits for its tasks, which include connections that clients keep open.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shorter wait after a component has failed and nothing can be served any more.
+/// Replaces `SHUTDOWN_TIMEOUT` after a component has failed, when nothing can be served any more.
 const SHUTDOWN_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(200);
 /// The interval between sweeps for unreferenced data.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -265,7 +265,7 @@ fn advertised_addr(advertised: &str, bound: SocketAddr) -> String {
     bound.to_string()
 }
 
-/// Returns the address to advertise for another port. A wildcard listen address gets the advertised host.
+/// Returns the address to advertise for `bound`, replacing a wildcard IP with the host of `advertised_addr`.
 fn sibling_addr(advertised_addr: &str, bound: SocketAddr) -> String {
     match advertised_addr.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),

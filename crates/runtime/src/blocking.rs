@@ -36,7 +36,7 @@ impl Blocking {
             Self::Aside => spawn_blocking(work).await,
             Self::Inline => {
                 let done = work();
-                // Let other tasks run between two jobs.
+                // Yield so that other tasks can run between two inline jobs.
                 yield_now().await;
                 Ok(done)
             }
@@ -51,7 +51,7 @@ impl Blocking {
         self.run(work).await.map_err(io::Error::other).flatten()
     }
 
-    /// Runs `work` without waiting for it. Runs it synchronously if inline or outside a runtime.
+    /// Runs `work` in the background. With `Inline`, or outside a runtime, it runs before this call returns.
     pub fn run_detached(self, work: impl FnOnce() + Send + 'static) {
         match Handle::try_current() {
             Ok(runtime) if self == Self::Aside => drop(runtime.spawn_blocking(work)),

@@ -1,6 +1,6 @@
 //! Three clocks, each with its own purpose:
 //!
-//! - *Monotonic* time drives timers and a leader's group time (W5). It stops while the machine is suspended.
+//! - *Monotonic* time drives timers and each group's replicated clock (W5). It stops while the machine is suspended.
 //! - *Boot time* measures leader leases and staleness bounds (R1, R4). It keeps running during suspend.
 //! - *Wall* time is only displayed, and never used for decisions.
 //!
@@ -120,7 +120,7 @@ impl Clock {
 
 fn kernel_us(id: os::ClockId) -> u64 {
     let (seconds, nanos) = os::read(id);
-    // Both parts are non-negative for these clocks.
+    // Seconds and nanoseconds are never negative for these clocks.
     u64::try_from(seconds).unwrap_or(0) * 1_000_000 + u64::try_from(nanos).unwrap_or(0) / 1000
 }
 
@@ -145,9 +145,9 @@ mod os {
 mod os {
     pub use nix::time::ClockId;
 
-    /// Stops during sleep, like tokio's timers.
+    /// Stops while the machine is suspended, like tokio's timers.
     pub const MONOTONIC: ClockId = ClockId::from_raw(nix::libc::CLOCK_UPTIME_RAW);
-    /// Counts through sleep, unlike the Linux clock of the same name.
+    /// Keeps running while the machine is suspended, unlike the Linux clock of the same name.
     pub const BOOT: ClockId = ClockId::from_raw(nix::libc::CLOCK_MONOTONIC_RAW);
     pub const WALL: ClockId = ClockId::CLOCK_REALTIME;
 

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-/// Long enough for any network. Callers that need a shorter timeout apply their own.
+/// The timeout of one connection attempt. Callers that need a shorter timeout apply their own.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_does_not_block_others() {
+    async fn an_unresponsive_address_does_not_block_the_other_addresses() {
         let (connected, took) = dial(&[1, 2, 1, 7, 8]).await;
         assert_eq!((connected.unwrap(), took), (7, 2 * STAGGER_DELAY));
         let (connected, took) = dial(&[2, 8]).await;

@@ -27,7 +27,6 @@ pub trait DiskFile: Send + Sync + Debug {
     }
 }
 
-/// The mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
     /// Opens an existing file read-only.
@@ -78,7 +77,7 @@ pub fn read_file(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
     if len > limit {
-        let message = format!("{} has {len} bytes, limit {limit}", path.display());
+        let message = format!("{} has {len} bytes, over the limit of {limit}", path.display());
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut data = vec![0; usize::try_from(len).map_err(io::Error::other)?];
@@ -109,7 +108,7 @@ pub fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         let parent_dir =
             if parent_dir.as_os_str().is_empty() { Path::new(".") } else { parent_dir };
         match disk.sync_dir(parent_dir) {
-            // The directory belongs to another user, or its file system cannot sync directories.
+            // Skip a directory that belongs to another user, or whose file system cannot sync directories.
             Err(error) if may_not_be_synced(&error) => {}
             synced => synced?,
         }
@@ -166,7 +165,7 @@ impl Disk for RealDisk {
     fn read_ahead(&self, path: &Path, bytes: u64) {
         use rustix::fs::{Advice, fadvise};
         if let Ok(file) = std::fs::File::open(path) {
-            // This is only a hint. The actual read reports any error.
+            // Ignore errors, because read-ahead is only a hint. The actual read reports them.
             let _ = fadvise(file, 0, std::num::NonZero::new(bytes), Advice::WillNeed);
         }
     }
@@ -252,7 +251,7 @@ impl Disk for RealDisk {
     }
 }
 
-// Names from earlier releases.
+// Aliases that keep the names of earlier releases working.
 #[doc(hidden)]
 pub use self::create_dir_durably as create_folder;
 

@@ -71,7 +71,7 @@ impl Tasks {
         self.spawn(name, OnEnd::StopNode, async move {
             tokio::select! {
                 () = task => {}
-                // Also resolves if the sender is dropped.
+                // `wait_for` also returns if the shutdown channel is closed.
                 _ = stop.wait_for(Option::is_some) => {}
             }
         });
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn critical_task_exit_stops_the_node() {
+    async fn the_node_stops_when_a_critical_task_exits() {
         let tasks = Tasks::new();
         tasks.spawn("bystander", OnEnd::Ignore, async {});
         tasks.spawn("vital", OnEnd::StopNode, async {});
@@ -202,11 +202,11 @@ mod tests {
         tasks.wind_down(Duration::from_secs(3600)).await;
         assert!(started.elapsed() < Duration::from_secs(1));
         tasks.spawn_until_stop("early", async {});
-        assert_eq!(tasks.stop_requested().await, "enough", "the first reason is kept");
+        assert_eq!(tasks.stop_requested().await, "enough", "the first stop reason is kept");
     }
 
     #[tokio::test]
-    async fn dropping_the_owner_aborts_its_tasks() {
+    async fn dropping_the_task_set_aborts_its_tasks() {
         let (alive, mut gone) = tokio::sync::oneshot::channel::<()>();
         let tasks = Tasks::new();
         tasks.spawn("forever", OnEnd::Ignore, async move {

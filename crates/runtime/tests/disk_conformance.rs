@@ -61,7 +61,7 @@ fn reads_show_earlier_writes(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let other = disk.open(&dir.join("file"), Open::Read)?;
     let mut expected: Vec<u8> = (0..=255).cycle().take(5000).collect();
     file.write_all_at(&expected, 0)?;
-    // Write within a sector, across several sectors, and zero bytes.
+    // Cover a write within one sector, a write across several sectors, and an empty write.
     for (offset, data) in [(700_usize, vec![1_u8; 20]), (1000, vec![2; 2000]), (3, vec![])] {
         file.write_all_at(&data, offset as u64)?;
         expected[offset..offset + data.len()].copy_from_slice(&data);
@@ -166,7 +166,7 @@ fn rename_replaces_the_target(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let replaced = disk.open(&to, Open::Read)?;
     disk.rename(&from, &to)?;
     assert_eq!(read_file(disk, &to, 10)?, b"new");
-    assert_eq!(replaced.len()?, 7, "an open handle keeps the replaced file");
+    assert_eq!(replaced.len()?, 7, "an open handle must still refer to the replaced file");
     assert_eq!(disk.list(dir)?, ["folder"]);
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! and how the caller can recover.
 //!
 //! Invariant (W4): `may_have_applied` describes *one attempt*. [`MayHaveApplied::No`] is a guarantee: it is set only if
-//! the entry cannot have reached any log, or if the log proves that it will never be applied. A client that retries
+//! the operation cannot have reached any log, or if the log proves that it will never be applied. A client that retries
 //! combines its attempts with [`MayHaveApplied::and_then`].
 
 use std::fmt;
@@ -42,10 +42,8 @@ impl MayHaveApplied {
     }
 }
 
-/// The cause of an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// This replica is not the leader of its group.
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -60,11 +58,11 @@ pub enum ErrorKind {
         /// The destination node.
         to: Option<NodeId>,
     },
-    /// No majority confirmed within the deadline.
+    /// No majority of the replicas responded within the deadline.
     NoQuorum,
     /// The operation was proposed, but its outcome is unknown.
     OutcomeUnknown,
-    /// A queue is full.
+    /// A request queue on the node is full.
     Overloaded,
     /// The replica's data may be staler than the request allows.
     TooStale {
@@ -80,10 +78,10 @@ pub enum ErrorKind {
     },
     /// The fencing token does not match that of the lock.
     Fenced {
-        /// The current token.
+        /// The lock's current fencing token.
         current: Option<Revision>,
     },
-    /// The shard does not know the writer, because it has expired or was closed.
+    /// The shard does not know the writer (client session), because it has expired or was closed.
     WriterExpired,
     /// The operation id was used for a different mutation, or its result was already acknowledged.
     OpIdReused,
@@ -91,7 +89,7 @@ pub enum ErrorKind {
     HistoryLost,
     /// The requested position is older than the retained history.
     Compacted {
-        /// The oldest retained position.
+        /// The oldest revision that is still retained.
         oldest: Revision,
     },
     /// The watcher fell behind.
@@ -100,17 +98,17 @@ pub enum ErrorKind {
         resume: String,
     },
     /// The node or replica cannot serve the request yet.
-    NotReady { reason: String },
+    NotReady {
+        reason: String,
+    },
     /// The shard has halted on corruption that no other replica can repair.
     ShardHalted {
-        /// The corrupt file.
         file: String,
         /// The byte offset of the corruption.
         offset: u64,
     },
     /// A majority of the group is low on disk space.
     DiskFull,
-    /// The request is invalid.
     BadRequest {
         /// The wire name of the invalid field.
         field: String,
@@ -124,14 +122,11 @@ pub enum ErrorKind {
     },
     /// This node does not support the protocol version.
     UnsupportedVersion,
-    /// The deadline expired.
     DeadlineExceeded {
         /// The stage that the request had reached.
         stage: String,
     },
-    /// The caller cancelled the request.
     Cancelled,
-    /// The caller is not authenticated.
     Unauthenticated,
     /// The caller is not authorized.
     Forbidden,
@@ -185,17 +180,17 @@ impl fmt::Display for ErrorKind {
             Self::NotLeader { leader: Some(node) } => {
                 write!(f, "not the leader; the leader is node {node}")
             }
-            Self::NotLeader { leader: None } => f.write_str("no leader is known here"),
-            Self::StaleRoute { .. } => f.write_str("the shard is not served here"),
+            Self::NotLeader { leader: None } => f.write_str("this node does not know the leader"),
+            Self::StaleRoute { .. } => f.write_str("this node does not serve the shard"),
             Self::Moving { .. } => f.write_str("the shard is moving to another group"),
             Self::NoQuorum => f.write_str("no majority of replicas answered in time"),
             Self::OutcomeUnknown => f.write_str("the outcome is not known"),
             Self::Overloaded => f.write_str("the queue is full"),
             Self::TooStale { limit_us, actual_us: Some(actual) } => {
-                write!(f, "data may be {actual} us old, limit {limit_us} us")
+                write!(f, "the data may be {actual} us old, but the limit is {limit_us} us")
             }
             Self::TooStale { limit_us, actual_us: None } => {
-                write!(f, "the age of the data is unknown, limit {limit_us} us")
+                write!(f, "the age of the data is unknown, but the limit is {limit_us} us")
             }
             Self::PreconditionFailed { current: Some(version) } => {
                 write!(f, "the key is at version {version}")
@@ -205,7 +200,9 @@ impl fmt::Display for ErrorKind {
             Self::WriterExpired => f.write_str("the writer has expired"),
             Self::OpIdReused => f.write_str("the operation id was already used"),
             Self::HistoryLost => f.write_str("the session token is newer than the shard"),
-            Self::Compacted { oldest } => write!(f, "history starts at {oldest}"),
+            Self::Compacted { oldest } => {
+                write!(f, "the oldest retained revision is {oldest}")
+            }
             Self::Lagged { .. } => f.write_str("the watcher fell behind"),
             Self::NotReady { reason } => write!(f, "the replica is not ready: {reason}"),
             Self::ShardHalted { file, offset } => {
@@ -249,13 +246,11 @@ impl Error {
         Self { kind, may_have_applied: MayHaveApplied::Unknown, retry_after_ms: 0 }
     }
 
-    /// Shorthand for [`ErrorKind::BadRequest`].
     #[must_use]
     pub fn bad_request(field: &str, message: impl Into<String>) -> Self {
         Self::refused(ErrorKind::BadRequest { field: field.to_owned(), message: message.into() })
     }
 
-    /// Shorthand for [`ErrorKind::NotReady`].
     #[must_use]
     pub fn not_ready(reason: impl Into<String>) -> Self {
         Self::refused(ErrorKind::NotReady { reason: reason.into() })
@@ -282,7 +277,7 @@ mod tests {
     use super::MayHaveApplied::{No, Unknown, Yes};
 
     #[test]
-    fn combined_outcome_is_no_only_if_every_attempt_is_no() {
+    fn a_retried_operation_is_unapplied_only_if_every_attempt_is_unapplied() {
         assert_eq!(No.and_then(No), No);
         assert_eq!(No.and_then(Unknown), Unknown);
         assert_eq!(Unknown.and_then(No), Unknown);

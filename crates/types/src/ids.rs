@@ -52,7 +52,7 @@ id!(
     Revision(u64)
 );
 id!(
-    /// Counts the changes to a shard's group or slice.
+    /// The version of a shard's route. It increases when the shard's group or token range changes.
     Epoch(u64)
 );
 id!(
@@ -63,7 +63,7 @@ id!(
 /// Ids at or above this value would lose digits in JSON readers that use doubles.
 pub const ID_LIMIT: u64 = 1 << 53;
 
-/// Builds a replica, group or shard id from the manager's incarnation and its counter.
+/// Builds a replica, group or shard id from the manager's random id (`incarnation`) and its counter.
 ///
 /// # Panics
 /// Panics if `incarnation` needs more than 21 bits. It is generated internally and never comes from user input.
@@ -74,7 +74,7 @@ pub fn allocated_id(incarnation: u32, counter: u32) -> u64 {
 }
 
 impl GroupId {
-    /// The shard manager's own group.
+    /// The Raft group that runs the shard manager.
     pub const MANAGER: Self = Self(0);
 }
 
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allocated_ids_stay_exact_in_a_double() {
+    fn allocated_ids_convert_to_f64_without_precision_loss() {
         let largest = allocated_id((1 << 21) - 1, u32::MAX);
         assert!(largest < ID_LIMIT);
         #[expect(clippy::cast_precision_loss, reason = "the test checks for precision loss")]

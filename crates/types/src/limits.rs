@@ -18,28 +18,28 @@ pub const FRAME_BYTES: usize = 1024 * 1024;
 pub const GROUP_QUEUE_OPERATIONS: usize = 8 * 1024;
 /// The maximum total size of the operations queued for one group.
 pub const GROUP_QUEUE_BYTES: usize = 32 * 1024 * 1024;
-/// The maximum number of operations in a batch, and separately of its guards. A batch needs at least one operation.
+/// The maximum number of operations in a batch (the minimum is one), and also of its guards (preconditions).
 pub const BATCH_ITEMS: usize = 1_000;
 /// The maximum total size of the keys and values in a batch, including its guards.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
-/// Limits how far a writer may run ahead of its oldest unacknowledged operation: `seq - lowest_unacked` must be below
-/// this (W3). This limit and the next four affect how entries are applied, so changing one requires a new state machine
-/// version (W8).
+/// Limits how far a writer (client session) may run ahead of its oldest unacknowledged operation:
+/// `seq - lowest_unacked` must be below this (W3). This limit and the next four affect how log entries are applied, so
+/// changing one requires a new state machine version (W8).
 pub const WRITER_WINDOW: u64 = 1_024;
-/// The maximum number of open writers per shard. Further writers are rejected (W3).
+/// The maximum number of open writers (client sessions) per shard. Further writers are rejected (W3).
 pub const SHARD_WRITERS: usize = 8 * 1024;
-/// The maximum stored size of the results that a shard retains. Above it, new writers are rejected (W3).
+/// The maximum size of the results that a shard keeps to deduplicate retries. Above it, new writers are rejected (W3).
 pub const SHARD_RESULT_BYTES: u64 = 64 * 1024 * 1024;
-/// A writer expires after being idle for this long, measured in shard time (W3).
+/// A writer (client session) expires after being idle for this long on the shard's replicated clock (W3).
 pub const WRITER_IDLE: Duration = Duration::from_secs(10 * 60);
-/// The maximum number of keys, locks and writers that expire before an entry's operations are applied (W5). The limit
-/// rises to twice the number of keys that those operations name, if that is higher.
+/// The maximum number of expired keys, locks and writers that are removed before a log entry is applied (W5). The limit
+/// rises to twice the number of keys in the entry's operations, if that is higher.
 pub const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 /// The maximum TTL of a key: 100 years. The minimum is one millisecond.
 pub const MAX_TTL_MS: u64 = 36_525 * 24 * 60 * 60 * 1_000;
 /// The maximum number of keys in a multi-get.
 pub const MULTI_GET_KEYS: usize = 1_000;
-/// A multi-get stops after the value that brings the total value size to this limit.
+/// A multi-get returns no further values once their total size reaches this limit.
 pub const MULTI_GET_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of calls in flight on one pipeline.
 pub const PIPELINE_CALLS: usize = 8 * 1024;
@@ -61,7 +61,7 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum deadline. Longer deadlines are clamped to it.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
-// Names from earlier releases.
+// Aliases that keep the names of earlier releases working.
 #[doc(hidden)]
 pub use self::{
     DEFAULT_DEADLINE as DEADLINE_DEFAULT, MAX_DEADLINE as DEADLINE_MOST,

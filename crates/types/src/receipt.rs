@@ -1,4 +1,4 @@
-//! The consistency levels of reads, and the receipt that every response carries.
+//! The consistency levels of reads, and the receipt in every response, which says how the request was served.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,20 +24,15 @@ pub enum Consistency {
 pub enum Mode {
     /// A mutation.
     Write,
-    /// See [`Consistency::Linearizable`].
     Linearizable,
-    /// See [`Consistency::Session`].
     Session,
-    /// See [`Consistency::Bounded`].
     Bounded,
-    /// See [`Consistency::Any`].
     Any,
 }
 
 /// The Raft role of the replica that served a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Leads the group.
     Leader,
     /// Votes, but is not the leader.
     Follower,
@@ -48,13 +43,13 @@ pub enum Role {
 /// The mechanism that guarantees the consistency of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServedBy {
-    /// The leader lease (R1 b).
+    /// The leader served the read under a valid lease (R1 b).
     Lease,
-    /// A round of heartbeats that started after the request arrived (R1 d).
+    /// The leader confirmed its leadership with a heartbeat round that started after the request arrived (R1 d).
     ReadIndex,
-    /// Local state only.
+    /// The replica read its local state without contacting other replicas.
     Local,
-    /// An applied log entry. Used for all mutations.
+    /// The request was committed through the Raft log, as all mutations are.
     Log,
 }
 
@@ -86,7 +81,7 @@ pub struct Receipt {
     pub mode: Mode,
     /// The shard that was read or changed.
     pub shard: ShardId,
-    /// The shard's epoch in that state.
+    /// The version of the shard's route when the request was served.
     pub epoch: Epoch,
     /// The node that served the request.
     pub node: NodeId,
@@ -100,7 +95,7 @@ pub struct Receipt {
     pub revision: Revision,
     /// The maximum age of the data in microseconds, or `None` if unknown.
     pub staleness_bound_us: Option<u64>,
-    /// The shard time in that state, in milliseconds (W5).
+    /// The shard's replicated clock when the request was served, in milliseconds (W5).
     pub shard_time_ms: u64,
     /// The version of the node's routing table.
     pub table_version: TableVersion,

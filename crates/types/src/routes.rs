@@ -8,15 +8,14 @@ use std::collections::BTreeMap;
 use crate::token::slice_bounds;
 use crate::{ClusterId, Epoch, GroupId, NodeId, ReplicaId, ShardId, TableVersion, Token, token_of};
 
-/// The maximum number of candidates when searching for a key. Covering 1,024 shards takes about ten thousand.
+/// The maximum number of generated keys to try when searching for a key in a shard. 1,024 shards need about 10,000.
 const MAX_KEY_CANDIDATES: u32 = 1_000_000;
 
-/// The role of a member in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberRole {
     /// Counts towards quorums.
     Voter,
-    /// Only receives the log.
+    /// Receives the log, but does not vote.
     Learner,
 }
 
@@ -33,13 +32,13 @@ pub struct GroupRoute {
     pub id: GroupId,
     /// The preferred leader.
     pub home: NodeId,
-    /// The index of this group among the groups with the same home.
+    /// The index of this group among the groups with the same preferred leader (`home`).
     pub lane: u32,
-    /// The members, with the home first.
+    /// The members, with the preferred leader first.
     pub members: Vec<MemberRoute>,
     /// The last known leader.
     pub leader: Option<NodeId>,
-    /// The term of that leader.
+    /// The Raft term of `leader`.
     pub term: u64,
     /// The log index of the membership entry that `members` reflects, or 0 if none is known yet.
     pub membership_index: u64,
@@ -74,9 +73,7 @@ pub struct NodeInfo {
     pub zone: String,
     /// Weight in hundredths, at least 1.
     pub weight: u32,
-    /// Whether the node has the storage role.
     pub storage: bool,
-    /// Whether the node has the manager role.
     pub manager: bool,
 }
 
@@ -164,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_has_a_key() {
+    fn key_search_finds_a_key_for_every_shard() {
         for shards in [0, 1, 128, 1024] {
             let table = table(shards);
             let keys = table.key_in_each_shard("probe");
@@ -174,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn key_in_finds_a_key_in_a_matching_shard() {
+    fn key_search_finds_a_key_whose_shard_matches_the_predicate() {
         let table = table(128);
         let key = table.key_in("tag", |shard| shard.group == GroupId(2)).unwrap();
         let shard = table.shard_of(token_of(key.as_bytes())).unwrap();
         assert_eq!(shard.group, GroupId(2));
-        // Using the key as a routing key selects the same shard.
+        // Another key that contains this key in braces belongs to the same shard.
         assert_eq!(table.shard_of(token_of(format!("{{{key}}}:7").as_bytes())), Some(shard));
         assert_eq!(RoutingTable::default().key_in("tag", |_| true), None);
     }

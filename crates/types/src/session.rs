@@ -52,24 +52,20 @@ pub enum SessionError {
         /// The cluster of the other token.
         other: ClusterId,
     },
-    /// There is no room for another shard.
+    /// The token already tracks the maximum number of shards.
     #[error("the session token is full: it can track at most {max} shards", max = MAX_SHARDS)]
     Full,
 }
 
-/// An error from decoding a session token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSessionToken {
-    /// The token exceeds the maximum size.
     #[error("must be at most {max} bytes, got {0}", max = SESSION_TOKEN_BYTES)]
     TooLong(usize),
     /// The token has an invalid length.
     #[error("is truncated")]
     CutShort,
-    /// The format version is not supported.
     #[error("has unsupported version {0}")]
     Version(u8),
-    /// The token is corrupt.
     #[error("does not match its checksum")]
     Checksum,
     /// The shards are not in ascending order, or a revision is 0.
@@ -81,7 +77,7 @@ pub enum BadSessionToken {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionToken {
     cluster: ClusterId,
-    /// Never contains revision 0.
+    /// The highest revision seen per shard. Shards at revision 0 are omitted.
     seen: BTreeMap<ShardId, Revision>,
 }
 
@@ -193,7 +189,7 @@ impl SessionToken {
     }
 }
 
-// Names from earlier releases.
+// Aliases that keep the names of earlier releases working.
 #[doc(hidden)]
 pub use self::MAX_SHARDS as SHARDS_MOST;
 

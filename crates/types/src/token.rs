@@ -1,4 +1,4 @@
-//! Maps keys to tokens, and tokens to slices.
+//! Maps keys to tokens (32-bit hashes), and tokens to slices (equal ranges of the hash space).
 //!
 //! `token = murmur3_x86_32(routing key, seed 0)`. The routing key is the text between the first `{` and the next `}` if
 //! that is not empty, and otherwise the whole key. Keys with the same routing key share a shard. Physical keys store
@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-/// A point of the 32-bit token space.
+/// The 32-bit hash of a routing key, which determines the key's shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u32);
 
@@ -59,7 +59,7 @@ impl Token {
         (u64::from(self.0) >> (32 - shards.ilog2())) as u32
     }
 
-    /// The micro-slice, 0 to 1,023.
+    /// Returns the token's upper ten bits (0 to 1,023), called its micro-slice.
     #[must_use]
     pub fn micro_slice(self) -> u16 {
         (self.0 >> 22) as u16
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_cover_the_space_without_gaps() {
+    fn slices_cover_the_token_space_without_gaps() {
         for shards in [1, 2, 128, 1024] {
             let mut next = 0u64;
             for slice in 0..shards {

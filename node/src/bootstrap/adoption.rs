@@ -68,11 +68,10 @@ use crate::{Node, bootstrap};
 /// The time that the manager group gets to elect a leader before it is considered lost.
 const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The maximum number of attempts to generate an unused incarnation. About one adoption in a million needs a second.
+/// The maximum number of attempts to generate an unused manager id. About one adoption in a million needs a retry.
 const MAX_INCARNATION_ATTEMPTS: usize = 8;
 
 enum AttemptError {
-    /// A retry may succeed.
     Retryable(Error),
     /// The adoption can never succeed.
     Fatal(Error),
@@ -89,7 +88,6 @@ impl From<Error> for AttemptError {
     }
 }
 
-/// The progress of the adoption task.
 #[derive(Clone, Debug)]
 enum Progress {
     /// Still running, with a description of what it is waiting for.
@@ -103,7 +101,7 @@ enum Progress {
 fn store(node: &Node, adoption: &v1::Adoption) -> Result<(), Error> {
     let stored = node.data_dir.lock().store_adoption(adoption);
     stored.map_err(|error| {
-        let reason = format!("storing the adoption: {error}");
+        let reason = format!("cannot store the adoption record: {error}");
         Error::unknown(ErrorKind::NotReady { reason })
     })
 }
@@ -140,7 +138,7 @@ pub(crate) fn resume(node: &Arc<Node>) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     New,
-    /// Started before the coordinator's last restart.
+    /// The adoption started before the coordinator's last restart.
     Resumed,
 }
 
@@ -218,7 +216,7 @@ pub(crate) async fn adopt_nodes(
     }
 }
 
-/// Builds the new manager's state. `replication` overrides the factor derived from the nodes and the export.
+/// Builds the new manager's state. `replication` overrides the replication factor derived from `reports` and `from`.
 fn state_of(
     reports: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
@@ -230,7 +228,7 @@ fn state_of(
     Ok(v1::ManagerState { replication, ..state })
 }
 
-/// Builds the state with a random incarnation that no known id uses.
+/// Builds the new manager's state with a random incarnation (id prefix) that no existing id uses.
 fn build_initial_state(
     node: &Node,
     reports: &[NodeSurvey],
@@ -290,7 +288,7 @@ fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<NodeSurvey
     Ok(reports)
 }
 
-/// Retries an adoption until its manager is running, it is superseded, or the node stops.
+/// Retries an adoption until its manager is running, a later adoption supersedes it, or the node stops.
 async fn run_adoption(
     node: Arc<Node>,
     mut adoption: v1::Adoption,
@@ -340,7 +338,7 @@ fn discard(node: &Node, adoption: &v1::Adoption) {
     }
 }
 
-/// Attempts steps 3 to 6, and returns whether the new manager is running. Idempotent.
+/// Attempts adoption steps 3 to 6 (see the module docs), and returns whether the new manager is running. Idempotent.
 async fn try_advance(
     node: &Arc<Node>,
     adoption: &mut v1::Adoption,
@@ -386,7 +384,7 @@ async fn appoint_all(
     state: &v1::ManagerState,
 ) -> Result<(), AttemptError> {
     let members = state.manager.as_ref().map(|group| group.members.clone()).unwrap_or_default();
-    // Appoint the initialising member last, because the others must exist to vote for it.
+    // Appoint the member that initialises the group last, because the others must exist to vote for it.
     for member in members.iter().rev() {
         let id = member.node;
         let record = state.node(id);

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - A command's fence is durable before the command has any effect. The fence is checked again after the command
-//!   claims its slot, and after it waits for other changes on the node. So once a newer command of the same kind
+//!   is marked as running, and after it waits for other changes on the node. So once a newer command of the same kind
 //!   starts, no command that it fences off is running or can start.
 //! - `create` makes an empty replica, which receives all its data from the group's leader. The creation is durable
 //!   before the reply.
@@ -45,7 +45,7 @@ const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct RunningCommands(Mutex<BTreeSet<(GroupId, CommandKind)>>);
 
 impl RunningCommands {
-    /// Claims the slot for a command until the guard is dropped. Returns `None` if the slot is taken.
+    /// Marks a command as running until the guard is dropped. Returns `None` if the group is already running its kind.
     fn begin(self: &Arc<Self>, group: GroupId, kind: CommandKind) -> Option<SlotGuard> {
         let is_lifecycle =
             matches!(kind, CommandKind::Create | CommandKind::Retire | CommandKind::Cancel);
@@ -181,7 +181,7 @@ async fn execute(
                 let floor = wanted.membership_index;
                 Box::pin(host.retire(id, replica, &also, floor, limit)).await?;
             } else {
-                // The replica was lost with a previous incarnation or never existed, so no proof is needed.
+                // The replica was lost with an old data directory or never existed, so no safety check is needed.
                 Box::pin(host.cancel(id, replica)).await?;
             }
             node.forget(host, id);
@@ -277,23 +277,23 @@ mod tests {
     use crate::control::fences::Fences;
 
     #[test]
-    fn running_command_is_not_started_twice() {
+    fn a_command_is_not_started_while_one_of_its_kind_is_running() {
         let running = Arc::new(RunningCommands::default());
         let first = running.begin(GroupId(1), CommandKind::Seed).unwrap();
         assert!(running.begin(GroupId(1), CommandKind::Seed).is_none());
-        assert!(running.begin(GroupId(1), CommandKind::Change).is_some(), "another kind");
-        assert!(running.begin(GroupId(2), CommandKind::Seed).is_some(), "another group");
+        assert!(running.begin(GroupId(1), CommandKind::Change).is_some(), "other kinds may run");
+        assert!(running.begin(GroupId(2), CommandKind::Seed).is_some(), "other groups may run");
         drop(first);
         assert!(running.begin(GroupId(1), CommandKind::Seed).is_some());
         let _retire = running.begin(GroupId(1), CommandKind::Retire).unwrap();
         assert!(
             running.begin(GroupId(1), CommandKind::Create).is_none(),
-            "create conflicts with retire"
+            "a replica must not be created while one is being retired"
         );
     }
 
     #[test]
-    fn stale_command_error_names_the_stale_field() {
+    fn the_error_for_a_stale_command_names_the_stale_field() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(annulus_runtime::RealDisk);
         let fences = Fences::open(disk, dir.path()).unwrap();

@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 const COPIES: [&str; 2] = ["fences.0", "fences.1"];
 const VERSION: u8 = 2;
 const VERSION_WITHOUT_INCARNATION: u8 = 1;
-/// Version, era, incarnation, checksum.
+/// The size of a fence file without its groups: version, era, incarnation and checksum.
 const FRAME_BYTES: usize = 1 + 8 + 4 + 4;
 const GROUP_BYTES: usize = 32;
 /// The maximum number of groups in a file, far above that of any real cluster.
@@ -53,7 +53,7 @@ pub struct Fence {
     pub epoch: ManagerEpoch,
     /// The Raft term of the manager's leader.
     pub term: u64,
-    /// Counts the moves of the target group.
+    /// A counter that increases with each move (placement change) of the target group.
     pub generation: u64,
 }
 
@@ -73,10 +73,10 @@ pub enum FenceError {
     #[error("this node follows the manager of {known}; the request is from {received}")]
     StaleEpoch { received: ManagerEpoch, known: ManagerEpoch },
     /// The command comes from a manager epoch that is not persisted yet.
-    #[error("this node is still in {known} and has not stored {received} yet")]
+    #[error("this node still follows the manager of {known}; it has not stored {received} yet")]
     FutureEpoch { received: ManagerEpoch, known: ManagerEpoch },
     /// Neither copy is readable, so the fences are unknown.
-    #[error("{0}: neither copy of the fences is readable")]
+    #[error("neither copy of the fence file in {0} is readable")]
     Unreadable(PathBuf),
     #[error("cannot access the fence files: {0}")]
     Io(#[from] io::Error),
@@ -97,7 +97,7 @@ impl FenceError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FenceState {
     epoch: ManagerEpoch,
-    /// All of these belong to `epoch`.
+    /// The highest accepted fence of each group. All of them belong to `epoch`.
     groups: BTreeMap<GroupId, Fence>,
 }
 
@@ -216,8 +216,8 @@ pub struct Fences {
     state: Mutex<FenceState>,
     /// Serializes writes, so that `state` need not be locked during disk I/O.
     writing: Mutex<()>,
-    /// The epoch and term of the last accepted table push. Not persisted, because the stored table is at least as new
-    /// as any earlier push.
+    /// The epoch and term of the last routing table that the manager pushed. Not persisted, because the stored table is
+    /// at least as new as any earlier push.
     pushed: Mutex<(ManagerEpoch, u64)>,
 }
 
@@ -280,7 +280,7 @@ impl Fences {
         self.state.lock().accept(group, received).map(drop)
     }
 
-    /// Records the sender of a table push. Returns `false` if a newer leader has already pushed a table.
+    /// Records which manager leader pushed a routing table. Returns `false` if a newer leader has already pushed one.
     pub(crate) fn accept_push(&self, epoch: ManagerEpoch, term: u64) -> bool {
         let mut last = self.pushed.lock();
         let is_accepted = (epoch, term) >= *last;

@@ -94,7 +94,7 @@ impl Node {
         let written = self.env.blocking.run(move || node.write_backup(&state)).await;
         let written = written.map_err(|error| Error::not_ready(error.to_string()))?;
         written.map_err(|error| {
-            Error::not_ready(format!("backing up the previous manager's state: {error}"))
+            Error::not_ready(format!("cannot back up the previous manager's state: {error}"))
         })
     }
 
@@ -108,7 +108,7 @@ impl Node {
     }
 }
 
-/// Follows the epochs that peers report and removes leftovers of previous managers, until the node stops.
+/// Until the node stops, enters any later manager epoch that peers report and removes previous managers' replicas.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
     let mut peer_epoch = host.options().own.watch_peer_epoch();
     let mut ticker = tokio::time::interval(CHECK_INTERVAL);

@@ -135,8 +135,8 @@ pub(crate) fn creates_initial_replicas(era: u64, route: &GroupRoute) -> bool {
 }
 
 /// Returns the initial members if `replica` should initialise its group, and an empty map otherwise. Only the original
-/// replica on the home node does so, which makes the home the first leader. A replica added later waits for the
-/// leader's log, even if its node has become the home.
+/// replica on the preferred leader (home) does so, which makes that node the first leader. A replica added later waits
+/// for the leader's log, even if its node has become the preferred leader.
 pub(crate) fn initial_members_if_home(
     table: &RoutingTable,
     group: GroupId,
@@ -168,7 +168,7 @@ pub(crate) async fn create_shards(node: Arc<Node>) {
             if table.group(id).is_none() {
                 continue;
             }
-            // This can block while an entry is being applied to disk.
+            // Listing the hosted shards can block while a log entry is being applied to disk.
             let hosted = in_place(|| machine.hosted());
             let planned = table.shards.iter().filter(|shard| shard.group == id);
             let missing: Vec<&ShardRoute> =
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_original_home_replica_initialises_a_group() {
+    fn only_the_original_replica_on_the_preferred_leader_initialises_a_group() {
         let member = |node: u32| MemberRoute {
             node: NodeId(node),
             replica: ReplicaId(u64::from(10 + node)),
@@ -233,9 +233,9 @@ mod tests {
             initial_members_if_home(&table, GroupId(group), NodeId(node), ReplicaId(replica)).len()
         };
         assert_eq!(initial_members(7, 2, 12), 2);
-        assert_eq!(initial_members(7, 1, 11), 0, "not the home");
-        assert_eq!(initial_members(7, 2, 99), 0, "not an original replica");
+        assert_eq!(initial_members(7, 1, 11), 0, "node 1 is not the preferred leader");
+        assert_eq!(initial_members(7, 2, 99), 0, "replica 99 is not an original member");
         assert_eq!(initial_members(8, 2, 12), 0, "the group already has a membership");
-        assert_eq!(initial_members(9, 2, 12), 0, "no such group");
+        assert_eq!(initial_members(9, 2, 12), 0, "group 9 does not exist");
     }
 }

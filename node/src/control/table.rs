@@ -10,8 +10,8 @@ use annulus_types::{Error, ErrorKind, NodeId, RoutingTable};
 use super::replicas;
 use crate::Node;
 
-/// Applies the admissions that come with a table (N1), creates this node's initial replicas, and then stores the table.
-/// Reporting a table version therefore implies that all three steps are done.
+/// Admits the data directory ids sent with a routing table (N1), creates this node's initial replicas, and then stores
+/// the table. Reporting a table version therefore implies that all three steps are done.
 ///
 /// A table creates only the replicas of a new cluster ([`replicas::creates_initial_replicas`]). Moves create all others
 /// by command and track their progress, and the table lists them afterwards. An initial replica that was never created
@@ -34,10 +34,10 @@ pub(crate) async fn handle_push(
     let epoch = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
     accept(node, epoch, request.term).await?;
     if table.version < node.tables.version() {
-        // A newer table arrived first. The initial replicas in this one may be long gone.
+        // Ignore this table, because a newer one arrived first. The initial replicas that it lists may be long gone.
         return Ok(v1::PushReply { table_version: node.tables.version().0 });
     }
-    // Persist the admissions before the table, because the manager does not resend them to a node that has the table.
+    // Persist the admitted data directory ids first: the manager does not resend them to a node that has the table.
     // They apply in order, because pushes with an older era, term or version were dropped above.
     admit(&host, &request.admitted).await?;
     node.book.record_from_table(&table.nodes);
@@ -51,14 +51,14 @@ pub(crate) async fn handle_push(
         let spec = GroupSpec { group: route.id, replica: own.replica, initial_members };
         match node.open_replica(&host, spec).await {
             Ok(_) => {}
-            // Heartbeats report this replica. The rest of the table is still valid.
+            // Skip this replica, which heartbeats report as closed. The rest of the table is still valid.
             Err(
                 error @ (HostError::Corrupt { .. }
                 | HostError::StateLost { .. }
                 | HostError::Occupied(_)
                 | HostError::Tombstone(_)),
             ) => {
-                tracing::info!(group = %route.id, %error, "a replica in the routing table stays closed")
+                tracing::info!(group = %route.id, %error, "cannot open a replica that the routing table lists")
             }
             Err(error) => return Err(Error::not_ready(error.to_string())),
         }
@@ -69,19 +69,19 @@ pub(crate) async fn handle_push(
         .run(move || tables.install(table))
         .await
         .map_err(|error| Error::not_ready(error.to_string()))?
-        .map_err(|error| Error::not_ready(format!("storing the table: {error}")))?;
+        .map_err(|error| Error::not_ready(format!("cannot store the routing table: {error}")))?;
     Ok(v1::PushReply { table_version: node.tables.version().0 })
 }
 
-/// Accepts only these incarnations of their nodes from now on (N1). The caller must hold `change_lock`.
+/// Accepts each listed node only with the given data directory id from now on (N1). The caller must hold `change_lock`.
 pub(crate) async fn admit(host: &Host, admitted: &[v1::AdmittedLife]) -> Result<(), Error> {
     let admitted: Vec<_> =
         admitted.iter().map(|entry| (NodeId(entry.node), entry.incarnation)).collect();
     let result = host.admit(&admitted).await;
-    result.map_err(|error| Error::not_ready(format!("storing the admitted incarnations: {error}")))
+    result.map_err(|error| Error::not_ready(format!("cannot store the admitted nodes: {error}")))
 }
 
-/// Rejects a push from a stale manager epoch or term (H6). The caller must hold `change_lock`.
+/// Rejects a routing table from a stale manager epoch or term (H6). The caller must hold `change_lock`.
 async fn accept(node: &Arc<Node>, epoch: ManagerEpoch, term: u64) -> Result<(), Error> {
     Box::pin(node.enter_epoch(epoch)).await?;
     if node.fences.accept_push(epoch, term) {

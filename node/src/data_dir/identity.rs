@@ -26,7 +26,7 @@ use annulus_types::{ClusterId, Error, NodeId};
 const COPIES: [&str; 2] = ["identity.0", "identity.1"];
 const VERSION: u8 = 1;
 const BYTES: usize = 49;
-/// The marker file of a dead directory. Only its existence matters; the contents are for operators.
+/// The file that marks a directory as permanently rejected. Only its existence matters; its text is for operators.
 const DEAD_MARKER: &str = "dead";
 /// The maximum size of the `dead` file to read.
 const MAX_REASON_BYTES: u64 = 64 * 1024;
@@ -55,7 +55,7 @@ pub enum IdentityError {
     #[error("this node belongs to cluster {0}")]
     OtherCluster(ClusterId),
     /// Neither copy is readable, so the directory's identity is unknown.
-    #[error("{0}: neither copy of the identity is readable")]
+    #[error("neither copy of the identity file in {0} is readable")]
     Unreadable(PathBuf),
     /// A peer has permanently rejected the directory.
     #[error(
@@ -137,9 +137,9 @@ impl Identity {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Weaken {
-    /// N1: a directory that another process has locked is not opened.
+    /// Disables the directory lock, which keeps a second process from opening the directory (N1).
     Lock,
-    /// N1: a directory that a peer has permanently rejected is not opened.
+    /// Disables the check that keeps a permanently rejected directory from being opened (N1).
     Dead,
 }
 
@@ -209,8 +209,8 @@ impl DataDir {
         self.identity
     }
 
-    /// Checks that a request targets this node and this incarnation of its data directory (N1). Otherwise a wiped node
-    /// could recreate a replica under its old id and vote with an empty log.
+    /// Checks that a request names this node and the id (incarnation) of its data directory (N1). Otherwise a wiped
+    /// node could recreate a replica under its old id and vote with an empty log.
     pub(crate) fn check_incarnation(
         &self,
         node: u32,
@@ -237,7 +237,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Durably marks the directory as dead, so that restarts cannot raise its boot count until peers accept it (N1).
+    /// Durably marks the directory as dead. Otherwise restarts could raise its boot count until peers accept it (N1).
     pub fn mark_dead(&self, reason: &str) -> io::Result<()> {
         replace_file(self.disk.as_ref(), &self.dir, DEAD_MARKER, reason.as_bytes())
     }
@@ -249,7 +249,7 @@ mod tests {
     use annulus_runtime::disk::Open;
 
     #[test]
-    fn directory_is_exclusive_keeps_its_ids_and_counts_boots() {
+    fn a_data_directory_is_locked_keeps_its_ids_and_counts_each_boot() {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         let mut first = DataDir::open(&env, directory.path(), NodeId(1)).unwrap();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_directory_never_opens_again() {
+    fn a_directory_marked_as_dead_cannot_be_opened_again() {
         let error = reopen_after_rejection(Weakened::default()).unwrap_err();
         let message = error.to_string();
         assert!(matches!(error, IdentityError::Dead { reason, .. } if reason == "boot 4 was seen"));
@@ -317,7 +317,7 @@ mod tests {
             "{message}"
         );
 
-        // Without the rule, restarts raise the boot count until it passes what the peers have recorded.
+        // Without the `dead` marker check, restarts raise the boot count until it passes the count that peers recorded.
         let weaken = Weakened::by(Weaken::Dead);
         let [before, after] = reopen_after_rejection(weaken).unwrap();
         assert_eq!(after.incarnation, before.incarnation);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_requires_one_intact_copy() {
+    fn opening_requires_one_intact_copy_of_the_identity_file() {
         let directory = tempfile::tempdir().unwrap();
         let env = Env::real().unwrap();
         let original = DataDir::open(&env, directory.path(), NodeId(1)).unwrap().identity();

@@ -32,8 +32,8 @@ pub(crate) fn open_engine(
     }
     let dir = options.data_dir.join(format!("engine-{}", options.engine));
     let memory = options.memory.engine;
-    // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay absent, and the
-    // quarantined directory remains for repair.
+    // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay closed, and the quarantined
+    // directory remains for repair.
     if is_only_copy && options.engine != EngineKind::Sled {
         let opened = annulus_engine::open(options.engine, &dir, memory);
         let advice = "no other node has a copy of this data: back up the directory before you attempt a repair";

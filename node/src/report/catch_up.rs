@@ -9,9 +9,9 @@ use annulus_raft::Host;
 use annulus_types::{GroupId, Role};
 use tokio::time::Instant;
 
-/// The staleness that counts as caught up, on top of one poll interval and one lease for the network.
+/// A replica counts as caught up if its staleness is at most this lag plus one poll interval and one lease duration.
 const MAX_APPLY_LAG: Duration = Duration::from_millis(500);
-/// A leader is unreachable after this many leases of silence, which is enough to reconnect or to hold an election.
+/// A leader counts as unreachable after this many lease durations of silence: enough to reconnect or hold an election.
 const LEADER_TIMEOUT_LEASES: u32 = 5;
 
 /// The groups that have not caught up since the start.
@@ -41,7 +41,7 @@ impl CatchUp {
         let timeout = timing.lease * LEADER_TIMEOUT_LEASES;
         self.behind.iter().filter_map(|id| host.group(*id)).any(|group| {
             let status = group.status();
-            // No majority depends on a learner, and a halted replica makes no progress.
+            // Do not wait for a learner, which is in no quorum, or for a halted replica, which makes no progress.
             let is_needed = status.role != Role::Learner && status.halted.is_none();
             self.started.elapsed() < timeout || is_needed && group.has_heard_leader(timeout)
         })

@@ -26,14 +26,14 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
         return Some("belongs to no cluster yet".to_owned());
     };
     if node.tables.current().is_none() {
-        return Some("knows no routing table yet".to_owned());
+        return Some("has not received a routing table yet".to_owned());
     }
     if node.is_catching_up.load(Ordering::Relaxed) {
         return Some("its replicas are catching up".to_owned());
     }
     let mut groups = host.groups();
     if groups.len() > 1 || host.stored_replicas().len() > 1 {
-        // The manager group serves no data.
+        // Ignore the manager group, which serves no client data.
         groups.retain(|group| group.id() != GroupId::MANAGER);
     }
     if groups.is_empty() {

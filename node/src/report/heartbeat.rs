@@ -36,7 +36,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The delay after the first failed attempt. It doubles up to [`HEARTBEAT_INTERVAL`].
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
-/// The number of failed rounds over the join list before a warning is logged. The other nodes may still be starting.
+/// The number of failed passes over the join list before a warning is logged. The other nodes may still be starting.
 const JOIN_FAILURES_BEFORE_WARNING: u32 = 6;
 /// The maximum number of consecutive redirects to follow without a delay.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
@@ -45,7 +45,7 @@ const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
 enum Attempt {
     /// The manager's leader replied, whether or not it admitted the node.
     Answered,
-    /// The target is not the leader, but may have named it.
+    /// The target is not the manager's leader. Holds the leader that it named, if any.
     Redirected(Option<NodeId>),
     /// The target was unreachable or returned another error.
     Failed,
@@ -54,11 +54,11 @@ enum Attempt {
 /// Chooses the target of the next heartbeat. Does no I/O.
 #[derive(Debug, Default)]
 struct LeaderSearch {
-    /// The leader that answered the last attempt.
+    /// The manager's leader, if it answered the last heartbeat.
     known: Option<NodeId>,
-    /// The target of the last redirect.
+    /// The node named by the last redirect.
     hint: Option<NodeId>,
-    /// The target of the last attempt.
+    /// The node that the last heartbeat was sent to.
     last: Option<NodeId>,
     /// The number of attempts since the last success.
     failures: u32,
@@ -96,7 +96,7 @@ impl LeaderSearch {
     }
 }
 
-/// Runs until the node stops.
+/// Sends heartbeats until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     let mut sender = HeartbeatSender {
         node,
@@ -127,7 +127,7 @@ struct HeartbeatSender {
 }
 
 impl HeartbeatSender {
-    /// Makes one attempt, and returns the delay before the next one.
+    /// Sends one heartbeat, and returns the delay before the next one.
     async fn round(&mut self) -> Duration {
         let request = match self.node.host() {
             Some(host) => self.node.heartbeat(&host).await,
@@ -194,7 +194,7 @@ impl HeartbeatSender {
         };
         let addr = info.peer_addr;
         let limit = HEARTBEAT_TIMEOUT.max(self.node.options.timing.election_min);
-        let silent = || Error::not_ready(format!("no node answers at {addr}"));
+        let silent = || Error::not_ready(format!("no response from the node at {addr}"));
         let channel = match self.connection.take() {
             Some((id, at, channel)) if id == target && at == addr => channel,
             _ => {
@@ -208,7 +208,7 @@ impl HeartbeatSender {
         };
         self.connection = Some((target, addr.clone(), channel.clone()));
         let mut client = PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES);
-        // An admission also waits for a commit, and a joining node has no links yet to measure the round-trip time.
+        // A joining node gets a longer timeout: its admission needs a Raft commit, and it has no latency estimate yet.
         let is_joining = self.node.opening_host().is_none();
         let limit = if is_joining { limit * 4 } else { self.node.with_latency(limit) };
         let response = tokio::time::timeout(limit, client.heartbeat(request)).await;
@@ -216,7 +216,7 @@ impl HeartbeatSender {
         Ok((cluster, response.into_inner()))
     }
 
-    /// Handles the manager's reply. It must come from `cluster`, because other managers reject the heartbeat.
+    /// Handles a heartbeat reply. The sender belongs to `cluster`, because other clusters reject the heartbeat.
     async fn handle_reply(&mut self, cluster: ClusterId, reply: v1::HeartbeatReply) {
         if reply.dead {
             let (node, reason) = (Arc::clone(&self.node), reply.reason);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_remembered_and_redirects_are_followed_immediately() {
+    fn heartbeats_stay_with_the_known_leader_and_follow_redirects_immediately() {
         use Attempt::{Answered, Failed, Redirected};
         let mut search = LeaderSearch::default();
         assert_eq!(try_next(&mut search, Redirected(Some(NodeId(3)))), (1, 0));
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn managers_are_tried_in_turn_with_backoff() {
+    fn manager_nodes_are_tried_in_turn_with_backoff() {
         let mut search = LeaderSearch::default();
         let targets: Vec<_> = (0..6).map(|_| try_next(&mut search, Attempt::Failed)).collect();
         assert_eq!(targets, [(1, 50), (2, 100), (3, 200), (1, 400), (2, 500), (3, 500)]);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_loop_backs_off() {
+    fn heartbeats_back_off_when_nodes_keep_redirecting_to_each_other() {
         let mut search = LeaderSearch::default();
         let turn = |search: &mut LeaderSearch| {
             let target = search.next(&MANAGERS).unwrap();

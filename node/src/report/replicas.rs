@@ -94,7 +94,7 @@ impl Node {
     }
 }
 
-/// Returns the replicas in the log, including destroyed ones.
+/// Returns the replicas that the write-ahead log knows, including destroyed ones.
 fn streams(host: &Host) -> BTreeSet<StreamId> {
     host.wal().streams().into_iter().chain(host.wal().tombstones()).collect()
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_replica_is_missing_once_no_table_can_create_it() {
+    fn an_assigned_replica_is_reported_missing_once_bootstrap_cannot_create_it() {
         let member = |node: u32| MemberRoute {
             node: NodeId(node),
             replica: ReplicaId(u64::from(10 + node)),
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(
             missing,
             [(GroupId(2), ReplicaId(12))],
-            "the table can still create the first group"
+            "group 1 is not missing, because the routing table can still create it"
         );
         let missing = missing_replicas(&table, NodeId(2), &known, 2);
         assert_eq!(missing, [(GroupId(1), ReplicaId(12)), (GroupId(2), ReplicaId(12))]);

@@ -49,7 +49,7 @@ async fn throttled(node: &Node, work: impl Future) {
 async fn compare(group: &Group) {
     match Box::pin(group.verify_voters(COMPARE_TIMEOUT)).await {
         Ok(comparison) => Box::pin(group.distrust_outvoted(&comparison)).await,
-        // Leadership has moved, or the node is busy with other digests.
+        // Leadership has moved, or the node is busy with other comparisons.
         Err(error) => tracing::debug!(group = %group.id(), %error, "skipped a replica comparison"),
     }
 }

@@ -33,7 +33,7 @@ impl Node {
         };
         let mut own = in_place(|| self.own_status());
         if self.is_leaving.load(Ordering::Relaxed) {
-            // `can-stop` must not count on the replicas of a node that is shutting down.
+            // Report no leaders, so that `kvctl can-stop` does not count this stopping node's replicas as available.
             own.replicas.iter_mut().for_each(|replica| replica.leader = None);
         }
         let mut nodes = vec![own];
@@ -132,7 +132,7 @@ impl Node {
 
 /// Returns the status of all stored replicas, sorted by group.
 fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
-    // Read these before the open groups, so that a replica that opens in between is reported exactly once.
+    // Read the stored replicas before the open ones, so that a replica that opens in between is reported exactly once.
     let (held, reasons) = (host.stored_replicas(), host.absent());
     let mut replicas: Vec<v1::ReplicaStatus> = host
         .groups()

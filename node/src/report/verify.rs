@@ -57,7 +57,7 @@ impl Node {
     }
 }
 
-/// Converts a comparison to its wire form.
+/// Converts the result of a replica comparison to its protobuf reply.
 pub(crate) fn reply_of(comparison: &Comparison) -> v1::VerifyReply {
     v1::VerifyReply {
         index: comparison.at.index,
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_includes_all_digests_and_reasons() {
+    fn the_verify_reply_includes_the_digest_and_reason_of_each_replica() {
         let digest = Digest { whole: 0x0102, files: vec![(7, 1), (9, u128::MAX)] };
         let compared = |replica, verdict, digest, reason: &str| ComparedReplica {
             replica: ReplicaId(replica),

@@ -46,7 +46,7 @@ struct Acceptor {
     listener: Arc<dyn Listener>,
     permits: Option<Arc<Semaphore>>,
     replies: ReplyBudget,
-    /// Whether accepting is blocked and that has been logged.
+    /// Whether a warning has been logged since new connections last had to wait.
     is_blocked: bool,
 }
 
@@ -85,7 +85,7 @@ impl Acceptor {
     /// Logs a warning once each time accepting becomes blocked.
     fn warn_blocked(&mut self, reason: &dyn std::fmt::Display) {
         if !std::mem::replace(&mut self.is_blocked, true) {
-            tracing::warn!(%reason, "connections have to wait (ulimit -n, LimitNOFILE)");
+            tracing::warn!(%reason, "new connections must wait; raise the open file limit (ulimit -n, LimitNOFILE)");
         }
     }
 }
@@ -94,7 +94,7 @@ impl Acceptor {
 pub(crate) struct Incoming {
     stream: Stream,
     replies: ReplyBudget,
-    /// Released when the connection is dropped.
+    /// This connection's slot in the connection limit, released on drop.
     _permit: Option<OwnedSemaphorePermit>,
 }
 

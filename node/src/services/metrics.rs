@@ -83,10 +83,10 @@ impl Samples {
         };
         let term = family("annulus_group_term", "Raft term.")?;
         let version = family("annulus_group_machine_version", "State machine version.")?;
-        let applied = family("annulus_group_applied_index", "Last applied index.")?;
-        let last = family("annulus_group_last_index", "Last log index.")?;
+        let applied = family("annulus_group_applied_index", "Last applied log index.")?;
+        let last = family("annulus_group_last_index", "Index of the last log entry.")?;
         let leads = family("annulus_group_leads", "1 if this replica is the leader.")?;
-        let lease = family("annulus_group_gate_open", "1 if it holds a valid leader lease.")?;
+        let lease = family("annulus_group_gate_open", "1 if the leader lease is valid.")?;
         for group in host.groups() {
             let status = group.status();
             let labels = [status.group.to_string(), status.replica.to_string()];

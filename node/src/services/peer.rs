@@ -105,7 +105,7 @@ impl Peer for PeerService {
         if reply.admitted
             && let Some(info) = request.info
         {
-            // The node may be new or have a new address, which the manager needs for its commands.
+            // Record the node's address, which may be new, because the manager sends its commands there.
             self.0.book.record_self_reported(info.into());
         }
         Ok(Response::new(reply))
@@ -164,7 +164,7 @@ impl PeerService {
     {
         let (done, finished) = tokio::sync::oneshot::channel();
         self.0.env.tasks.spawn("peer command", OnEnd::Ignore, async move {
-            // The caller may be gone.
+            // Sending fails only if the caller has disconnected.
             let _ = done.send(command.await);
         });
         match finished.await {

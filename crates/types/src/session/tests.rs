@@ -65,7 +65,7 @@ fn encoding_is_stable() {
 }
 
 #[test]
-fn receipt_advances_only_its_shard() {
+fn a_receipt_advances_only_the_revision_of_its_own_shard() {
     let mut token = token([(3, 7)]);
     token.observe(&receipt(3, 5)).unwrap();
     assert_eq!((token.get(ShardId(3)), token.get(ShardId(4))), (Revision(7), Revision(0)));
@@ -75,7 +75,7 @@ fn receipt_advances_only_its_shard() {
 }
 
 #[test]
-fn all_shards_fit_and_full_token_rejects_new_shards() {
+fn a_token_fits_a_whole_cluster_and_rejects_new_shards_when_full() {
     let whole_cluster = token((0..u64::from(limits::SHARDS)).map(|shard| (shard, 1 << 52)));
     assert_eq!(whole_cluster.encode().len(), 16_405);
 
@@ -89,11 +89,11 @@ fn all_shards_fit_and_full_token_rejects_new_shards() {
     assert_eq!(full.merge(&token([(1, 9), (5_000, 1)])), Err(SessionError::Full));
     assert_eq!(full.get(ShardId(1)), Revision(1), "a failed merge must not change the token");
     full.observe(&receipt(1, 9)).unwrap();
-    assert_eq!(full.get(ShardId(1)), Revision(9), "tracked shards can still advance");
+    assert_eq!(full.get(ShardId(1)), Revision(9), "a full token still updates its shards");
 }
 
 #[test]
-fn merge_rejects_token_of_another_cluster() {
+fn merge_rejects_a_token_from_another_cluster() {
     let other = ClusterId([1; 16]);
     let mut token = token([(3, 7)]);
     let expected = SessionError::OtherCluster { own: CLUSTER, other };
@@ -123,7 +123,7 @@ fn decode_reports_why_a_token_is_invalid() {
     assert_eq!(refused(&sealed(&[body, &unseen[..]].concat())), BadSessionToken::Order);
 }
 
-/// Uses few shards, so that tokens overlap.
+/// Generates tokens over a small set of shards, so that they often have shards in common.
 fn any_token() -> impl Strategy<Value = SessionToken> {
     btree_map(0..12_u64, 1..1_u64 << 53, 0..10).prop_map(token)
 }
@@ -135,7 +135,7 @@ fn is_within(one: &SessionToken, other: &SessionToken) -> bool {
 
 proptest! {
     #[test]
-    fn merge_is_a_lattice_join(a in any_token(), b in any_token(), c in any_token()) {
+    fn merging_is_commutative_associative_and_idempotent(a in any_token(), b in any_token(), c in any_token()) {
         let ab = merged(&a, &b);
         prop_assert_eq!(&ab, &merged(&b, &a));
         prop_assert_eq!(merged(&ab, &c), merged(&a, &merged(&b, &c)));
@@ -150,7 +150,7 @@ proptest! {
     }
 
     #[test]
-    fn observe_is_equivalent_to_merge(a in any_token(), shard in 0..12_u64, revision in 0..1_u64 << 53) {
+    fn observing_a_receipt_equals_merging_it(a in any_token(), shard in 0..12_u64, revision in 0..1_u64 << 53) {
         let mut observed = a.clone();
         observed.observe(&receipt(shard, revision)).unwrap();
         prop_assert_eq!(observed, merged(&a, &token([(shard, revision)])));
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn bit_flip_is_detected(a in any_token(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn decoding_detects_any_flipped_bit(a in any_token(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let mut bytes = a.encode().to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;

@@ -14,7 +14,7 @@ use annulus_shard_manager::state::check;
 use annulus_types::{ClusterId, Error};
 use prost::Message as _;
 
-/// Decodes and validates the output of `ExportManager`. Returns `None` for empty input.
+/// Decodes and validates a manager state backup (the output of `ExportManager`). Returns `None` for empty input.
 pub(super) fn read_export(
     bytes: &[u8],
     cluster: ClusterId,
@@ -53,7 +53,7 @@ pub(super) fn reject_if_manager_running(
         Some((leader, reply)) => {
             let message = format!(
                 "node {leader} leads the manager of era {} with a majority, so no adoption is needed; force replaces \
-                    that manager and loses the state that only it has",
+                    that manager anyway and discards any state that is stored only there",
                 reply.leads_era
             );
             Err(Error::bad_request("force", message))
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn later_epoch_on_any_node_aborts_the_adoption() {
+    fn the_adoption_aborts_if_any_node_has_a_later_manager_epoch() {
         let own = ManagerEpoch { era: 2, incarnation: 5 };
         let check_replies = |replies: Vec<v1::SurveyReply>| {
             let replies: BTreeMap<u32, v1::SurveyReply> = (1..).zip(replies).collect();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_has_the_limits_of_a_new_cluster() {
+    fn replication_factor_outside_the_allowed_range_is_rejected() {
         for good in [None, Some(1), Some(MAX_REPLICATION)] {
             check_replication(good).unwrap();
         }

@@ -27,7 +27,7 @@ use crate::control::table;
 /// A leader that cannot confirm its leadership in time is assumed to have no majority. Must be below `SURVEY_TIMEOUT`.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Handles `BeginEra`: enters the new manager epoch, then reports this node's state. A node without a cluster only
+/// Handles `BeginEra`: persists the new manager epoch, then reports this node's state. A node without a cluster only
 /// reports that it has none.
 pub(crate) async fn begin_era(
     node: &Arc<Node>,
@@ -51,7 +51,7 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     let state = adoption.state.as_ref().ok_or_else(|| missing("state"))?;
     let group = state.manager.as_ref().ok_or_else(|| missing("manager"))?;
     let own = group.members.iter().find(|member| member.node == node.info.id.0);
-    let own = own.ok_or_else(|| Error::bad_request("manager", "has no member on this node"))?;
+    let own = own.ok_or_else(|| Error::bad_request("manager", "does not include this node"))?;
     let _change_guard = node.change_lock.lock().await;
     let Some(host) = node.host() else {
         return Err(Error::not_ready("this node belongs to no cluster yet"));
@@ -65,7 +65,7 @@ pub(crate) async fn appoint(node: &Arc<Node>, request: v1::AppointRequest) -> Re
     if node.data_dir.lock().adoption().as_ref() != Some(&adoption) {
         store(node, &adoption)?;
     }
-    // A retried call must not undo admissions that the new manager has made since.
+    // A retried call must not overwrite the data directory ids that the new manager has admitted since.
     if node.tables.version().0 < state.table_version {
         let mut incarnations = state.admitted();
         incarnations
@@ -107,7 +107,7 @@ impl Node {
         }
     }
 
-    /// Returns the manager's era if this node is its leader and still has a majority, and 0 otherwise.
+    /// Returns the manager's era if this node leads the manager group and still has a majority, and 0 otherwise.
     async fn leads_era(&self) -> u64 {
         let Some(manager) = self.manager().filter(|manager| manager.leading().is_ok()) else {
             return 0;

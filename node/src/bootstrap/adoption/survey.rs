@@ -61,7 +61,7 @@ async fn peer_addr_of(node: &Node, addr: &str) -> Result<String, String> {
     let status_reply =
         client.status(request).await.map_err(|status| error_of(&status).to_string())?;
     let own = status_reply.into_inner().nodes.into_iter().next().and_then(|status| status.info);
-    own.map(|info| info.peer_addr).ok_or_else(|| "the node did not identify itself".to_owned())
+    own.map(|info| info.peer_addr).ok_or_else(|| "the node did not report its address".to_owned())
 }
 
 pub(super) type Rpc<R> =
@@ -78,7 +78,7 @@ pub(super) async fn call<R>(
         let connecting = annulus_peers::channel(&node.env, addr);
         let Ok(Ok(channel)) = tokio::time::timeout(SURVEY_TIMEOUT.min(limit), connecting).await
         else {
-            return Err(CallError::Unreachable(format!("no node answers at {addr}")));
+            return Err(CallError::Unreachable(format!("cannot connect to a node at {addr}")));
         };
         let client = PeerClient::new(channel)
             .max_encoding_message_size(DECODE_BYTES)
@@ -86,19 +86,20 @@ pub(super) async fn call<R>(
         match rpc(client).await {
             Ok(response) => Ok(response.into_inner()),
             // A status without details comes from the transport or a stopping node. Real rejections carry details.
-            Err(status) if status.details().is_empty() => {
-                Err(CallError::Unreachable(format!("the node at {addr}: {}", status.message())))
-            }
+            Err(status) if status.details().is_empty() => Err(CallError::Unreachable(format!(
+                "a call to {addr} failed: {}",
+                status.message()
+            ))),
             Err(status) => Err(CallError::Rejected(error_of(&status))),
         }
     };
     match tokio::time::timeout(limit, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(CallError::Unreachable(format!("the node at {addr} does not answer"))),
+        Err(_) => Err(CallError::Unreachable(format!("a call to {addr} timed out"))),
     }
 }
 
-/// Surveys one node. If an epoch is given, the node persists it first.
+/// Requests the state of one node. If a manager epoch is given, the node persists it before it replies.
 async fn survey_node(
     node: &Node,
     addr: &str,

@@ -34,12 +34,12 @@ fn fences_are_ordered_by_era_then_term_then_generation() {
     assert_eq!(evaluate(known), "repeats");
     assert_eq!(evaluate(fence(2, 5, 10)), "raises");
     assert_eq!(evaluate(fence(2, 6, 1)), "raises");
-    // Era 3 is not persisted yet.
+    // The command is rejected because the node has not persisted era 3 yet.
     assert_eq!(evaluate(fence(3, 1, 1)), "later");
     assert_eq!(evaluate(fence(2, 5, 8)), "generation");
     assert_eq!(evaluate(fence(2, 4, 10)), "term");
     assert_eq!(evaluate(fence(1, 6, 10)), "era");
-    // The era also fences groups that have not received a command in it.
+    // Commands from an earlier era are rejected even for a group that has had no command in the current era.
     let other = state.accept(GroupId(8), fence(1, 9, 9)).unwrap_err();
     assert_eq!(other.field(), Some("era"));
     assert!(state.accept(GroupId(8), fence(2, 1, 1)).unwrap().is_some());
@@ -52,7 +52,7 @@ fn fences_are_ordered_by_era_then_term_then_generation() {
 }
 
 #[test]
-fn higher_incarnation_wins_within_an_era() {
+fn the_higher_manager_incarnation_wins_when_eras_are_equal() {
     let state = in_era(2).accept(GROUP, fence(2, 5, 9)).unwrap().unwrap();
     let rival = ManagerEpoch { era: 2, incarnation: 9 };
     let command = |epoch| Fence { epoch, term: 1, generation: 0 };
@@ -73,7 +73,7 @@ fn higher_incarnation_wins_within_an_era() {
 }
 
 #[test]
-fn recheck_rejects_a_superseded_command() {
+fn an_accepted_command_fails_its_recheck_once_it_is_superseded() {
     let dir = tempfile::tempdir().unwrap();
     let fences = open(dir.path()).unwrap();
     fences.accept_epoch(epoch(1)).unwrap();
@@ -86,7 +86,7 @@ fn recheck_rejects_a_superseded_command() {
 }
 
 #[test]
-fn version_1_fences_remain_in_force() {
+fn fences_stored_in_format_version_1_still_reject_stale_commands() {
     let mut bytes = b"\x01\0\0\0\0\0\0\0\x03".to_vec();
     for number in [GROUP.0, 3, 5, 2, 8, 1, 7, 7] {
         bytes.extend_from_slice(&number.to_be_bytes());
@@ -100,7 +100,7 @@ fn version_1_fences_remain_in_force() {
     let fences = open(dir.path()).unwrap();
     assert_eq!(fences.epoch(), ManagerEpoch { era: 3, incarnation: UNKNOWN_INCARNATION });
     assert!(fences.accept_epoch(epoch(2)).is_err());
-    assert!(fences.accept(GROUP, fence(3, 5, 2)).is_err(), "the incarnation must be known first");
+    assert!(fences.accept(GROUP, fence(3, 5, 2)).is_err(), "the full epoch must be stored first");
     fences.accept_epoch(epoch(3)).unwrap();
     assert_eq!(fences.accept(GROUP, fence(3, 5, 1)).unwrap_err().field(), Some("generation"));
     fences.accept(GROUP, fence(3, 5, 2)).unwrap();
@@ -129,7 +129,7 @@ fn fences_survive_restart_and_reject_stale_commands() {
 }
 
 #[test]
-fn open_uses_the_highest_intact_copy_and_fails_without_one() {
+fn opening_uses_the_newest_intact_copy_and_fails_if_none_is_intact() {
     let dir = tempfile::tempdir().unwrap();
     let corrupt = |copy: &str| {
         let file = RealDisk.open(&dir.path().join(copy), Open::Write).unwrap();
