@@ -467,7 +467,7 @@ async fn new_manager_takes_settings_from_the_export_and_placement_from_the_nodes
     store(&foreign.encode_to_vec());
     let refused = adopt(&cluster, &["--yes", "--force", "--from", name]).await;
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
-    assert!(text(&refused.stderr).contains("from: is of cluster"), "{}", text(&refused.stderr));
+    assert!(text(&refused.stderr).contains("from: was exported from cluster"), "{}", text(&refused.stderr));
     store(&exported.encode_to_vec());
 
     // After the manager's state is exported, a node joins and gets replicas, and a setting changes.

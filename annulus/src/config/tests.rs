@@ -258,7 +258,7 @@ fn error_for_a_violated_limit_names_the_setting_and_the_limit() {
         ("weight = nan".to_owned(), "weight", "two decimal places"),
         ("weight = 1e300".to_owned(), "weight", "two decimal places"),
         ("weight = true".to_owned(), "weight", "boolean"),
-        ("engine = 'rocksdb'".to_owned(), "engine", "fjall, sled and memory"),
+        ("engine = 'rocksdb'".to_owned(), "engine", "fjall, sled or memory"),
         ("log-format = 'xml'".to_owned(), "log-format", "`json`"),
         ("unsafe-slow-apply-ms = 10001".to_owned(), "unsafe-slow-apply-ms", "between 0 and 10000"),
         ("timing = 3".to_owned(), "timing", "struct Timing"),
