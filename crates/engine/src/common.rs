@@ -73,7 +73,7 @@ pub(crate) fn read_within<E>(
     Ok(values)
 }
 
-/// Turns an inverted range into an empty one, because some maps panic on inverted ranges.
+/// Turns a range that ends before it starts (an inverted range) into an empty one, because some maps panic on it.
 pub(crate) fn ordered(range: Range<Bytes>) -> Range<Bytes> {
     if range.is_empty() { range.start.clone()..range.start } else { range }
 }
@@ -92,7 +92,7 @@ impl EngineError {
     }
 }
 
-/// Whether the error comes from the environment, not the directory's contents. A quarantine would then fix nothing.
+/// Whether the error comes from the environment (a full disk, say), not from corrupt data that calls for a quarantine.
 pub(crate) fn is_environment_error(error: &io::Error) -> bool {
     // Too many open files, system-wide and per process. `ErrorKind` has no variant for these.
     const ENFILE: i32 = 23;
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn panic_during_open_becomes_error_with_message() {
+    fn panic_during_open_becomes_an_error_with_the_panic_message() {
         let dir = Path::new("somewhere");
         let page = String::from("page");
         let plain: Result<(), _> = catch_open_panic(dir, || panic!("broken page"));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn last_change_per_key_wins() {
+    fn last_change_to_a_key_in_a_batch_wins() {
         let mut batch = Batch::default();
         batch.put("a", "1");
         batch.delete("b");
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn range_intersection_is_never_inverted() {
+    fn range_intersection_never_ends_before_it_starts() {
         let within = bytes("c")..bytes("f");
         assert_eq!(intersect(bytes("a")..bytes("d"), &within), bytes("c")..bytes("d"));
         assert_eq!(intersect(bytes("d")..bytes("z"), &within), bytes("d")..bytes("f"));

@@ -68,7 +68,7 @@ use crate::{
     Batch, DEFAULT_MEMORY_BYTES, Engine, EngineError, EngineStats, OnFailure, Row, View, key,
 };
 
-/// Stored on disk; must never change.
+/// The name of the fjall keyspace. It is stored on disk and must never change.
 const KEYSPACE: &str = "annulus";
 /// fjall rejects a smaller journal size limit.
 const MIN_JOURNAL_BYTES: u64 = 64 * 1024 * 1024;
@@ -77,15 +77,15 @@ const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// Caps the table size, normally four memtables, because a compaction may hold a whole table in memory.
 const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// The first worker only flushes. It spins while a compaction is requested and all other workers are busy.
+/// fjall's worker threads. The first only flushes, and busy-waits while a compaction is waiting for another worker.
 const WORKERS: usize = 5;
 /// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
 const CACHE_PER_COMPACTION: u64 = 96 * 1024 * 1024;
-/// The disk space reserve has room for this many concurrent compactions.
+/// The node reserves enough disk space for this many concurrent compactions.
 const MAX_COMPACTIONS: u64 = 2;
 /// Limits open table files, to leave file descriptors for the rest of the node.
 const MAX_OPEN_TABLES: usize = 200;
-/// A range read initially takes this many buffered changes beyond its limit, because some of them are deletes.
+/// A range read first copies this many more buffered changes than its row limit, because some of them are deletes.
 const MIN_OVERLAY_CHANGES: usize = 64;
 /// Keys removed per batch of a range delete.
 const DELETE_KEYS: usize = 1_000;
@@ -301,7 +301,7 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        // Writers look up keys that they are about to create. Caching those absences would evict hot rows.
+        // Callers look up keys that they are about to create. Caching those misses would evict hot rows.
         self.read(keys, &[], 0, Option::is_some)
     }
 
@@ -339,7 +339,7 @@ impl Engine for FjallEngine {
             if is_all || rows.len() == limit {
                 return Ok(rows);
             }
-            // Restart with a larger overlay, because all rows must come from one snapshot.
+            // Too few buffered changes were copied. Start over with more, because all rows must come from one snapshot.
             max_changes = max_changes.saturating_mul(8);
         }
     }
@@ -369,13 +369,13 @@ impl Engine for FjallEngine {
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.shared.drain()?;
-        // Recovered batches are durable only once flushed (see `journal`). The first write waits for that too.
+        // Batches recovered from the journal are durable only once flushed (see `journal`). Any write waits for that.
         if self.shared.control.last_written() == 0 {
             let flushed = self.shared.wait_for_flush();
             flushed.map_err(|error| EngineError::failed("flush its recovered journal", error))?;
         }
         let persist = |mode| self.shared.database.persist(mode);
-        // The second call reports a flush that failed during the first.
+        // The second `persist` only checks whether a memtable flush failed during the first.
         let persisted = persist(PersistMode::SyncAll).and_then(|()| persist(PersistMode::Buffer));
         persisted.map_err(|error| EngineError::failed("sync its journal", error))
     }
@@ -417,7 +417,7 @@ impl Engine for FjallEngine {
     }
 }
 
-/// Handles a read error. The engine fails permanently unless the error comes from the environment.
+/// Converts a read error, and fails the engine permanently if the error may indicate corrupt data.
 fn read_failed(shared: &Shared, error: ::fjall::Error) -> EngineError {
     if !is_environmental(&error) {
         if let ::fjall::Error::Storage(damage) = &error
@@ -461,7 +461,7 @@ fn open_error(dir: &Path, error: &::fjall::Error) -> EngineError {
     match error {
         ::fjall::Error::Locked => EngineError::failed(OPEN, "the directory is already in use"),
         ::fjall::Error::JournalRecovery(::fjall::JournalRecoveryError::InvalidFileName) => {
-            EngineError::failed(OPEN, "remove the unexpected *.jnl file whose name is not a number")
+            EngineError::failed(OPEN, "a *.jnl file has a non-numeric name; remove that file")
         }
         _ if is_environmental(error) => EngineError::failed(OPEN, error),
         _ => EngineError::does_not_open(dir, error),

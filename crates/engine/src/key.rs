@@ -23,11 +23,11 @@ const RECORD: u8 = 2;
 const GROUP: u8 = 3;
 const NODE: u8 = 4;
 
-/// The reserved namespace of deadline rows.
+/// The reserved namespace of deadline rows, which index keys by expiry time.
 const DEADLINES: u32 = u32::MAX;
-/// Length of a data key up to its namespace.
+/// Length of the part of a data key before its namespace.
 const PREFIX_BYTES: usize = 9;
-/// Length of a deadline row up to the namespace of the key it refers to.
+/// Length of the part of an expiry index key before the namespace of the key that expires.
 const DEADLINE_HEADER: usize = 21;
 
 /// Identifies the key range of one copy of a shard on this node.
@@ -45,10 +45,10 @@ pub fn data(prefix: Prefix, namespace: NamespaceId, token: Token, key: &[u8]) ->
     out.freeze()
 }
 
-/// Length of a data key up to the user's key.
+/// Length of the part of a data key before the user's key.
 pub const DATA_HEADER: usize = 15;
 
-/// Extracts the user's key from a data key. Returns `None` for deadline rows and other key families.
+/// Extracts the user's key from a data key. Returns `None` for expiry index and metadata keys.
 #[must_use]
 pub fn user_key(physical: &[u8]) -> Option<&[u8]> {
     let is_data = physical.first() == Some(&DATA) && !is_deadline(physical);
@@ -60,7 +60,7 @@ fn is_deadline(row: &[u8]) -> bool {
     row.first() == Some(&DATA) && marker == Some(&DEADLINES.to_be_bytes()[..])
 }
 
-/// The key of the deadline row that expires `data_key` at shard time `deadline_ms`.
+/// The expiry index key that schedules `data_key` to expire at `deadline_ms` on the shard's replicated clock.
 ///
 /// # Panics
 /// If `data_key` is too short to be a data key.
@@ -75,7 +75,7 @@ pub fn deadline(data_key: &[u8], deadline_ms: u64) -> Bytes {
     out.freeze()
 }
 
-/// Decodes a deadline row into its expiry (shard time in milliseconds) and data key. Returns `None` for other rows.
+/// Decodes an expiry index key into its time (ms on the shard's replicated clock) and data key; `None` for other keys.
 #[must_use]
 pub fn deadline_of(row: &[u8]) -> Option<(u64, Bytes)> {
     if !is_deadline(row) {
@@ -92,7 +92,7 @@ pub fn deadline_of(row: &[u8]) -> Option<(u64, Bytes)> {
     Some((u64::from_be_bytes(time), data_key.freeze()))
 }
 
-/// The lower bound of the prefix's deadline rows that expire at or after shard time `deadline_ms`.
+/// The lower bound of a shard's expiry index keys at or after `deadline_ms` on the shard's replicated clock.
 #[must_use]
 pub fn deadlines_from(prefix: Prefix, deadline_ms: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(DEADLINE_HEADER);
@@ -103,7 +103,7 @@ pub fn deadlines_from(prefix: Prefix, deadline_ms: u64) -> Bytes {
     out.freeze()
 }
 
-/// All deadline rows of a prefix, earliest first.
+/// The range of a shard's expiry index, which is ordered by expiry time.
 #[must_use]
 pub fn deadlines_range(prefix: Prefix) -> Range<Bytes> {
     deadlines_from(prefix, 0)..data_range(prefix).end
@@ -117,7 +117,7 @@ pub fn data_range(prefix: Prefix) -> Range<Bytes> {
     successor_range(start)
 }
 
-/// A key of a shard's record. `part` 0 is the record's head.
+/// The key of one part of a shard's metadata record. Part 0 is the main row.
 #[must_use]
 pub fn record(group: GroupId, shard: ShardId, part: u8, rest: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(18 + rest.len());
@@ -184,7 +184,7 @@ pub fn after(key: &[u8]) -> Bytes {
 /// The range of all keys that have `start` as a prefix.
 fn successor_range(start: BytesMut) -> Range<Bytes> {
     let mut end = start.clone();
-    // The first byte is a family number below 255, so the carry cannot overflow.
+    // The first byte is a key type below 255, so the carry cannot overflow.
     for byte in end.iter_mut().rev() {
         let (next, overflow) = byte.overflowing_add(1);
         *byte = next;
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layout_is_pinned() {
+    fn key_layout_does_not_change() {
         let key = data(Prefix(7), NamespaceId(1), Token(0xffc0_0000), b"k");
         assert_eq!(key.as_ref(), b"\x01\0\0\0\0\0\0\0\x07\0\0\0\x01\x03\xffk");
         assert_eq!(user_key(&key), Some(&b"k"[..]));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_sort_after_data_by_expiry_time() {
+    fn expiry_index_keys_sort_after_data_keys_and_by_expiry_time() {
         let key = data(Prefix(7), NamespaceId(1), Token(0xffc0_0000), b"k");
         let row = deadline(&key, 258);
         assert_eq!(
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn data_range_covers_exactly_one_prefix() {
+    fn data_range_contains_only_the_keys_of_its_own_prefix() {
         for prefix in [0, 255, u64::MAX] {
             let range = data_range(Prefix(prefix));
             let key = data(Prefix(prefix), NamespaceId(u32::MAX), Token(u32::MAX), &[255; 40]);

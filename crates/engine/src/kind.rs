@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_round_trip_and_are_case_sensitive() {
+    fn engine_names_round_trip_and_are_case_sensitive() {
         for kind in EngineKind::ALL {
             assert_eq!(kind.to_string().parse::<EngineKind>(), Ok(kind));
         }

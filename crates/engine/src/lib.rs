@@ -36,7 +36,7 @@ pub use self::sled::{SledEngine, SledOptions};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Put(Bytes, Bytes),
-    /// Removes a key. Removing an absent key is not an error.
+    /// Removes a key. Removing a key that does not exist is not an error.
     Delete(Bytes),
 }
 
@@ -139,11 +139,11 @@ pub trait Engine: Send + Sync + Debug {
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError>;
 
     /// Removes every key in `range`. This is not atomic: a crash may leave some keys, and the caller must retry. Use it
-    /// only on ranges that no record points to (E3).
+    /// only on ranges that no shard record refers to any more (E3).
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError>;
 
-    /// Returns once all earlier batches would survive a power loss, as far as the engine can guarantee. E1 defines how
-    /// far that guarantee is trusted.
+    /// Returns once all earlier batches would survive a power loss, as far as the engine can guarantee. See
+    /// [`Engine::is_crash_safe`] for whether to rely on that (E1).
     fn make_durable(&self) -> Result<(), EngineError>;
 
     /// Flushes pending writes and frees the space of deleted and overwritten rows, for use when the disk is nearly

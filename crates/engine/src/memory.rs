@@ -92,7 +92,7 @@ impl Engine for MemoryEngine {
         read_within(always, keys, max_bytes, |key| Ok(state.rows.get(key).cloned()))
     }
 
-    /// Always hits, so a simulation needs no reader threads, which could not share its simulated clock.
+    /// Never misses, so a simulation needs no reader threads, which could not share its simulated clock.
     fn get_cached(
         &self,
         always: &[&[u8]],
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn byte_count_tracks_rows() {
+    fn byte_count_matches_the_stored_rows() {
         let engine = MemoryEngine::new();
         let mut batch = Batch::default();
         batch.put("key", "value");

@@ -38,7 +38,7 @@ impl RowCache {
         Self(Cache::with_weighter(rows, bytes, RowWeighter))
     }
 
-    /// Returns `None` on a miss and `Some(None)` if the key is known to be absent.
+    /// Returns `None` on a cache miss, and `Some(None)` if the key is known not to exist.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.0.get(key)
     }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_rows_follow_every_change() {
+    fn cached_rows_are_updated_by_every_change() {
         let cache = RowCache::new(1024 * 1024);
         cache.update(&changes(Some(Bytes::from_static(b"1"))));
         assert_eq!(cache.get(b"k"), None, "a change must not insert an uncached row");

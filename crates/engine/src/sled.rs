@@ -106,7 +106,7 @@ impl SledEngine {
         let database = open_database(dir, options.cache_bytes)?;
         let tree = Tree::clone(&database);
         let checksum = checksum::verify(&tree)?;
-        // Discard data spilled by views that were open when the process exited.
+        // Discard undo logs that snapshot views had spilled to disk when the previous process exited.
         let overflow = database.open_tree(OVERFLOW_TREE)?;
         overflow.clear()?;
         let shared = Shared {
@@ -190,7 +190,7 @@ impl Shared {
     }
 }
 
-/// The part of `range` below the checksum row.
+/// Clamps `range` so that it excludes the engine's internal checksum row.
 fn visible(range: Range<Bytes>) -> Range<Bytes> {
     intersect(range, &(Bytes::new()..Bytes::from_static(checksum::KEY)))
 }
@@ -246,7 +246,7 @@ impl Engine for SledEngine {
             UndoLog::new(number, visible(range), Arc::clone(&shared.view_memory), overflow);
         let undo_log = Arc::new(undo_log);
         {
-            // The lock excludes batches, so the next batch sees the view in the list.
+            // The read lock blocks batches until the view is registered, so every later batch saves old values for it.
             let _guard = shared.lock.read();
             let mut views = shared.views.lock();
             views.retain(|view| view.strong_count() > 0);
@@ -258,7 +258,7 @@ impl Engine for SledEngine {
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
         let range = visible(range);
         loop {
-            // Delete through batches, because an open view may cover the range.
+            // Delete in ordinary batches, so that the old values are saved for any open view of the range.
             let deletes = self
                 .shared
                 .deletes(range.clone(), DELETE_KEYS)
@@ -339,7 +339,7 @@ fn open_database(dir: &Path, cache_bytes: u64) -> ::sled::Result<Db> {
     }
 }
 
-/// sled has no error variant for a held lock. The text is that of 0.34.7, its last release.
+/// Matches the error text, because sled has no variant for a held lock. The text is from 0.34.7, its last release.
 fn is_locked(error: &::sled::Error) -> bool {
     let ::sled::Error::Io(io) = error else { return false };
     io.to_string().starts_with("could not acquire lock")

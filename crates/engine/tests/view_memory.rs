@@ -14,7 +14,7 @@ fn resident_mib() -> u64 {
 }
 
 #[test]
-fn open_view_adds_less_than_128_mib() {
+fn open_view_adds_less_than_128_mib_of_memory_under_writes() {
     let written_mib =
         std::env::var("ANNULUS_TEST_VIEW_MIB").map_or(256, |mib| mib.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
@@ -35,8 +35,8 @@ fn open_view_adds_less_than_128_mib() {
     let all = Bytes::from("a")..Bytes::from("z");
     let view = engine.view(all.clone()).unwrap();
     let added_mib = peak_while_writing(written_mib, 2).saturating_sub(before_mib);
-    println!("{written_mib} MiB written under a view added {added_mib} MiB to {before_mib} MiB");
-    assert!(added_mib < 128, "{added_mib} MiB");
+    println!("wrote {written_mib} MiB with a view open; memory: {before_mib} + {added_mib} MiB");
+    assert!(added_mib < 128, "memory grew by {added_mib} MiB");
     let rows = view.rows(all, usize::MAX).unwrap();
     assert_eq!(rows.iter().filter(|(_, value)| value[0] == 1).count(), 1_050);
 }

@@ -56,7 +56,6 @@ impl AddressBook {
         }
     }
 
-    /// Returns the best known addresses of `node`.
     #[must_use]
     pub fn find(&self, node: NodeId) -> Option<NodeInfo> {
         let book = self.0.lock();
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distrusted_address_is_used_only_if_self_reported() {
+    fn ignored_routing_table_address_is_used_once_the_node_itself_reports_it() {
         let at = |id, addr: &str| NodeInfo {
             id: NodeId(id),
             peer_addr: addr.to_owned(),

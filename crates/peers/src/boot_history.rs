@@ -96,7 +96,7 @@ use history::{FILE, History, Verdict};
 const MAX_LOGGED_REJECTIONS: usize = 4096;
 /// The minimum interval between writes that only persist higher log positions.
 const POSITION_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// The change number of the state loaded at startup.
+/// In-memory changes are numbered to track which are durable. The state loaded at startup has this number.
 const FIRST_CHANGE: u64 = 1;
 
 /// The boot history is unreadable or has an unsupported version. Without it, a rolled-back peer would be accepted (N1).
@@ -109,15 +109,15 @@ pub struct UnreadableHistory {
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootCheckError {
-    /// The peer's report contradicts the boot history.
+    /// The peer's report contradicts its earlier reports, or names a data directory that the manager did not admit.
     #[error("{reason}")]
     Rejected {
         reason: String,
         /// Whether the rejection is permanent.
         dead: bool,
     },
-    /// The peer's boot is new and could not be persisted locally.
-    #[error("failed to persist the peer's boot")]
+    /// The peer is new or has restarted, and that could not be recorded on this node's disk.
+    #[error("failed to record the peer's latest start on disk")]
     NotPersisted(#[source] io::Error),
 }
 
@@ -128,7 +128,7 @@ struct State {
     required: BTreeMap<NodeId, u64>,
     /// The time of the last write that was triggered only by higher log positions.
     last_flush: BootTime,
-    /// The rejected boots that were already logged, as node, incarnation and boot id.
+    /// The rejected peer processes that were already logged, as node, data directory id and boot id.
     logged: BTreeSet<(NodeId, u64, u64)>,
 }
 
@@ -149,7 +149,7 @@ impl State {
         verdict
     }
 
-    /// Calls [`History::admit`] for each node. Returns the change number that must become durable.
+    /// Records each node's admitted data directory id. Returns the number of the change that must become durable.
     fn admit(&mut self, admitted: &[(NodeId, u64)]) -> u64 {
         let mut needed = FIRST_CHANGE;
         for (node, incarnation) in admitted {
@@ -164,7 +164,7 @@ impl State {
         needed
     }
 
-    /// Returns true the first time a boot is rejected, so that its retries are not logged.
+    /// Returns true the first time a peer process is rejected, so that its retries are not logged.
     fn is_first_rejection(&mut self, node: NodeId, reported: BootReport) -> bool {
         if self.logged.len() >= MAX_LOGGED_REJECTIONS {
             self.logged.clear();
@@ -173,7 +173,7 @@ impl State {
     }
 }
 
-/// The persistent boot history of a node's peers.
+/// A durable record of each peer's data directory id, boot count and log position, to detect rollbacks and clones.
 pub struct BootHistory {
     env: Env,
     dir: PathBuf,
@@ -209,12 +209,12 @@ impl BootHistory {
         }))
     }
 
-    /// Returns the latest known boot of `node`. Call it before sending a ping, to validate the pong.
+    /// Returns the latest known boot (process run) of `node`. Call it before sending a ping, to validate the pong.
     pub(crate) fn known_boot(&self, node: NodeId) -> Option<KnownBoot> {
         self.state.lock().history.0.get(&node).and_then(|past| past.known)
     }
 
-    /// Returns the accepted incarnation of each node: the admitted one, or else the first one seen.
+    /// Returns each node's accepted data directory id: the one that the manager admitted, or else the first one seen.
     #[must_use]
     pub fn accepted_incarnations(&self) -> Vec<(NodeId, u64)> {
         let state = self.state.lock();
@@ -225,18 +225,18 @@ impl BootHistory {
         accepted.collect()
     }
 
-    /// Returns whether the manager has admitted a different incarnation of `node`. If so, further messages on an
+    /// Returns whether the manager has admitted a different data directory for `node`. If so, further messages on an
     /// already accepted link must be dropped.
     #[must_use]
     pub fn is_replaced(&self, node: NodeId, incarnation: u64) -> bool {
         self.state.lock().history.is_replaced(node, incarnation)
     }
 
-    /// Records and persists the incarnations that the manager admitted. They must come from a routing table at least as
-    /// new as that of the previous call.
+    /// Persists the data directory id that the manager admitted for each node. The ids must come from a routing table
+    /// at least as new as that of the previous call.
     ///
     /// # Errors
-    /// Fails if the file cannot be written. The admissions still apply in memory, but the new incarnations are not
+    /// Fails if the file cannot be written. The admissions still apply in memory, but the new directories are not
     /// accepted until a write succeeds.
     pub async fn admit(self: &Arc<Self>, admitted: &[(NodeId, u64)]) -> io::Result<()> {
         if self.is_forgetful {
@@ -250,8 +250,8 @@ impl BootHistory {
         self.env.blocking.run_io(move || boot_history.store(needed)).await
     }
 
-    /// Validates and records the boot that a peer reported in a ping. A new boot is durable on return. Cancel-safe: the
-    /// next call waits for a write that this one started.
+    /// Checks a peer's ping against its earlier reports, and records it. A peer's restart is durably recorded on
+    /// return. Cancel-safe: the next call waits for a write that this one started.
     ///
     /// # Errors
     /// Fails if the peer is rejected or cannot be accepted yet.
@@ -294,7 +294,7 @@ impl BootHistory {
         Err(BootCheckError::Rejected { reason, dead })
     }
 
-    /// Persists the record of `node`: immediately for a new boot or admission, otherwise periodically.
+    /// Persists the record of `node`: immediately after its restart or admission, otherwise periodically.
     async fn persist(self: &Arc<Self>, node: NodeId) -> Result<(), BootCheckError> {
         let now = self.env.clock.boot();
         let (needed, latest_change, is_due) = {
@@ -360,7 +360,7 @@ impl BootHistory {
         }
     }
 
-    /// Handles a peer's report that this node's own data directory is dead.
+    /// Handles a peer's permanent rejection of this node's data directory as rolled back, cloned or replaced.
     pub(crate) async fn on_declared_dead(&self, peer: NodeId, reason: &str) {
         tracing::error!(%peer, reason, "a peer permanently rejected this data directory");
         let (on_dead, reason) = (self.on_dead.clone(), reason.to_owned());

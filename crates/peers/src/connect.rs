@@ -35,7 +35,7 @@ impl tower_service::Service<Uri> for Connector {
 /// Fails if the address is malformed or unreachable.
 pub async fn channel(env: &Env, addr: &str) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-        // The windows leave room for several 256 KiB frames in flight. They are fixed because the probes of adaptive
+        // The HTTP/2 flow control windows fit several 256 KiB frames. They are fixed because the probes of adaptive
         // flow control compete with heartbeats.
         .initial_stream_window_size(4 * 1024 * 1024)
         .initial_connection_window_size(8 * 1024 * 1024)

@@ -1,8 +1,8 @@
 //! Framing (N2): multiplexes small urgent messages and large ones over one stream without head-of-line blocking.
 //!
-//! An encoded envelope is split into pieces of at most 64 KiB. Pieces of one lane stay in order, but a control message
-//! can be sent between two pieces of a bulk message. The receiver reassembles each lane separately and rejects
-//! envelopes above the decode limit.
+//! An encoded message (an envelope) is split into pieces of at most 64 KiB. Pieces from one send queue (a lane) stay in
+//! order, but a control message can be sent between two pieces of a bulk message. The receiver reassembles each lane
+//! separately and rejects envelopes above the decode limit.
 
 use annulus_proto::v1;
 use annulus_types::limits::{DECODE_BYTES, PEER_PIECE_BYTES};
@@ -18,7 +18,7 @@ use crate::Malformed;
 pub enum Lane {
     /// Votes, heartbeats, pings and replies.
     Control = 0,
-    /// Replication.
+    /// Log replication.
     Bulk = 1,
 }
 
@@ -30,7 +30,7 @@ const FRAME_BYTES: usize = 4 * PEER_PIECE_BYTES;
 pub struct Sender {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The incarnation of the sender's data directory.
+    /// The random id of the sender's data directory.
     pub incarnation: u64,
 }
 
@@ -40,7 +40,7 @@ pub struct FrameEncoder {
     sender: Sender,
     control: mpsc::Receiver<v1::Envelope>,
     bulk: mpsc::Receiver<v1::Envelope>,
-    /// The unsent remainder of the current bulk envelope.
+    /// The unsent remainder of the large message that is being sent.
     rest: Bytes,
 }
 
@@ -111,7 +111,7 @@ impl FrameEncoder {
     }
 }
 
-/// The pieces of an envelope received so far.
+/// The fragments of a message received so far.
 #[derive(Debug, Default)]
 struct PartialEnvelope {
     pieces: Vec<Bytes>,
@@ -119,7 +119,7 @@ struct PartialEnvelope {
 }
 
 impl PartialEnvelope {
-    /// Joins the pieces into an exactly sized buffer, because log entries keep that buffer alive for a long time.
+    /// Joins the fragments into an exactly sized buffer, because log entries keep that buffer alive for a long time.
     fn join(self) -> Bytes {
         let mut whole = BytesMut::with_capacity(self.bytes);
         self.pieces.iter().for_each(|piece| whole.extend_from_slice(piece));
@@ -127,25 +127,25 @@ impl PartialEnvelope {
     }
 }
 
-/// Reassembles envelopes from pieces, separately for each lane.
+/// Reassembles messages from their fragments, separately for the control and bulk queues.
 #[derive(Debug, Default)]
 pub struct Assembler {
     lanes: [PartialEnvelope; 2],
 }
 
 impl Assembler {
-    /// Adds a piece, and returns the envelope if it is now complete.
+    /// Adds a fragment, and returns the message if it is now complete.
     ///
     /// # Errors
-    /// Fails on an unknown lane, an oversized or empty piece, or an oversized or undecodable envelope.
+    /// Fails on an unknown queue, an oversized or empty fragment, or an oversized or undecodable message.
     pub fn push(&mut self, piece: v1::Piece) -> Result<Option<v1::Envelope>, Malformed> {
         let lane = usize::try_from(piece.lane).ok().and_then(|lane| self.lanes.get_mut(lane));
         let lane = lane.ok_or(Malformed("lane"))?;
         if piece.data.len() > PEER_PIECE_BYTES || lane.bytes + piece.data.len() > DECODE_BYTES {
-            return Err(Malformed("piece or envelope is too large"));
+            return Err(Malformed("a message or one of its fragments exceeds the size limit"));
         }
         if piece.data.is_empty() && !piece.last {
-            return Err(Malformed("empty piece"));
+            return Err(Malformed("a message fragment is empty"));
         }
         let whole = if piece.last && lane.pieces.is_empty() {
             piece.data
@@ -171,7 +171,7 @@ pub fn check_sender(cluster_id: &[u8], protocol: u32, cluster: ClusterId) -> Res
         return Err(Malformed("message from another cluster"));
     }
     if protocol < annulus_proto::MIN_PROTOCOL || protocol > annulus_proto::PROTOCOL {
-        return Err(Malformed("protocol version"));
+        return Err(Malformed("unsupported protocol version"));
     }
     Ok(())
 }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn heartbeat_overtakes_large_message_and_both_arrive_intact() {
+    async fn heartbeat_overtakes_a_large_message_and_both_arrive_intact() {
         let (control_in, control) = mpsc::channel(8);
         let (bulk_in, bulk) = mpsc::channel(8);
         let sender = Sender { cluster: ClusterId([1; 16]), node: NodeId(1), incarnation: 2 };
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_wrong_cluster_protocol_or_lane() {
+    fn message_with_a_wrong_cluster_protocol_version_or_queue_is_rejected() {
         let mine = ClusterId([1; 16]);
         let mut frame = v1::Frame {
             cluster_id: Bytes::copy_from_slice(&mine.0),

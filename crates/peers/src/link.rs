@@ -42,7 +42,7 @@ use crate::manager_epoch::ManagerEpoch;
 use crate::options::Options;
 use crate::versions::Capabilities;
 
-/// The maximum number of queued requests per lane.
+/// The maximum number of requests in each of the two send queues (control and bulk).
 const QUEUE_CAPACITY: usize = 1024;
 const MAX_PENDING_CALLS: usize = 8192;
 /// The reason that a peer gives for a rejection is truncated to this many characters.
@@ -57,8 +57,8 @@ pub enum LinkError {
     /// Too many requests are queued or pending.
     #[error("the link's queue is full")]
     Full,
-    /// The peer does not have the target replica.
-    #[error("the peer could not deliver the request")]
+    /// The peer does not have the target replica, or could not process the request.
+    #[error("the peer could not deliver the request to its replica")]
     Undeliverable,
     /// The reply is empty or does not match the request.
     #[error("unexpected reply from the peer")]
@@ -67,7 +67,7 @@ pub enum LinkError {
 
 /// Called with the reply. Must not block.
 pub type OnReply = Box<dyn FnOnce(Result<Body, LinkError>) + Send>;
-/// Called if a vote promise arrives ahead of the reply. Must not block.
+/// Called if the follower's promise not to vote for others arrives ahead of its reply. Must not block.
 pub type OnPromise = Box<dyn FnOnce() + Send>;
 
 /// The maximum number of pending [`Link::call_promised`] calls per replica, enough for a few seconds of heartbeats.
@@ -128,7 +128,7 @@ pub struct Link {
     promised: Mutex<PromisedCalls>,
     next_call: AtomicU64,
     last_pong: AtomicU64,
-    /// Drops immediately after a faster ping but rises gradually, so that a short stall barely moves it.
+    /// The smoothed round-trip time. It drops at once but rises gradually, so that a short stall barely moves it.
     round_trip_us: AtomicU64,
     broken: AtomicBool,
     up: AtomicBool,
@@ -214,7 +214,7 @@ impl Link {
         self.call_for(route, lane, body, PendingCall { on_promise: None, on_reply });
     }
 
-    /// Like [`Self::call`], but a vote promise may precede the reply. `on_promise` is called at most once.
+    /// Like [`Self::call`], but a follower may promise early not to vote for others, which calls `on_promise` once.
     pub fn call_promised(
         &self,
         route: Route,
@@ -231,7 +231,6 @@ impl Link {
         }
     }
 
-    /// Sends the request and returns its call id.
     fn call_for(&self, route: Route, lane: Lane, body: Body, waiting: PendingCall) -> u64 {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let envelope = v1::Envelope {
@@ -347,7 +346,7 @@ impl Link {
         let connection = client.link(frames);
         let mut pings = PendingPings::new();
         if !self.send_ping(&control, &mut pings) {
-            return CloseReason::Broken("the queue closed");
+            return CloseReason::Broken("the send queue closed");
         }
         let Ok(replies) = tokio::time::timeout(self.options.connect_timeout, connection).await
         else {
@@ -374,11 +373,11 @@ impl Link {
                     }
                     let first = *incarnation.get_or_insert(frame.incarnation);
                     if frame.incarnation != first {
-                        return CloseReason::Broken("the peer's incarnation changed");
+                        return CloseReason::Broken("the peer's data directory id changed within one connection");
                     }
                     // Until the link is up, only ping replies are processed, and those are validated below.
                     if self.is_up() && self.boot_history.is_replaced(self.peer, first) {
-                        return CloseReason::Refused("the manager admitted another incarnation of the peer");
+                        return CloseReason::Refused("the manager admitted another data directory for the peer");
                     }
                     let Some(pongs) = self.take(frame, &mut assembler) else {
                         return CloseReason::Broken("the peer sent a malformed frame");
@@ -477,7 +476,7 @@ impl Link {
             // The write error is already logged, and the next pong retries the write.
             (Err(BootCheckError::NotPersisted(_)), None) => Ok(false),
             (Err(BootCheckError::NotPersisted(_)), Some(_)) => Err(CloseReason::Refused(
-                "the peer rejected this node, and its own boot cannot be recorded yet",
+                "the peer rejected this node, and the peer's latest start could not be recorded on disk",
             )),
         }
     }
@@ -529,10 +528,10 @@ impl Link {
         Some(pongs)
     }
 
-    /// Queues a ping, and returns false if that fails. A full queue needs no ping: its requests will get replies.
+    /// Queues a ping, and returns false on failure. A full queue is not a failure: replies to it also show liveness.
     fn send_ping(&self, control: &mpsc::Sender<v1::Envelope>, pings: &mut PendingPings) -> bool {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        // Read this before sending the ping, so that it predates the pong.
+        // Read the peer's known log position before sending the ping, so that an honest pong cannot report less.
         let known = self.boot_history.known_boot(self.peer);
         let body = Some(Body::Ping(self.options.ping(&self.wal)));
         let ping = v1::Envelope { call, body, ..Default::default() };
@@ -549,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn oldest_promised_call_is_evicted_at_the_limit() {
+    fn oldest_pending_heartbeat_is_evicted_when_a_replica_has_too_many() {
         let to = |id| Route { group: GroupId(1), from: ReplicaId(1), to: ReplicaId(id) };
         let mut promised = PromisedCalls::default();
         for call in 0..MAX_PROMISED_CALLS as u64 {

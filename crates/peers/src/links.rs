@@ -107,7 +107,7 @@ impl Links {
         link.is_some_and(|link| link.is_suspected(now))
     }
 
-    /// Returns the longest round-trip time to any unsuspected peer, capped at one lease.
+    /// Returns the longest round-trip time to any peer that is not suspected to be down, capped at `timing.lease`.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
         let (links, now) = (self.links.lock(), self.env.clock.boot());

@@ -25,13 +25,13 @@ use annulus_types::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The number of bits below the manager incarnation in a replica id (H5).
+/// A manager's replica id has a counter in this many low bits, and the manager's random id above them (H5).
 const COUNTER_BITS: u32 = 32;
 
-/// The placeholder for a manager of which only the era is known. Never generated as a real incarnation.
+/// The placeholder for a manager whose random id is unknown. No real manager has this id.
 pub const UNKNOWN_INCARNATION: u32 = 0;
 
-/// A manager epoch, ordered by era and then by incarnation.
+/// Identifies one of the cluster's successive managers. Ordered by creation count (era), then by random id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ManagerEpoch {
     /// Counts the managers created for the cluster; 0 before the first.
@@ -52,7 +52,7 @@ impl ManagerEpoch {
         Self { era: ping.era, incarnation: ping.manager_incarnation }
     }
 
-    /// Returns whether a replica of the manager group belongs to this epoch.
+    /// Returns whether a replica of the manager group belongs to the manager that this epoch identifies.
     #[must_use]
     pub fn admits(self, replica: ReplicaId) -> bool {
         self.incarnation == UNKNOWN_INCARNATION

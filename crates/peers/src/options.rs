@@ -27,7 +27,7 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The minimum election timeout. Default 400 ms.
     pub election_min: Duration,
-    /// The maximum election timeout, which is also the duration of a follower's vote promise. Default 600 ms.
+    /// The maximum election timeout, and how long a follower refuses to vote after a leader's message. Default 600 ms.
     pub lease: Duration,
     /// The interval between pings on a link. A peer is suspected after three missed pings. Default 100 ms.
     pub ping: Duration,
@@ -63,8 +63,8 @@ impl Timing {
     }
 }
 
-/// A callback for when a peer declares this node's data directory dead because it was rolled back or cloned (N1). It
-/// runs at most once across all clones.
+/// A callback for when a peer permanently rejects this node's data directory as rolled back or copied (N1). It runs at
+/// most once, even if this value is cloned.
 #[derive(Clone)]
 pub struct OnDead {
     callback: Arc<dyn Fn(&str) + Send + Sync>,
@@ -99,7 +99,7 @@ pub struct Options {
     /// Frames from other clusters are rejected.
     pub cluster: ClusterId,
     pub info: NodeInfo,
-    /// The incarnation of the data directory (N1).
+    /// The random id of the data directory (N1).
     pub incarnation: u64,
     /// The boot count and the random id of this boot. Both must already be durable (N1).
     pub boot: (u64, u64),
@@ -110,15 +110,15 @@ pub struct Options {
     pub on_dead: OnDead,
     /// The capabilities that this node advertises and uses. Only tests override them.
     pub capabilities: Capabilities,
-    /// Disables the boot history, so that every peer is accepted. Only for tests that show why N1 is needed.
+    /// Disables the detection of rolled-back peers. Only for tests that show why it is needed (N1).
     pub skips_boot_history: bool,
     /// A connection is closed if the peer is silent for this long.
     pub silence_timeout: Duration,
     pub(crate) reconnect: Duration,
     pub(crate) connect_timeout: Duration,
-    /// Shared by all clones.
+    /// The current and the highest reported manager epoch, shared by all clones.
     epochs: Arc<Epochs>,
-    /// Shared by all clones.
+    /// Whether this node's disk is nearly full, shared by all clones.
     is_short_of_disk: Arc<AtomicBool>,
 }
 
@@ -144,7 +144,7 @@ impl Options {
             on_dead,
             capabilities: Capabilities::OWN,
             skips_boot_history: false,
-            // Much longer than it takes to suspect a peer: reconnecting helps only if the connection is stuck.
+            // Much longer than failure detection takes, because reconnecting helps only if the connection is stuck.
             silence_timeout: timing.ping * 30,
             reconnect: Duration::from_millis(50),
             connect_timeout: Duration::from_millis(1_500).max(timing.lease),
@@ -160,7 +160,7 @@ impl Options {
         self
     }
 
-    /// Returns the current manager epoch. Its era is 0 until a manager is known.
+    /// Returns the epoch of the manager that this node follows. Its `era` is 0 until a manager is known.
     #[must_use]
     pub fn manager_epoch(&self) -> ManagerEpoch {
         self.epochs.own()
@@ -197,9 +197,9 @@ impl Options {
         Sender { cluster: self.cluster, node: self.info.id, incarnation: self.incarnation }
     }
 
-    /// Returns the reason to reject `node` if it reports a different lease duration. A follower's vote promise lasts
-    /// for its own `timing.lease`, but the leader relies on it for the *leader's* value (R1). A leader with a longer
-    /// lease could serve reads after another leader was elected.
+    /// Returns the reason to reject `node` if it reports a different lease duration. A follower refuses to vote for its
+    /// own `timing.lease`, but the leader relies on that for the *leader's* value (R1). A leader with a longer lease
+    /// could serve reads after another leader was elected.
     #[must_use]
     pub fn lease_mismatch(&self, node: NodeId, reported_ms: Option<u64>) -> Option<String> {
         let (own, own_ms) = (self.info.id, lease_ms(self.timing.lease));

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_capabilities_mean_the_first_release() {
+    fn peer_that_advertises_no_capabilities_is_treated_as_the_first_release() {
         let silent = Capabilities::from(&v1::Ping::default());
         assert_eq!(silent, Capabilities { machine_version: 1, features: 0 });
         assert_eq!(Capabilities::from_wire(7, 5), Capabilities { machine_version: 7, features: 5 });

@@ -41,7 +41,6 @@ const _: () = assert!(usize::BITS == 64);
 pub struct Position {
     /// The segment number; 0 sorts before the first segment.
     pub segment: u64,
-    /// Byte offset in the file.
     pub offset: u64,
 }
 
@@ -49,7 +48,7 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
-    /// Content offset: bytes from the start of the file, excluding a tag in every sector.
+    /// Offset in the file's content, which does not count the 4-byte tag at the end of each sector.
     pub(crate) at: u64,
     /// Length of the whole record, excluding tags.
     pub(crate) len: u32,
@@ -60,7 +59,7 @@ pub(crate) struct Location {
 pub(crate) struct Salt(u64);
 
 impl Salt {
-    /// Derives a non-zero salt from random bits. All its tags differ from those of `previous_salt`.
+    /// Derives a non-zero salt from random bits, such that every sector's tag differs from that under `previous_salt`.
     pub(crate) fn from_random(random: u64, previous_salt: Option<Self>) -> Self {
         let salt = Self(random | 1);
         match previous_salt {
@@ -71,12 +70,12 @@ impl Salt {
         }
     }
 
-    /// The top bit is always set, so no tag is zero. Different keys give different tags in every sector.
+    /// The value from which sector tags are derived. Its top bit is set, so that no tag looks like a zeroed sector.
     fn tag_key(self) -> u32 {
         (self.0 >> 32) as u32 | (1 << 31)
     }
 
-    /// The tag of the sector at `offset`. A segment has fewer than 2^31 sectors.
+    /// The marker that shows that the sector at `offset` was written. A segment has fewer than 2^31 sectors.
     fn tag(self, offset: u64) -> [u8; TAG as usize] {
         (self.tag_key() ^ (offset / SECTOR) as u32).to_le_bytes()
     }
@@ -158,12 +157,12 @@ pub(crate) fn parse_file_name(name: &str) -> Option<u64> {
     (file_name(number) == name).then_some(number)
 }
 
-/// Converts a sector-aligned file offset to a content offset.
+/// Converts a sector-aligned file offset to an offset that does not count the sector tags.
 pub(crate) fn content_at(offset: u64) -> u64 {
     offset / SECTOR * SECTOR_CONTENT
 }
 
-/// The byte range of the sectors that hold `len` content bytes from content offset `at`.
+/// The file range of the sectors that hold `len` bytes at `at`, an offset that does not count the sector tags.
 pub(crate) fn sectors_of(at: u64, len: u64) -> std::ops::Range<u64> {
     at / SECTOR_CONTENT * SECTOR..(at + len).div_ceil(SECTOR_CONTENT) * SECTOR
 }
@@ -204,7 +203,7 @@ pub(crate) fn content(sectors: &[u8], at: u64, len: u64, salt: Salt) -> Option<V
     Some(content)
 }
 
-/// Whether the sector at `offset` was never written in the file's current use (L3).
+/// Whether the sector at `offset` was never written since the file was created or last recycled (L3).
 pub(crate) fn is_unwritten(sector: &[u8], offset: u64, previous_salt: Option<Salt>) -> bool {
     sector.iter().all(|byte| *byte == 0)
         || previous_salt.is_some_and(|salt| sector.ends_with(&salt.tag(offset)))
@@ -240,7 +239,6 @@ impl Cursor<'_> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A byte that is 0 or 1.
     fn flag(&mut self) -> Option<bool> {
         match self.u8()? {
             0 => Some(false),

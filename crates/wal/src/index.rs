@@ -43,12 +43,12 @@ struct Entries {
     /// Membership entries, oldest first: the latest one at or below `before`, then all stored ones. A truncation falls
     /// back to these.
     memberships: VecDeque<EntryId>,
-    /// The oldest segment with entries that a reset dropped (L7).
+    /// The oldest segment with log entries that a reset dropped. It is kept until a purge confirms the reset (L7).
     kept_from: Option<u64>,
 }
 
 impl Entries {
-    /// The slot number of a stored entry.
+    /// The position of a log entry among the stored ones.
     fn find(&self, id: EntryId) -> Option<usize> {
         self.slots.find(id.index).filter(|nth| self.slots.id(*nth) == id)
     }
@@ -245,7 +245,7 @@ impl Index {
         }
     }
 
-    /// The latest membership entry that remains after truncating the entries after `after`.
+    /// The latest membership change that remains after truncating the log entries after `after`.
     pub(crate) fn membership_after_truncate(
         &self,
         stream: StreamId,
@@ -263,16 +263,16 @@ impl Index {
     ) -> Option<EntryId> {
         let state = self.ledger.streams.get(&stream)?;
         if Some(upto.index) <= index_of(state.last) {
-            // `upto` is in this log, so all earlier entries are part of its history.
+            // `upto` is in this log, so every earlier membership change stays valid.
             state.membership
         } else {
             self.membership_after_reset(stream, upto)
         }
     }
 
-    /// The latest membership entry that remains after discarding the log and continuing after `after`, which the log
-    /// does not hold. Entries above the commit hint are excluded: they may come from a deposed leader, and a checkpoint
-    /// at `after` would then not contain them.
+    /// The latest membership change that remains when the log is discarded and continues after `after`, an entry that
+    /// it does not hold. Changes not known to be committed are excluded: they may come from a deposed leader, and a
+    /// checkpoint at `after` would then not contain them.
     pub(crate) fn membership_after_reset(
         &self,
         stream: StreamId,
@@ -367,7 +367,7 @@ impl Index {
         })
     }
 
-    /// Whether the entry is still stored at this location.
+    /// Whether the log entry is still stored at this disk location.
     pub(crate) fn is_at(&self, stream: StreamId, id: EntryId, location: Location) -> bool {
         let stored = self.logs.get(&stream).and_then(|it| it.slots.location(it.find(id)?));
         stored == Some(location)

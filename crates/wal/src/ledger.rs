@@ -1,7 +1,7 @@
-//! The hard state of all replicas on the node, computed by folding changes.
+//! The hard state of all replicas on the node, computed by applying their log records in order.
 //!
-//! There are two instances: the index's reflects queued changes, and the writer's reflects written ones. A new segment
-//! starts with the writer's (L6).
+//! There are two instances: the in-memory index has one for queued changes, and the writer thread has one for written
+//! changes. A new segment starts with a copy of the latter (L6).
 //!
 //! Invariants:
 //! - A destroyed replica stays destroyed.
@@ -17,7 +17,7 @@ pub(crate) struct Ledger {
     /// All replicas that were created and not destroyed, including corrupt ones.
     pub(crate) streams: BTreeMap<StreamId, LogState>,
     pub(crate) tombstones: BTreeSet<StreamId>,
-    /// The entry for [`StreamId::NODE`] is corruption that may have hidden unknown replicas.
+    /// The corruption found per replica. Under [`StreamId::NODE`] is corruption that may have hidden unknown replicas.
     pub(crate) damage: BTreeMap<StreamId, Damage>,
 }
 
@@ -57,7 +57,7 @@ impl Ledger {
         self.streams.get(&stream)?.last
     }
 
-    /// The records that rebuild this ledger from an empty one.
+    /// The log records that recreate this state from scratch.
     pub(crate) fn records(&self) -> Vec<Record> {
         let tombstones = self.tombstones.iter().map(|stream| (*stream, Change::Destroy));
         let states =
@@ -102,7 +102,7 @@ impl LogState {
                 self.purged = Some(*after);
                 self.last = Some(*after);
                 self.membership = *membership;
-                // Entries beyond `after` are gone, so clamp the commit hint.
+                // Entries beyond `after` are gone, so lower the saved commit index to it.
                 if index_of(self.committed) > Some(after.index) {
                     self.committed = Some(*after);
                 }
@@ -112,7 +112,7 @@ impl LogState {
     }
 }
 
-/// The index for comparisons, where `None` sorts before the first entry.
+/// An entry id's log index, for comparisons. `None` sorts before the first entry.
 pub(crate) fn index_of(id: Option<EntryId>) -> Option<u64> {
     id.map(|id| id.index)
 }

@@ -223,7 +223,7 @@ pub struct StreamId {
 }
 
 impl StreamId {
-    /// A placeholder for unknown replicas lost to corruption. Real ids are below 2^53 (H5).
+    /// A placeholder id for unknown replicas lost to corruption. Real ids are below 2^53 (H5).
     pub(crate) const NODE: Self = Self { group: GroupId(u64::MAX), replica: ReplicaId(u64::MAX) };
 }
 
@@ -233,7 +233,7 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// Identifies a log entry (L1). A term can have several leaders, so all three fields are needed.
+/// Identifies a log entry (L1). A term can have several successive leaders, so the id includes the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryId {
     pub term: u64,
@@ -251,9 +251,9 @@ impl fmt::Display for EntryId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     pub term: u64,
-    /// The candidate.
+    /// The candidate that was voted for.
     pub leader: ReplicaId,
-    /// Whether a quorum is known to have granted it.
+    /// Whether a quorum is known to have granted this vote.
     pub committed: bool,
 }
 
@@ -271,13 +271,12 @@ pub struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     pub vote: Option<Vote>,
-    /// The latest commit hint.
+    /// The last entry saved as committed. It is only a hint, and may lag behind the real commit index.
     pub committed: Option<EntryId>,
     pub purged: Option<EntryId>,
     /// The last entry, or `purged` if the log is empty.
     pub last: Option<EntryId>,
-    /// The latest membership entry known to be in the history that ends at `last`. If it is at or below `purged`, its
-    /// content is in the checkpoint.
+    /// The latest membership change up to `last`. If that entry has been purged, its content is in the checkpoint.
     pub membership: Option<EntryId>,
 }
 
@@ -341,7 +340,7 @@ pub enum WalError {
     #[error("the replica was destroyed")]
     Destroyed,
     /// The replica was never created.
-    #[error("the replica is not in the log")]
+    #[error("the replica was never created in this node's log")]
     Unknown,
     /// The operation is inconsistent with the log's contents. Nothing was changed.
     #[error("the log rejected the operation: {reason}")]

@@ -112,7 +112,7 @@ impl Wal {
     }
 
     /// The corruption that makes this replica's log unusable, if any. The replica must then stop with an error and be
-    /// replaced (L5). Also returns corruption for an unknown replica whose create record may have been lost.
+    /// replaced (L5). An unknown replica also counts as corrupt if the record of its creation may have been lost.
     #[must_use]
     pub fn damage(&self, stream: StreamId) -> Option<Damage> {
         let state = self.shared.state.lock();
@@ -259,7 +259,10 @@ impl GroupLog {
                     let predecessor =
                         prev.map_or_else(|| "nothing".to_owned(), |prev| prev.to_string());
                     let bytes = payload.len();
-                    let reason = format!("entry {id} of {bytes} bytes cannot follow {predecessor}");
+                    let reason = format!(
+                        "entry {id} of {bytes} bytes cannot follow {predecessor}: indexes must be \
+                        consecutive and a payload at most 1 GiB"
+                    );
                     return Err(WalError::Rejected { reason });
                 }
                 changes.push((Change::Entry { id, prev, membership }, payload));
@@ -289,7 +292,7 @@ impl GroupLog {
     }
 
     /// Drops all entries up to and including `upto`, effective immediately. If the log ends earlier, it continues after
-    /// `upto`. The caller is responsible for E1.
+    /// `upto`. The caller must first have a durable checkpoint that covers them (E1).
     pub fn purge(&self, upto: EntryId) {
         self.change(false, None, |index| {
             let membership = index.membership_after_purge(self.stream, upto);
@@ -395,7 +398,7 @@ impl GroupLog {
         self.shared.state.lock().index.is_larger_than(self.stream, bytes)
     }
 
-    /// Whether entries dropped by a reset are still retained, waiting for a purge to confirm the reset (L7).
+    /// Whether entries dropped by [`Self::reset`] are still on disk, waiting for a purge to confirm the reset (L7).
     #[must_use]
     pub fn keeps_dropped(&self) -> bool {
         self.shared.state.lock().index.keeps_dropped(self.stream)
@@ -407,14 +410,14 @@ impl GroupLog {
         self.shared.state.lock().index.last_below(self.stream, segment)
     }
 
-    /// The stored membership entries, oldest first. [`LogState::membership`] is the last of them or, if there are none,
+    /// The stored membership changes, oldest first. [`LogState::membership`] is the last of them or, if there are none,
     /// an entry that has been dropped.
     #[must_use]
     pub fn memberships(&self) -> Vec<EntryId> {
         self.shared.state.lock().index.memberships(self.stream)
     }
 
-    /// The value that [`LogState::membership`] would have without the stored entries.
+    /// The latest membership change before the first stored entry.
     #[cfg(test)]
     pub(crate) fn membership_below(&self) -> Option<EntryId> {
         self.shared.state.lock().index.membership_after_truncate(self.stream, None)

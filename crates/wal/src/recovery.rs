@@ -34,7 +34,7 @@ use crate::ledger::Ledger;
 use crate::weaken::{Weaken, Weakened};
 use crate::{Damage, StreamId, WalError};
 
-/// A last segment with at most this many bytes of batches is rewritten entirely, even if they are known to be durable.
+/// Recovery copies a last segment of at most this many bytes into the new one, so that the old file can be removed.
 const MAX_REWRITE_BYTES: u64 = 1 << 20;
 
 /// Maximum number of records cached from the first pass, about 20 MB. Small in tests, to exercise both paths.
@@ -48,27 +48,26 @@ pub(crate) trait Files {
     fn segment_index(&self, number: u64) -> Option<Vec<u8>>;
 }
 
-/// Loads the parts of a sealed segment from its index, if the index is valid.
+/// Loads the batch list of a full segment from its index, if the index is valid.
 fn indexed(files: &impl Files, header: &Header, seal: &Seal) -> Option<Vec<Part>> {
     let batches = segment_index::decode(header, seal, &files.segment_index(header.number)?)?;
     Some(batches.into_iter().map(Part::Intact).collect())
 }
 
-/// A segment that is part of the recovered log.
 #[derive(Debug)]
 struct Recovered {
     header: Header,
     parts: Vec<Part>,
-    /// The records of the intact parts were dropped to save memory and must be reread.
+    /// Whether the records of the intact batches were dropped to save memory and must be reread.
     records_dropped: bool,
-    /// The segment's seal, if the parts came from its index.
+    /// The segment's recorded end, if its batches were loaded from its index.
     index_seal: Option<Seal>,
     /// The number of bytes scanned. Bytes missing from the file were treated as zeros.
     until: u64,
 }
 
 impl Recovered {
-    /// Visits each part with its records. A batch that fails on rereading is treated as corrupt.
+    /// Visits each batch or unreadable region of the segment. A batch that fails on rereading is treated as corrupt.
     fn visit(&self, files: &impl Files, mut visit: impl FnMut(&Part)) -> Result<(), WalError> {
         if !self.records_dropped {
             self.parts.iter().for_each(visit);
@@ -123,7 +122,7 @@ fn read_header(number: u64, data: &[u8]) -> Result<HeaderState, UnknownVersion> 
     Ok(if uninitialised { HeaderState::Uninitialised } else { HeaderState::Unreadable })
 }
 
-/// Whether a sealed segment has a valid header and only intact batches up to `end`.
+/// Whether a full segment has a valid header and only intact batches up to `end`.
 pub(crate) fn is_intact(header: &Header, data: &[u8], end: u64) -> bool {
     data.len() as u64 >= end
         && matches!(read_header(header.number, data), Ok(HeaderState::Valid(_)))
@@ -141,7 +140,7 @@ pub(crate) struct UnknownVersion {
     version: u8,
 }
 
-/// A record to rewrite, and the location of its payload if it has one.
+/// A record that may not be durable and must be written again, and the location of its payload if it has one.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     pub(crate) stream: StreamId,
@@ -150,17 +149,16 @@ pub(crate) struct Rewrite {
 }
 
 /// A segment that becomes obsolete once the next one is durable. It must be removed before any newer segment, because
-/// the seal that voids it is stored in a newer one.
+/// the record that marks it as superseded is stored in a newer one.
 #[derive(Debug)]
 pub(crate) struct Void {
     pub(crate) number: u64,
     pub(crate) has_damage: bool,
 }
 
-/// The state from which the writer resumes.
 #[derive(Debug)]
 pub(crate) struct Resume {
-    /// The hard state at the durable mark. Applying `rewrites` to it gives the index's state.
+    /// The hard state at the last position known to be durable. Applying `rewrites` to it gives the recovered state.
     pub(crate) ledger: Ledger,
     pub(crate) rewrites: Vec<Rewrite>,
     pub(crate) mark: Position,
@@ -181,10 +179,10 @@ pub(crate) struct Scanner {
     segments: Vec<Recovered>,
     cached_records: usize,
     seals: BTreeMap<u64, Seal>,
-    /// Segments that a durable mark or a seal refers to, and that must therefore have content.
+    /// Segments that a later batch refers to as durable or complete, and that must therefore have content.
     named: BTreeSet<u64>,
     mark: Position,
-    /// Uninitialised files, and segments voided by a seal.
+    /// Files that never got a header, and segments that a later batch marks as superseded.
     void: Vec<u64>,
     newest: u64,
     /// The end of the newest segment that is valid or has lost its header.
@@ -239,7 +237,7 @@ impl Scanner {
 
         let until = seal.map_or(data.len() as u64 / BLOCK * BLOCK, |seal| seal.end);
         if data.len() < until as usize {
-            // The missing bytes fail every check and are below the seal, so they count as corruption.
+            // Pad the file to its recorded end. The zeros fail every check, so the missing part counts as corruption.
             data.resize(until as usize, 0);
         }
         let mut parts = scan(&header, &data, until);
@@ -252,8 +250,8 @@ impl Scanner {
     }
 
     /// Like [`Scanner::add`], but reads the segment's index instead of its batches, and also returns the file length.
-    /// Returns `None` without changing anything unless the segment is sealed, is entirely below the durable mark, and
-    /// has a valid header and index.
+    /// Returns `None` without changing anything unless the segment is complete, is known to be durable, and has a valid
+    /// header and index.
     pub(crate) fn add_from_index(
         &mut self,
         number: u64,
@@ -267,7 +265,7 @@ impl Scanner {
         Some((header, len))
     }
 
-    /// Adds a valid segment and collects its marks and seals for older segments.
+    /// Adds a valid segment, and collects what its batches record about the durability and ends of older segments.
     fn keep(&mut self, header: Header, mut parts: Vec<Part>, until: u64, index_seal: Option<Seal>) {
         self.extend_end(header.number, parts.last().map_or(HEADER_BYTES, Part::end));
         for part in &parts {
@@ -297,10 +295,10 @@ impl Scanner {
         self.segments.push(Recovered { header, parts, records_dropped, index_seal, until });
     }
 
-    /// Discards the first torn part and everything after it (L3).
+    /// Discards the first torn (partially written) batch and everything after it (L3).
     fn discard_torn(&mut self, number: u64, seal: Option<Seal>, parts: &mut Vec<Part>) {
-        // Sealed data was durable before the seal was written. The seal still does not advance the durable mark,
-        // because the batch that contains it may itself be above the highest mark.
+        // Data below a segment's recorded end (its seal) was durable, so it cannot be torn. The seal does not raise the
+        // known durable position, because the batch that contains the seal may itself not be durable.
         let sealed = seal.map_or(0, |seal| seal.end);
         let mut keep = parts.len();
         for (nth, part) in parts.iter().enumerate().rev() {
@@ -319,7 +317,7 @@ impl Scanner {
         parts.truncate(keep);
     }
 
-    /// Verifies that a segment ends with the batch that its seal identifies.
+    /// Verifies that a segment ends with the batch that a later segment recorded as its last.
     fn verify_seal(&mut self, seal: &Seal, parts: &[Part]) {
         if let Some(Part::Intact(batch)) = parts.last()
             && batch.checksum != seal.checksum
@@ -417,7 +415,7 @@ impl Scanner {
         Ok((replay.index, resume))
     }
 
-    /// Lowers the durable mark so that a small last segment is rewritten entirely and then removed. Otherwise every
+    /// Treats a small last segment as not durable, so that it is rewritten entirely and then removed. Otherwise every
     /// restart would leave one more segment behind.
     fn rewrite_small_last_segment(&mut self) {
         let Some((last, before)) = self.segments.split_last() else { return };
@@ -437,9 +435,8 @@ impl Scanner {
         segments.any(|s| s.parts.iter().any(|part| matches!(part, Part::Bad(_))))
     }
 
-    /// Seals the mark's segment at the mark and voids all newer segments, whose contents are rewritten. This also
-    /// covers the seals in batches above the mark: those batches sealed only data at or above their own marks, and none
-    /// of those marks is higher.
+    /// Builds the seals that end the log at the last position known to be durable, and that mark all newer segments as
+    /// superseded, because their records are rewritten. These replace any seals in the batches after that position.
     fn seals_from_mark(&self) -> Vec<Seal> {
         let newer = self.segments.iter().filter(|s| s.header.number >= self.mark.segment);
         let seal = |segment: &Recovered| {
@@ -459,10 +456,10 @@ impl Scanner {
     }
 }
 
-/// The second pass of recovery, which applies parts to the index oldest first.
+/// The second pass of recovery, which applies batches to the in-memory index, oldest first.
 struct Replay {
     index: Index,
-    /// The hard state at the durable mark, once replay has reached it.
+    /// The hard state at the last position known to be durable, once replay has reached it.
     at_mark: Option<Ledger>,
     rewrites: Vec<Rewrite>,
     weakened: Weakened,
@@ -498,7 +495,7 @@ impl Replay {
         }
     }
 
-    /// Handles a corrupt batch whose manifest is readable (L4).
+    /// Handles a corrupt batch whose list of affected replicas (its manifest) is still readable (L4).
     fn damage_listed(&mut self, manifest: &Manifest, damage: &Damage) {
         for item in &manifest.items {
             if self.index.ledger.tombstones.contains(&item.stream) {

@@ -121,7 +121,6 @@ impl Segment {
         self.end.get().copied().unwrap_or(HEADER_BYTES)
     }
 
-    /// Reads and verifies an entry's payload.
     pub(crate) fn read(
         &self,
         stream: StreamId,
@@ -191,13 +190,13 @@ impl Store {
         salt: Box<dyn FnMut() -> u64 + Send>,
         weakened: Weakened,
     ) -> Result<Self, WalError> {
-        if !disk.exists(dir).map_err(failed("check for its directory"))? {
+        if !disk.exists(dir).map_err(failed("check whether its directory exists"))? {
             disk.create_dir_all(dir).map_err(failed("create its directory"))?;
             if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
                 disk.sync_dir(parent).map_err(failed("sync its directory"))?;
             }
         }
-        spare::remove(disk.as_ref(), dir).map_err(failed("remove an unused file"))?;
+        spare::remove(disk.as_ref(), dir).map_err(failed("remove a leftover file"))?;
         let directory = Arc::new(Directory { disk, dir: dir.to_owned() });
         Ok(Self { directory, salt, weakened, spare: None, syncs: 0 })
     }
@@ -238,7 +237,7 @@ impl Store {
         }
     }
 
-    /// Removes orphaned segment indexes, and prefetches the others along with their segments' headers. Done
+    /// Removes segment indexes that have no segment, and prefetches the others along with their segments' headers. Done
     /// sequentially, these small reads would take seconds on a busy disk.
     pub(crate) fn prefetch_indexes(&self) -> Result<(), WalError> {
         let Directory { disk, dir } = &*self.directory;
@@ -266,7 +265,7 @@ impl Store {
     }
 
     fn remove_index(&self, number: u64) {
-        // Not every segment has an index, and the next start removes any orphan.
+        // Ignore errors: not every segment has an index, and the next start removes any leftover one.
         let _ = self.directory.disk.remove_file(&self.index_path(number));
     }
 

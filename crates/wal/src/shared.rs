@@ -25,7 +25,6 @@ pub(crate) struct Request {
     pub(crate) done: Option<Completion>,
 }
 
-/// The locked state and the condition variable that wakes the writer thread.
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     work: Condvar,
@@ -36,12 +35,12 @@ pub(crate) struct Shared {
 pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
 
 pub(crate) struct State {
-    /// Reflects all queued operations.
+    /// The in-memory index of all logs, including operations that are queued but not yet written.
     pub(crate) index: Index,
     pub(crate) queue: Vec<Request>,
     /// The minimum format version of the segment that the queue is written to.
     pub(crate) version: u8,
-    /// Whether the queue holds an operation that triggers a batch.
+    /// Whether a queued operation must be written now. Commit hints and truncations, for example, can wait.
     pub(crate) urgent: bool,
     pub(crate) closed: bool,
     failed: Option<WalError>,
@@ -139,7 +138,7 @@ impl Shared {
         }
     }
 
-    /// Releases the lock, then wakes the writer thread and calls the hook.
+    /// Releases the lock, then wakes the writer thread and calls the [`crate::Wal::on_work`] callback.
     pub(crate) fn wake(&self, hook: Option<Hook>, lock: MutexGuard<'_, State>) {
         drop(lock);
         self.work.notify_one();
@@ -174,8 +173,8 @@ impl Shared {
         }
     }
 
-    /// Takes the queued requests and the minimum format version for them. Returns no requests while none of them
-    /// triggers a batch.
+    /// Takes the queued requests and the minimum format version for them. Returns no requests if all of them can wait
+    /// for a later batch.
     pub(crate) fn take(&self) -> Result<(Vec<Request>, u8), WalError> {
         let mut state = self.state.lock();
         if let Some(error) = &state.failed {

@@ -24,7 +24,7 @@ struct Run {
     leader: ReplicaId,
 }
 
-/// The stored entries of one log, addressed by slot number (`nth`), starting at 0.
+/// The stored entries of one log, addressed by position (`nth`), starting at 0.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     first: u64,
@@ -46,7 +46,7 @@ impl Slots {
         self.locations.len().checked_sub(1).map(|last| self.id(last))
     }
 
-    /// The slot number of the entry with this log index.
+    /// The position among the stored entries of the entry with this log index.
     pub(crate) fn find(&self, index: u64) -> Option<usize> {
         let nth = usize::try_from(index.checked_sub(self.first)?).ok()?;
         (nth < self.locations.len()).then_some(nth)
@@ -88,7 +88,7 @@ impl Slots {
         self.locations.push_back(location.unwrap_or(NOT_DURABLE));
         match payload {
             Some(payload) => self.payloads.push_back(payload),
-            None => debug_assert!(self.payloads.is_empty(), "an older payload is in memory"),
+            None => debug_assert!(self.payloads.is_empty(), "an older entry still has its payload"),
         }
     }
 

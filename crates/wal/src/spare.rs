@@ -13,7 +13,7 @@ use annulus_runtime::{Disk, Open};
 
 use crate::segment::zero;
 
-/// Not a valid segment name. Opening the log removes a leftover file.
+/// The preallocated file's name, which is not a valid segment name. Opening the log removes a leftover file.
 const NAME: &str = "next";
 /// Preallocation is skipped if the disk has room for fewer than this many segments.
 const MIN_FREE_SEGMENTS: u64 = 8;

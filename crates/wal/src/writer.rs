@@ -43,12 +43,12 @@ pub struct Writer {
     ledger: Ledger,
     /// All segments except the active one.
     sealed: BTreeMap<u64, Arc<Segment>>,
-    /// The active segment; `None` before the first batch after opening.
+    /// The active segment; `None` until the first batch after opening.
     current: Option<Arc<Segment>>,
     segment_index: SegmentIndex,
     /// The durable end of the log. If it is in the active segment, the next batch is written here.
     durable: Position,
-    /// The seals for the next segment's first batch.
+    /// The end positions of older segments, to be recorded in the next segment's first batch.
     seals: Vec<Seal>,
     next_number: u64,
     /// The format version for new segments. Never decreases.
@@ -130,7 +130,7 @@ impl Writer {
         }
     }
 
-    /// Writes the queue as one batch and returns the number of records, or 0 if no queued operation triggers a batch.
+    /// Writes the queue as one batch and returns the number of records, or 0 if every queued operation can wait.
     ///
     /// # Errors
     /// The first failure is returned by this call and by every later one.
@@ -147,7 +147,7 @@ impl Writer {
         }
         let mut outcome = self.write(&records, version);
         if let Err(error) = &outcome {
-            // Queued operations complete after those in the failed batch.
+            // Fail the queued operations after those of the failed batch, to keep completions in order.
             completions.extend(self.shared.fail(error));
         }
         complete(completions.into_iter(), &outcome);
@@ -268,8 +268,8 @@ impl Writer {
             }
         }
         state.index.evict();
-        // The index is ahead of the disk, so segments released by a queued change are needed until that change is
-        // durable. An obsolete segment never becomes needed again.
+        // The in-memory index is ahead of the disk, so a segment that a queued change frees is needed until that change
+        // is durable. An obsolete segment never becomes needed again.
         let mut pending = state.queue.iter().flat_map(|request| &request.records);
         if !pending.any(|record| record.change.releases()) {
             self.needed_from = state.index.oldest_needed();
@@ -278,7 +278,7 @@ impl Writer {
 
     /// Removes obsolete segments, except those kept for recycling.
     fn reclaim(&mut self) -> Result<(), WalError> {
-        // Keep no spare while a segment is corrupt, or the next recovery could read it.
+        // Keep no segment for recycling while one is corrupt, or the next recovery could read the corrupt one.
         let spares =
             if self.shared.state.lock().corrupt_segment.is_some() { 0 } else { MAX_RECYCLABLE };
         while self.sealed.range(..self.needed_from).count() > spares {

@@ -21,10 +21,10 @@ use signal_hook::flag::register_conditional_default;
 use signal_hook::low_level::{pipe, unregister};
 
 const FILE: &str = "aborts";
-/// A single abort may have had an unrelated cause.
+/// The directory counts as corrupt after this many aborts. A single abort may have had an unrelated cause.
 const MAX_ABORTS: u64 = 2;
 
-/// Counts aborts until dropped.
+/// Counts process aborts (SIGABRT) in a file, until dropped.
 pub(super) struct AbortCounter {
     path: PathBuf,
     id: SigId,
@@ -41,7 +41,7 @@ pub(super) fn watch(dir: &Path) -> io::Result<Result<Option<AbortCounter>, Strin
     if aborts >= MAX_ABORTS {
         let file = path.display();
         return Ok(Err(format!(
-            "opening it has aborted {aborts} processes; the count is stored in {file}"
+            "the process aborted {aborts} times while opening it; delete {file} to reset the count"
         )));
     }
     Ok(Ok(Some(AbortCounter { path, id: pipe::register(SIGABRT, file)? })))
@@ -73,16 +73,16 @@ mod tests {
 
     const DIR_VAR: &str = "ANNULUS_TEST_ABORT_IN";
 
-    /// The child process of the next test.
+    /// Not a test by itself: the next test runs it as a child process.
     #[test]
-    fn child_that_aborts() {
+    fn child_process_aborts_while_opening() {
         let Some(dir) = std::env::var_os(DIR_VAR) else { return };
         let _watch = watch(Path::new(&dir)).unwrap().unwrap();
         std::process::abort();
     }
 
     #[test]
-    fn two_aborts_mark_directory_corrupt_and_successful_open_resets_count() {
+    fn directory_is_corrupt_after_two_aborts_without_a_successful_open() {
         let dir = tempfile::tempdir().unwrap();
         let passed = watch(dir.path()).unwrap().unwrap().unwrap();
         passed.passed().unwrap();
@@ -90,13 +90,13 @@ mod tests {
         for _ in 0..2 {
             assert!(watch(dir.path()).unwrap().is_ok());
             let child = Command::new(std::env::current_exe().unwrap())
-                .args(["--exact", "fjall::aborts::tests::child_that_aborts"])
+                .args(["--exact", "fjall::aborts::tests::child_process_aborts_while_opening"])
                 .env(DIR_VAR, dir.path())
                 .output()
                 .unwrap();
             assert!(!child.status.success());
         }
         let refused = watch(dir.path()).unwrap().err().unwrap();
-        assert!(refused.starts_with("opening it has aborted 2 processes"), "{refused}");
+        assert!(refused.starts_with("the process aborted 2 times"), "{refused}");
     }
 }

@@ -43,14 +43,14 @@ impl Generation {
 pub(super) struct Buffer {
     open: Generation,
     closing: Option<Arc<Generation>>,
-    /// Number of generations closed so far.
+    /// Number of generations (sets of buffered changes) handed to the writer thread so far.
     closed: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Overlay {
     pub(super) changes: LastChanges,
-    /// `changes` is complete for keys below this one.
+    /// The exclusive end of the key range for which `changes` holds every buffered change.
     pub(super) until: Bytes,
 }
 
@@ -64,7 +64,7 @@ impl Buffer {
         self.open.bytes
     }
 
-    /// The number of the newest non-empty generation, counted from 1.
+    /// The number of the newest generation (set of buffered changes) that is not empty, counted from 1.
     pub(super) fn newest(&self) -> u64 {
         self.closed + u64::from(!self.open.changes.is_empty())
     }
@@ -78,12 +78,12 @@ impl Buffer {
         self.open.changes.get(key).or_else(|| self.closing.as_ref()?.changes.get(key))
     }
 
-    /// Whether the closing generation is about to change this key in the tree.
+    /// Whether this key is among the changes that are being written to the LSM tree.
     pub(super) fn is_closing(&self, key: &[u8]) -> bool {
         self.closing.as_ref().is_some_and(|closing| closing.changes.contains_key(key))
     }
 
-    /// Closes the open generation, or returns `None` if it is empty. The previous one must already be in the tree.
+    /// Freezes the open changes for writing, or returns `None` if there are none. The previous set must be written.
     pub(super) fn close(&mut self) -> Option<Arc<Generation>> {
         if self.open.changes.is_empty() {
             return None;
@@ -93,12 +93,12 @@ impl Buffer {
         self.closing.clone()
     }
 
-    /// Drops the closing generation once it is in the tree.
+    /// Drops the frozen changes once they have been written to the LSM tree.
     pub(super) fn mark_written(&mut self) {
         self.closing = None;
     }
 
-    /// Returns the first changes in `range`, at most `max_changes` per generation. `range` must not be inverted.
+    /// Copies the first `max_changes` changes in `range` from each of the two buffers. `range` must not be inverted.
     pub(super) fn overlay(&self, range: &Range<Bytes>, max_changes: usize) -> Overlay {
         let closing = self.closing.as_ref().map(|closing| &closing.changes);
         let layers = || closing.into_iter().chain([&self.open.changes]);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn newest_change_per_key_wins() {
+    fn lookup_returns_the_newest_buffered_change_to_a_key() {
         let mut buffer = Buffer::default();
         assert!(buffer.close().is_none());
         buffer.merge(changes(&[("a", Some("1")), ("b", Some("1"))]));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_count_tracks_contents() {
+    fn byte_count_matches_the_buffered_changes() {
         let mut buffer = Buffer::default();
         for value in ["1", "a longer one", "2"] {
             buffer.merge(changes(&[("key", Some(value))]));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn overlay_is_complete_below_its_bound() {
+    fn limited_range_read_has_every_change_below_the_end_key_it_reports() {
         let mut buffer = Buffer::default();
         buffer.merge(changes(&[("a", None), ("c", None), ("e", None), ("g", None)]));
         buffer.close();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_rows_do_not_count_towards_limit() {
+    fn deleted_rows_do_not_count_towards_the_row_limit() {
         let row = |key: &'static str| {
             Ok::<Row, Infallible>((Bytes::from_static(key.as_bytes()), Bytes::from_static(b"1")))
         };

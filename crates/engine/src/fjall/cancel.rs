@@ -13,7 +13,7 @@ use annulus_runtime::{Disk as _, RealDisk};
 use lsm_tree::{AbstractTree as _, AnyTree, Error, Result, TableId};
 
 thread_local! {
-    /// lsm-tree creates a compaction's filter on the thread that runs the compaction.
+    /// Passes the cancel condition to the compaction filter, which lsm-tree creates on the compacting thread.
     static PENDING: Cell<Option<Cancel>> = const { Cell::new(None) };
 }
 
@@ -42,12 +42,12 @@ pub(super) fn compact_unless(
 }
 
 impl Cancel {
-    /// The condition of the compaction that is starting on this thread, if it has one.
+    /// Takes the cancel condition of the compaction that is starting on this thread, if it has one.
     pub(super) fn take() -> Option<Self> {
         PENDING.take().map(|cancel| Self { first_output: cancel.tree.next_table_id(), ..cancel })
     }
 
-    /// Whether a flush has queued compactions behind this one. A fjall worker spins until they can run.
+    /// Whether a flush has queued other compactions behind this one, which makes a fjall worker busy-wait.
     pub(super) fn is_blocking(&self) -> bool {
         let version = self.tree.current_version();
         version.iter_tables().any(|table| table.id() >= self.first_output)
@@ -74,7 +74,7 @@ impl Cancel {
         }
         Err(io::Error::new(
             ErrorKind::Interrupted,
-            "space reclamation is postponed; this is harmless",
+            "the compaction to reclaim space was cancelled and will be retried; no action is needed",
         ))
     }
 }

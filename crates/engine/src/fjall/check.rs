@@ -19,7 +19,7 @@ const TABLES: &str = "tables";
 const CURRENT: &str = "current";
 const MARKER: &str = "version";
 const JOURNAL: &str = ".jnl";
-/// Our own marker files. fjall ignores everything here except journals.
+/// Marker files that this module keeps in fjall's directory. fjall ignores unknown files, unless they end in `.jnl`.
 const SUSPECT: &str = "doubted";
 const DAMAGED: &str = "damaged";
 /// Larger than the manifest of a million tables.
@@ -41,7 +41,7 @@ pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
         let tables = tree.join(TABLES);
         has_tables |= RealDisk.exists(&tables)? && !RealDisk.list(&tables)?.is_empty();
     }
-    // An interrupted creation has no tables yet.
+    // A database whose creation was interrupted may lack metadata files, but then it has no tables either.
     let missing = if has_tables { missing(dir, &trees)? } else { None };
     if let Some(missing) = missing {
         return Ok(Err(format!("tables exist, but {} is missing", missing.display())));
@@ -50,7 +50,7 @@ pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
         if RealDisk.exists(&tree.join(CURRENT))? && !manifest_matches(tree)? {
             let tree = tree.display();
             return Ok(Err(format!(
-                "{CURRENT} in {tree} does not match the manifest that it names"
+                "the file {CURRENT} in {tree} does not match the manifest file that it points to"
             )));
         }
     }

@@ -19,14 +19,14 @@ pub(super) type FailureCallback = Box<dyn FnOnce(&str) + Send>;
 #[derive(Default)]
 struct State {
     has_work: bool,
-    /// A caller is waiting, or the buffer holds enough for a batch.
+    /// Whether to skip the batching delay, because a caller is waiting or the write buffer is large enough.
     is_urgent: bool,
     is_closed: bool,
     has_exited: bool,
     /// The number of the writer's current iteration, or `None` while it is waiting for work.
     current_iteration: Option<u64>,
     iterations: u64,
-    /// The last generation that is in the tree.
+    /// The number of the last generation (set of buffered changes) written to the LSM tree.
     written: u64,
     failed: Option<String>,
     callback: Option<FailureCallback>,
@@ -36,7 +36,6 @@ struct State {
 #[derive(Default)]
 pub(super) struct WriterControl {
     state: Mutex<State>,
-    /// Wakes the writer.
     work: Condvar,
     /// Wakes threads that wait for the writer.
     progress: Condvar,
@@ -129,7 +128,7 @@ impl WriterControl {
         }
     }
 
-    /// Returns the writer's current iteration after `pause`, or `None` once the engine has stopped.
+    /// Sleeps for `pause`, then returns the writer thread's loop iteration, or `None` if the engine has stopped.
     pub(super) fn poll_iteration(&self, pause: Duration) -> Option<Option<u64>> {
         let mut state = self.state.lock();
         while !state.is_stopped() {

@@ -1,8 +1,8 @@
 //! Estimates how many bytes of the tables belong to deleted keys.
 //!
-//! Tombstone counts cannot tell, because one tombstone may hide ten bytes or a megabyte. The estimate picks evenly
-//! spaced bytes of the table files and checks whether the last key of the block at each of them still exists. It keeps
-//! no state, so it also finds garbage from before a restart.
+//! Counting tombstones is not enough, because one tombstone may hide ten bytes or a megabyte. The estimate samples
+//! evenly spaced offsets in the table files, and checks whether the last key of the block at each offset still exists.
+//! It keeps no state, so it also finds garbage from before a restart.
 
 use std::fs::OpenOptions;
 

@@ -27,7 +27,7 @@ use annulus_runtime::{Disk, Open, RealDisk};
 use xxhash_rust::xxh3::Xxh3;
 
 const SUFFIX: &str = ".jnl";
-/// Locked while the database is open.
+/// The file that fjall locks while the database is open.
 const LOCK: &str = "lock";
 const END: &[u8; 4] = b"FJL\x03";
 /// Bytes between an item's type byte and its key.
@@ -48,7 +48,7 @@ pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
     if truncate_torn(&path(newest))? > 0 {
         RealDisk.open(&path(newest + 1), Open::CreateNew)?;
     } else if let Some(&sealed) = numbers.range(..newest).next_back() {
-        // The previous run may have exited before its flush.
+        // The previous process may have exited before it flushed this journal.
         truncate_torn(&path(sealed))?;
     }
     Ok(RealDisk.sync_dir(dir)?)

@@ -11,14 +11,14 @@ use std::ops::Range;
 use ::fjall::{AbstractTree, Keyspace, OwnedWriteBatch, Readable, Snapshot};
 use bytes::Bytes;
 
-/// No caller's key has this prefix (see [`crate::key`]).
+/// The key prefix of the rows that store batch numbers. No other key has it (see [`crate::key`]).
 const FAMILY: [u8; 8] = [u8::MAX; 8];
-/// Batches between two prunings of the number rows.
+/// Obsolete batch-number rows are deleted once per this many batches.
 const PRUNE_INTERVAL: u64 = 256;
-/// Rows deleted per pruning. Must exceed the number of rows added between two prunings.
+/// Maximum batch-number rows deleted at once. Must exceed `PRUNE_INTERVAL`, or they would accumulate.
 const MAX_DELETES: usize = 1_024;
 
-/// Tracks the number rows of all unflushed batches and of some older ones.
+/// Tracks the stored batch numbers: those of all unflushed batches and of some older ones.
 pub(super) struct BatchNumbers {
     next: u64,
     /// Batch numbers, oldest first, each with the fjall sequence number of a snapshot that contains the batch.
@@ -41,7 +41,7 @@ fn number_of(bytes: &[u8]) -> Option<u64> {
 }
 
 impl BatchNumbers {
-    /// Loads and validates the number rows. The inner error names the missing batches.
+    /// Loads the stored batch numbers and checks them for gaps. The inner error names the missing batches.
     pub(super) fn read(
         keyspace: &Keyspace,
         snapshot: &Snapshot,
@@ -71,7 +71,7 @@ impl BatchNumbers {
         Ok(Ok(Self { next, kept }))
     }
 
-    /// Adds the next number row to `batch`, and periodically prunes old rows.
+    /// Adds a row with the next batch number to `batch`, and periodically deletes the rows of flushed batches.
     pub(super) fn stamp(&mut self, batch: &mut OwnedWriteBatch, keyspace: &Keyspace) {
         if self.next.is_multiple_of(PRUNE_INTERVAL) {
             let in_tables = keyspace.tree.get_highest_persisted_seqno();
@@ -89,7 +89,7 @@ impl BatchNumbers {
         batch.insert(keyspace, &key_of(self.next)[..], &oldest.to_be_bytes()[..]);
     }
 
-    /// Records that the stamped batch is in the tree. `snapshot` is the first snapshot that contains it.
+    /// Records that the batch passed to `stamp` has been written. `snapshot` is the first snapshot that contains it.
     pub(super) fn written(&mut self, snapshot: &Snapshot) {
         self.kept.push_back((self.next, snapshot.seqno()));
         self.next += 1;
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_detected_at_any_position() {
+    fn missing_batch_is_detected_at_the_start_or_in_the_middle() {
         assert_eq!(read(&[]), Ok(1));
         assert_eq!(read(&[(7, 6), (8, 7), (9, 7)]), Ok(10));
         assert_eq!(read(&[(7, 7), (9, 7)]), Err("batches 8 to 8 are missing".to_owned()));

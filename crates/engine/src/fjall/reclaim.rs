@@ -20,21 +20,21 @@ use super::{FjallOptions, cancel, garbage, read_failed};
 use crate::EngineError;
 use crate::common::LastChanges;
 
-/// The interval between two rounds on a small engine.
+/// The interval between two checks for reclaimable space, on a small engine.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// The assumed speed of a compaction; the interval grows by the time that a full one takes.
+/// The assumed compaction speed. The estimated duration of a full compaction is added to the check interval.
 const COMPACTED_BYTES_PER_SECOND: u64 = 64 << 20;
 const MIN_GARBAGE_BYTES: u64 = 4 << 20;
-/// Tables are rewritten when they are at most this many times as large as their garbage.
+/// A full compaction is worthwhile once deleted keys take at least 1/N of the tables' size.
 const MAX_REWRITE_FACTOR: u64 = 8;
-/// A rewrite leaves this much free space plus the engine's memory, which covers the node's reserve.
+/// A full compaction must leave this much disk free, plus the memory budget, to stay out of the node's disk reserve.
 const RESERVED_BYTES: u64 = 1 << 30;
 const ROW_OVERHEAD_BYTES: usize = 64;
-/// The interval doubles after each cancelled rewrite, up to this factor.
+/// The check interval doubles after each cancelled compaction, up to this factor.
 const MAX_BACKOFF: u32 = 64;
 const POLL: Duration = Duration::from_millis(50);
 
-/// Writes since the last round.
+/// The writes since the last check for reclaimable space.
 #[derive(Default)]
 pub(super) struct Activity {
     bytes: AtomicU64,
@@ -61,7 +61,7 @@ pub(super) struct Reclaimer {
     reserved_bytes: u64,
     backoff: u32,
     may_have_garbage: bool,
-    /// Bytes of replaced tables that survived the last flush because a view holds them.
+    /// Bytes of obsolete table files that the last flush could not delete, because a snapshot view still reads them.
     pinned_bytes: u64,
 }
 
@@ -107,7 +107,7 @@ impl Reclaimer {
             self.may_have_garbage = !self.compact_garbage()?;
         }
         let replaced = self.replaced_bytes();
-        // A flush itself leaves one old version behind.
+        // Flush only if it may delete more files. One old tree version is normal, because each flush leaves one.
         let is_new = replaced != self.pinned_bytes || keyspace.tree.version_free_list_len() > 1;
         if replaced >= MIN_GARBAGE_BYTES && is_new {
             self.shared.flush()?;
@@ -116,7 +116,7 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Rewrites the tables if that is worthwhile. Returns false if it has to be retried.
+    /// Runs a full compaction if there is enough garbage. Returns false if it has to be retried.
     fn compact_garbage(&mut self) -> Result<bool, EngineError> {
         let (shared, tree) = (&self.shared, &self.shared.keyspace.tree);
         let table_bytes = tree.disk_space();
@@ -131,7 +131,7 @@ impl Reclaimer {
             return Ok(false);
         }
         shared.flush()?;
-        // The flush has queued compactions, and a fjall worker would spin while they wait for ours.
+        // Wait for the compactions that the flush queued. A fjall worker would busy-wait if ours blocked them.
         while shared.control.sleep(POLL) && shared.database.active_compactions() > 0 {}
         let watched = Arc::clone(shared);
         let should_cancel = move || {
@@ -139,7 +139,7 @@ impl Reclaimer {
                 || watched.throttle.is_behind()
                 || !has_room(&watched, 0, reserved_bytes)
         };
-        // Dropped last, so that the files are unlinked here and not under the lock that readers take.
+        // Keep the input tables alive, so that their files are unlinked here and not under the lock that readers take.
         let _input = tree.current_version();
         let is_done = !should_cancel()
             && cancel::compact_unless(
@@ -158,7 +158,7 @@ impl Reclaimer {
         Ok(is_done)
     }
 
-    /// The size of the table files that are not part of the current version.
+    /// The total size of the table files that compactions have replaced but not yet deleted.
     fn replaced_bytes(&self) -> u64 {
         let keyspace = &self.shared.keyspace;
         let dir = keyspace.path().join("tables");

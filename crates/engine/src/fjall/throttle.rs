@@ -30,13 +30,13 @@ use super::cancel::Cancel;
 
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
-/// Level 0 run count at which compaction is behind. fjall starts compacting at 4 runs and slows writers at 20.
+/// Compaction counts as behind at this many sorted runs in level 0. fjall compacts at 4 and slows writes at 20.
 const RUNS_BEHIND: usize = 12;
-/// Level 0 run count at which our writer waits for compaction, before fjall would halt it at 30.
+/// At this many sorted runs in level 0, our writer thread waits for compaction. fjall would block it at 30.
 const RUNS_STALLED: usize = 24;
-/// A table under construction is assumed to be among this many newest tables.
+/// Only this many of the newest table files are checked for growth and synced.
 const NEWEST_TABLES: usize = 8;
-/// A compaction that handles fewer tombstones, or skips fewer deleted bytes, is considered stuck.
+/// The slowest assumed rates at which a compaction drops tombstones and deleted bytes; they size the stall timeout.
 const MIN_TOMBSTONES_PER_SECOND: u64 = 25_000;
 const MIN_DELETED_BYTES_PER_SECOND: u64 = 8 << 20;
 const MAX_GRACE_S: u64 = 1_800;
@@ -82,7 +82,7 @@ impl Throttle {
         Permit(Arc::clone(&self.0))
     }
 
-    /// Samples the state of the tree. Called on open and before each write.
+    /// Samples how far compaction is behind. Called on open and before each write.
     pub(super) fn sample(&self, keyspace: &Keyspace) {
         self.0.tables.get_or_init(|| keyspace.path().join("tables"));
         self.0.runs.store(keyspace.tree.l0_run_count(), Ordering::Relaxed);
@@ -97,8 +97,8 @@ impl Throttle {
         }
     }
 
-    /// How long the compactions that the writer waits for may show no progress. fjall calls the filter neither for
-    /// tombstones nor for the rows that they hide, so this is the time a slow machine needs to process all of those.
+    /// Extra seconds for which a compaction that blocks writes may show no progress. Dropping tombstones and deleted
+    /// rows is invisible to our filter, so this is the time that a slow machine needs to drop all of them.
     pub(super) fn grace_s(&self) -> u64 {
         self.0.grace_s.load(Ordering::Acquire)
     }
@@ -149,10 +149,10 @@ impl Factory for Throttle {
 
 struct Compaction {
     throttle: Throttle,
-    /// Acquired at the first row, because fjall holds its locks while it creates a filter.
+    /// The permit to run this compaction. Acquired at the first row, because fjall creates filters under its locks.
     permit: Option<Permit>,
     cancel: Option<Cancel>,
-    /// Bytes kept since the last chunk boundary.
+    /// Bytes of rows kept since the last `CHUNK_BYTES` boundary, where the compaction may pause.
     bytes: usize,
     /// The length of each table when it was last checked, by table id.
     synced: BTreeMap<u64, u64>,
@@ -191,7 +191,7 @@ impl CompactionFilter for Compaction {
             if self.throttle.should_throttle()
                 && !self.cancel.as_ref().is_some_and(Cancel::is_blocking)
             {
-                // A table may have been deleted meanwhile. fjall sees real disk errors itself.
+                // Ignore errors: the table may have been deleted, and fjall's own sync reports real disk errors.
                 let _ = self.sync_grown();
                 std::thread::sleep(CHUNK_PAUSE);
             }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn compaction_waits_for_permit_without_blocking_flushes() {
+    fn compaction_that_waits_for_a_permit_does_not_block_flushes() {
         let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
         let (_database, keyspace) =
             open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn throttling_stops_when_behind_or_awaited() {
+    fn throttling_stops_while_compaction_is_behind_or_a_caller_waits_for_it() {
         let throttle = Throttle::new(1);
         assert!(!throttle.unthrottled(|| throttle.should_throttle()));
         assert!(throttle.should_throttle());

@@ -25,7 +25,7 @@ type Items = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 pub(super) struct FjallView {
     /// Buffered changes, which are newer than the rows of the tree.
     changes: LastChanges,
-    /// Iterates over the pinned version. It is a closure because lsm-tree does not export the version's type.
+    /// Iterates over the pinned memtables and tables. A closure, because lsm-tree's type for them is private.
     scan: Box<dyn Fn(Bounds<'_>) -> Items + Send + Sync>,
     shared: Arc<Shared>,
     range: Range<Bytes>,
@@ -39,7 +39,7 @@ impl FjallView {
             (latest.buffer.overlay(&range, usize::MAX).changes, Arc::clone(&latest.tree))
         };
         let (tree, seqno) = (&shared.keyspace.tree, snapshot.seqno());
-        // Flushes and compactions hold this lock while they sync the manifest.
+        // This may block: flushes and compactions hold the same lock while they sync the manifest.
         let version = in_place(|| tree.get_version_history_lock().get_version_for_snapshot(seqno));
         let scan = move |bounds: Bounds<'_>| -> Items {
             let bounds = (bounds.0.map(Slice::from), bounds.1.map(Slice::from));
@@ -88,7 +88,7 @@ mod tests {
     use crate::{Batch, Engine as _, FjallEngine, FjallOptions};
 
     #[test]
-    fn view_survives_compactions_and_pins_no_later_memtable() {
+    fn view_survives_compactions_and_does_not_retain_newer_memtables() {
         let dir = tempfile::tempdir().unwrap();
         let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
         let put = |keys: &[&'static str], value: &'static str| {

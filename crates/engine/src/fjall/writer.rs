@@ -29,7 +29,7 @@ use crate::EngineError;
 use crate::common::LastChanges;
 use crate::row_cache::RowCache;
 
-/// The open generation is written without the batching delay once it reaches this size.
+/// Buffered changes are written without the batching delay once they reach this size.
 const GENERATION_BYTES: usize = 4 * 1024 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub(super) struct Latest {
 /// State shared by the background threads and the engine's callers.
 pub(super) struct Shared {
     pub(super) latest: RwLock<Latest>,
-    /// Caches rows of `latest.tree`, except for keys that the closing generation is about to replace.
+    /// Caches rows of `latest.tree`. A row may be newer only while the write buffer still overrides it.
     pub(super) rows: RowCache,
     pub(super) control: WriterControl,
     pub(super) activity: Activity,
@@ -77,7 +77,7 @@ impl Shared {
 
     /// Flushes everything applied so far to tables.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
-        // fjall retains everything that the latest snapshot sees. Write a no-op batch to advance that snapshot.
+        // fjall keeps all data that the readers' snapshot can see. Write a no-op batch to replace that snapshot.
         self.merge(LastChanges::from([(numbers::unused_key(), None)]))?;
         self.drain()?;
         let rotated = self.keyspace.rotate_memtable();
@@ -95,8 +95,8 @@ impl Shared {
         self.control.wait_written(latest)
     }
 
-    /// Fails the engine permanently. Unless the error comes from the environment, the next start scans every row;
-    /// otherwise the engine might fail in the same way on every run.
+    /// Fails the engine permanently. If the error may indicate corrupt data, the next start scans every row; otherwise
+    /// the engine might fail in the same way on every run.
     pub(super) fn fail(&self, error: &::fjall::Error) {
         if !is_environmental(error) {
             check::mark_suspect(&self.dir);
@@ -219,7 +219,7 @@ impl Writer {
         shared.activity.record(closing.changes());
         let next = Arc::new(shared.database.snapshot());
         self.numbers.written(&next);
-        // Safe before the swap, because the closing generation still shadows these rows.
+        // The cache may be updated before the snapshot, because the write buffer still overrides these rows.
         shared.rows.update(closing.changes());
         let previous = {
             let mut latest = shared.latest.write();
@@ -247,7 +247,7 @@ struct Watchdog {
 impl Watchdog {
     /// Called once a second with the writer's current iteration. Returns whether the writer is stuck.
     fn tick(&mut self, iteration: Option<u64>, throttle: &Throttle) -> bool {
-        // Read first: the grace period ends together with a change in progress.
+        // Read the grace period before the progress: if it ends in between, the changed progress resets the count.
         let limit_s = STALL_TIMEOUT_S + throttle.grace_s();
         let progress = iteration.map(|iteration| (iteration, throttle.stall_progress()));
         let is_stalled = progress.is_some() && progress == self.progress;

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(super) const KEY: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xffchecksum\x01";
 
-/// The contribution of one row; 0 if it is absent.
+/// The hash that one row contributes to the checksum, or 0 if the row does not exist.
 pub(super) fn of_row(key: &[u8], value: Option<&[u8]>) -> u64 {
     value.map_or(0, |value| xxh3_64_with_seed(value, xxh3_64(key)))
 }
@@ -34,7 +34,7 @@ pub(super) fn verify(tree: &Tree) -> Result<u64> {
     }
     match tree.get(KEY)? {
         Some(stored) if stored == sum.to_be_bytes() => Ok(sum),
-        Some(_) => Err(io::Error::other("its rows do not match their checksum").into()),
+        Some(_) => Err(io::Error::other("the stored rows do not match the stored checksum").into()),
         None => tree.insert(KEY, &sum.to_be_bytes()).map(|_| sum),
     }
 }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn database_from_earlier_release_gets_checksum() {
+    fn database_from_an_earlier_release_gets_a_checksum_on_open() {
         let migrated = reopen_after(|tree| drop(tree.remove(KEY).unwrap())).unwrap();
         assert_eq!(migrated, reopen_after(|_| {}).unwrap());
         assert_eq!(

@@ -24,11 +24,11 @@ use crate::Row;
 /// Memory overhead per row: two `Bytes` handles and the map entry, rounded up.
 const ROW_BYTES: usize = 96;
 
-/// The first byte of a spilled value says whether the key was absent or a value follows.
+/// The first byte of a value spilled to disk says whether the key existed.
 const ABSENT: u8 = 0;
 const PRESENT: u8 = 1;
 
-/// The memory budget that all views share: a snapshot opens views of every shard in its group.
+/// The memory budget for all undo logs together. It is shared because a group's snapshot opens a view per shard.
 pub(super) struct ViewMemory {
     max_bytes: usize,
     used_bytes: AtomicUsize,
@@ -50,7 +50,7 @@ impl ViewMemory {
 }
 
 pub(super) struct UndoLog {
-    /// Unique while the engine is open.
+    /// The view's id, which prefixes its spilled keys. Unique while the engine is open.
     number: u64,
     range: Range<Bytes>,
     memory: Arc<ViewMemory>,
@@ -59,7 +59,7 @@ pub(super) struct UndoLog {
 }
 
 enum Saved {
-    /// A value of `None` means that the key was absent.
+    /// The old values are in memory. `None` means that the key did not exist.
     Memory {
         rows: BTreeMap<Bytes, Option<Bytes>>,
         bytes: usize,
@@ -113,7 +113,7 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Returns the saved value of `key`, if any. `Some(None)` means that the key was absent.
+    /// Returns the saved value of `key`, if any. `Some(None)` means that the key did not exist.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Option<Bytes>>> {
         match &*self.kept.read() {
             Saved::Memory { rows, .. } => Ok(rows.get(key).cloned()),
@@ -166,7 +166,7 @@ impl Drop for UndoLog {
     }
 }
 
-/// Decodes a row of the overflow tree and strips the view's number.
+/// Decodes a row that was spilled to disk, and strips the view's id from its key.
 fn saved_row(stored: (IVec, IVec)) -> (Bytes, Option<Bytes>) {
     let (key, value) = owned(stored);
     (key.slice(size_of::<u64>()..), decode(&value))
@@ -186,7 +186,7 @@ fn decode(stored: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Merges two inputs in key order. A saved row overrides the current row, and a saved absence hides it.
+/// Merges two sorted inputs. A saved value overrides the current row, and a saved `None` hides it.
 fn merge(
     mut current: impl Iterator<Item = Result<Row>>,
     mut saved: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>>,
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_rows_replace_add_and_hide() {
+    fn undo_log_restores_changed_and_deleted_rows_and_hides_new_rows() {
         let current = ["b", "d", "e"];
         let saved = [("a", Some("old")), ("c", None), ("d", Some("old")), ("e", None)];
         let all = [r#"b"a"=b"old""#, r#"b"b"=b"now""#, r#"b"d"=b"old""#];
@@ -260,13 +260,13 @@ mod tests {
         for view in &views {
             view.save(b"k", Some(vec![0; 600].into())).unwrap();
         }
-        assert_eq!(database.len(), 1, "the second view spills");
+        assert_eq!(database.len(), 1, "the second view must spill to disk");
         drop(views);
         assert_eq!(memory.used_bytes.load(Relaxed), 0);
     }
 
     #[test]
-    fn encoding_distinguishes_absent_from_empty() {
+    fn encoding_distinguishes_a_missing_key_from_an_empty_value() {
         assert_eq!(decode(&encode(None)), None);
         assert_eq!(decode(&encode(Some(b""))), Some(Bytes::new()));
         assert_eq!(decode(&encode(Some(b"v"))), Some(bytes("v")));

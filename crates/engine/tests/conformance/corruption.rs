@@ -49,7 +49,7 @@ fn with_tables() -> TestDir {
 }
 
 #[test]
-fn reclaiming_space_frees_deleted_rows() {
+fn reclaiming_space_frees_the_disk_space_of_deleted_rows() {
     let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
     let tables = || {
         let tables = test_dir.engine().join("keyspaces/1/tables");
@@ -77,7 +77,7 @@ fn reclaiming_space_frees_deleted_rows() {
 }
 
 #[test]
-fn batch_with_missing_page_is_dropped() {
+fn journal_batch_with_a_missing_page_is_dropped_on_open() {
     let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
     put(&*engine, &[(bytes("before"), bytes("1"))]);
     engine.make_durable().expect("make durable");
@@ -99,7 +99,7 @@ fn batch_with_missing_page_is_dropped() {
 }
 
 #[test]
-fn journal_page_lost_from_page_cache_does_not_undo_checkpoint() {
+fn durable_rows_survive_a_hole_in_the_previous_journal() {
     for later in [vec![], numbered("z/", 3)] {
         let fixture = Fixture::new(Variant::Fjall);
         let recovered = numbered("row/", 100);
@@ -120,7 +120,7 @@ fn journal_page_lost_from_page_cache_does_not_undo_checkpoint() {
 }
 
 #[test]
-fn manifest_mismatch_is_corruption() {
+fn manifest_that_fails_its_checksum_is_reported_as_corruption() {
     let test_dir = with_tables();
     drop(open(&test_dir).expect("open intact engine"));
     let current = test_dir.engine().join("keyspaces/1/current");
@@ -134,7 +134,7 @@ fn manifest_mismatch_is_corruption() {
 }
 
 #[test]
-fn unrelated_files_are_not_corruption() {
+fn unrelated_files_are_not_treated_as_corruption() {
     let test_dir = with_tables();
     let create = |name| {
         RealDisk.open(&test_dir.engine().join(name), Open::CreateNew).expect("write to disk")
@@ -146,7 +146,7 @@ fn unrelated_files_are_not_corruption() {
 }
 
 #[test]
-fn tables_without_metadata_files_are_corruption() {
+fn tables_without_their_metadata_files_are_reported_as_corruption() {
     for missing in ["version", "keyspaces/1/current", "keyspaces/0/current", ".jnl"] {
         let test_dir = with_tables();
         let path = match missing {
@@ -159,7 +159,7 @@ fn tables_without_metadata_files_are_corruption() {
 }
 
 #[test]
-fn corrupt_table_fails_engine_and_is_detected_on_next_open() {
+fn corrupt_table_fails_the_engine_and_is_detected_on_the_next_open() {
     let test_dir = with_tables();
     let tables = test_dir.engine().join("keyspaces/1/tables");
     for name in RealDisk.list(&tables).expect("tables") {
@@ -169,7 +169,7 @@ fn corrupt_table_fails_engine_and_is_detected_on_next_open() {
     let read = engine.rows(everything(), usize::MAX);
     assert!(read.is_err(), "{read:?}");
     drop(engine);
-    // The failed engine stays open in this process, so a copy stands in for the next start.
+    // The failed engine keeps its directory locked in this process, so open a copy to simulate a restart.
     let next = TestDir::new();
     copy(&test_dir.engine(), &next.engine());
     assert!(matches!(open(&next), Err(EngineError::DoesNotOpen { .. })));

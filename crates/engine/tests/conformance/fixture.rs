@@ -15,10 +15,10 @@ use tempfile::TempDir;
 pub enum Variant {
     Memory,
     Fjall,
-    /// Small enough to flush and compact during a test, with a row cache of only a few rows.
+    /// fjall with memtables small enough to flush and compact during a test, and a row cache of a few rows.
     FjallTiny,
     Sled,
-    /// Views spill to disk almost immediately.
+    /// sled with so little memory for views that their undo logs spill to disk almost immediately.
     SledSpilling,
 }
 
@@ -68,7 +68,7 @@ impl Drop for TestDir {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.disable_cleanup(true);
-            eprintln!("kept {}", self.0.path().display());
+            eprintln!("the test failed; its directory is kept at {}", self.0.path().display());
         }
     }
 }
@@ -120,7 +120,6 @@ pub fn all(engine: &dyn Engine) -> Vec<Row> {
     engine.rows(everything(), usize::MAX).expect("rows")
 }
 
-/// `count` rows in key order.
 pub fn numbered(prefix: &str, count: usize) -> Vec<Row> {
     (0..count).map(|n| (bytes(&format!("{prefix}{n:05}")), bytes(&format!("value {n}")))).collect()
 }
@@ -135,7 +134,7 @@ pub fn paged(
     let Range { start: mut from, end } = range;
     loop {
         let page = read(from.clone()..end.clone(), limit);
-        assert!(page.len() <= limit, "a page of {} rows, limit {limit}", page.len());
+        assert!(page.len() <= limit, "page of {} rows exceeds the limit of {limit}", page.len());
         let full = page.len() == limit;
         rows.extend(page);
         match rows.last() {

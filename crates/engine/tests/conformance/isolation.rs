@@ -1,4 +1,4 @@
-//! R3 under concurrency: each batch sets all keys to the same value, and no read may mix two batches.
+//! Consistent reads under concurrency (R3): each batch sets all keys to one value, and no read may mix two batches.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -11,14 +11,14 @@ use crate::fixture::{Fixture, Variant, bytes, everything, paged};
 const ROUNDS: u32 = 300;
 const KEYS: usize = 20;
 
-/// Long enough that a tiny memtable is flushed every few rounds.
+/// The value that batch number `round` writes. It is long enough to fill a tiny memtable every few batches.
 fn value(round: u32) -> Bytes {
     let mut value = round.to_be_bytes().to_vec();
     value.resize(512, 7);
     value.into()
 }
 
-/// Asserts that all values are from the same round, and returns that round.
+/// Asserts that one batch wrote all the values, and returns its number.
 fn round_of(values: &[Bytes]) -> u32 {
     assert_eq!(values.len(), KEYS);
     let rounds: Vec<u32> = values
@@ -28,7 +28,7 @@ fn round_of(values: &[Bytes]) -> u32 {
             u32::from_be_bytes(head)
         })
         .collect();
-    assert!(rounds.iter().all(|round| *round == rounds[0]), "one read mixes rounds {rounds:?}");
+    assert!(rounds.iter().all(|round| *round == rounds[0]), "one read mixes batches {rounds:?}");
     rounds[0]
 }
 
@@ -55,7 +55,7 @@ pub fn reads_never_mix_batches(variant: Variant) {
             while seen < ROUNDS && !is_stopped.load(Ordering::Relaxed) {
                 let values = engine.get(&requested).expect("get");
                 let got = round_of(&values.into_iter().flatten().collect::<Vec<_>>());
-                assert!(got >= seen, "round {got} after {seen}");
+                assert!(got >= seen, "read batch {got} after batch {seen}");
                 seen = got;
             }
         });
@@ -67,29 +67,29 @@ pub fn reads_never_mix_batches(variant: Variant) {
             let values = engine.get(&requested).expect("get");
             let values: Vec<Bytes> = values.into_iter().flatten().collect();
             let mut got = round_of(&values);
-            assert!(got >= seen, "round {got} after {seen}");
+            assert!(got >= seen, "read batch {got} after batch {seen}");
 
             if let Some(values) = engine.get_cached(&[], &requested, usize::MAX).expect("get") {
                 let values: Vec<Bytes> = values.into_iter().flatten().collect();
                 let cached = round_of(&values);
-                assert!(cached >= got, "round {cached} after {got}");
+                assert!(cached >= got, "read batch {cached} after batch {got}");
                 got = cached;
             }
 
             let rows = engine.rows(everything(), usize::MAX).expect("rows");
             let values: Vec<Bytes> = rows.into_iter().map(|(_, value)| value).collect();
             let listed = round_of(&values);
-            assert!(listed >= got, "round {listed} after {got}");
+            assert!(listed >= got, "read batch {listed} after batch {got}");
 
             let view = engine.view(everything()).expect("view");
             let read = |range, limit| view.rows(range, limit).expect("rows");
             let pages = paged(everything(), 6, read);
             let values: Vec<Bytes> = pages.into_iter().map(|(_, value)| value).collect();
             let viewed = round_of(&values);
-            assert!(viewed >= listed, "round {viewed} after {listed}");
+            assert!(viewed >= listed, "read batch {viewed} after batch {listed}");
             for key in &keys {
                 let value = view.get(key).expect("get").expect("key exists");
-                assert_eq!(value, values[0], "the view changed");
+                assert_eq!(value, values[0], "a snapshot view must not change");
             }
 
             seen = viewed;

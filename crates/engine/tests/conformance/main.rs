@@ -22,26 +22,26 @@ macro_rules! on {
     };
 }
 
-/// The tests that every variant passes, and those that need a disk.
+/// Instantiates the tests for every engine configuration, and the persistence tests for those with a disk.
 macro_rules! conformance {
     ($($module:ident $variant:ident)*; $($disk_module:ident $disk_variant:ident)*) => {
         $(on! { $module $variant:
-            suite::batch_is_fully_applied_and_last_change_wins
-            suite::invalid_key_length_rejects_whole_batch
-            suite::empty_value_differs_from_absent_key
-            suite::read_stops_at_byte_limit
-            suite::cached_read_matches_full_read
+            suite::batch_is_fully_applied_and_the_last_change_to_a_key_wins
+            suite::key_of_invalid_length_rejects_the_whole_batch
+            suite::empty_value_differs_from_a_missing_key
+            suite::read_of_several_keys_stops_at_the_byte_limit
+            suite::read_from_the_cache_matches_a_normal_read
             suite::largest_keys_and_values_round_trip
             suite::range_reads_are_ordered_and_paged
             suite::view_is_unaffected_by_later_writes
-            suite::view_reads_are_clamped_to_view_range
+            suite::view_returns_no_rows_outside_its_key_range
             suite::range_delete_keeps_neighbouring_keys
-            suite::stats_count_bytes
+            suite::statistics_report_the_size_of_the_data
             isolation::reads_never_mix_batches
-            model::random_operations_match_model;
+            model::random_operations_behave_like_a_sorted_map;
         })*
         $(on! { $disk_module $disk_variant:
-            suite::reopened_engine_holds_prefix_of_batches
+            suite::reopened_engine_holds_a_prefix_of_the_applied_batches
             suite::dropped_view_leaves_no_state_behind
             quarantine::corrupt_directory_is_quarantined
             quarantine::locked_directory_is_not_quarantined;

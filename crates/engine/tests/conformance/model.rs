@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, Variant, all, everything, paged};
 
 /// Kept low because each case opens an engine and makes dozens of calls.
 const CASES: u32 = 16;
-/// E2: at most two views are held.
+/// A node holds at most two snapshot views at once (E2).
 const MAX_VIEWS: usize = 2;
 
 type Model = BTreeMap<Bytes, Bytes>;
@@ -157,7 +157,7 @@ impl Run {
     }
 }
 
-pub fn random_operations_match_model(variant: Variant) {
+pub fn random_operations_behave_like_a_sorted_map(variant: Variant) {
     let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
     let outcome = TestRunner::new(config).run(&vec(step(), 1..40), |steps| {
         let fixture = Fixture::new(variant);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::fixture::{Fixture, Variant, all, bytes, everything, get, numbered, paged, put};
 
-pub fn batch_is_fully_applied_and_last_change_wins(variant: Variant) {
+pub fn batch_is_fully_applied_and_the_last_change_to_a_key_wins(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     put(engine, &[(bytes("gone"), bytes("1")), (bytes("kept"), bytes("1"))]);
@@ -33,7 +33,7 @@ pub fn batch_is_fully_applied_and_last_change_wins(variant: Variant) {
     assert!(engine.get(&[]).expect("get without keys").is_empty());
 }
 
-pub fn invalid_key_length_rejects_whole_batch(variant: Variant) {
+pub fn key_of_invalid_length_rejects_the_whole_batch(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     for wrong in [Bytes::new(), Bytes::from(vec![b'k'; 65_536])] {
@@ -48,7 +48,7 @@ pub fn invalid_key_length_rejects_whole_batch(variant: Variant) {
     assert_eq!(get(engine, "right"), Some(bytes("1")));
 }
 
-pub fn empty_value_differs_from_absent_key(variant: Variant) {
+pub fn empty_value_differs_from_a_missing_key(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     put(engine, &[(bytes("empty"), Bytes::new())]);
@@ -63,7 +63,7 @@ pub fn empty_value_differs_from_absent_key(variant: Variant) {
     assert_eq!(view_rows(&*view), [(bytes("empty"), Bytes::new())]);
 }
 
-pub fn read_stops_at_byte_limit(variant: Variant) {
+pub fn read_of_several_keys_stops_at_the_byte_limit(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     let rows = [("a", "1234"), ("b", "1234"), ("c", "1234"), ("first", "123456789")];
@@ -87,7 +87,7 @@ pub fn read_stops_at_byte_limit(variant: Variant) {
     assert!(engine.get_within(&[], &[], 9).expect("get").is_empty());
 }
 
-pub fn cached_read_matches_full_read(variant: Variant) {
+pub fn read_from_the_cache_matches_a_normal_read(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     let cached = || engine.get_cached(&[b"first"], &[b"a", b"gone", b"b"], 5).expect("cached read");
@@ -104,7 +104,7 @@ pub fn cached_read_matches_full_read(variant: Variant) {
     );
     assert_eq!(engine.get(&[b"new"]).expect("get"), [None]);
     let kept = engine.get_cached(&[], &[b"new"], 1).expect("cached read");
-    assert_eq!(kept.is_some(), variant == Variant::Memory, "`get` does not cache absent keys");
+    assert_eq!(kept.is_some(), variant == Variant::Memory, "`get` must not cache missing keys");
     for round in 0..3_u32 {
         let found = read();
         assert_eq!(cached(), can_tell.then_some(found));
@@ -209,7 +209,7 @@ pub fn view_is_unaffected_by_later_writes(variant: Variant) {
     assert_eq!(all(engine).len(), before.len() - 29);
 }
 
-pub fn view_reads_are_clamped_to_view_range(variant: Variant) {
+pub fn view_returns_no_rows_outside_its_key_range(variant: Variant) {
     let fixture = Fixture::new(variant);
     let engine = &*fixture.engine;
     let rows = numbered("row/", 20);
@@ -247,7 +247,7 @@ pub fn range_delete_keeps_neighbouring_keys(variant: Variant) {
     assert_eq!(get(engine, "b/00000"), Some(bytes("value 0")));
 }
 
-pub fn stats_count_bytes(variant: Variant) {
+pub fn statistics_report_the_size_of_the_data(variant: Variant) {
     let fixture = Fixture::new(variant);
     let value = Bytes::from(vec![7_u8; 100 * 1024]);
     put(&*fixture.engine, &[(bytes("key"), value.clone())]);
@@ -267,7 +267,7 @@ fn apply_numbered(engine: &dyn Engine, n: u32) {
     engine.apply(batch).expect("apply");
 }
 
-pub fn reopened_engine_holds_prefix_of_batches(variant: Variant) {
+pub fn reopened_engine_holds_a_prefix_of_the_applied_batches(variant: Variant) {
     let mut fixture = Fixture::new(variant);
     for round in 0..3_u32 {
         for n in round * 40..round * 40 + 20 {
@@ -307,7 +307,7 @@ pub fn dropped_view_leaves_no_state_behind(variant: Variant) {
         drop(view);
         assert_eq!(all(&*fixture.engine), [(bytes("other"), bytes("1"))]);
 
-        // View numbers are reused after a reopen.
+        // Reopen the engine, so that the next view gets the same id as the dropped one.
         fixture = fixture.reopened();
         let view = fixture.engine.view(everything()).expect("view");
         assert_eq!(view_rows(&*view), [(bytes("other"), bytes("1"))]);

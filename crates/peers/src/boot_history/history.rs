@@ -32,12 +32,12 @@ use super::UnreadableHistory;
 
 pub(super) const FILE: &str = "peers";
 pub(super) const VERSION: u8 = 1;
-/// The maximum number of previous incarnations kept per node. The oldest is dropped first.
+/// The maximum number of replaced data directory ids kept per node. The oldest is dropped first.
 pub(super) const MAX_PREVIOUS_INCARNATIONS: usize = 64;
 const MAX_NODE_BYTES: usize = 4 + 8 + 1 + MAX_PREVIOUS_INCARNATIONS * 8 + 1 + 5 * 8;
 /// The maximum number of nodes. Bounds memory and file size, and is far above any real cluster size.
 pub(super) const MAX_NODES: usize = 4096;
-/// Version, nodes, checksum.
+/// The size of the largest valid file: a version byte, the node records and a checksum.
 pub(super) const MAX_FILE_BYTES: usize = 1 + MAX_NODES * MAX_NODE_BYTES + 4;
 
 /// A node's report about its data directory and current boot.
@@ -55,7 +55,7 @@ pub struct BootReport {
 }
 
 impl BootReport {
-    /// Extracts the report from a ping. `incarnation` comes from the frame header.
+    /// Extracts the report from a ping. The data directory id (`incarnation`) comes from the frame header.
     #[must_use]
     pub fn from_ping(incarnation: u64, ping: &v1::Ping) -> Self {
         let v1::Ping { boot_counter, boot_id, .. } = *ping;
@@ -82,7 +82,7 @@ pub struct KnownBoot {
     pub(super) boot_id: u64,
     /// The highest log position that this boot reported.
     pub(super) position: Position,
-    /// Whether all boots of this incarnation are permanently rejected.
+    /// Whether this data directory is permanently rejected, even after further restarts.
     pub(super) is_dead: bool,
 }
 
@@ -100,11 +100,11 @@ impl KnownBoot {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NodeHistory {
-    /// The incarnation admitted by the manager, if known. No other incarnation is accepted then.
+    /// The data directory id that the manager admitted, if known. No other directory is then accepted.
     pub(super) admitted: Option<u64>,
-    /// Previously admitted incarnations, oldest first.
+    /// The ids of data directories that were admitted and later replaced, oldest first.
     pub(super) previous: Vec<u64>,
-    /// The latest boot seen. Belongs to the admitted incarnation, if there is one.
+    /// The node's latest known boot (process run). It used the admitted data directory, if there is one.
     pub(super) known: Option<KnownBoot>,
 }
 
@@ -114,22 +114,28 @@ fn format_position(Position { segment, offset }: Position) -> String {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The report contains nothing new.
     Unchanged,
     /// The report was recorded. `must_sync` is true for a new boot, and false for just a higher log position.
-    Newer { must_sync: bool },
-    /// The log position went backwards within one boot. The incarnation is now recorded as dead.
-    RolledBack { reason: String },
+    Newer {
+        must_sync: bool,
+    },
+    /// The log position went backwards without a restart. The data directory is now permanently rejected.
+    RolledBack {
+        reason: String,
+    },
     /// The report contradicts the history. `dead` means that the rejection is permanent.
-    Refused { reason: String, dead: bool },
+    Refused {
+        reason: String,
+        dead: bool,
+    },
 }
 
-/// The boot history by node, independent of disk and time.
+/// The boot history of each peer, as plain in-memory state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct History(pub(super) BTreeMap<NodeId, NodeHistory>);
 
 impl NodeHistory {
-    /// If the admissions exclude `incarnation`, returns the reason and whether that is permanent.
+    /// If the manager admitted another data directory, returns the rejection reason and whether it is permanent.
     fn exclusion_reason(&self, node: NodeId, incarnation: u64) -> Option<(String, bool)> {
         if self.previous.contains(&incarnation) {
             let reason = format!(
@@ -275,14 +281,13 @@ impl History {
         }
     }
 
-    /// Returns whether `node` is unknown and there is no room to add it.
     fn is_full_for(&self, node: NodeId) -> bool {
         self.0.len() >= MAX_NODES && !self.0.contains_key(&node)
     }
 
-    /// Records an admission, and returns whether anything changed. A replaced incarnation is never admitted again.
+    /// Records an admitted data directory id, and returns whether anything changed. Ignores an id that was replaced.
     pub(super) fn admit(&mut self, node: NodeId, incarnation: u64) -> bool {
-        // Zero means that the manager does not know the incarnation.
+        // Zero means that the manager does not know the node's data directory id.
         if incarnation == 0 || self.is_full_for(node) {
             return false;
         }
@@ -347,13 +352,14 @@ impl History {
         match Self::decode(&bytes) {
             Ok(history) => Ok(history),
             Err(DecodeError::Version(version)) => {
-                let reason = format!("unsupported format version {version}");
+                let reason =
+                    format!("unsupported format version {version}; use the release that wrote it");
                 Err(UnreadableHistory { file: file(), reason })
             }
             Err(DecodeError::Corrupt) => {
                 tracing::warn!(
                     file = %path.display(),
-                    "discarding the corrupt boot history of peers; other nodes keep their own"
+                    "discarding the corrupt boot history of peers; other nodes have their own copy"
                 );
                 Ok(Self::default())
             }

@@ -21,18 +21,18 @@ fn at(segment: u64, offset: u64) -> Position {
     Position { segment, offset }
 }
 
-/// Builds a boot whose log has reached `segment` and was recovered up to the previous segment.
+/// Builds a peer's report whose log has reached `segment` and was recovered up to the previous segment.
 fn boot(incarnation: u64, boot_counter: u64, boot_id: u64, segment: u64) -> BootReport {
     let (position, recovered) = (at(segment, 8192), at(segment.saturating_sub(1), 8192));
     BootReport { incarnation, boot_counter, boot_id, position, recovered }
 }
 
-/// Builds boot 5 of incarnation 7, at `offset` in segment 20.
+/// Builds a report from the fifth boot of data directory 7, with its log at `offset` in segment 20.
 fn fifth(offset: u64) -> BootReport {
     BootReport { position: at(20, offset), ..boot(7, 5, 50, 20) }
 }
 
-/// Builds boot 6 of incarnation 7, whose log recovery ended at `recovered`.
+/// Builds a report from the sixth boot of data directory 7, whose log recovery ended at `recovered`.
 fn sixth(recovered: Position) -> BootReport {
     let position = at(recovered.segment + 1, 12_288);
     BootReport { incarnation: 7, boot_counter: 6, boot_id: 60, position, recovered }
@@ -47,7 +47,7 @@ fn history_with(reported: BootReport) -> History {
 }
 
 #[test]
-fn boot_is_checked_against_the_previous_boot() {
+fn peer_report_is_checked_against_its_last_boot_count_and_log_position() {
     let known = fifth(40_960);
     let cases = [
         (known, Verdict::Unchanged),
@@ -95,7 +95,7 @@ fn boot_is_checked_against_the_previous_boot() {
 }
 
 #[test]
-fn only_one_of_clone_and_original_is_accepted() {
+fn only_one_of_a_cloned_directory_and_its_original_is_accepted() {
     let copied = at(20, 40_960);
     // The original has reported a write made after the copy.
     let mut history = history_with(fifth(45_056));
@@ -114,10 +114,10 @@ fn only_one_of_clone_and_original_is_accepted() {
 }
 
 #[test]
-fn pong_below_the_position_known_at_ping_time_is_fatal() {
+fn peer_is_permanently_rejected_if_its_pong_reports_a_lower_log_position() {
     let known = Some(KnownBoot::begin(fifth(40_960)));
     let below = fifth(36_864);
-    // The pong is fine if, at ping time, no boot, a lower position or another boot was known.
+    // The pong is accepted if, when the ping was sent, the peer was unknown, at a lower position or in another boot.
     let earlier = [None, Some(KnownBoot::begin(below)), Some(KnownBoot::begin(boot(7, 4, 40, 30)))];
     for at_ping in earlier {
         let mut history = history_with(fifth(40_960));
@@ -128,7 +128,7 @@ fn pong_below_the_position_known_at_ping_time_is_fatal() {
     let mut history = history_with(fifth(40_960));
     let verdict = history.check(NODE, below, known);
     assert!(matches!(verdict, Verdict::RolledBack { .. }), "{verdict:?}");
-    // All later reports of this incarnation are rejected, even after the history is reloaded.
+    // All later reports from this data directory are rejected, even after the history is reloaded.
     let mut history = History::decode(&history.encode()).unwrap();
     for reported in [below, fifth(90_112), sixth(at(20, 90_112)), boot(7, 4, 40, 30)] {
         for at_ping in [None, known] {
@@ -147,9 +147,9 @@ fn pong_below_the_position_known_at_ping_time_is_fatal() {
 }
 
 #[test]
-fn history_is_per_node_and_bounded() {
+fn history_is_kept_per_node_and_its_size_is_bounded() {
     let mut history = History::default();
-    // Admit one previous incarnation more than fits, plus the current one.
+    // Admit one more replaced data directory than the history can hold, plus the current one.
     let last = u64::try_from(MAX_PREVIOUS_INCARNATIONS).unwrap() + 2;
     for node in 0..u32::try_from(MAX_NODES).unwrap() {
         for incarnation in 1..=last {
@@ -165,31 +165,31 @@ fn history_is_per_node_and_bounded() {
     assert!(matches!(one_more, Verdict::Refused { dead: false, .. }), "{one_more:?}");
     assert!(!history.admit(NodeId(u32::MAX), 1));
     assert_eq!(history.check(NodeId(5), boot(last, 5, 1, 1), None), Verdict::Unchanged);
-    // The oldest incarnation was dropped. It is still rejected, but not as dead.
+    // The oldest data directory id was forgotten. It is still rejected, but no longer permanently.
     for (incarnation, is_dead) in [(1, false), (2, true), (last - 1, true)] {
         assert!(is_refused(&mut history, boot(incarnation, 9, 9, 9), is_dead));
     }
 }
 
-/// Returns whether `NODE` is rejected for this report, with the given `dead` flag.
+/// Returns whether the report is rejected, and is rejected permanently exactly if `is_dead` is set.
 fn is_refused(history: &mut History, reported: BootReport, is_dead: bool) -> bool {
     let verdict = history.check(NODE, reported, None);
     matches!(verdict, Verdict::Refused { dead, .. } if dead == is_dead)
 }
 
 #[test]
-fn admission_permanently_replaces_the_previous_incarnation() {
+fn admitting_a_data_directory_permanently_rejects_the_previous_one() {
     let mut history = history_with(fifth(40_960));
-    assert!(history.admit(NODE, 7), "it was seen before, but not admitted");
+    assert!(history.admit(NODE, 7), "the first admission of a known directory is a change");
     assert!(!history.admit(NODE, 7));
-    assert_eq!(history.check(NODE, fifth(40_960), None), Verdict::Unchanged, "the boot is kept");
-    assert!(is_refused(&mut history, boot(8, 1, 1, 1), false), "incarnation 8 is not admitted yet");
+    assert_eq!(history.check(NODE, fifth(40_960), None), Verdict::Unchanged, "boot still known");
+    assert!(is_refused(&mut history, boot(8, 1, 1, 1), false), "directory 8 is not admitted yet");
     assert!(!history.is_replaced(NODE, 7) && history.is_replaced(NODE, 8));
 
     assert!(history.admit(NODE, 8));
     assert!(history.is_replaced(NODE, 7) && !history.is_replaced(NODE, 8));
-    assert!(!history.is_replaced(NodeId(4), 7), "node 4 has no admission");
-    // The admission survives a reload, although the new incarnation has not been seen yet.
+    assert!(!history.is_replaced(NodeId(4), 7), "no directory was admitted for node 4");
+    // The admission survives a reload, although the new data directory has not sent a ping yet.
     let mut history = History::decode(&history.encode()).unwrap();
     for reported in [fifth(45_056), sixth(at(20, 90_112)), boot(7, 90, 90, 90)] {
         assert!(is_refused(&mut history, reported, true), "{reported:?}");
@@ -197,7 +197,7 @@ fn admission_permanently_replaces_the_previous_incarnation() {
     assert!(is_refused(&mut history, boot(9, 1, 1, 1), false));
     assert_eq!(history.check(NODE, boot(8, 1, 1, 1), None), Verdict::Newer { must_sync: true });
 
-    // A replaced incarnation cannot be admitted again, and 0 (unknown) is never admitted.
+    // A replaced data directory cannot be admitted again, and id 0 (unknown) is never admitted.
     assert!(!history.admit(NODE, 7) && !history.admit(NODE, 0));
     assert_eq!(history.check(NODE, boot(8, 1, 1, 1), None), Verdict::Unchanged);
     assert!(history.admit(NODE, 9));
@@ -207,16 +207,16 @@ fn admission_permanently_replaces_the_previous_incarnation() {
 }
 
 #[test]
-fn first_seen_incarnation_is_displaced_but_can_be_admitted_later() {
+fn directory_that_was_seen_but_never_admitted_can_still_be_admitted_later() {
     let mut history = history_with(fifth(40_960));
     assert!(history.admit(NODE, 8));
-    // Not dead, because this incarnation may be newer than the routing table.
+    // The rejection is not permanent, because this data directory may be newer than the routing table.
     assert!(is_refused(&mut history, fifth(40_960), false));
     assert!(history.admit(NODE, 7));
     assert_eq!(history.check(NODE, boot(7, 1, 1, 1), None), Verdict::Newer { must_sync: true });
     assert!(is_refused(&mut history, boot(8, 1, 1, 1), true));
 
-    // A dead incarnation does not affect its successor.
+    // The permanent rejection of a data directory does not affect its replacement.
     let known = Some(KnownBoot::begin(boot(7, 1, 1, 1)));
     let went_back = BootReport { position: at(1, 0), ..boot(7, 1, 1, 1) };
     let verdict = history.check(NODE, went_back, known);
@@ -287,7 +287,7 @@ fn corrupt_files_fail_to_decode() {
     let half = sealed(&[VERSION, 0, 0, 0, 1]);
     assert_eq!(History::decode(&half), Err(DecodeError::Corrupt));
     let mut neither = whole[..whole.len() - 4].to_vec();
-    // The flag follows the version, node id, admitted incarnation and count.
+    // The boot flag follows the version, the node id, the admitted directory id and the count of replaced ids.
     assert_eq!(neither[14], 1);
     neither[14] = 3;
     assert_eq!(History::decode(&sealed(&neither)), Err(DecodeError::Corrupt));
@@ -349,14 +349,14 @@ impl TestNode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_boot_is_accepted_only_once_durable() {
+async fn restarted_peer_is_accepted_only_once_its_boot_is_recorded_durably() {
     let node = TestNode::new();
     let boot_history = node.open();
     let reported = boot(7, 1, 10, 1);
     node.disk.fail_next_syncs(1);
     let result = boot_history.check_ping(NODE, reported).await;
     assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
-    // Repeating the report changes nothing, but the boot is still not durable.
+    // The repeated report adds nothing new, but must still fail because the record is not durable yet.
     node.disk.fail_next_syncs(1);
     let result = boot_history.check_ping(NODE, reported).await;
     assert!(matches!(result, Err(BootCheckError::NotPersisted(_))), "{result:?}");
@@ -377,7 +377,7 @@ async fn new_boot_is_accepted_only_once_durable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn admission_is_durable_before_the_incarnation_is_accepted() {
+async fn data_directory_is_accepted_only_once_its_admission_is_durable() {
     let node = TestNode::new();
     let boot_history = node.open();
     boot_history.admit(&[(NODE, 7)]).await.unwrap();
@@ -421,7 +421,7 @@ async fn older_state_never_overwrites_newer_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn positions_are_persisted_every_second_or_with_the_next_write() {
+async fn log_positions_are_persisted_every_second_or_with_the_next_write() {
     let node = TestNode::new();
     let boot_history = node.open();
     boot_history.check_ping(NODE, boot(7, 1, 10, 1)).await.unwrap();
@@ -450,7 +450,7 @@ async fn positions_are_persisted_every_second_or_with_the_next_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rollback_within_a_boot_is_persisted() {
+async fn log_rollback_of_a_running_peer_is_recorded_on_disk() {
     let node = TestNode::new();
     let boot_history = node.open();
     boot_history.check_ping(NODE, fifth(40_960)).await.unwrap();
@@ -474,7 +474,7 @@ async fn corrupt_file_is_treated_as_empty() {
     assert_eq!(node.stored(), History::default());
     let boot_history = node.open();
     assert!(boot_history.check_ping(NODE, boot(7, 4, 9, 4)).await.is_ok(), "the history is empty");
-    assert_eq!(node.stored(), history_with(boot(7, 4, 9, 4)), "the file was rewritten");
+    assert_eq!(node.stored(), history_with(boot(7, 4, 9, 4)), "the corrupt file must be rewritten");
 }
 
 /// Returns the startup error for a history file with these contents.
@@ -496,7 +496,7 @@ fn unusable(bytes: Option<&[u8]>) -> String {
 #[tokio::test(start_paused = true)]
 async fn unreadable_or_unsupported_file_prevents_startup() {
     let later = unusable(Some(&sealed(&[VERSION + 1, 9, 9])));
-    assert_eq!(later, "/peers: unsupported format version 2");
+    assert_eq!(later, "/peers: unsupported format version 2; use the release that wrote it");
     let unread = unusable(None);
     assert!(unread.starts_with("/peers: "), "{unread}");
     let endless = unusable(Some(&vec![0; MAX_FILE_BYTES + 1]));
@@ -524,14 +524,14 @@ impl tracing::Subscriber for Warnings {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_boot_is_logged_once() {
+async fn rejected_peer_process_is_logged_only_once() {
     let warnings = Arc::new(AtomicU64::new(0));
     let _capturing = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let node = TestNode::new();
     let boot_history = node.open();
     let (original, wiped) = (boot(7, 1, 10, 1), boot(8, 1, 20, 1));
     for _ in 0..5 {
-        // Both keep retrying. Accepting one must not cause the other to be logged again.
+        // The original and its clone keep pinging. Accepting one must not cause the other to be logged again.
         assert!(boot_history.check_ping(NODE, original).await.is_ok());
         assert!(boot_history.check_ping(NODE, wiped).await.is_err());
     }
@@ -545,7 +545,7 @@ async fn rejected_boot_is_logged_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_callback_runs_once() {
+async fn permanent_rejection_callback_runs_only_once() {
     let node = TestNode::new();
     let reported = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&reported);

@@ -1,7 +1,7 @@
 //! Batches: the unit that one write and one sync make durable.
 //!
-//! The head and the manifest are stored at both ends of a batch, so either end gives the batch's extent and replicas if
-//! the other is unreadable.
+//! The header (head) and the list of affected replicas (manifest) are stored at both ends of a batch, so either end
+//! gives the batch's extent and replicas if the other is unreadable.
 //!
 //! Invariants:
 //! - L2: a batch fills whole blocks and is valid only as a whole. Tags and checksums cover every byte, including the
@@ -52,28 +52,27 @@ pub(crate) struct Head {
     manifest_bytes: u32,
     manifest_crc: u32,
     records_bytes: u64,
-    /// Covers the records and the padding.
+    /// The checksum of the records and the padding.
     body_crc: u32,
 }
 
 impl Head {
-    /// File offset of the end of the batch.
     pub(crate) fn end(&self) -> u64 {
         self.offset + u64::from(self.blocks) * BLOCK
     }
 
-    /// Content offset of the first record.
+    /// Offset of the first record, not counting sector tags.
     pub(super) fn records_at(&self) -> u64 {
         content_at(self.offset) + HEAD_BYTES + u64::from(self.manifest_bytes)
     }
 
-    /// Reads the leading head of a batch that starts at `offset`.
+    /// Reads the header copy at the start of a batch that begins at `offset`.
     pub(crate) fn first(header: &Header, data: &[u8], offset: u64) -> Option<Self> {
         let bytes = read(header, data, content_at(offset), HEAD_BYTES)?;
         Self::decode(header, &bytes, End::First).filter(|head| head.offset == offset)
     }
 
-    /// Reads the trailing head of a batch whose last block starts at `block`.
+    /// Reads the header copy at the end of a batch whose last block starts at `block`.
     pub(crate) fn last(header: &Header, data: &[u8], block: u64) -> Option<Self> {
         let end = block + BLOCK;
         let bytes = read(header, data, content_at(end) - HEAD_BYTES, HEAD_BYTES)?;
@@ -93,7 +92,7 @@ impl Head {
         })
     }
 
-    /// The last four bytes are a checksum of the rest. The leading head's checksum identifies the batch in a [`Seal`].
+    /// Encodes the header, ending in its checksum. A [`Seal`] identifies the batch by the first copy's checksum.
     fn encode(&self, header: &Header, end: End) -> Vec<u8> {
         let mut out: Vec<u8> = Vec::with_capacity(HEAD_BYTES as usize);
         out.extend_from_slice(&end.magic());
@@ -134,18 +133,18 @@ impl Head {
     }
 }
 
-/// Permanently fixes the end of an older segment (L2).
+/// Records permanently where an older segment ends (L2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) segment: u64,
     /// Bytes at or after this offset are ignored.
     pub(crate) end: u64,
-    /// The checksum of the batch that ends at `end`, or 0 for a void segment.
+    /// The checksum of the batch that ends at `end`, or 0 if the whole segment is superseded.
     pub(crate) checksum: u32,
 }
 
 impl Seal {
-    /// A seal that voids a whole segment. Its contents are rewritten after the seal.
+    /// A seal that marks a whole segment as superseded. Its records are rewritten into the new segment.
     pub(crate) fn void(segment: u64) -> Self {
         Self { segment, end: HEADER_BYTES, checksum: 0 }
     }
@@ -254,7 +253,7 @@ pub(crate) struct Encoded {
     pub(crate) locations: Vec<Location>,
 }
 
-/// Encodes a batch for file offset `offset`. The frames must be stamped for the same segment.
+/// Encodes a batch for file offset `offset`. [`Frames::stamp`] must have been called for the same segment.
 pub(crate) fn encode(
     header: &Header,
     offset: u64,
@@ -267,7 +266,7 @@ pub(crate) fn encode(
     let ends = HEAD_BYTES as usize + manifest_bytes.len();
 
     let mut stream: Vec<u8> = Vec::with_capacity((blocks * BLOCK_CONTENT) as usize);
-    // Reserve space for the head, which needs the checksum of the body.
+    // Reserve space for the header, which needs the checksum of the body.
     stream.put_bytes(0, HEAD_BYTES as usize);
     stream.extend_from_slice(&manifest_bytes);
     stream.extend_from_slice(&frames.bytes);
@@ -315,7 +314,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Drops the manifest and the records, keeping only the head and the checksum.
+    /// Drops the manifest and the records, keeping only the header and the checksum.
     pub(crate) fn without_records(self) -> Self {
         Self { manifest: Manifest::default(), records: Vec::new(), ..self }
     }
@@ -361,5 +360,5 @@ fn read(header: &Header, data: &[u8], at: u64, len: u64) -> Option<Vec<u8>> {
     content(slice(data, sectors.start, sectors.end - sectors.start)?, at, len, header.salt)
 }
 
-// Each head fits in one sector, so it is written atomically.
+// Each copy of the batch header fits in one sector, so it is written atomically.
 const _: () = assert!(HEAD_BYTES <= SECTOR_CONTENT);

@@ -51,13 +51,13 @@ pub(crate) enum Change {
     /// A copy of the hard state, written at the start of each segment (L6).
     State(LogState),
     /// Marks the log as corrupt and unusable (L5). For [`StreamId::NODE`], it means that unknown replicas may have been
-    /// lost because their create records are unreadable.
+    /// lost because the records of their creation are unreadable.
     Damaged(Damage),
 }
 
 impl Change {
-    /// Whether losing this record would leave the replica with a wrong log or lifecycle state. The other records only
-    /// change hard state, which the manifest repeats.
+    /// Whether losing this record would corrupt the replica's log, or undo its creation or destruction. Other records
+    /// only change hard state, of which the batch's manifest has a copy.
     pub(crate) fn is_vital(&self) -> bool {
         match self {
             Self::Create
@@ -215,7 +215,6 @@ pub(crate) struct Decoded {
     pub(crate) len: usize,
 }
 
-/// Decodes the record at the start of `bytes`.
 pub(crate) fn decode(bytes: &[u8], number: u64, salt: Salt) -> Option<Decoded> {
     let mut cursor = Cursor(bytes);
     let crc = cursor.u32()?;

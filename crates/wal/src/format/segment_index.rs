@@ -68,7 +68,7 @@ impl SegmentIndex {
     }
 }
 
-/// Decodes the batches of a sealed segment from its index. Their manifests contain only seals.
+/// Decodes a full segment's batches from its index. The index does not store each batch's list of replicas.
 pub(crate) fn decode(header: &Header, seal: &Seal, bytes: &[u8]) -> Option<Vec<Batch>> {
     let (body, crc) = bytes.split_last_chunk()?;
     let mut cursor = Cursor(body);

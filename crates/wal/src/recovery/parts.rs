@@ -3,7 +3,6 @@
 use crate::format::batch::{Batch, Head, Manifest};
 use crate::format::{BLOCK, HEADER_BYTES, Header, Position, SECTOR, is_unwritten, slice};
 
-/// A region of a segment.
 #[derive(Debug)]
 pub(super) enum Part {
     Intact(Batch),
@@ -51,7 +50,7 @@ impl Part {
     }
 }
 
-/// Splits a segment into parts up to offset `until`. `data` must be at least that long.
+/// Splits a segment into intact batches and bad regions, up to offset `until`. `data` must be at least that long.
 pub(super) fn scan(header: &Header, data: &[u8], until: u64) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut at = HEADER_BYTES;
@@ -66,14 +65,14 @@ pub(super) fn scan(header: &Header, data: &[u8], until: u64) -> Vec<Part> {
     parts
 }
 
-/// Determines the extent, durable mark and manifest of a bad region, as far as they are readable.
+/// Reads whatever remains of the batch header and manifest in a bad region, and determines where the region ends.
 pub(super) fn examine(header: &Header, data: &[u8], at: u64, until: u64) -> Bad {
     let blocks = move || (at..until).step_by(BLOCK as usize);
     let last_heads = move || blocks().filter_map(move |block| Head::last(header, data, block));
     let head = Head::first(header, data, at)
         .or_else(|| last_heads().find(|head| head.offset == at))
         .filter(|head| head.end() > at && head.end() <= until);
-    // Without a readable head, the region extends to the next batch that has a readable head at either end.
+    // Without a readable header, the region extends to the next batch that has a readable header at either end.
     let next = || {
         let first = blocks().skip(1).find(|block| Head::first(header, data, *block).is_some());
         let last = last_heads().map(|head| head.offset).find(|offset| *offset > at);

@@ -1,4 +1,4 @@
-//! Corruption of each sector in turn, and the specific cases in the safety rules.
+//! Corrupts each sector of a log in turn, and tests the specific kinds of corruption that rules L2 to L5 name.
 
 use std::path::Path;
 
@@ -17,9 +17,9 @@ fn intact_or_reported(wal: &Wal, model: &Model) -> Result<(), String> {
         match observe_log(wal, *stream) {
             Ok(found) if found == *expected && wal.damage(*stream).is_none() => {}
             Err(WalError::Damaged { .. }) if wal.damage(*stream).is_some() => {}
-            // The replica's create record is unreadable.
+            // The record of the replica's creation is unreadable.
             Err(WalError::Unknown) if wal.damage(*stream).is_some() => {}
-            found => return Err(format!("{stream}: {found:#?} instead of {expected:#?}")),
+            found => return Err(format!("{stream}: found {found:#?} instead of {expected:#?}")),
         }
     }
     for stream in &model.tombstones {
@@ -62,7 +62,9 @@ fn survives(
                 let found: Vec<StreamId> =
                     wal.streams().into_iter().filter(|s| wal.damage(*s).is_some()).collect();
                 if opening == 1 && found != damaged {
-                    return Err(format!("{file}, sector {sector}: {damaged:?}, then {found:?}"));
+                    return Err(format!(
+                        "{file}, sector {sector}: reopening changed the corrupt replicas from {damaged:?} to {found:?}"
+                    ));
                 }
                 damaged = found;
             }
@@ -78,7 +80,7 @@ fn survives_flips(script: &[Op], at: usize, weakened: Weakened) -> Result<(), St
     survives(&disk, run.last(), weakened, |_, _| true, |sector| sector[at] ^= 0x10)
 }
 
-/// Zeroes sectors below a durable mark, as if the disk had lost a write.
+/// Zeroes sectors that a later batch records as durable, as if the disk had lost a write.
 fn survives_zeros(script: &[Op], weakened: Weakened) -> Result<(), String> {
     let before = TestDisk::default();
     play(&before, &script[..script.len() - 1], weakened);
@@ -102,27 +104,27 @@ fn every_bit_flip_is_detected() {
 }
 
 #[test]
-fn every_lost_sector_below_durable_mark_is_detected() {
+fn every_lost_sector_that_was_recorded_as_durable_is_detected() {
     assert_eq!(survives_zeros(&scenario(), Weakened::default()), Ok(()));
 }
 
 #[test]
-fn treating_every_bad_batch_as_torn_is_caught() {
+fn bit_flips_go_undetected_if_every_bad_batch_counts_as_a_torn_write() {
     assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::DiscardAnyBadBatch)).is_err());
 }
 
 #[test]
-fn assuming_torn_without_unwritten_sector_is_caught() {
+fn bit_flips_go_undetected_if_a_torn_write_needs_no_unwritten_sector() {
     assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::DiscardWithoutProof)).is_err());
 }
 
 #[test]
-fn one_salt_for_all_segments_is_caught() {
+fn bit_flips_go_undetected_if_all_segments_share_one_salt() {
     assert!(survives_flips(&scenario(), 7, Weakened::by(Weaken::OneSalt)).is_err());
 }
 
 #[test]
-fn ignoring_durable_marks_is_caught() {
+fn lost_sectors_go_undetected_if_recorded_durable_positions_are_ignored() {
     assert!(survives_zeros(&scenario(), Weakened::by(Weaken::IgnoreMarks)).is_err());
 }
 
@@ -153,7 +155,7 @@ fn vote_survives_corrupt_neighbour(weakened: Weakened) -> bool {
 }
 
 #[test]
-fn corruption_affects_only_listed_replicas_and_keeps_votes() {
+fn corrupt_batch_affects_only_replicas_with_entries_in_it_and_loses_no_vote() {
     let (wal, disk) = corrupt_entry_beside_vote(Weakened::default());
     let damage = wal.damage(stream(1)).unwrap();
     assert_eq!((damage.file, damage.offset), (file_name(1), HEADER_BYTES + 2 * BLOCK));
@@ -179,12 +181,12 @@ fn corruption_affects_only_listed_replicas_and_keeps_votes() {
 }
 
 #[test]
-fn ignoring_manifests_is_caught() {
+fn vote_in_a_corrupt_batch_is_lost_if_the_batch_manifest_is_ignored() {
     assert!(!vote_survives_corrupt_neighbour(Weakened::by(Weaken::IgnoreManifests)));
 }
 
 #[test]
-fn unreadable_manifest_permanently_affects_all_replicas() {
+fn unreadable_batch_manifest_permanently_marks_all_replicas_corrupt() {
     let disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     // Corrupt both ends of the newest segment's first batch, which holds the hard state of all replicas.
@@ -211,7 +213,7 @@ fn unreadable_manifest_permanently_affects_all_replicas() {
 }
 
 #[test]
-fn one_header_copy_suffices_and_losing_both_is_corruption() {
+fn segment_survives_the_loss_of_one_header_copy_but_not_of_both() {
     let disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     let newest = disk.files().pop().unwrap();
@@ -230,18 +232,18 @@ fn one_header_copy_suffices_and_losing_both_is_corruption() {
         let (wal, _writer) = open(&corrupted);
         assert_eq!(intact_or_reported(&wal, run.last()), Ok(()), "{file}");
         let damaged = run.last().logs.keys().filter(|stream| wal.damage(**stream).is_some());
-        // The newer segment repeats the quiet replica's whole state, but not the busy replica's entries.
+        // The newer segment has a copy of the idle replica's whole state, but not of the busy replica's entries.
         assert_eq!(damaged.count(), if file == newest { 2 } else { 1 }, "{file}");
     }
 }
 
 #[test]
-fn missing_or_zeroed_older_segment_is_corruption() {
+fn missing_or_zeroed_older_segment_is_reported_as_corruption() {
     let disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files();
     assert_eq!(files.len(), 2, "{files:?}");
-    // Zero a segment that a seal refers to, including its header.
+    // Zero a whole segment, including its header, although a later segment records where it ends.
     let corrupted = disk.after_kill();
     corrupted.corrupt(&files[0], |bytes| bytes.fill(0));
     let (wal, _writer) = open(&corrupted);
@@ -281,7 +283,7 @@ fn uninitialised_and_unrelated_files_are_ignored() {
 }
 
 #[test]
-fn garbage_header_is_corruption() {
+fn segment_with_a_garbage_header_is_reported_as_corruption() {
     let disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     let newest: u64 = disk.files().pop().unwrap().trim_end_matches(".wal").parse().unwrap();
@@ -291,7 +293,7 @@ fn garbage_header_is_corruption() {
 }
 
 #[test]
-fn superseded_corrupt_segment_is_quarantined() {
+fn corrupt_segment_is_quarantined_once_a_new_segment_replaces_it() {
     let disk = TestDisk::default();
     drop(open(&disk));
     disk.corrupt(&file_name(1), |bytes| bytes[HEADER_BYTES as usize + 30] ^= 1);
@@ -323,7 +325,7 @@ fn replicas_created_after_node_wide_corruption_stay_healthy() {
 }
 
 #[test]
-fn unreadable_block_is_corruption_not_end_of_log() {
+fn unreadable_block_is_reported_as_corruption_not_as_the_end_of_the_log() {
     let disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files();

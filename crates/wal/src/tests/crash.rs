@@ -72,25 +72,25 @@ fn every_crash_recovers_a_prefix_with_all_acknowledged_writes() {
 }
 
 #[test]
-fn scenario_recycles_a_segment() {
+fn standard_test_scenario_recycles_a_segment() {
     let run = play(&TestDisk::default(), &scenario(), Weakened::default());
     assert_eq!((run.recycled, run.acknowledged), (1, scenario().len() - 1));
 }
 
 #[test]
-fn acknowledging_before_sync_is_caught() {
+fn crash_test_fails_if_writes_are_acknowledged_before_the_sync() {
     let weakened = Weakened::by(Weaken::CompleteBeforeSync);
     assert!(survives_crashes(&scenario(), weakened).is_err());
 }
 
 #[test]
-fn trusting_page_cache_is_caught() {
+fn crash_test_fails_if_recovery_trusts_unsynced_batches() {
     let weakened = Weakened::by(Weaken::TrustPageCache);
     assert!(survives_crashes(&scenario(), weakened).is_err());
 }
 
 #[test]
-fn segments_without_hard_state_are_caught() {
+fn crash_test_fails_if_new_segments_omit_the_hard_state() {
     let weakened = Weakened::by(Weaken::OmitHardState);
     assert!(survives_crashes(&scenario(), weakened).is_err());
 }
@@ -130,7 +130,7 @@ fn crash_during_recovery_loses_nothing() {
 }
 
 #[test]
-fn idle_restarts_do_not_grow_the_log() {
+fn restarts_without_writes_do_not_grow_the_log() {
     let mut disk = TestDisk::default();
     let run = play(&disk, &scenario(), Weakened::default());
     let files = disk.files().len();

@@ -53,7 +53,7 @@ struct Content {
 }
 
 impl Inner {
-    /// Counts an operation. Returns whether it takes effect, as the first failing one still does, and its result.
+    /// Counts an operation; returns whether it takes effect and its result. The first to fail still takes effect.
     fn operate(&mut self) -> (bool, io::Result<()>) {
         let nth = self.operations;
         self.operations += 1;
@@ -103,7 +103,7 @@ impl TestDisk {
         self.0.lock().operations
     }
 
-    /// A seed that has not been used with this disk before.
+    /// A random seed that has not been used with this disk before.
     pub(super) fn next_seed(&self) -> u64 {
         let mut inner = self.0.lock();
         inner.seeds += 1;
@@ -159,7 +159,6 @@ impl TestDisk {
         self.0.lock().content(name).1.now.clone()
     }
 
-    /// Modifies a file's stored bytes.
     pub(super) fn corrupt(&self, name: &str, corrupt: impl FnOnce(&mut [u8])) {
         let mut inner = self.0.lock();
         let (_, content) = inner.content(name);

@@ -75,7 +75,6 @@ fn encode(records: &[Record], header: &Header, offset: u64) -> (Manifest, batch:
     (manifest, encoded)
 }
 
-/// Builds a segment that contains the batch at `offset`.
 fn segment(encoded: &batch::Encoded, offset: u64) -> Vec<u8> {
     let mut data = vec![0; offset as usize];
     data.extend_from_slice(&encoded.bytes);
@@ -83,7 +82,7 @@ fn segment(encoded: &batch::Encoded, offset: u64) -> Vec<u8> {
 }
 
 #[test]
-fn header_bytes_are_pinned() {
+fn segment_header_encoding_does_not_change() {
     let block = header().encode();
     assert_eq!(block.len() as u64, BLOCK);
     assert_eq!(hex(&block[..37]), HEADER);
@@ -98,7 +97,7 @@ fn header_bytes_are_pinned() {
 }
 
 #[test]
-fn batch_bytes_are_pinned() {
+fn batch_encoding_does_not_change() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     assert_eq!((encoded.bytes.len() as u64, encoded.checksum), (BLOCK, 0x9337_1e91));
     let sectors: Vec<&[u8]> = encoded.bytes.chunks(SECTOR as usize).collect();
@@ -161,7 +160,7 @@ fn every_record_kind_round_trips() {
 }
 
 #[test]
-fn long_string_is_truncated_at_char_boundary() {
+fn long_string_is_truncated_at_a_character_boundary() {
     let damage = Damage { file: "é".repeat(1000), offset: 0, reason: String::new() };
     let mut frames = Frames::of(&[Record::new(stream(1), Change::Damaged(damage))]);
     frames.stamp(7, header().salt);
@@ -171,7 +170,7 @@ fn long_string_is_truncated_at_char_boundary() {
 }
 
 #[test]
-fn changing_any_byte_invalidates_batch() {
+fn changing_any_byte_invalidates_the_batch() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     let mut data = segment(&encoded, HEADER_BYTES);
     assert!(Batch::read(&header(), &data, HEADER_BYTES).is_some());
@@ -183,7 +182,7 @@ fn changing_any_byte_invalidates_batch() {
 }
 
 #[test]
-fn batch_is_invalid_under_other_number_salt_or_offset() {
+fn batch_does_not_decode_with_another_segment_number_salt_or_offset() {
     let (_, encoded) = encode(&golden_records(), &header(), HEADER_BYTES);
     let data = segment(&encoded, HEADER_BYTES);
     let other_number = Header { number: 8, ..header() };
@@ -198,7 +197,7 @@ fn batch_is_invalid_under_other_number_salt_or_offset() {
 }
 
 #[test]
-fn manifest_is_readable_from_either_end() {
+fn manifest_is_readable_from_either_end_of_the_batch() {
     let payload = Bytes::from(vec![9; 20_000]);
     let change = Change::Entry { id: id(9, 4, 12), prev: None, membership: true };
     let (manifest, encoded) =
@@ -220,7 +219,7 @@ fn manifest_is_readable_from_either_end() {
 }
 
 #[test]
-fn recycled_file_has_different_tags_in_every_sector() {
+fn recycling_a_file_changes_the_tag_of_every_sector() {
     let random = Random::seeded(3);
     for _ in 0..50 {
         let bits = random.u64();
@@ -242,7 +241,7 @@ fn recycled_file_has_different_tags_in_every_sector() {
 }
 
 #[test]
-fn file_names_sort_as_numbers() {
+fn segment_file_names_sort_in_numeric_order() {
     assert_eq!(file_name(12), "00000000000000000012.wal");
     assert_eq!(parse_file_name(&file_name(u64::MAX)), Some(u64::MAX));
     for name in ["12.wal", "00000000000000000012.wa", "+0000000000000000012.wal", "LOCK", ""] {

@@ -37,7 +37,7 @@ fn all(names: &[&'static str], outcome: &Outcome) -> Vec<(&'static str, Outcome)
 }
 
 #[test]
-fn handles_and_writer_are_send() {
+fn log_handles_and_the_writer_can_be_sent_between_threads() {
     fn check<T: Send>() {}
     check::<Wal>();
     check::<GroupLog>();
@@ -95,7 +95,7 @@ fn queued_operations_share_one_sync_and_complete_in_order() {
 }
 
 #[test]
-fn failed_sync_fails_log_permanently() {
+fn failed_sync_fails_the_log_permanently() {
     let (disk, wal, mut writer, log) = begin();
     let outcomes = Outcomes::default();
     log.append(entries(1, 7, 0..1, 10), recording(&outcomes, "first"));
@@ -124,7 +124,7 @@ fn failed_sync_fails_log_permanently() {
 }
 
 #[test]
-fn commit_hints_and_truncations_wait_for_next_batch() {
+fn commit_index_and_truncations_are_written_only_with_the_next_batch() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..3, 10), ignored());
     writer.step().unwrap();
@@ -145,7 +145,7 @@ fn commit_hints_and_truncations_wait_for_next_batch() {
 }
 
 #[test]
-fn another_leader_in_same_term_replaces_entries() {
+fn second_leader_in_the_same_term_can_replace_log_entries() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(7, 11, 0..5, 600), ignored());
     writer.step().unwrap();
@@ -165,7 +165,7 @@ fn another_leader_in_same_term_replaces_entries() {
 }
 
 #[test]
-fn log_continues_after_purge_beyond_end_and_after_reset() {
+fn appends_continue_after_a_reset_or_a_purge_past_the_last_entry() {
     let (disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..5, 10), ignored());
     log.purge(id(1, 7, 2));
@@ -196,7 +196,7 @@ fn log_continues_after_purge_beyond_end_and_after_reset() {
 }
 
 #[test]
-fn non_consecutive_append_is_rejected() {
+fn append_with_a_non_consecutive_index_is_rejected() {
     let (_disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..2, 10), ignored());
     let outcomes = Outcomes::default();
@@ -244,7 +244,7 @@ fn create_and_destroy_are_idempotent_and_destroy_is_final() {
 }
 
 #[test]
-fn reads_respect_limits_from_memory_and_disk() {
+fn reads_from_memory_and_from_disk_respect_the_size_limit() {
     let disk = TestDisk::default();
     let small = Options { tail_bytes: 2500, ..options() };
     let (wal, mut writer) = open_with(&disk, &small, Weakened::default()).unwrap();
@@ -276,7 +276,7 @@ fn reads_respect_limits_from_memory_and_disk() {
 }
 
 #[test]
-fn eviction_queue_drops_purged_entries() {
+fn purged_entries_are_removed_from_the_cache_eviction_queue() {
     let (_disk, _wal, mut writer, log) = begin();
     log.append(entries(1, 7, 0..3000, 0), ignored());
     writer.step().unwrap();
@@ -288,7 +288,7 @@ fn eviction_queue_drops_purged_entries() {
 }
 
 #[test]
-fn hook_is_called_when_work_arrives() {
+fn wakeup_callback_is_called_when_an_operation_is_queued() {
     let (_disk, wal, mut writer, log) = begin();
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
@@ -310,7 +310,7 @@ fn hook_is_called_when_work_arrives() {
 }
 
 #[test]
-fn closed_log_writes_queued_operations() {
+fn closing_the_log_still_writes_the_queued_operations() {
     let (disk, wal, writer, log) = begin();
     let done = Arc::new(AtomicUsize::new(0));
     log.append(entries(1, 7, 0..1, 10), counted(&done));
@@ -326,7 +326,7 @@ fn closed_log_writes_queued_operations() {
 }
 
 #[test]
-fn dropping_writer_fails_pending_operations() {
+fn dropping_the_writer_fails_pending_operations() {
     let (_disk, _wal, writer, log) = begin();
     let outcomes = Outcomes::default();
     log.append(entries(1, 7, 0..1, 10), recording(&outcomes, "waiting"));
@@ -336,7 +336,7 @@ fn dropping_writer_fails_pending_operations() {
 }
 
 #[test]
-fn concurrent_threads_share_one_writer() {
+fn many_threads_can_append_to_the_log_concurrently() {
     let disk = TestDisk::default();
     let (wal, writer) = open(&disk);
     let running = std::thread::spawn(move || writer.run());

@@ -16,7 +16,7 @@ fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
     (disk, wal, writer, log)
 }
 
-/// Appends entries, of which every third is a membership entry.
+/// Appends log entries, of which every third is a membership change.
 fn append(log: &GroupLog, writer: &mut Writer, indexes: std::ops::Range<u64>) {
     log.append(indexes.map(|index| mixed(id(1, 7, index), 10)).collect(), ignored());
     writer.step().unwrap();
@@ -33,7 +33,7 @@ fn at(index: u64) -> Option<EntryId> {
     Some(id(1, 7, index))
 }
 
-/// Returns the latest membership entry with and without the stored entries, and checks that recovery agrees.
+/// Returns the latest membership change overall and before the stored entries, and checks that recovery agrees.
 fn latest_memberships(disk: &TestDisk, log: &GroupLog) -> (Option<EntryId>, Option<EntryId>) {
     let (wal, _writer) = open(&disk.after_power_cut(|| false));
     let found = wal.log(stream(1)).unwrap();
@@ -44,7 +44,7 @@ fn latest_memberships(disk: &TestDisk, log: &GroupLog) -> (Option<EntryId>, Opti
 }
 
 #[test]
-fn truncation_falls_back_to_previous_membership() {
+fn truncation_restores_the_previous_membership() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 1..3);
     assert_eq!(latest_memberships(&disk, &log), (None, None));
@@ -62,7 +62,7 @@ fn truncation_falls_back_to_previous_membership() {
 }
 
 #[test]
-fn membership_flag_is_kept_in_memory_and_on_disk() {
+fn membership_change_flag_of_an_entry_is_kept_in_memory_and_on_disk() {
     let disk = TestDisk::default();
     let no_tail = Options { tail_bytes: 0, ..options() };
     let (wal, mut writer) = open_with(&disk, &no_tail, Weakened::default()).unwrap();
@@ -78,7 +78,7 @@ fn membership_flag_is_kept_in_memory_and_on_disk() {
 }
 
 #[test]
-fn membership_id_outlives_its_segment() {
+fn latest_membership_id_survives_the_deletion_of_its_segment() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..4);
     for index in 4..9 {
@@ -98,7 +98,7 @@ fn membership_id_outlives_its_segment() {
 }
 
 #[test]
-fn truncation_falls_back_to_membership_in_deleted_segment() {
+fn truncation_restores_a_membership_whose_segment_was_deleted() {
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..4);
     for index in 4..8 {
@@ -128,7 +128,7 @@ fn membership_after_skip(committed: Option<u64>, skip: impl FnOnce(&GroupLog)) -
 }
 
 #[test]
-fn skipping_ahead_forgets_uncommitted_memberships() {
+fn skipping_to_a_missing_entry_forgets_uncommitted_membership_changes() {
     let other = |index| id(2, 8, index);
     for (committed, left) in [(None, None), (Some(2), at(0)), (Some(5), at(3)), (Some(7), at(6))] {
         assert_eq!(
@@ -142,7 +142,7 @@ fn skipping_ahead_forgets_uncommitted_memberships() {
     // Reset to an index within the stored entries.
     let reset = |log: &GroupLog| log.reset(other(4), ignored());
     assert_eq!(membership_after_skip(Some(7), reset), at(3));
-    // A purge up to a stored entry confirms all earlier entries.
+    // A purge up to an entry that the log holds keeps the latest membership change, even without a commit index.
     let (disk, _wal, mut writer, log) = begin();
     append(&log, &mut writer, 0..8);
     log.purge(id(1, 7, 7));

@@ -64,7 +64,6 @@ pub(super) fn open(disk: &TestDisk) -> (Wal, Writer) {
     open_with(disk, &options(), Weakened::default()).unwrap()
 }
 
-/// A completion that counts successes.
 pub(super) fn counted(count: &Arc<AtomicUsize>) -> Completion {
     let count = Arc::clone(count);
     Box::new(move |outcome| {
@@ -97,7 +96,7 @@ pub(super) enum Op {
 pub(super) struct ModelLog {
     pub(super) state: LogState,
     pub(super) entries: BTreeMap<u64, Entry>,
-    /// The latest membership entry among the dropped entries.
+    /// The latest membership change among the dropped entries.
     pub(super) membership_below: Option<EntryId>,
 }
 
@@ -181,7 +180,9 @@ pub(super) fn observe_log(wal: &Wal, stream: StreamId) -> Result<ModelLog, WalEr
     let flagged = entries.values().filter(|entry| entry.membership).map(|entry| entry.id);
     let (flagged, listed) = (flagged.collect::<Vec<_>>(), log.memberships());
     if flagged != listed {
-        return Err(WalError::Rejected { reason: format!("{flagged:?} listed as {listed:?}") });
+        return Err(WalError::Rejected {
+            reason: format!("memberships {listed:?} != {flagged:?}"),
+        });
     }
     let membership_below = log.membership_below();
     Ok(ModelLog { state: log.state(), entries, membership_below })

@@ -53,7 +53,7 @@ fn holds_after_crashes(script: &[Op], weakened: Weakened) -> Result<(), String> 
 }
 
 #[test]
-fn durable_position_survives_every_crash() {
+fn recovered_log_reaches_the_reported_durable_position_after_every_crash() {
     assert_eq!(holds_after_crashes(&scenario(), Weakened::default()), Ok(()));
     for seed in 0..3 {
         let outcome = holds_after_crashes(&random_script(seed, 45), Weakened::default());
@@ -62,12 +62,12 @@ fn durable_position_survives_every_crash() {
 }
 
 #[test]
-fn reporting_position_before_sync_is_caught() {
+fn crash_test_fails_if_the_durable_position_is_reported_before_the_sync() {
     assert!(holds_after_crashes(&scenario(), Weakened::by(Weaken::PublishBeforeSync)).is_err());
 }
 
 #[test]
-fn durable_position_survives_crash_during_recovery() {
+fn reported_durable_position_survives_a_crash_during_recovery() {
     let whole = TestDisk::default();
     play(&whole, &scenario(), Weakened::default());
     // Kill the process before the last sync, so that the last batch is only in the page cache.
@@ -103,7 +103,7 @@ fn holds_after_corruption(at: usize, weakened: Weakened) -> Result<(), String> {
 }
 
 #[test]
-fn corruption_does_not_shorten_log() {
+fn corruption_does_not_lower_the_recovered_end_of_the_log() {
     // The last offset is in the sector's tag.
     for at in [7, 300, SECTOR - 2] {
         assert_eq!(holds_after_corruption(at, Weakened::default()), Ok(()), "byte {at}");
@@ -112,7 +112,7 @@ fn corruption_does_not_shorten_log() {
 }
 
 #[test]
-fn segment_without_header_extends_to_end_of_file() {
+fn log_ends_at_the_end_of_the_file_if_the_segment_header_is_unreadable() {
     let disk = TestDisk::default();
     let reported = play(&disk, &scenario(), Weakened::default()).reported;
     let newest = disk.files().pop().unwrap();
@@ -126,7 +126,7 @@ fn segment_without_header_extends_to_end_of_file() {
 }
 
 #[test]
-fn empty_segment_ends_at_its_header() {
+fn log_ends_after_the_header_if_its_last_segment_is_empty() {
     let disk = TestDisk::default();
     let (wal, writer) = open(&disk);
     assert_eq!(wal.recovered_end(), Position::default(), "a new log ends at the minimum position");
@@ -148,7 +148,7 @@ fn empty_segment_ends_at_its_header() {
 }
 
 #[test]
-fn rolled_back_log_ends_below_reported_position() {
+fn rolled_back_log_ends_below_the_position_it_reported_as_durable() {
     let disk = TestDisk::default();
     let (wal, mut writer) = open(&disk);
     wal.create(stream(1), ignored());

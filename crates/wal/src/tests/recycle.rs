@@ -31,7 +31,7 @@ fn purge(wal: &Wal, writer: &mut Writer, index: u64) {
 }
 
 #[test]
-fn torn_batch_in_recycled_segment_is_discarded() {
+fn torn_batch_in_a_recycled_segment_is_discarded() {
     // The second-to-last batch goes to the recycled segment, on top of intact batches from its previous use.
     let script = scenario();
     let writes: Vec<usize> =
@@ -47,7 +47,7 @@ fn torn_batch_in_recycled_segment_is_discarded() {
     let header = Header::decode(&cut.bytes(&newest)[..BLOCK as usize]).unwrap();
     assert!(header.previous_salt.is_some());
     for lost in 1_u32..1 << 10 {
-        // `lost` is a non-empty bit mask of lost sectors, repeated because the batch has more than ten.
+        // `lost` is a non-zero 10-bit mask of the sectors to lose. It repeats, because the batch has more sectors.
         let mut nth = 0;
         let left = cut.after_power_cut(|| {
             nth += 1;
@@ -77,7 +77,7 @@ fn oversized_batch_gets_its_own_segment() {
 fn oversized_segment_is_not_recycled() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 40_000);
-    // The first segment holds only the create record, which the second segment's hard state supersedes.
+    // The first segment holds only the replica's creation, which the second segment's hard state makes redundant.
     append(&wal, &mut writer, 1, 100);
     assert_eq!(wal.stats().recycled, 1);
     purge(&wal, &mut writer, 1);
@@ -97,7 +97,7 @@ fn oversized_segment_is_not_recycled() {
 }
 
 #[test]
-fn entries_dropped_by_reset_are_retained_until_purge() {
+fn entries_dropped_by_a_reset_stay_on_disk_until_the_next_purge() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 9_000);
     wal.log(stream(1)).unwrap().reset(id(1, 7, 50), ignored());
@@ -107,7 +107,7 @@ fn entries_dropped_by_reset_are_retained_until_purge() {
     }
     assert_eq!((disk.files().len(), wal.stats().recycled), (3, 0));
 
-    // The retention survives recovery.
+    // The dropped entries are still retained after a restart.
     let (wal, mut writer) = open(&disk);
     append(&wal, &mut writer, 54, 9_000);
     append(&wal, &mut writer, 55, 9_000);
@@ -126,7 +126,7 @@ fn entries_dropped_by_reset_are_retained_until_purge() {
 }
 
 #[test]
-fn queued_purge_does_not_reclaim_segments() {
+fn purge_frees_no_segment_until_it_is_durable() {
     let (disk, wal, mut writer) = begin();
     for index in 0..6 {
         append(&wal, &mut writer, index, 9_000);
@@ -172,7 +172,7 @@ fn segments_are_retained_until_corrupt_replicas_are_destroyed() {
 }
 
 #[test]
-fn payload_containing_log_blocks_is_not_parsed() {
+fn payload_that_looks_like_a_log_batch_is_not_parsed_as_one() {
     let (disk, wal, mut writer) = begin();
     wal.create(stream(2), ignored());
     let other = wal.log(stream(2)).unwrap();
@@ -193,7 +193,7 @@ fn payload_containing_log_blocks_is_not_parsed() {
     let (found, _writer) = open(&disk.after_power_cut(|| false));
     assert_eq!(observe(&found), before);
 
-    // The same holds if the head of the enclosing batch is corrupt.
+    // The same holds if the header of the enclosing batch is corrupt.
     disk.corrupt(&file_name(1), |bytes| bytes[(HEADER_BYTES + 3 * BLOCK) as usize] ^= 1);
     let (found, _writer) = open(&disk);
     assert!(found.damage(stream(1)).is_some());
@@ -202,7 +202,7 @@ fn payload_containing_log_blocks_is_not_parsed() {
 }
 
 #[test]
-fn segment_from_newer_release_fails_open() {
+fn open_fails_if_a_segment_was_written_by_a_newer_release() {
     let (disk, wal, writer) = begin();
     drop((wal, writer));
     disk.corrupt(&file_name(1), |bytes| {
@@ -220,7 +220,7 @@ fn segment_from_newer_release_fails_open() {
 }
 
 #[test]
-fn truncated_segment_is_corruption() {
+fn truncated_segment_is_reported_as_corruption() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 9_000);
     append(&wal, &mut writer, 1, 9_000);

@@ -1,4 +1,4 @@
-//! Recovery from segment indexes, and corruption in the segments that it skips.
+//! Recovery from segment indexes, and corruption in the segments that such a recovery does not read.
 
 use std::path::Path;
 
@@ -36,7 +36,7 @@ fn corrupted() -> TestDisk {
 }
 
 #[test]
-fn segment_indexes_recover_same_state_as_segments() {
+fn recovery_from_segment_indexes_gives_the_same_state_as_a_full_scan() {
     for seed in 0..30 {
         let disk = TestDisk::default();
         let run = play(&disk, &random_script(seed, 150), Weakened::default());
@@ -56,7 +56,7 @@ fn segment_indexes_recover_same_state_as_segments() {
 }
 
 #[test]
-fn corruption_in_skipped_segment_affects_only_replica_that_reads_it() {
+fn corruption_that_recovery_skipped_affects_only_the_replica_that_reads_it() {
     let (wal, _writer) = open_indexed(&corrupted());
     let log = wal.log(stream(1)).expect("recovery does not read the payload");
     assert_eq!(log.state().vote, Some(vote(1)));
@@ -66,7 +66,7 @@ fn corruption_in_skipped_segment_affects_only_replica_that_reads_it() {
 }
 
 #[test]
-fn corrupt_index_falls_back_to_segment() {
+fn recovery_reads_the_segment_if_its_index_is_corrupt() {
     let ((intact, run), corrupted) = (written(), corrupted());
     let name = segment_index::file_name(1);
     for at in 0..intact.bytes(&name).len() {
@@ -106,7 +106,7 @@ fn indexes_are_removed_with_their_segments() {
 }
 
 #[test]
-fn scrub_reports_corrupt_segment_until_it_is_purged() {
+fn scrub_reports_a_corrupt_segment_until_it_is_purged() {
     let scrubbed = |disk: &TestDisk| {
         let (wal, writer) = open_indexed(disk);
         wal.full_segments().into_iter().for_each(|number| wal.scrub(number));
@@ -128,7 +128,7 @@ fn scrub_reports_corrupt_segment_until_it_is_purged() {
 }
 
 #[test]
-fn scrub_finds_corrupt_purged_entry_in_live_batch() {
+fn scrub_finds_a_corrupt_purged_entry_in_a_batch_that_is_still_needed() {
     let (wal, mut writer) = open_indexed(&corrupted());
     wal.log(stream(1)).unwrap().purge(id(1, 7, 0));
     writer.step().unwrap();
@@ -137,7 +137,7 @@ fn scrub_finds_corrupt_purged_entry_in_live_batch() {
 }
 
 #[test]
-fn scrub_checks_segments_filled_since_open() {
+fn scrub_also_checks_segments_written_since_the_log_was_opened() {
     let (disk, _) = written();
     let (wal, mut writer) = open_indexed(&disk);
     let log = wal.log(stream(1)).unwrap();
@@ -154,7 +154,7 @@ fn scrub_checks_segments_filled_since_open() {
 }
 
 #[test]
-fn out_of_memory_read_error_is_not_corruption() {
+fn out_of_memory_error_on_read_is_not_treated_as_corruption() {
     let (disk, run) = written();
     let (wal, _writer) = open_indexed(&disk);
     disk.fail_reads(Some(std::io::ErrorKind::OutOfMemory));
@@ -166,7 +166,7 @@ fn out_of_memory_read_error_is_not_corruption() {
 }
 
 #[test]
-fn unreadable_sector_is_corruption() {
+fn unreadable_sector_is_reported_as_corruption() {
     let (disk, _) = written();
     disk.break_sector(&file_name(1), ((HEADER_BYTES + 2 * BLOCK) / SECTOR) as usize);
     let (wal, _writer) = open_indexed(&disk);

@@ -10,7 +10,7 @@ use super::disk::TestDisk;
 use crate::spare::{Spare, make, remove};
 
 #[test]
-fn file_is_preallocated_and_taken_once() {
+fn preallocated_segment_file_can_be_taken_only_once() {
     let (disk, dir) = (TestDisk::default(), Path::new("/log"));
     disk.create_dir_all(dir).unwrap();
     let mut spare = Spare::start(Arc::new(disk.clone()), dir).unwrap();
@@ -30,7 +30,7 @@ fn file_is_preallocated_and_taken_once() {
 }
 
 #[test]
-fn preallocation_is_skipped_on_nearly_full_disk() {
+fn preallocation_is_skipped_on_a_nearly_full_disk() {
     let (disk, path) = (TestDisk::default(), Path::new("/log/next"));
     disk.create_dir_all(Path::new("/log")).unwrap();
     let result = make(&disk, path, u64::MAX / 4).unwrap_err();

@@ -29,11 +29,11 @@ fn upgrade_scenario() -> (Vec<Op>, usize) {
 }
 
 #[test]
-fn upgrade_preserves_contents_and_survives_every_crash() {
+fn format_upgrade_preserves_the_contents_and_survives_every_crash() {
     let (script, at) = upgrade_scenario();
     let whole = TestDisk::default();
     let run = play(&whole, &script, Weakened::default());
-    assert_eq!(run.recycled, 1, "a version 1 file is recycled");
+    assert_eq!(run.recycled, 1, "the scenario must recycle a version 1 file");
     let random = Random::seeded(6);
     let mut seen = (false, false);
     for cut in 0..=whole.operations() {
@@ -66,7 +66,7 @@ fn outlives_its_segments(weakened: Weakened) -> bool {
     let files = disk.files().len();
     wal.log(stream(1)).unwrap().upgrade_version(ignored());
     writer.step().unwrap();
-    assert_eq!(disk.files().len(), files, "a second upgrade starts no segment");
+    assert_eq!(disk.files().len(), files, "a second upgrade must not start a segment");
 
     let upgraded = disk.files();
     let (wal, mut writer) = open_with(&disk, &options(), weakened).unwrap();
@@ -81,7 +81,7 @@ fn outlives_its_segments(weakened: Weakened) -> bool {
 }
 
 #[test]
-fn later_segments_keep_upgraded_version() {
+fn segments_created_after_a_format_upgrade_keep_the_new_version() {
     assert!(outlives_its_segments(Weakened::default()));
     assert!(!outlives_its_segments(Weakened::by(Weaken::ForgetVersion)));
 }

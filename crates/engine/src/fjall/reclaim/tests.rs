@@ -34,8 +34,8 @@ fn filled() -> (TempDir, FjallEngine) {
 }
 
 #[test]
-fn garbage_is_measured_in_bytes_not_keys() {
-    // Tables of the last level have partitioned indexes.
+fn garbage_estimate_depends_on_deleted_bytes_not_on_the_key_count() {
+    // Also test after a compaction, because last-level tables have a different (partitioned) index.
     for is_compacted in [false, true] {
         let (_dir, engine) = filled();
         if is_compacted {
@@ -55,7 +55,7 @@ fn garbage_is_measured_in_bytes_not_keys() {
 }
 
 #[test]
-fn cancelled_compaction_removes_output_and_keeps_concurrent_flushes() {
+fn cancelled_compaction_deletes_its_output_but_not_concurrently_flushed_tables() {
     let (dir, engine) = filled();
     let shared = Arc::clone(&engine.shared);
     let flush_and_cancel = move || {
@@ -73,7 +73,7 @@ fn cancelled_compaction_removes_output_and_keeps_concurrent_flushes() {
 }
 
 #[test]
-fn space_is_reclaimed_without_writes_once_views_are_dropped() {
+fn idle_engine_reclaims_space_once_its_snapshot_views_are_dropped() {
     let (_dir, engine) = filled();
     let until = |what: &str, holds: &dyn Fn() -> bool| {
         assert!((0..1_200).any(|_| engine.shared.control.sleep(POLL) && holds()), "{what}");

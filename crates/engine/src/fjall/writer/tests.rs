@@ -10,7 +10,7 @@ use crate::{Batch, Engine as _};
 const KEY: &[u8] = b"a key of a test";
 
 #[test]
-fn writer_compacts_full_level_0_itself_and_resumes() {
+fn writer_thread_compacts_a_full_level_0_itself_and_then_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
     let Shared { keyspace, database, .. } = &*engine.shared;
@@ -29,7 +29,7 @@ fn writer_compacts_full_level_0_itself_and_resumes() {
 }
 
 #[test]
-fn failed_flush_unblocks_waiting_writer() {
+fn failed_flush_unblocks_the_writer_thread() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
     let keyspace = &engine.shared.keyspace;
@@ -40,14 +40,14 @@ fn failed_flush_unblocks_waiting_writer() {
 }
 
 #[test]
-fn watchdog_allows_time_for_tombstone_compaction() {
+fn watchdog_extends_its_timeout_while_tombstones_are_compacted() {
     let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
     let (database, keyspace) =
         open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
     let limit_s = || {
         throttle.sample(&keyspace);
         let mut watchdog = Watchdog::default();
-        (0..1_000).find(|_| watchdog.tick(Some(1), &throttle)).expect("a hang is still detected")
+        (0..1_000).find(|_| watchdog.tick(Some(1), &throttle)).expect("a hang must be detected")
     };
     assert_eq!(limit_s(), STALL_TIMEOUT_S);
     for _ in 0..25 {
