@@ -1,8 +1,8 @@
 //! Adoption: rebuilds the state of a lost manager from node reports. Pure.
 //!
 //! Groups know their members and nodes hold the routing table, so only the manager's own data is lost: settings,
-//! admitted incarnations, moves and history. An exported state can restore some of it. Where the export and the nodes
-//! disagree, the nodes win, because their data is committed.
+//! incarnations (data directory ids), moves and history. An exported state can restore some of it. Where the export and
+//! the nodes disagree, the nodes win, because their data is committed.
 //!
 //! - *Members* come from the reported committed membership with the highest index, or else from the newest table.
 //! - *Shards* are merged from all tables; the higher epoch wins (H7).
@@ -45,41 +45,36 @@ mod report;
 
 pub use report::{Orphan, Report, report};
 
-/// The same default as for a new cluster.
+/// The replication factor to assume if the cluster is too small to reveal it. New clusters have the same default.
 const DEFAULT_REPLICATION: u32 = 3;
-/// The low bits of an id that hold the counter. The manager's incarnation is above them.
+/// The number of low bits of an id that hold the counter. The higher bits hold the manager's incarnation.
 const COUNTER_BITS: u32 = 32;
 /// Table versions to skip, in case a previous manager sent newer tables to silent nodes. This is more than a manager
 /// issues in years.
 const VERSION_GAP: u64 = 1 << 20;
 
-/// One node's reply to the adoption survey.
+/// One node's report to the coordinator that rebuilds the manager.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSurvey {
     /// The heartbeat that the node would send to a manager.
     pub heartbeat: v1::HeartbeatRequest,
     pub table: Option<RoutingTable>,
-    /// The admitted incarnations that the node remembers, by node id.
+    /// The data directory id (incarnation) that this node remembers for each node, by node id.
     pub incarnations: BTreeMap<u32, u64>,
 }
 
-/// The manager's state cannot be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptError {
-    #[error("no node answered")]
+    #[error("no node responded: check that the nodes are running")]
     NoResponse,
-    /// The nodes belong to different clusters.
     #[error("node {0} belongs to a different cluster than the other nodes")]
     OtherCluster(u32),
-    /// The manager incarnation was used before.
     #[error("manager incarnation {0} has already allocated ids; choose another one")]
     Incarnation(u32),
-    /// No table covers this slice.
-    #[error("no routing table says which group hosts slice {0}")]
+    #[error("no node's routing table assigns slice {0} of the token space to a group")]
     Slice(u32),
-    #[error("no node holds a routing table")]
+    #[error("none of the responding nodes has a routing table")]
     NoTable,
-    /// No node can host the new manager.
     #[error("no responding node has the manager role: start one that has it")]
     NoManager,
     /// A node runs on a replaced data directory, which must stay out of the cluster (N1).
@@ -90,7 +85,7 @@ pub enum AdoptError {
     Inconsistent(String),
 }
 
-/// The era for a new manager: higher than any era known to a node or the export (H6).
+/// The era (fencing counter) for a new manager: higher than any that a node or the exported state knows (H6).
 #[must_use]
 pub fn next_era(surveys: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 {
     let stored = surveys.iter().map(|survey| survey.heartbeat.era).max().unwrap_or(0);
@@ -99,8 +94,8 @@ pub fn next_era(surveys: &[NodeSurvey], from: Option<&v1::ManagerState>) -> u64 
 
 /// Builds the state of a new manager for existing nodes.
 ///
-/// `from` is an earlier manager's export. `era` is the result of [`next_era`] from before the nodes stored it.
-/// `incarnation` is a new random 21-bit number.
+/// `from` is a backup of an earlier manager's state. `era` is the result of [`next_era`] from before the nodes stored
+/// it. `incarnation` is the new manager's random 21-bit id.
 pub fn adopt(
     surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
@@ -177,7 +172,7 @@ fn cluster_of_all(surveys: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {
     }
 }
 
-/// Merges the shards of all tables in slice order. The higher epoch wins (H7).
+/// Merges the shards of all routing tables, in token order. The route with the higher epoch wins (H7).
 fn shards_of(tables: &[&RoutingTable]) -> Result<Vec<ShardRoute>, AdoptError> {
     let mut by_slice: BTreeMap<u32, &ShardRoute> = BTreeMap::new();
     for shard in tables.iter().flat_map(|table| &table.shards) {
@@ -250,7 +245,7 @@ fn groups_of(
     groups
 }
 
-/// Rejects a manager incarnation that appears in a known id, because it would allocate ids twice (H5).
+/// Rejects a manager incarnation that is the prefix of an existing id, because ids would be allocated twice (H5).
 fn check_unused(
     surveys: &[NodeSurvey],
     groups: &[v1::GroupRecord],
@@ -282,9 +277,9 @@ fn version_of(survey: &NodeSurvey) -> u64 {
     survey.table.as_ref().map_or(0, |table| table.version.0)
 }
 
-/// The admitted incarnations of `node` according to the export and then the other nodes, as `(table version,
-/// incarnation)`. The table version dates each entry: admissions arrive with a table, or just before a new manager's
-/// first table.
+/// The data directory ids that the exported state and then the other nodes remember for `node`, as `(table version,
+/// incarnation)`. The table version shows how recent each entry is, because nodes receive admitted ids with a table, or
+/// just before a new manager's first table.
 fn remembered(
     surveys: &[NodeSurvey],
     from: Option<&v1::ManagerState>,
@@ -297,7 +292,7 @@ fn remembered(
     exported.into_iter().chain(by_peers).filter(|(_, incarnation)| *incarnation != 0)
 }
 
-/// The most recently admitted incarnation of `node`, or 0 if none is remembered.
+/// The id of the data directory most recently admitted for `node`, or 0 if none is remembered.
 fn admitted_incarnation(surveys: &[NodeSurvey], from: Option<&v1::ManagerState>, node: u32) -> u64 {
     let newest = remembered(surveys, from, node).max_by_key(|(version, _)| *version);
     newest.map_or(0, |(_, incarnation)| incarnation)
@@ -320,7 +315,7 @@ fn check_incarnations(
             candidates.max_by_key(|(version, admitted)| (*version, *admitted == incarnation));
         let is_other = |(known, admitted): (u64, u64)| admitted != incarnation && known >= version;
         let exported = from.and_then(|from| from.node(id));
-        // A removed node stays removed, so its incarnation does not matter.
+        // A removed node stays removed, so its data directory does not matter.
         let exported = exported.filter(|node| node.state() != v1::NodeState::Removed);
         let was_replaced = exported.is_some_and(|node| node.former.contains(&incarnation));
         let heartbeat = &survey.heartbeat;
@@ -364,7 +359,7 @@ fn nodes_of(
                 record.set_state(v1::NodeState::Down);
                 record.down_since_ms = 1;
                 record.incarnation = admitted_incarnation(surveys, from, id);
-                // The table has the changes made since the export.
+                // The routing table is newer than the exported state, so it takes precedence.
                 record.info = listed.or(record.info);
             }
         }
@@ -377,7 +372,7 @@ fn nodes_of(
         if record.state() == v1::NodeState::Removed {
             continue;
         }
-        // Keep the operator's zone and weight, which come from the table or the export.
+        // Keep the zone and weight that an operator set, as found in the routing table or the exported state.
         let (zone, weight) = match &record.info {
             Some(known) => (known.zone.clone(), known.weight),
             None => (info.zone.clone(), info.weight),

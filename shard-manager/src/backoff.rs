@@ -15,9 +15,9 @@ use annulus_proto::v1::MoveState;
 
 use crate::state::{is_ended, main_node};
 
-/// The delay after the first failure, in group time.
+/// The delay after the first failure, on the group's replicated clock.
 pub(crate) const INITIAL_BACKOFF_MS: u64 = 30_000;
-/// The maximum delay, in group time.
+/// The maximum delay, on the group's replicated clock.
 pub(crate) const MAX_BACKOFF_MS: u64 = 600_000;
 /// The reason recorded for a move that a newer plan superseded before it started.
 ///
@@ -25,7 +25,7 @@ pub(crate) const MAX_BACKOFF_MS: u64 = 600_000;
 /// any release may have written.
 pub(crate) const SUPERSEDED_REASON: &str = "the nodes changed since it was planned";
 
-/// The group time at which each backoff expires, keyed by group and the move's main node.
+/// When each backoff expires on the replicated clock, keyed by group and the move's target (or else outgoing) node.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff(BTreeMap<(u64, u32), u64>);
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn simultaneous_failures_count_once_and_cancellations_never() {
+    fn simultaneous_failures_count_once_and_cancellations_do_not_count() {
         use MoveState::Cancelled;
         let step = ended(0, 4, MoveState::Planned, 0);
         let together = vec![ended(1, 4, Cancelled, 1_000), ended(2, 4, Cancelled, 1_000)];
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn released_reason_of_a_superseded_move_causes_no_backoff() {
+    fn move_superseded_under_an_earlier_release_causes_no_backoff() {
         let backs_off = |why: &str| {
             let mut state = state_of(vec![ended(1, 4, MoveState::Cancelled, 1_000)]);
             let why = why.to_owned();

@@ -1,7 +1,7 @@
 //! The manager's state transitions: one function from a state and a command to the next state.
 //!
 //! Every replica of group 0 applies the same commands in the same order, so [`apply`] is pure, total and deterministic
-//! (W8). It uses only group time, no randomness and no hash ordering. A command is validated against the state at apply
+//! (W8). It uses only the replicated clock, no randomness and no hash ordering. A command is validated at apply
 //! time. A rejected command changes nothing and returns the reason.
 //!
 //! # Invariants
@@ -31,18 +31,16 @@ pub const MAX_HISTORY: usize = 1_000;
 pub const MAX_ENDED_MOVES: usize = 200;
 const MIN_DOWN_AFTER_MS: u64 = 1_000;
 
-/// The result of an applied command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
     /// The id of the plan or move that the command created, or 0.
     pub id: u64,
-    /// The decisions that the command recorded.
+    /// The entries that the command added to the decision history.
     pub decisions: Vec<v1::Decision>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The cluster is already bootstrapped.
     #[error("the cluster already exists")]
     Exists,
     #[error("there is no cluster yet")]
@@ -56,7 +54,7 @@ pub enum Rejection {
     /// An operator's request is invalid.
     #[error("{field}: {message}")]
     Invalid {
-        /// The field's name on the wire.
+        /// The name of the invalid protobuf field.
         field: &'static str,
         message: String,
     },
@@ -80,14 +78,14 @@ impl From<&Rejection> for Error {
     }
 }
 
-/// Applies `command` at group time `now_ms` and returns the next state.
+/// Applies `command` at `now_ms` on the group's replicated clock, and returns the next state.
 pub fn apply(
     state: Option<&v1::ManagerState>,
     command: &v1::ManagerCommand,
     now_ms: u64,
 ) -> Result<(v1::ManagerState, Outcome), Rejection> {
     let Some(command) = &command.command else {
-        return Err(Rejection::Malformed("it is empty".to_owned()));
+        return Err(Rejection::Malformed("the `command` field is not set".to_owned()));
     };
     let Some(before) = state else {
         return match command {
@@ -211,10 +209,10 @@ impl Change {
         });
     }
 
-    /// Allocates the next unused counter value (H5).
+    /// Allocates the next value of the counter from which ids are built (H5).
     fn count(&mut self) -> Result<u32, Rejection> {
         let Some(next) = self.state.counter.checked_add(1) else {
-            return Err(Rejection::Stale("this manager incarnation has run out of ids".to_owned()));
+            return Err(Rejection::Stale("the manager's id counter is exhausted".to_owned()));
         };
         self.state.counter = next;
         Ok(next)
@@ -229,8 +227,8 @@ impl Change {
         groups.iter_mut().chain(manager.as_mut()).find(|group| group.id == id)
     }
 
-    /// Prunes old records, and increments the table version if the table or the admitted incarnations differ from
-    /// `before`. Nodes accept either only with a higher version.
+    /// Prunes old records, and increments the table version if the table or the admitted data directory ids differ from
+    /// `before`. Nodes accept changes to either only with a higher version.
     fn finish(mut self, before: &v1::ManagerState) -> (v1::ManagerState, Outcome) {
         forget_lost(&mut self.state);
         let ended = self.state.moves.iter().filter(|step| is_ended(step.state())).count();

@@ -27,7 +27,7 @@ use crate::state::{StateExt as _, id_of, is_up};
 /// The connect timeout, unless `timing.election-min` is longer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay after a failed push: for a node that is up, and for one that is down.
+/// The delays before a failed routing table push is retried: `(node is up, node is down)`.
 const PUSH_RETRY_MS: (u64, u64) = (500, 5_000);
 const MAX_COMMANDS_IN_FLIGHT: usize = 64;
 
@@ -37,14 +37,14 @@ type NodeIncarnation = (u32, u64);
 struct PushState {
     /// The table version that the node last reported.
     held: u64,
-    /// When the node last accepted a push.
+    /// When the node last accepted a routing table.
     accepted_ms: u64,
     is_busy: bool,
     /// The time and term of the last failed push.
     failed: Option<(u64, u64)>,
 }
 
-/// The manager that sends a command, for fencing (H6).
+/// The identity of the manager that sends a command. Nodes use it to reject stale commands (H6).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Issuer {
     pub epoch: ManagerEpoch,
@@ -203,7 +203,7 @@ impl Manager {
     fn pushed(&self, target: NodeIncarnation, term: u64, result: Result<u64, Error>) {
         if let Err(error) = &result {
             self.disconnect(target.0);
-            tracing::info!(node = target.0, %error, "a table push failed");
+            tracing::info!(node = target.0, %error, "cannot push the routing table to a node");
         }
         let now_ms = self.env.clock.monotonic_us() / 1_000;
         let mut pushed = self.dispatcher.pushed.lock();
@@ -223,7 +223,7 @@ fn incarnation_of(node: &v1::NodeRecord) -> NodeIncarnation {
     (id_of(node), node.incarnation)
 }
 
-/// Builds the push for a node: its table and the admitted incarnation of every node (N1).
+/// Builds the message for a node: its routing table and the admitted data directory id of every node (N1).
 fn push_of(state: &v1::ManagerState, node: &v1::NodeRecord, term: u64) -> v1::PushRequest {
     let (id, incarnation) = incarnation_of(node);
     v1::PushRequest {
@@ -250,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn push_carries_the_admitted_incarnations() {
+    fn table_push_includes_the_admitted_data_directory_ids() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         let before = push_of(&state, &state.nodes[0], 6);
         assert_eq!((before.era, before.term, before.node, before.incarnation), (1, 6, 1, 7));
         assert_eq!(admitted(&before), [(1, 7), (2, 7), (3, 7), (4, 7)]);
 
-        // Only the incarnation changes; the addresses and the table's contents stay the same.
+        // Only the node's data directory id changes; the addresses and the table's contents stay the same.
         let admit = v1::AdmitNode {
             info: Some(node_of(2)),
             incarnation: 8,
@@ -269,10 +269,10 @@ mod tests {
         let (before, after) = (before.table.unwrap(), after.table.unwrap());
         assert_eq!(before.nodes, after.nodes);
         assert!(after.version > before.version, "nodes accept only a higher table version");
-        // The push to that node addresses its new incarnation.
+        // The table sent to that node is addressed to its new data directory id.
         assert_eq!(push_of(&state, &state.nodes[1], 6).incarnation, 8);
 
-        // Nodes with an unknown incarnation and removed nodes are omitted.
+        // Nodes whose data directory id is unknown are omitted, and so are removed nodes.
         state.nodes[2].incarnation = 0;
         state.nodes[3].set_state(v1::NodeState::Removed);
         assert_eq!(admitted(&push_of(&state, &state.nodes[0], 6)), [(1, 7), (2, 8)]);

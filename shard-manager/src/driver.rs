@@ -36,11 +36,11 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Runs the manager's reconciliation loop while this node leads group 0.
 pub struct Driver {
     manager: Arc<Manager>,
-    /// The initial state from a bootstrap or an adoption, if this node received it.
+    /// The initial state of a new or rebuilt manager, if this node received it.
     first: Option<v1::ManagerState>,
 }
 
-/// The work found by one round.
+/// The proposals and node commands that one iteration of the loop must carry out.
 struct RoundWork {
     proposals: Vec<v1::ManagerCommand>,
     actions: Vec<Action>,
@@ -62,7 +62,7 @@ impl Driver {
         Self { manager: Arc::new(Manager::new(env, host, group, machine)), first }
     }
 
-    /// The handle for this node's services.
+    /// The handle through which this node's gRPC services call the manager.
     #[must_use]
     pub fn manager(&self) -> Arc<Manager> {
         Arc::clone(&self.manager)

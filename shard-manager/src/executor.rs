@@ -96,9 +96,9 @@ pub const MOVE_TIMEOUT_MS: u64 = 60_000;
 /// How long a learner may make no progress before its move is rolled back. Its node may be silent for
 /// [`MOVE_TIMEOUT_MS`] of this time.
 pub const STALL_TIMEOUT_MS: u64 = 2 * MOVE_TIMEOUT_MS;
-/// A node's timeout for one copy of a group's state. A learner that has no entries yet may still be receiving a copy.
+/// A node's timeout for one snapshot transfer. A learner with no log entries yet may still be receiving a snapshot.
 const COPY_TIMEOUT_MS: u64 = 600_000;
-/// A replica that lags by at most this many entries counts as caught up.
+/// A replica that lags by at most this many log entries counts as caught up.
 const MAX_LAG: u64 = 256;
 /// The delay before a failed command is resent.
 const RETRY_INTERVAL_MS: u64 = 1_000;
@@ -113,12 +113,12 @@ pub enum Action {
     NodeCommand(NodeCommand),
 }
 
-/// The current time on both clocks.
+/// The current time on the leader's monotonic clock and on the group's replicated clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// The leader's monotonic clock, used by [`ObservedState`].
     pub mono_ms: u64,
-    /// Group time, used by the stored state.
+    /// The group's replicated clock, used by the stored state.
     pub group_ms: u64,
 }
 
@@ -157,7 +157,7 @@ enum TargetNode {
     Up,
     /// Down for less than [`MOVE_TIMEOUT_MS`].
     Silent,
-    /// Removed, replaced by a new incarnation, or down for too long.
+    /// The node was removed, has a new data directory, or has been down for too long.
     Gone,
 }
 
@@ -212,8 +212,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Starts planned moves, most urgent first, one per group and in plan order. A move starts only on a settled,
-    /// stored membership, so groups in `observed` wait for the next round.
+    /// Starts planned moves, most urgent first, one per group and in plan order. A move needs a committed, non-joint
+    /// membership that the manager has stored, so groups in `observed` wait for the next round.
     fn begin(&mut self, observed: &BTreeSet<u64>) {
         if self.state.settings().paused {
             return;
@@ -264,7 +264,7 @@ impl<'a> Round<'a> {
             Ok(()) => match self.leader(step.group).map(|leader| &leader.report) {
                 None => "a group leader",
                 Some(report) if report.joint || !report.membership_committed => {
-                    "the membership to settle"
+                    "a membership change to finish"
                 }
                 Some(report) => match self.can_remove(step, report) {
                     Removable::Yes => return true,
@@ -286,7 +286,7 @@ impl<'a> Round<'a> {
             return Err("the group no longer exists".to_owned());
         };
         if self.target_node(step) == TargetNode::Gone {
-            return Err("the target node is gone".to_owned());
+            return Err("the target node is unavailable".to_owned());
         }
         let voters = record.members.iter().filter(|member| !member.learner).count();
         match (step.kind(), step.from, step.to) {
@@ -303,7 +303,7 @@ impl<'a> Round<'a> {
                 Err("the move has no target".to_owned())
             }
             (MoveKind::Reseat, Some(from), _) if find_member(record, from.replica).is_none() => {
-                Err(format!("replica {} has already left", from.replica))
+                Err(format!("replica {} has already left the group", from.replica))
             }
             (MoveKind::Reseat, Some(_), None) if voters < 2 => {
                 Err("the move would remove the last member".to_owned())
@@ -335,12 +335,12 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The nodes whose replacement limit this move counts against. Nodes that are down are excluded.
+    /// The nodes on which this move counts against [`MAX_REPLACEMENTS_PER_NODE`]. Nodes that are down are excluded.
     fn loaded_nodes(&self, step: &v1::Move) -> Vec<u32> {
         involved_nodes(step).filter(|node| self.state.node(*node).is_some_and(is_up)).collect()
     }
 
-    /// Whether the group has lacked a leader with a settled membership for [`MOVE_TIMEOUT_MS`].
+    /// Whether the group has lacked a leader with a committed, non-joint membership for [`MOVE_TIMEOUT_MS`].
     fn is_unsettled(&self, group: u64) -> bool {
         self.observations.unsettled_ms(group, self.now.mono_ms) >= MOVE_TIMEOUT_MS
     }
@@ -363,8 +363,8 @@ impl<'a> Round<'a> {
         self.groups.get(&id).copied()
     }
 
-    /// Returns the group's leader if its membership is settled. Otherwise records what the move waits for, or aborts
-    /// the move after the timeout.
+    /// Returns the group's leader if its membership is committed and not joint. Otherwise records what the move waits
+    /// for, or aborts the move after the timeout.
     fn settled(&mut self, step: &v1::Move) -> Option<&'a ReplicaObservation> {
         let leader = self.leader(step.group);
         let is_settled =
@@ -374,11 +374,11 @@ impl<'a> Round<'a> {
             return settled;
         }
         if self.is_unsettled(step.group) {
-            self.abort(step, "the group has no leader, or its membership does not settle");
+            self.abort(step, "the group has no leader, or a membership change does not finish");
         } else if leader.is_none() {
             self.wait(step, "a group leader");
         } else {
-            self.wait(step, "the membership to settle");
+            self.wait(step, "a membership change to finish");
         }
         None
     }
@@ -419,7 +419,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Addresses a command to the node's admitted incarnation. Returns `None` if the node is not up.
+    /// Addresses a command to the node and its admitted data directory id. Returns `None` if the node is not up.
     fn request(
         &self,
         node: u32,
@@ -436,7 +436,7 @@ impl<'a> Round<'a> {
         let Some(request) = request else { return CallStatus::Waiting };
         let is_older = |at_ms: u64, ms: u64| self.now.mono_ms.saturating_sub(at_ms) >= ms;
         let due = |at_ms: u64| is_older(at_ms, retry_ms);
-        // A success must outlive one round of a busy manager, or no round would ever see it.
+        // Keep a successful reply for longer than a slow round takes, or it would expire before any round reads it.
         let is_old = |at_ms: u64| is_older(at_ms, retry_ms.max(CONFIRMATION_TTL_MS));
         let (mark_due, status) = match self.observations.command_status(&request.key()) {
             CommandStatus::New => (true, CallStatus::Waiting),
@@ -487,7 +487,7 @@ fn observation_of(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::Gro
     }
 }
 
-/// Whether a size change is worth a log entry: it must exceed both an eighth and 64 KiB.
+/// Whether a group's size changed enough to be worth a log entry: by more than an eighth and more than 64 KiB.
 fn differs(known: u64, seen: u64) -> bool {
     known.abs_diff(seen) > (known / 8).max(64 * 1024)
 }

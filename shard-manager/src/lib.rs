@@ -51,7 +51,7 @@ pub fn voter_count(nodes: usize) -> usize {
     }
 }
 
-/// The initial replicas of the manager's group (H5). They get counters from 1, lowest node id first.
+/// The initial replicas of the manager's group (H5). Their ids are numbered from 1, in the order of the node ids.
 #[must_use]
 pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
     let mut nodes = managers.to_vec();

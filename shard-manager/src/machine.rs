@@ -46,7 +46,7 @@ pub fn operation_of(command: &v1::ManagerCommand) -> Bytes {
 /// Decodes the state machine's reply. An error means that the command was rejected and changed nothing.
 pub fn outcome_of(reply: Bytes) -> Result<Outcome, Error> {
     let Ok(outcome) = v1::ManagerOutcome::decode(reply) else {
-        // Report success, because the reply came from an applied entry.
+        // Treat an undecodable reply as success, because it came from an applied log entry.
         return Ok(Outcome::default());
     };
     match outcome.refused {
@@ -90,7 +90,7 @@ fn unreadable(reason: impl std::fmt::Display) -> EngineError {
 
 fn decode(stored: &Bytes) -> Result<v1::ManagerState, EngineError> {
     if stored.first() != Some(&STATE_VERSION) {
-        return Err(unreadable("unknown version"));
+        return Err(unreadable("unknown format version"));
     }
     v1::ManagerState::decode(stored.slice(1..)).map_err(unreadable)
 }
@@ -186,7 +186,7 @@ impl Machine for ManagerMachine {
     }
 }
 
-/// A snapshot being imported. The state is small and stays in memory until the switch.
+/// A snapshot being imported. The state is small, so it stays in memory until it replaces the current one.
 struct Incoming {
     machine: Arc<ManagerMachine>,
     received: Option<(Bytes, Arc<v1::ManagerState>)>,
@@ -249,7 +249,7 @@ mod tests {
         ApplyContext { group: GroupId::MANAGER, id, version, group_time_ms, wall_ms: 0 }
     }
 
-    /// Applies the commands as one entry of state machine version 1.
+    /// Applies the commands as one log entry of state machine version 1.
     fn entry(
         engine: &MemoryEngine,
         machine: &ManagerMachine,
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_in_one_entry_see_each_other_and_persist() {
+    fn commands_in_one_log_entry_are_applied_in_order_and_persisted() {
         let (engine, machine) = open_machine(false);
         let results = entry(&engine, &machine, &[paused(true), first(), first(), paused(true)]);
         let refused = |result: &Result<Outcome, Error>| match result {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn destroy_removes_the_whole_state() {
+    fn destroying_the_state_machine_removes_its_whole_state() {
         for state in [true, false] {
             let (engine, machine) = open_machine(state);
             let mut batch = Batch::default();
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_replaces_any_existing_state() {
+    fn installing_a_snapshot_replaces_any_existing_state() {
         for (source, target) in [(true, false), (false, true), (false, false)] {
             let (from, exporting) = open_machine(source);
             let (into, importing) = open_machine(target);

@@ -4,7 +4,7 @@
 //! `NotLeader`, with the leader if they know it. Operator requests are in `operators`, and background work is in
 //! [`driver`](crate::driver).
 //!
-//! Invariants: observed state belongs to one term and is discarded with it. A heartbeat from a rejected incarnation
+//! Invariants: observed state belongs to one term and is discarded with it. A heartbeat from a rejected node
 //! changes nothing, and the reply gives the reason (N1). Followers decide nothing.
 
 use std::sync::Arc;
@@ -45,13 +45,13 @@ pub struct Manager {
 pub(crate) struct LeaderState {
     pub term: u64,
     pub observations: ObservedState,
-    /// The last reading of both clocks.
+    /// The last reading of the monotonic clock and the group's replicated clock.
     last: Now,
 }
 
 impl LeaderState {
-    /// Reads both clocks. Group time advances only with log entries, so between entries it is extrapolated with the
-    /// leader's clock, as the next entry will do.
+    /// Reads the monotonic and the replicated clock. The replicated clock advances only with log entries, so between
+    /// entries it is extrapolated from the monotonic clock, as the next entry will do.
     fn read(&mut self, mono_ms: u64, applied_ms: u64) -> Now {
         let elapsed_ms = mono_ms.saturating_sub(self.last.mono_ms);
         let group_ms = applied_ms.max(self.last.group_ms.saturating_add(elapsed_ms));
@@ -118,7 +118,7 @@ impl Manager {
         Ok(outcome)
     }
 
-    /// Handles a node's heartbeat. A rejected incarnation is not an error; the reply reports it.
+    /// Handles a node's heartbeat. If the node is not admitted, the reply says so; that is not an error.
     ///
     /// # Errors
     /// `NotLeader`, `WrongCluster`, or `NotReady` if the admission is not stored in time or the node knows a newer
@@ -135,7 +135,7 @@ impl Manager {
         }
         let reported = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
         if reported > (ManagerEpoch { era: state.era, incarnation: state.incarnation }) {
-            let reason = format!("the node knows a newer manager ({reported})");
+            let reason = format!("a newer manager ({reported}) has replaced this one");
             return Err(Error::not_ready(reason));
         }
         let Some(info) = &request.info else {
@@ -223,7 +223,7 @@ impl Manager {
             if manager.known_version(term)? >= version {
                 return Ok(());
             }
-            let reason = "a node no longer reports support for the version".to_owned();
+            let reason = "a node no longer reports support for the new version".to_owned();
             Err(Error::not_ready(reason))
         };
         match self.group.upgrade_version(version, is_still_supported).await {

@@ -75,25 +75,25 @@ impl fmt::Display for CommandKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommandKey {
     pub group: u64,
-    /// The group's generation.
+    /// The group's move counter, by which nodes reject stale commands.
     pub generation: u64,
     /// The target node.
     pub node: u32,
     pub kind: CommandKind,
     /// The affected replica or, for a transfer, the node that should lead.
     pub about: u64,
-    /// The membership index that the command is based on, or 0 if it has none.
+    /// The log index of the membership that the command is based on, or 0 if there is none.
     pub index: u64,
 }
 
-/// A command for a node. The driver adds the era and term.
+/// A command for a node. The driver adds the manager's era and term, for fencing.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NodeCommand {
     pub node: u32,
-    /// The target node's incarnation.
+    /// The id of the target node's data directory.
     pub incarnation: u64,
     pub group: u64,
-    /// The group's generation.
+    /// The group's move counter, by which nodes reject stale commands.
     pub generation: u64,
     pub command: Command,
 }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn in_progress_is_recognized_from_every_release() {
+    fn in_progress_response_is_recognized_in_the_format_of_every_release() {
         let running = v1::CommandReply { under_way: true, ..Default::default() };
         assert_eq!(Response::from(&Ok(running)), Response::InProgress);
         let reason = "in progress: seed of group 7 is under way already";
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn released_error_prefix_means_in_progress() {
+    fn error_means_in_progress_only_if_it_starts_with_the_fixed_prefix() {
         let response_to = |reason: &str| Response::from(&Err(Error::not_ready(reason.to_owned())));
         assert_eq!(response_to("in progress"), Response::InProgress);
         assert_eq!(response_to("seed is in progress"), Response::Failed);

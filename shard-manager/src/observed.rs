@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - Only heartbeats from a node's admitted incarnation count.
+//! - Only heartbeats from a node's admitted incarnation (data directory) count.
 //! - A report is ignored if it is older than [`REPORT_TTL_MS`], or if its membership is older than the stored one (H6).
 //! - Command results are kept for a minute, and reports until the node's next heartbeat.
 //! - Failure timers restart with every term, so no move is aborted because of what an earlier leader observed.
@@ -21,7 +21,7 @@ use crate::state::{StateExt, id_of, is_up};
 
 /// A node without a heartbeat for this long is marked down.
 pub const HEARTBEAT_TIMEOUT_MS: u64 = 3_000;
-/// An incarnation without a heartbeat for this long may be replaced by a new one (N1).
+/// After this long without a heartbeat, a node may be admitted with a new data directory (N1).
 pub const INCARNATION_TIMEOUT_MS: u64 = 10_000;
 /// How long a report stays valid: four heartbeat intervals.
 pub const REPORT_TTL_MS: u64 = 2_000;
@@ -34,7 +34,7 @@ pub struct ReplicaObservation {
     pub node: u32,
     /// When the report arrived.
     pub at_ms: u64,
-    /// Whether the node holds the replica but keeps it closed.
+    /// Whether the node has the replica on disk but has not opened it.
     pub absent: bool,
     /// The last log index in the previous report, or 0 if there was none in the same term.
     pub previous_index: u64,
@@ -47,7 +47,7 @@ struct NodeObservation {
     incarnation: u64,
     at_ms: u64,
     table_version: u64,
-    /// The latest manager epoch that the node has accepted.
+    /// The newest manager that the node has accepted, as era and manager incarnation.
     epoch: ManagerEpoch,
     /// The highest state machine version that the node supports.
     machine_version: u16,
@@ -94,7 +94,7 @@ struct LearnerProgress {
 pub struct ObservedState {
     since_ms: u64,
     nodes: BTreeMap<u32, NodeObservation>,
-    /// When a leader last reported a settled membership, by group.
+    /// When each group's leader last reported a committed, non-joint membership.
     settled: BTreeMap<u64, u64>,
     /// Keyed by group and learner id.
     learners: BTreeMap<(u64, u64), LearnerProgress>,
@@ -110,7 +110,7 @@ impl ObservedState {
         Self { since_ms: now_ms, ..Self::default() }
     }
 
-    /// Records a heartbeat from a node's admitted incarnation.
+    /// Records a heartbeat. The caller must have checked that the node's data directory is the admitted one.
     pub fn record_heartbeat(&mut self, request: &v1::HeartbeatRequest, now_ms: u64) {
         let node = request.info.as_ref().map_or(0, |info| info.id);
         let latest = self.nodes.entry(node).or_default();
@@ -135,7 +135,7 @@ impl ObservedState {
         latest.replicas = replicas;
     }
 
-    /// How long the node's admitted incarnation has been silent in this term.
+    /// How long the node has sent no heartbeat from its admitted data directory, counting only this term.
     #[must_use]
     pub fn silent_ms(&self, node: &v1::NodeRecord, now_ms: u64) -> u64 {
         let id = id_of(node);
@@ -143,7 +143,7 @@ impl ObservedState {
         now_ms.saturating_sub(latest.map_or(self.since_ms, |latest| latest.at_ms))
     }
 
-    /// How long the group has lacked a leader with a valid lease and a settled membership, in this term.
+    /// How long the group has lacked a leader with a valid lease and a committed, non-joint membership, in this term.
     #[must_use]
     pub fn unsettled_ms(&self, group: u64, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.settled.get(&group).copied().unwrap_or(self.since_ms))
@@ -172,8 +172,8 @@ impl ObservedState {
         same.then_some((latest.table_version, latest.at_ms))
     }
 
-    /// Whether the node's admitted incarnation has reported this manager's epoch or a later one in this term. The node
-    /// has then stored the epoch and starts no more commands from earlier managers (H6).
+    /// Whether the node, with its admitted data directory, has reported this manager's epoch or a later one in this
+    /// term. The node has then stored the epoch and starts no more commands from earlier managers (H6).
     #[must_use]
     pub fn has_accepted_epoch(&self, state: &v1::ManagerState, node: u32) -> bool {
         let own = ManagerEpoch { era: state.era, incarnation: state.incarnation };
@@ -228,7 +228,7 @@ impl ObservedState {
         self.reported(state).filter(move |seen| is_fresh(seen, now_ms))
     }
 
-    /// The replicas that are reported as halted or closed.
+    /// The replicas that their nodes report as halted or not opened.
     #[must_use]
     pub fn corrupt(&self, state: &v1::ManagerState) -> BTreeSet<u64> {
         let halted = |seen: &&ReplicaObservation| seen.absent || !seen.report.halted.is_empty();
@@ -327,7 +327,7 @@ impl ObservedState {
     }
 }
 
-/// Updates the settled time and the learners' progress from a leader's report.
+/// Records from a leader's report whether the membership is committed and not joint, and the learners' progress.
 fn note_group(
     settled: &mut BTreeMap<u64, u64>,
     learners: &mut BTreeMap<(u64, u64), LearnerProgress>,

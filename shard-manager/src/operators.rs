@@ -30,7 +30,7 @@ fn drain_blocker(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
     };
     let (others, copies) = (state.nodes.iter().filter(can_receive).count(), state.replication);
     (others < copies as usize).then(|| v1::Decision {
-        what: format!("node {node} keeps its data and its vote for now"),
+        what: format!("the drain is blocked: node {node} keeps its replicas for now"),
         why: format!(
             "{copies} copies need {copies} nodes, but only {others} others are up; start another node and the drain \
                 resumes automatically, or cancel it with `kvctl node undrain {node}`"
@@ -192,7 +192,7 @@ impl Manager {
         self.change(Command::Transfer(v1::TransferTo { group, node }), dry_run).await
     }
 
-    /// Unpins all leaders, so that leadership returns to the homes.
+    /// Clears the leaders that operators pinned, so that every group returns to its preferred leader.
     pub async fn balance_leaders(&self, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         self.change(Command::BalanceLeaders(v1::Plain {}), dry_run).await
     }
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn explain_filters_decisions_by_subject() {
+    fn explain_lists_only_the_decisions_about_the_requested_subject() {
         let mut state = from_plan(&plan_of(3)).unwrap();
         let group = state.shards[5].group;
         let member = |node| Some(v1::MemberRoute { node, replica: 1, learner: false });

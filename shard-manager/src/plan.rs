@@ -18,12 +18,11 @@ pub(crate) const FIRST_COUNTER: u32 = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// The nodes or settings allow no placement.
     #[error("{0}")]
     Placement(#[from] PlacementError),
     #[error("{0}")]
     Field(#[from] ConvertError),
-    #[error("a planned node has no description")]
+    #[error("a node in the bootstrap plan has no `info` field")]
     Node,
 }
 
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slice_has_one_shard_and_no_id_is_used_twice() {
+    fn every_token_range_has_one_shard_and_no_id_is_used_twice() {
         let table = table_of(&plan(5)).unwrap();
         let slices: Vec<u32> = table.shards.iter().map(|shard| shard.slice).collect();
         assert_eq!(slices, (0..128).collect::<Vec<_>>());

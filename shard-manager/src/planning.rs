@@ -1,6 +1,6 @@
 //! The adapter between the manager's records and moves and the planner's input and steps.
 //!
-//! It decides only which nodes are dead (down for `down_after_ms` of group time) and which weights and zones to use.
+//! It decides only which nodes are dead (down for `down_after_ms`) and which weights and zones to use.
 //! Automatic plans use the values that an operator has applied. A plan shown to an operator uses the latest configured
 //! values.
 //!
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_name_the_outgoing_replicas_and_loads_add_up() {
+    fn plan_names_the_replicas_to_remove_and_keeps_the_total_replica_count() {
         let state = heavier(100);
         let proposed = operator_plan(&state);
         for step in &proposed.steps {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_with_a_move_are_skipped_without_affecting_others() {
+    fn groups_with_an_unfinished_move_are_skipped_without_affecting_others() {
         let mut state = heavier(100);
         let all = operator_plan(&state);
         assert!(all.unmet.is_empty() && all.steps.len() > 1);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_and_non_storage_nodes_get_no_replicas() {
+    fn removed_nodes_and_nodes_without_the_storage_role_get_no_replicas() {
         let mut state = heavier(100);
         state.nodes[3].info.as_mut().unwrap().storage = false;
         assert!(operator_plan(&state).steps.is_empty());

@@ -36,16 +36,16 @@ const REBALANCE: u32 = 2;
 
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {
-    /// Node records without irrelevant fields and without the fields tracked below.
+    /// The node records, with the fields cleared that do not affect plans or are tracked separately.
     nodes: Vec<v1::NodeRecord>,
     dead: Vec<bool>,
     /// Corrupt and lost replicas.
     corrupt: BTreeSet<u64>,
     up: Vec<bool>,
-    /// The applied weights and zones.
+    /// Each node's weight and zone, as of the last plan that an operator applied.
     weights_and_zones: Vec<(u32, String)>,
     settings: v1::ClusterSettings,
-    /// The id, home, lane and members of every group.
+    /// The id, preferred leader, lane and members of every group.
     groups: Vec<(u64, u32, u32, Vec<v1::MemberRoute>)>,
 }
 
@@ -105,7 +105,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Returns the commands to propose at group time `now_ms`. `corrupt` holds the replicas reported as corrupt.
+    /// Returns the commands to propose at `now_ms` on the replicated clock. `corrupt` holds the corrupt replicas.
     #[must_use]
     pub fn next(
         &mut self,
@@ -143,7 +143,7 @@ impl Schedule {
         self.planned_ms = now_ms;
         let planned = plan(state, corrupt, now_ms, WeightSource::Applied);
         for unmet in &planned.unmet {
-            tracing::info!(%unmet, "the plan leaves a goal unmet");
+            tracing::info!(%unmet, "the plan cannot satisfy all placement rules");
         }
         let voters = voters::next_due(state, corrupt, now_ms, &backoff);
         let mut steps: Vec<v1::Move> =
@@ -161,13 +161,13 @@ impl Schedule {
             plan: planned.plan,
             table_version: state.table_version,
             moves: steps,
-            why: "the placement does not match the rules".to_owned(),
+            why: "the current placement violates the placement rules".to_owned(),
             applied: false,
         });
         vec![v1::ManagerCommand { command: Some(change) }]
     }
 
-    /// Makes a plan due again, after a proposal has failed.
+    /// Makes the next call plan again, because proposing the last plan failed.
     pub fn mark_due(&mut self) {
         self.is_due = true;
     }

@@ -22,16 +22,15 @@ use annulus_types::{
 use crate::initial_replicas;
 use crate::plan::{FIRST_COUNTER, PlanError, nodes_of, table_of};
 
-/// The default settings of a new cluster.
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =
     v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: false, paused: false };
-/// The low bits of an id that hold the counter. The manager's incarnation is above them.
+/// The number of low bits of an id that hold the counter. The higher bits hold the manager's incarnation.
 const COUNTER_BITS: u32 = 32;
 
 pub trait StateExt {
     /// The routing table: shards, groups, and the nodes that are not removed.
     fn table(&self) -> RoutingTable;
-    /// The admitted incarnation of each node in the table, where it is known (N1).
+    /// The admitted data directory id of each node in the table, where it is known (N1).
     fn admitted(&self) -> Vec<v1::AdmittedLife>;
     /// Finds a node, even a removed one.
     fn node(&self, id: u32) -> Option<&v1::NodeRecord>;
@@ -45,9 +44,9 @@ pub trait StateExt {
     fn unfinished(&self) -> impl Iterator<Item = &v1::Move>;
     /// The moves that have started but not finished, sorted by id.
     fn running(&self) -> impl Iterator<Item = &v1::Move>;
-    /// The group time at which a move entered its state, or its planning time if the history has been pruned.
+    /// When a move entered its state, on the replicated clock, or when it was planned if the history has been pruned.
     fn entered_ms(&self, step: &v1::Move) -> u64;
-    /// Whether the replica was lost with a previous incarnation of its node.
+    /// Whether the replica was lost with a previous data directory of its node.
     fn is_lost(&self, replica: u64) -> bool;
     /// Whether this manager allocated the id (H5).
     fn allocated(&self, id: u64) -> bool;
@@ -140,7 +139,7 @@ pub fn is_ended(state: v1::MoveState) -> bool {
     matches!(state, v1::MoveState::Done | v1::MoveState::Cancelled)
 }
 
-/// A move's target node or, for a plain removal, the outgoing node.
+/// A move's target node or, if the move only removes a member, that member's node.
 pub(crate) fn main_node(step: &v1::Move) -> u32 {
     step.to.or(step.from).map_or(0, |member| member.node)
 }
@@ -155,7 +154,7 @@ pub fn members_on(group: &v1::GroupRecord, node: u32) -> impl Iterator<Item = v1
     group.members.iter().filter(move |member| member.node == node).copied()
 }
 
-/// Sorts members into their stored order: the home first, then by node.
+/// Sorts members into their stored order: the preferred leader first, then by node id.
 pub(crate) fn order_members(members: &mut [v1::MemberRoute], home: u32) {
     members.sort_by_key(|member| (member.node != home, member.node, member.replica));
 }
@@ -164,8 +163,8 @@ pub(crate) fn counter_of(id: u64) -> u32 {
     u32::try_from(id & u64::from(u32::MAX)).unwrap_or(u32::MAX)
 }
 
-/// Builds the initial state from a bootstrap plan: the table from [`table_of`], the nodes with their planned
-/// incarnations, and the manager's group.
+/// Builds the initial state from a bootstrap plan: the table from [`table_of`], the nodes with their data directory
+/// ids, and the manager's group.
 pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
     let table = table_of(plan)?;
     let infos = nodes_of(plan)?;
@@ -250,7 +249,7 @@ pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
     }
     let misplaced = (0u32..).zip(&state.shards).find(|(place, shard)| shard.slice != *place);
     if let Some((place, shard)) = misplaced {
-        return wrong("shards", format!("slice {} is at index {place}", shard.slice));
+        return wrong("shards", format!("unsorted: slice {} is at index {place}", shard.slice));
     }
     let homeless = state.shards.iter().find(|shard| state.group(shard.group).is_none());
     if let Some(shard) = homeless {

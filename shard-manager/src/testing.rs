@@ -5,7 +5,7 @@ use annulus_proto::v1::manager_command::Command;
 
 use crate::command::{Outcome, Rejection, apply};
 
-/// A node with both roles and the default weight.
+/// A node with the storage and manager roles and the default weight.
 pub fn node_of(id: u32) -> v1::NodeInfo {
     v1::NodeInfo {
         id,
@@ -17,7 +17,7 @@ pub fn node_of(id: u32) -> v1::NodeInfo {
     }
 }
 
-/// A bootstrap plan for equal nodes with ids from 1, each with incarnation 7.
+/// A bootstrap plan for equal nodes with ids from 1, each with data directory id 7.
 pub fn plan_of(nodes: u32) -> v1::Plan {
     let node = |id| v1::PlannedNode { info: Some(node_of(id)), incarnation: 7 };
     v1::Plan {
@@ -31,7 +31,6 @@ pub fn plan_of(nodes: u32) -> v1::Plan {
     }
 }
 
-/// Applies a command to a state.
 pub fn put(
     state: &mut v1::ManagerState,
     command: Command,

@@ -94,7 +94,7 @@ pub(crate) fn next_due(
             let rule = "the voter's node is draining, dead, or no longer a manager";
             return Some(step(Some(*from), Some(to), rule));
         }
-        // A dead voter stays, because it may return. An unwanted live voter leaves if another voter is up.
+        // A dead voter stays, because it may return. A live voter that should leave does so if another voter is up.
         let leaves = !has_successor && should_leave && node.is_some_and(is_up);
         if leaves && rest.iter().any(|other| state.node(*other).is_some_and(is_up)) {
             let leaving =
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_group_is_left_alone() {
+    fn healthy_manager_group_is_not_changed() {
         for count in [1, 2, 3, 8] {
             let state = from_plan(&plan_of(count)).unwrap();
             assert_eq!(next_step(&state, &none(), 0), None, "{count} nodes");
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_voter_is_replaced_from_its_own_zone() {
+    fn dead_voter_is_replaced_by_a_standby_in_the_same_zone() {
         // The initial voters are 1, 2 and 3. Node 5 is the only standby in node 2's zone.
         let mut state = zoned(&["a", "b", "c", "a", "b"]);
         state.nodes[1].set_state(v1::NodeState::Down);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_voter_moves_to_a_standby_or_stays_with_its_data() {
+    fn draining_voter_is_replaced_by_a_standby_or_stays_while_it_holds_data() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         state.nodes[0].draining = true;
         assert_eq!(nodes(&next_step(&state, &none(), 0).unwrap()), (1, 4));
@@ -237,7 +237,6 @@ mod tests {
         assert_eq!(nodes(&next_step(&state, &corrupt, 0).unwrap()), (2, 2));
     }
 
-    /// Records a failure of `step`.
     fn failed(state: &mut v1::ManagerState, step: &v1::Move, ended_ms: u64) {
         let mut failed = v1::Move { id: ended_ms, ended_ms, ..step.clone() };
         failed.set_state(v1::MoveState::Cancelled);
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn permanently_failing_step_blocks_no_other() {
+    fn permanently_failing_step_does_not_block_other_steps() {
         let mut state = from_plan(&plan_of(5)).unwrap();
         let members = state.group(0).unwrap().members.clone();
         let corrupt = BTreeSet::from([members[0].replica, members[1].replica]);
@@ -262,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_standby_is_skipped_and_the_voter_stays_while_all_back_off() {
+    fn standbys_are_tried_in_turn_and_the_voter_stays_if_all_of_them_fail() {
         let mut state = from_plan(&plan_of(5)).unwrap();
         state.nodes[0].draining = true;
         let due = |state: &v1::ManagerState, now_ms| {
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn nine_managers_have_five_voters_and_eight_keep_them() {
+    fn group_grows_to_five_voters_at_nine_manager_nodes_and_does_not_shrink_at_eight() {
         let mut state = from_plan(&plan_of(8)).unwrap();
         let mut ninth = state.nodes[7].clone();
         ninth.info.as_mut().unwrap().id = 9;

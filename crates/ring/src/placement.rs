@@ -25,9 +25,9 @@ use crate::quota::{Candidate, quota};
 use crate::replicas::ReplicaAllocator;
 use crate::vnodes::{Ring, RingNode};
 
-/// Equals the shard limit, because every group hosts at least one shard.
+/// Maximum number of groups per node. It equals the shard limit, because every group hosts at least one shard.
 pub const MAX_LANES: u32 = limits::SHARDS;
-/// Seven replicas survive three failures. More would cost bandwidth on every write for no practical gain in safety.
+/// Maximum replication factor. Seven replicas survive three failures; more would only cost bandwidth.
 pub const MAX_REPLICATION: u32 = 7;
 /// Maximum node weight in hundredths: 100 times the default, or 6,400 points on the ring.
 pub const MAX_WEIGHT: u32 = 10_000;
@@ -35,7 +35,7 @@ pub const MAX_WEIGHT: u32 = 10_000;
 /// Settings that are fixed when a cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// A power of two from 1 to 1,024.
+    /// The number of shards: a power of two from 1 to 1,024.
     pub shards: u32,
     /// Average number of groups per node. Fewer groups batch better; more allow finer balancing.
     pub lanes: u32,
@@ -78,7 +78,7 @@ impl Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementNode {
     pub id: NodeId,
-    /// In hundredths, from 1 to [`MAX_WEIGHT`].
+    /// The node's relative share of the load, in hundredths, from 1 to [`MAX_WEIGHT`].
     pub weight: u32,
     /// The failure domain. Nodes without a zone share the zone `""`.
     pub zone: String,
@@ -103,18 +103,18 @@ pub struct PlacedGroup {
     pub home: NodeId,
     /// The group's index among the groups with the same home, from 0.
     pub lane: u32,
-    /// The home first, then the other members in selection order.
+    /// The home (preferred leader) first, then the other members in the order in which they were selected.
     pub members: Vec<NodeId>,
-    /// Slice numbers, ascending and never empty.
+    /// The numbers of the shards that the group hosts, ascending and never empty.
     pub shards: Vec<u32>,
 }
 
 /// The complete placement of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The home of each shard, indexed by slice.
+    /// The home (preferred leader) of each shard, indexed by shard number.
     pub homes: Vec<NodeId>,
-    /// Sorted by lane, then home.
+    /// The groups, sorted by `lane` and then by `home`.
     pub groups: Vec<PlacedGroup>,
 }
 
@@ -183,7 +183,7 @@ fn share(
     nodes.iter().map(|node| node.id).zip(quota(total, &candidates)).collect()
 }
 
-/// Picks the home of every slice. `remaining` holds the number of shards that each node may take.
+/// Picks the home (preferred leader) of every shard. `remaining` holds how many shards each node may take.
 fn find_homes(ring: &Ring, shards: u32, mut remaining: BTreeMap<NodeId, u64>) -> Vec<NodeId> {
     let mut homes = Vec::with_capacity(shards as usize);
     for slice in 0..shards {
@@ -198,7 +198,7 @@ fn find_homes(ring: &Ring, shards: u32, mut remaining: BTreeMap<NodeId, u64>) ->
     homes
 }
 
-/// Assigns slices to groups, keyed by lane and home.
+/// Assigns each shard to one of its home node's groups. The result is keyed by the group's `(lane, home)`.
 fn assign_shards(
     homes: &[NodeId],
     at_home: &BTreeMap<NodeId, u64>,

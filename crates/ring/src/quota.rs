@@ -19,7 +19,7 @@ use std::collections::BinaryHeap;
 pub struct Candidate {
     /// Breaks ties: the lower id wins.
     pub id: u64,
-    /// Relative to the other weights, in any unit.
+    /// The candidate's weight relative to the others, in any unit.
     pub weight: u64,
     pub low: u64,
     pub high: u64,
@@ -53,7 +53,7 @@ pub fn quota(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     shares
 }
 
-/// A candidate below its maximum. The smallest claim gets the next unit.
+/// A candidate's entry in the priority queue. The smallest entry gets the next unit.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     candidate: Candidate,
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_even_if_the_total_cannot_be_met() {
+    fn minimums_and_maximums_hold_even_if_the_total_cannot_be_met() {
         let candidates = [candidate(1, 1, 2, 3), candidate(2, 100, 0, 4), candidate(3, 1, 5, 1)];
         assert_eq!(quota(0, &candidates), [2, 0, 5]);
         assert_eq!(quota(9, &candidates), [2, 2, 5]);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_weight_gets_only_its_minimum() {
+    fn candidate_with_zero_weight_gets_only_its_minimum() {
         assert_eq!(quota(5, &[candidate(1, 0, 1, 9), candidate(2, 1, 0, 9)]), [1, 4]);
     }
 

@@ -22,7 +22,7 @@ use crate::placement::PlacementNode;
 use crate::quota::{Candidate, quota};
 use crate::vnodes::Ring;
 
-/// The target number of replicas per zone and node, including home replicas.
+/// The target number of replicas per zone and node, including the replicas on preferred leaders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaQuota {
     /// Keyed by zone name; nodes without a zone are in `""`.
@@ -30,7 +30,7 @@ pub struct ReplicaQuota {
     pub nodes: BTreeMap<NodeId, u64>,
 }
 
-/// Distributes the replicas of all groups. `at_home` holds the number of groups that each node is the home of.
+/// Computes the replica quotas. `at_home` holds the number of groups whose preferred leader (home) is each node.
 ///
 /// With a replication factor of up to three, the quotas cover all replicas. With a higher factor, small zones may leave
 /// some replicas unassigned; those are later placed above quota.
@@ -88,14 +88,14 @@ pub(crate) struct ReplicaAllocator<'a> {
 
 struct Capacity<'a> {
     zone: &'a str,
-    /// Quota left for groups with another home. Negative once the node exceeds its quota.
+    /// How many more replicas the node may take as a follower. Negative once the node exceeds its quota.
     free: i128,
-    /// The number of unplaced groups that have another home and therefore compete for `free`.
+    /// The number of groups not yet placed that could use the node as a follower, and so compete for `free`.
     contenders: i128,
 }
 
 impl<'a> ReplicaAllocator<'a> {
-    /// Starts with full quotas, less the replicas reserved for homes.
+    /// Starts with the full quotas, minus one replica for each group whose preferred leader is the node.
     pub(crate) fn new(
         nodes: &'a [PlacementNode],
         ring: &'a Ring,
@@ -117,7 +117,7 @@ impl<'a> ReplicaAllocator<'a> {
         Self { ring, replication: replication as usize, capacities }
     }
 
-    /// Selects the members of the next group, home first. Call it once per group, ordered by lane and then node id.
+    /// Selects the next group's members, preferred leader first. Call it once per group, in `(lane, home)` order.
     pub(crate) fn take(&mut self, home: NodeId, lane: u32) -> Vec<NodeId> {
         let start = Token(hash(format!("lane{home}-{lane}").as_bytes()));
         let mut members = vec![home];
@@ -167,7 +167,7 @@ struct Rank {
     /// The number of members that the group already has in the node's zone.
     zone_used: usize,
     free: i128,
-    /// At least 1, because it counts the group being placed.
+    /// The number of groups that compete for the node. At least 1, because it includes the group being placed.
     contenders: i128,
 }
 

@@ -16,7 +16,7 @@ use annulus_types::{NodeId, Token};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RingNode {
     pub id: NodeId,
-    /// In hundredths. Memory use grows with the weight, so callers must bound it, as `place` does.
+    /// The weight in hundredths. Memory use grows with it, so callers must bound it, as `place` does.
     pub weight: u32,
 }
 
@@ -29,9 +29,9 @@ pub struct Point {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ring {
-    /// Sorted in ring order.
+    /// The virtual nodes, sorted by token and then by node id.
     points: Vec<Point>,
-    /// The number of distinct nodes, which is the length of every walk.
+    /// The number of distinct nodes on the ring.
     nodes: usize,
 }
 
@@ -71,14 +71,14 @@ impl Ring {
             .take(self.nodes)
     }
 
-    /// The first node on the walk; `None` on an empty ring.
+    /// The first node at or after `token` on the ring, or `None` if the ring is empty.
     #[must_use]
     pub fn owner(&self, token: Token) -> Option<NodeId> {
         self.walk(token).next()
     }
 }
 
-/// The number of points for a weight: 64 per 100, rounded to the nearest integer, and at least one.
+/// The number of virtual nodes for a weight: 64 for weight 100, rounded to the nearest integer, and at least one.
 fn virtual_nodes(weight: u32) -> u64 {
     ((64 * u64::from(weight) + 50) / 100).max(1)
 }
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn point_count_is_proportional_to_weight_and_never_zero() {
+    fn virtual_node_count_is_proportional_to_weight_and_never_zero() {
         for (weight, points) in [(0, 1), (1, 1), (2, 1), (3, 2), (50, 32), (100, 64), (1000, 640)] {
             assert_eq!(ring(&[(1, weight)]).points().len(), points, "weight {weight}");
         }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_tokens_are_ordered_by_node_id() {
+    fn virtual_nodes_with_equal_tokens_are_ordered_by_node_id() {
         // server29-57 and server1207-31 hash to the same token.
         let shared = Token(4_043_565_046);
         for nodes in [[(29, 100), (1207, 100)], [(1207, 100), (29, 100)]] {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn node_keeps_its_points_when_its_weight_grows() {
+    fn node_keeps_its_virtual_nodes_when_its_weight_grows() {
         let (light, heavy) = (ring(&[(3, 70)]), ring(&[(3, 100)]));
         assert!(light.points().iter().all(|point| heavy.points().contains(point)));
     }

@@ -21,18 +21,18 @@ pub struct Orphan {
     pub node: u32,
 }
 
-/// A summary of an adoption for the operator.
+/// A summary for the operator of how a lost manager was rebuilt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Orphan replicas, sorted by group. Adoption does not destroy them.
+    /// Replicas that belong to no group, sorted by group id. Rebuilding the manager does not destroy them.
     pub orphans: Vec<Orphan>,
-    /// Values restored from the export.
+    /// Values restored from the backup of the manager's state.
     pub taken: Vec<String>,
-    /// Differences in which the nodes overruled the export.
+    /// Differences between the backup and the nodes' reports. The reports took precedence.
     pub overruled: Vec<String>,
 }
 
-/// Compares the adopted state with the node reports and the export.
+/// Compares the rebuilt state with the node reports and with the backup of the manager's state.
 #[must_use]
 pub fn report(
     surveys: &[NodeSurvey],

@@ -6,7 +6,7 @@ use super::*;
 use crate::state::{StateExt, from_plan};
 use crate::testing::{node_of, plan_of};
 
-/// The survey reply of node `id`. All of its replicas report membership index 9.
+/// The report that node `id` sends for an adoption. All of its replicas report membership index 9.
 fn survey_of(state: &v1::ManagerState, id: u32) -> NodeSurvey {
     let report = |group: &v1::GroupRecord| v1::GroupReport {
         group: group.id,
@@ -45,7 +45,7 @@ fn members_on(state: &v1::ManagerState, node: u32) -> Vec<u64> {
     replicas
 }
 
-/// Admits node 3 with this incarnation and these replicas.
+/// Admits node 3 with the given data directory id and replicas.
 fn admit(state: &mut v1::ManagerState, incarnation: u64, held: Vec<u64>) {
     let info = Some(node_of(3));
     let admit = v1::AdmitNode { info, incarnation, held, ..Default::default() };
@@ -57,7 +57,7 @@ fn nodes_of(members: &[v1::MemberRoute]) -> Vec<u32> {
 }
 
 #[test]
-fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
+fn rebuilt_manager_has_the_same_table_but_a_new_era_and_new_ids() {
     let before = from_plan(&plan_of(4)).unwrap();
     let all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let after = adopt(&all, None, next_era(&all, None), 6).unwrap();
@@ -79,7 +79,7 @@ fn adoption_restores_the_table_with_a_new_era_and_new_ids() {
 }
 
 #[test]
-fn newest_membership_and_highest_epoch_win() {
+fn newest_membership_and_highest_shard_epoch_take_precedence() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     // One report is newer, one is newest but uncommitted, and one table has a stale shard.
@@ -104,21 +104,21 @@ fn newest_membership_and_highest_epoch_win() {
 }
 
 #[test]
-fn silent_node_is_down_and_can_return_with_its_replicas() {
+fn unresponsive_node_is_marked_down_and_can_return_with_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
     let remembered = adopt(&some, None, 4, 6).unwrap();
     assert_eq!(
         remembered.node(3).unwrap().incarnation,
         7,
-        "the other nodes remember its incarnation"
+        "the other nodes must supply the node's data directory id"
     );
-    // Now no node remembers the incarnation.
+    // Now no other node remembers node 3's data directory id.
     some.iter_mut().for_each(|survey| survey.incarnations.clear());
     let mut after = adopt(&some, None, 4, 6).unwrap();
     let absent = after.node(3).unwrap();
     assert_eq!((absent.state(), absent.incarnation), (v1::NodeState::Down, 0));
-    // The first incarnation is admitted. It may have been wiped, so replicas that it lacks are lost.
+    // The first data directory to connect is admitted. It may have been wiped, so missing replicas are lost.
     let mut held = members_on(&after, 3);
     let gone = held.remove(0);
     admit(&mut after, 7, held);
@@ -128,7 +128,7 @@ fn silent_node_is_down_and_can_return_with_its_replicas() {
 }
 
 #[test]
-fn export_supplies_the_incarnation_of_a_silent_node() {
+fn exported_state_supplies_the_directory_id_of_an_unresponsive_node() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
     some.iter_mut().for_each(|survey| survey.incarnations.clear());
@@ -140,9 +140,9 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
     assert_eq!(
         (back.incarnation, &back.lost),
         (8, &held),
-        "a new incarnation has lost all replicas"
+        "a node with a new data directory must lose all of its replicas"
     );
-    // The source with the newer table wins.
+    // If the nodes and the exported state disagree, the one with the newer routing table wins.
     for survey in &mut some {
         survey.table.as_mut().unwrap().version = TableVersion(5);
         survey.incarnations.insert(3, 9);
@@ -152,7 +152,7 @@ fn export_supplies_the_incarnation_of_a_silent_node() {
 }
 
 #[test]
-fn replaced_data_directory_is_rejected() {
+fn adoption_fails_if_a_node_runs_on_a_replaced_data_directory() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let refused = Err(AdoptError::ReplacedDirectory(3));
@@ -160,7 +160,7 @@ fn replaced_data_directory_is_rejected() {
         all[at].incarnations.insert(3, 8);
     }
     assert_eq!(adopt(&all, None, 4, 6), refused);
-    // A node that was offline still remembers the old incarnation.
+    // A node that was offline still remembers the old data directory id.
     for at in [0, 1] {
         all[at].table.as_mut().unwrap().version = TableVersion(5);
     }
@@ -177,7 +177,7 @@ fn replaced_data_directory_is_rejected() {
 }
 
 #[test]
-fn empty_data_directory_replaces_a_lost_one() {
+fn empty_data_directory_is_admitted_in_place_of_a_lost_one() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     all[2].table = None;
@@ -210,11 +210,11 @@ fn tables_that_omit_lost_replicas_do_not_shrink_the_group() {
     let node = (1..=4).find(|id| group.members.iter().all(|it| it.node != *id)).unwrap();
     let after = adopt(&all, None, 4, 6).unwrap();
     let members = &after.group(group.id).unwrap().members;
-    assert_eq!(members.len(), 3, "node {node} knows all members");
+    assert_eq!(members.len(), 3, "the table of node {node} must list all members");
 }
 
 #[test]
-fn new_incarnation_of_a_silent_node_loses_its_replicas() {
+fn unresponsive_node_that_returns_with_a_new_directory_loses_its_replicas() {
     let before = from_plan(&plan_of(4)).unwrap();
     let some: Vec<NodeSurvey> = [1, 2, 4].map(|id| survey_of(&before, id)).into();
     let mut after = adopt(&some, None, 4, 6).unwrap();
@@ -226,11 +226,11 @@ fn new_incarnation_of_a_silent_node_loses_its_replicas() {
 }
 
 #[test]
-fn replica_missing_from_its_node_is_lost() {
+fn replica_that_its_node_does_not_report_is_marked_lost() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let gone = all[1].heartbeat.groups.remove(0).replica;
-    // A closed replica is not lost.
+    // A replica that its node holds but has not opened is not lost.
     let closed = all[1].heartbeat.groups.remove(0);
     all[1].heartbeat.absent.push(closed.clone());
     let after = adopt(&all, None, 4, 6).unwrap();
@@ -239,7 +239,7 @@ fn replica_missing_from_its_node_is_lost() {
 }
 
 #[test]
-fn learner_does_not_raise_the_replication_factor() {
+fn learner_does_not_count_towards_the_inferred_replication_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     let group = &before.groups[0];
@@ -254,7 +254,7 @@ fn learner_does_not_raise_the_replication_factor() {
 }
 
 #[test]
-fn report_lists_changes_since_the_export() {
+fn report_lists_the_changes_made_since_the_state_was_exported() {
     let exported = from_plan(&plan_of(4)).unwrap();
     let mut now = exported.clone();
     now.table_version += 5;
@@ -288,7 +288,7 @@ fn report_lists_changes_since_the_export() {
 }
 
 #[test]
-fn export_restores_what_nodes_do_not_know() {
+fn exported_state_restores_settings_drains_and_node_removals() {
     let mut before = from_plan(&plan_of(4)).unwrap();
     before.era = 8;
     before.settings = Some(v1::ClusterSettings { down_after_ms: 9_000, ..DEFAULT_SETTINGS });
@@ -330,7 +330,7 @@ fn inconsistent_input_is_rejected() {
 }
 
 #[test]
-fn replication_is_inferred_from_the_most_common_voter_count() {
+fn replication_factor_is_inferred_from_the_most_common_voter_count() {
     let groups = |voters: &[usize]| -> Vec<v1::GroupRecord> {
         let member = |at: usize| v1::MemberRoute { node: at as u32, ..Default::default() };
         let group = |voters: &usize| v1::GroupRecord {

@@ -1,7 +1,7 @@
 //! Group commands: memberships reported by leaders, and leadership transfers.
 //!
-//! A reported membership is stored only if it is newer than the stored one (H6). A report never changes the home, which
-//! is desired state.
+//! A reported membership is stored only if it is newer than the stored one (H6). A report never changes the preferred
+//! leader (home), which is desired state.
 
 use annulus_proto::v1;
 
@@ -62,7 +62,7 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
     if let Some(step) = change.state.running().find(|step| step.group == id) {
         return Err(Rejection::invalid(
             "group",
-            format!("move {} of this group is in progress", step.id),
+            format!("move {} of this group is in progress; retry when it has finished", step.id),
         ));
     }
     if let Some(group) = change.group_mut(id).filter(|_| id != 0) {

@@ -39,7 +39,7 @@ const MAX_UNFINISHED_MOVES: usize = 4_096;
 
 pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Rejection> {
     if plan.table_version != change.state.table_version {
-        let message = format!("the table changed since plan {} was made", plan.plan);
+        let message = format!("plan {} is based on an outdated table; plan again", plan.plan);
         return Err(Rejection::Stale(message));
     }
     let capacity = MAX_UNFINISHED_MOVES.saturating_sub(change.state.unfinished().count());
@@ -263,7 +263,7 @@ pub(super) fn cancel(change: &mut Change, id: u64) -> Result<(), Rejection> {
             return Err(Rejection::invalid("id", message));
         }
         Undo => {
-            // Omit the move id: a move's latest decision marks when it entered its state.
+            // Omit the move id here, or this history entry would reset the time that the move has spent in its state.
             let about = Subject { node: main_node(step), group: Some(step.group), move_id: 0 };
             change.state.moves[at].cancel = true;
             // Replicated text: never change it (see `Change::decide`).

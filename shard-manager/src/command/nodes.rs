@@ -1,4 +1,4 @@
-//! Node commands: admission of incarnations (N1), marking nodes down, and operators' changes.
+//! Node commands: admitting a node's incarnation (data directory id, N1), marking nodes down, and operators' changes.
 //!
 //! Each node id has one admitted incarnation. A new incarnation is admitted only while the current one is down or
 //! silent. The previous incarnation is then rejected forever, and its replicas are lost whatever the disk contains: a
@@ -16,12 +16,12 @@ use crate::state::{StateExt, id_of, is_up, members_on, new_node};
 
 const MAX_ZONE_BYTES: usize = 64;
 
-/// The verdict on an incarnation that asks to be admitted.
+/// Whether a node may be part of the cluster with the data directory that it presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The incarnation is admitted and its record is up to date.
+    /// The data directory is already admitted, and the node's record is up to date.
     Known,
-    /// The node may join, return or update its addresses. This requires a command.
+    /// The node may join, return or update its addresses, once an `AdmitNode` command has committed.
     Enter,
     Refused {
         reason: String,
@@ -30,7 +30,7 @@ pub enum Admission {
     },
 }
 
-/// Decides whether to admit an incarnation. `former_silent` means that the admitted one has been silent for 10 s.
+/// Decides whether to admit a data directory. `former_silent` means that the admitted one sent no heartbeat for 10 s.
 #[must_use]
 pub fn admission(
     state: &v1::ManagerState,
@@ -61,7 +61,7 @@ pub fn admission(
         let has_changed = !is_up(known) || known.info.as_ref() != Some(&new_info);
         return if has_changed { Admission::Enter } else { Admission::Known };
     }
-    // 0 means that the admitted incarnation is unknown, so the first one to connect is trusted.
+    // 0 means that the node's data directory id is unknown, so the first directory to connect is trusted.
     if known.incarnation == 0 || !is_up(known) || former_silent {
         return Admission::Enter;
     }
@@ -96,7 +96,7 @@ fn check_new(info: &v1::NodeInfo) -> Result<(), String> {
         ));
     }
     if !info.storage && !info.manager {
-        return Err("a node needs a role".to_owned());
+        return Err("a node needs the storage role, the manager role, or both".to_owned());
     }
     Ok(())
 }
@@ -169,7 +169,7 @@ pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), 
     let now_ms = change.now_ms;
     let record = change.node_mut(id).filter(|node| is_up(node));
     let Some(record) = record.filter(|node| node.incarnation == silent.incarnation) else {
-        return Err(Rejection::Stale(format!("node {id} is not up with that incarnation")));
+        return Err(Rejection::Stale(format!("node {id} is not up with that directory id")));
     };
     record.set_state(v1::NodeState::Down);
     record.down_since_ms = now_ms.max(1);
@@ -184,7 +184,7 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
         return Err(Rejection::invalid("node", format!("there is no node {id}")));
     };
     if record.state() == v1::NodeState::Removed {
-        return Err(Rejection::invalid("node", format!("node {id} is removed")));
+        return Err(Rejection::invalid("node", format!("node {id} has been removed")));
     }
     let Some(wanted) = &wanted.change else {
         return Err(Rejection::invalid("change", "is missing"));

@@ -115,7 +115,7 @@ fn table_version_increases_only_when_the_table_changes() {
     assert_eq!(state.table_version, 1);
     let mut moved = node_of(2);
     moved.peer_addr = "elsewhere:1".to_owned();
-    // A known node cannot change its own zone or weight.
+    // A node that is already registered cannot change its own zone or weight.
     moved.zone = "x".to_owned();
     moved.weight = 900;
     let admit = v1::AdmitNode {
@@ -134,9 +134,9 @@ fn table_version_increases_only_when_the_table_changes() {
 }
 
 #[test]
-fn only_one_incarnation_is_admitted_at_a_time() {
+fn only_one_data_directory_per_node_is_admitted_at_a_time() {
     let mut state = cluster(3);
-    // While the admitted incarnation is alive, another is rejected with both addresses in the reason.
+    // While the admitted process is alive, one with another data directory is rejected. The reason has both addresses.
     match admission(&state, &node_of(2), 8, false) {
         Admission::Refused { reason, dead: false } => {
             assert_eq!(reason.matches("10.0.0.2:1").count(), 2, "{reason}");
@@ -145,7 +145,7 @@ fn only_one_incarnation_is_admitted_at_a_time() {
     }
     assert!(is_stale(&put(&mut state, admit(2, 8, false), NOW)));
     put(&mut state, admit(2, 8, true), NOW).unwrap();
-    assert_eq!(state.table_version, 2, "peers learn the new incarnation from the next table");
+    assert_eq!(state.table_version, 2, "a new data directory must bump the table version");
     let node = state.node(2).unwrap();
     assert_eq!((node.incarnation, node.former.as_slice()), (8, &[7][..]));
     // All of the node's replicas are lost, including the one in the manager's group.
@@ -159,7 +159,7 @@ fn only_one_incarnation_is_admitted_at_a_time() {
 }
 
 #[test]
-fn down_node_returns_with_the_same_or_a_new_incarnation() {
+fn down_node_can_return_with_the_same_or_a_new_data_directory() {
     let mut state = cluster(3);
     put(&mut state, silent(2), NOW).unwrap();
     assert_eq!(state.node(2).unwrap().down_since_ms, NOW);
@@ -214,7 +214,7 @@ fn node_removal_requires_an_empty_node_and_is_permanent() {
 }
 
 #[test]
-fn invalid_operator_values_name_the_field() {
+fn error_for_an_invalid_node_change_names_the_field() {
     let mut state = cluster(3);
     for (wanted, field) in [
         (Wanted::Weight(0), "weight"),
@@ -239,7 +239,7 @@ fn invalid_operator_values_name_the_field() {
 }
 
 #[test]
-fn only_a_newer_membership_is_stored() {
+fn reported_membership_is_stored_only_if_it_is_newer() {
     let mut state = cluster(3);
     let group = state.groups[0].clone();
     let observe_replica = |membership_index, members: &[v1::MemberRoute], bytes| {

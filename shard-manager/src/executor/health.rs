@@ -45,7 +45,7 @@ impl Round<'_> {
             return Health::Broken;
         }
         let now_ms = self.now.mono_ms;
-        // This is also `None` if only a previous incarnation has reported.
+        // This is also `None` if the only heartbeats came from the node's previous data directory.
         let Some(heartbeat_age_ms) = self.observations.heartbeat_age_ms(known, now_ms) else {
             return Health::Unknown;
         };

@@ -1,5 +1,5 @@
-//! Leadership changes: transfer and rehome moves, the LEAD state of a replacement (H3), and returning leadership to
-//! homes.
+//! Leadership changes: moves that transfer leadership or change a group's home (preferred leader), the LEAD state of a
+//! replacement (H3), and returning leadership to the homes.
 //!
 //! A transfer succeeds only if its target accepts. Each eligible voter is therefore tried for [`TRANSFER_ATTEMPT_MS`],
 //! best first. After [`MOVE_TIMEOUT_MS`] the move is aborted, and is later planned again.
@@ -21,17 +21,17 @@ use crate::state::{StateExt, is_up, members_on};
 
 /// How long one transfer target is tried before the next.
 pub(super) const TRANSFER_ATTEMPT_MS: u64 = 20_000;
-/// Maximum time in a state if leadership keeps returning to the same member.
+/// How long a move may stay in one state while the same member keeps being re-elected.
 const FLAPPING_TIMEOUT_MS: u64 = 10 * MOVE_TIMEOUT_MS;
 /// The delay before a move retries a transfer.
 const TRANSFER_RETRY_MS: u64 = 2_000;
-/// Minimum interval between transfers to homes, across all groups.
+/// Minimum interval between leadership transfers to preferred leaders, across all groups.
 const HOME_INTERVAL_MS: u64 = 1_000;
-/// Minimum interval between attempts to transfer the same group to its home.
+/// Minimum interval between attempts to return one group's leadership to its preferred leader.
 const HOME_RETRY_MS: u64 = 5_000;
 /// A leader elected more recently than this is left alone, because the cause of its election may still apply.
 const MIN_LEADER_AGE_MS: u64 = 3_000;
-/// Leadership returns only to a node whose last heartbeat is at most this old: just over two intervals.
+/// Leadership returns only to a node whose last heartbeat is at most this old: just over two heartbeat intervals.
 const MAX_HEARTBEAT_AGE_MS: u64 = 1_200;
 
 impl Round<'_> {
@@ -39,7 +39,7 @@ impl Round<'_> {
         let Some(to) = step.to else { return };
         let target_node = self.target_node(step);
         if target_node == TargetNode::Gone {
-            return self.advance(step, MoveState::Cancelled, "the target node is gone");
+            return self.advance(step, MoveState::Cancelled, "the target node is unavailable");
         }
         let Some(leader) = self.leader(step.group) else {
             if self.is_unsettled(step.group) {
@@ -84,7 +84,7 @@ impl Round<'_> {
 
     pub(super) fn transfer_off_outgoing(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
         if self.target_node(step) == TargetNode::Gone {
-            return self.advance(step, MoveState::Undo, "the new replica's node is gone");
+            return self.advance(step, MoveState::Undo, "the new replica's node is unavailable");
         }
         let Some(leader) = self.settled(step) else { return };
         let report = &leader.report;
@@ -107,14 +107,14 @@ impl Round<'_> {
                 return self.advance(
                     step,
                     MoveState::Cancelled,
-                    "the outgoing member is the last one",
+                    "the outgoing member is the last voter and has no replacement",
                 );
             }
             return self.advance(step, MoveState::Swap, "the outgoing member is the only voter");
         }
         let tried_ms = self.tried_ms(step, leader);
         if tried_ms >= MOVE_TIMEOUT_MS {
-            return self.abort(step, "no voter accepted leadership");
+            return self.abort(step, "no other voter accepted leadership");
         }
         match self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS) {
             Some(node) => {
@@ -138,7 +138,7 @@ impl Round<'_> {
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
-    /// voters that are caught up, then those not draining, then the home, then the longest log.
+    /// voters that are caught up, then those not draining, then the preferred leader, then the longest log.
     pub(super) fn successor(
         &self,
         leader: &ReplicaObservation,
@@ -170,7 +170,7 @@ impl Round<'_> {
         able.get(place).map(|member| member.node)
     }
 
-    /// Returns the leadership of at most one group to its home or pinned member.
+    /// Returns the leadership of at most one group to its preferred leader, or to the member that an operator pinned.
     pub(super) fn return_leadership_home(&mut self) {
         let now_ms = self.now.mono_ms;
         let since =
@@ -185,7 +185,7 @@ impl Round<'_> {
         if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {
             return;
         }
-        // Least recently tried first, so that a home that always refuses does not starve the others.
+        // Least recently tried first, so that a node that always refuses leadership does not starve the other groups.
         tried.sort_by_key(|(at_ms, _)| *at_ms);
         for (at_ms, record) in tried {
             if since(at_ms) < HOME_RETRY_MS {
@@ -201,7 +201,7 @@ impl Round<'_> {
         }
     }
 
-    /// The pinned member or home, if it can lead and is not already the leader.
+    /// The node that should lead (pinned by an operator, or else the home), if it can lead but does not yet.
     fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
         let is_pinned = record.pinned != 0 && self.can_lead(leader, record, record.pinned);
         let node = if is_pinned { record.pinned } else { record.home };

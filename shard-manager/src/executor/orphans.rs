@@ -110,7 +110,7 @@ impl Round<'_> {
         });
         let request = self.request(leader.node, record, command);
         let CallStatus::Failed = self.send_or_poll(request, RETRY_INTERVAL_MS) else { return };
-        // The leader may be the outgoing member, which its report does not show.
+        // The leader may be the member that is being removed, and its report does not show that. Transfer leadership.
         if let Some(node) = successor {
             self.transfer(leader, record, node);
         }

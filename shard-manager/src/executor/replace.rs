@@ -13,8 +13,8 @@ use super::{
 use crate::observed::ReplicaObservation;
 use crate::state::{StateExt, is_up};
 
-/// Maximum time in SEED when slow copies keep failing. It allows two attempts, plus one that an earlier leader of group
-/// 0 started.
+/// How long a move may try to send the initial snapshot (state SEED). It allows two slow attempts, plus one that an
+/// earlier leader of group 0 started.
 const SEED_TIMEOUT_MS: u64 = 3 * COPY_TIMEOUT_MS;
 
 impl Round<'_> {
@@ -28,7 +28,7 @@ impl Round<'_> {
                 false
             }
             TargetNode::Gone => {
-                self.advance(step, MoveState::Undo, "the new replica's node is gone");
+                self.advance(step, MoveState::Undo, "the new replica's node is unavailable");
                 false
             }
         }
@@ -173,7 +173,7 @@ impl Round<'_> {
             let tried_ms = self.tried_ms(step, leader);
             let successor = self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS);
             if tried_ms >= MOVE_TIMEOUT_MS && (successor.is_some() || promote.is_none()) {
-                return self.advance(step, abort_state, "no voter accepted leadership");
+                return self.advance(step, abort_state, "no other voter accepted leadership");
             }
             if let Some(node) = successor {
                 self.transfer(leader, record, node);
@@ -214,7 +214,7 @@ impl Round<'_> {
     ) -> bool {
         let Some(to) = step.to else { return true };
         if votes && self.target_node(step) == TargetNode::Gone {
-            let why = "the new replica's node is gone; the outgoing member stays";
+            let why = "the new replica's node is unavailable; the outgoing member stays";
             self.advance(step, MoveState::Cancelled, why);
             return false;
         }

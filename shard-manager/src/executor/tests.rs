@@ -41,7 +41,7 @@ fn outsider(world: &World) -> u32 {
     (1..).find(|node| members_on(group, *node).next().is_none()).unwrap()
 }
 
-/// Runs one fault-free turn and returns the commands sent.
+/// Runs one simulation step without faults and returns the commands sent.
 fn turn(world: &mut World) -> Vec<NodeCommand> {
     world.tick(250);
     world.settle();
@@ -54,7 +54,7 @@ fn turn(world: &mut World) -> Vec<NodeCommand> {
     sent
 }
 
-/// Runs turns until `done`. Returns the states that the move passed through and the commands sent.
+/// Runs the simulation until `done`. Returns the states that the move passed through and the commands sent.
 fn run(
     world: &mut World,
     id: u64,
@@ -90,7 +90,7 @@ fn voters(world: &World, group: u64) -> Vec<u32> {
 }
 
 #[test]
-fn follower_replacement_passes_every_state_and_cleans_up() {
+fn replacing_a_follower_passes_through_every_state_and_leaves_nothing_behind() {
     use MoveState::{CatchUp, Create, Done, Lead, Planned, Retire, Seed, Swap, Verify};
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
@@ -116,7 +116,7 @@ fn follower_replacement_passes_every_state_and_cleans_up() {
 }
 
 #[test]
-fn command_is_sent_only_after_its_state_is_stored() {
+fn command_is_sent_only_after_the_state_of_its_move_is_stored() {
     let mut world = World::new(5, 3);
     let step = replacement(&world, Some(2), Some(outsider(&world)));
     add(&mut world, vec![step]);
@@ -144,7 +144,7 @@ fn leader_transfers_leadership_before_it_is_removed() {
 }
 
 #[test]
-fn transfer_is_repeated_if_the_outgoing_member_is_reelected() {
+fn leadership_transfer_is_repeated_if_the_outgoing_member_is_reelected() {
     let mut world = World::new(5, 3);
     let group = world.state.groups[0].id;
     let step = replacement(&world, Some(0), Some(outsider(&world)));
@@ -161,7 +161,7 @@ fn transfer_is_repeated_if_the_outgoing_member_is_reelected() {
 }
 
 #[test]
-fn next_leader_finishes_a_joint_membership() {
+fn next_leader_completes_an_interrupted_joint_consensus_change() {
     for leads in [1, 2] {
         let mut world = World::new(5, 3);
         let (group, node) = (world.state.groups[0].id, outsider(&world));
@@ -173,7 +173,7 @@ fn next_leader_finishes_a_joint_membership() {
         world.is_slow = true;
         turn(&mut world);
         assert!(world.is_joint(group));
-        // Before the uniform entry is written, elect a remaining member or the outgoing one.
+        // Before the final, non-joint membership is written, elect a remaining member or the outgoing one.
         let voters_of = world.groups[&group].members.iter().filter(|(_, member)| member.1);
         let place = voters_of.map(|(replica, _)| *replica).position(|replica| replica == next);
         world.elect(group, place.unwrap());
@@ -187,7 +187,7 @@ fn next_leader_finishes_a_joint_membership() {
 }
 
 #[test]
-fn joint_membership_is_finished_without_a_move() {
+fn joint_consensus_change_is_completed_even_if_it_belongs_to_no_move() {
     for place in [0, 2] {
         let mut world = World::new(5, 3);
         let group = world.state.groups[0].id;
@@ -205,7 +205,7 @@ fn joint_membership_is_finished_without_a_move() {
 }
 
 #[test]
-fn create_and_seed_are_cancelled_if_the_group_has_no_leader() {
+fn move_is_cancelled_if_the_group_loses_its_leader_before_the_learner_is_added() {
     for state in [MoveState::Create, MoveState::Seed] {
         let mut world = World::new(5, 3);
         let node = outsider(&world);
@@ -256,7 +256,7 @@ fn move_does_not_start_without_a_group_leader() {
 }
 
 #[test]
-fn down_node_does_not_limit_concurrent_moves() {
+fn concurrency_limit_does_not_apply_to_a_node_that_is_down() {
     let mut world = World::new(6, 3);
     let replica_count = |node: &u32| {
         world.state.groups.iter().filter(|group| members_on(group, *node).next().is_some()).count()
@@ -286,7 +286,7 @@ fn down_node_does_not_limit_concurrent_moves() {
 }
 
 #[test]
-fn sole_member_promotes_its_successor_before_the_transfer() {
+fn only_member_promotes_its_replacement_before_it_transfers_leadership() {
     let mut world = World::new(3, 1);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     let step = replacement(&world, Some(0), Some(node));
@@ -309,7 +309,7 @@ fn last_member_is_never_removed() {
 }
 
 #[test]
-fn digest_mismatch_rolls_back_and_destroys_the_replica() {
+fn digest_mismatch_rolls_the_move_back_and_destroys_the_new_replica() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     let before = voters(&world, group);
@@ -328,7 +328,7 @@ fn digest_mismatch_rolls_back_and_destroys_the_replica() {
 }
 
 #[test]
-fn new_manager_leader_resumes_from_every_state() {
+fn new_manager_leader_resumes_a_move_from_every_state() {
     use MoveState::{CatchUp, Create, Lead, Retire, Seed, Swap, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Retire] {
         let mut world = World::new(5, 3);
@@ -337,12 +337,12 @@ fn new_manager_leader_resumes_from_every_state() {
         run(&mut world, id, reached(id, state));
         world.change_manager();
         run(&mut world, id, ended(id));
-        assert_eq!(move_of(&world, id).state(), MoveState::Done, "from {state:?}");
+        assert_eq!(move_of(&world, id).state(), MoveState::Done, "stuck after {state:?}");
     }
 }
 
 #[test]
-fn replica_lost_before_promotion_is_rolled_back_in_swap() {
+fn move_is_rolled_back_if_the_new_replica_is_lost_just_before_promotion() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     let before = voters(&world, group);
@@ -351,7 +351,7 @@ fn replica_lost_before_promotion_is_rolled_back_in_swap() {
     run(&mut world, id, reached(id, MoveState::Swap));
     world.wipe(node);
     world.tick(4_000);
-    // Admitting the new incarnation marks the replica as lost.
+    // Admitting the node's new data directory marks the replica as lost.
     turn(&mut world);
     let (states, _) = run(&mut world, id, ended(id));
     assert!(states.contains(&MoveState::Undo), "{states:?}");
@@ -359,7 +359,7 @@ fn replica_lost_before_promotion_is_rolled_back_in_swap() {
 }
 
 #[test]
-fn pause_blocks_only_moves_that_have_not_started() {
+fn pausing_blocks_only_moves_that_have_not_started() {
     let mut world = World::new(5, 3);
     let step = replacement(&world, Some(2), Some(outsider(&world)));
     let other = v1::Move {
@@ -383,7 +383,7 @@ fn pause_blocks_only_moves_that_have_not_started() {
 }
 
 #[test]
-fn two_replacements_run_per_node_most_urgent_first() {
+fn each_node_runs_at_most_two_replacements_and_the_most_urgent_start_first() {
     let mut world = World::new(6, 3);
     turn(&mut world);
     // Add this node to groups that it is not a member of.
@@ -413,7 +413,7 @@ fn two_replacements_run_per_node_most_urgent_first() {
 }
 
 #[test]
-fn planned_move_is_cancelled_if_no_longer_valid() {
+fn planned_move_is_cancelled_if_it_is_no_longer_valid() {
     let mut world = World::new(5, 3);
     let (first, second) = {
         let node = outsider(&world);
@@ -428,7 +428,7 @@ fn planned_move_is_cancelled_if_no_longer_valid() {
 }
 
 #[test]
-fn leadership_returns_to_homes_or_pinned_members_one_at_a_time() {
+fn leadership_returns_to_the_preferred_leaders_one_group_at_a_time() {
     let mut world = World::new(5, 3);
     let homes: BTreeMap<u64, u32> = world.state.groups.iter().map(|g| (g.id, g.home)).collect();
     let pinned = world.state.groups[1].id;
@@ -455,20 +455,20 @@ fn leadership_returns_to_homes_or_pinned_members_one_at_a_time() {
             kinds.len() <= 1 && kinds.iter().all(|kind| *kind == CommandKind::Transfer),
             "{kinds:?}"
         );
-        assert!(before >= 1_000 + MIN_LEADER_AGE_MS || kinds.is_empty(), "too early");
+        assert!(before >= 1_000 + MIN_LEADER_AGE_MS || kinds.is_empty(), "transferred too early");
         if is_settled(&world) {
             assert!(returned_home <= homes.len());
             return;
         }
     }
-    panic!("leadership did not return to the homes");
+    panic!("leadership did not return to the preferred leaders");
 }
 
 /// Slightly less than the constant of the same name in `leadership`.
 const MIN_LEADER_AGE_MS: u64 = 2_500;
 
 #[test]
-fn orphan_is_retired_cancelled_or_kept() {
+fn orphan_replica_is_destroyed_only_when_it_provably_cannot_be_a_member() {
     let mut world = World::new(5, 3);
     let (group, node) = (world.state.groups[0].id, outsider(&world));
     // Three orphans: one removed while its node was down, one never added, and one from an unknown manager.
@@ -495,7 +495,7 @@ fn orphan_is_retired_cancelled_or_kept() {
     let held = &world.nodes[&left.node].replicas;
     assert!(!held.contains_key(&left.replica), "retired");
     assert!(!held.contains_key(&unused), "cancelled");
-    assert!(held.contains_key(&foreign), "the foreign replica must stay");
+    assert!(held.contains_key(&foreign), "another manager's replica must not be destroyed yet");
     let notes = world.state.history.iter().filter(|d| d.what.contains(&foreign.to_string()));
     assert_eq!(notes.count(), 1);
     // Now all voters have fenced off the manager that created the replica.

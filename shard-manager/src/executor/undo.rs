@@ -45,7 +45,7 @@ impl Round<'_> {
         let Some(leader) = self.leader(step.group) else { return Err("a group leader") };
         let report = &leader.report;
         if report.joint || !report.membership_committed {
-            return Err("the membership to settle");
+            return Err("a membership change to finish");
         }
         if reported_member(report, to.replica).is_some_and(|member| member.voter) {
             return Ok((MoveState::Swap, "the new replica is already a voter"));
@@ -76,7 +76,7 @@ impl Round<'_> {
         }
     }
 
-    /// Asks the group's leader to remove the replica. Returns whether it recently confirmed the replica's absence.
+    /// Asks the group's leader to remove the replica. Returns whether the leader recently confirmed it is no member.
     pub(super) fn confirm_removed(
         &mut self,
         replica: v1::MemberRoute,

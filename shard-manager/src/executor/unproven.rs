@@ -17,7 +17,7 @@ use super::{MOVE_TIMEOUT_MS, Round, reported_member};
 use crate::observed::{CommandStatus, ReplicaObservation};
 
 impl Round<'_> {
-    /// Records a note for each such orphan. Skips the groups in `observed`, whose stored membership is about to change.
+    /// Records a note for each orphan replica that cannot be destroyed yet. Skips the groups in `observed`.
     pub(super) fn report_unproven(&mut self, observed: &BTreeSet<u64>) {
         let (state, observations, now_ms) = (self.state, self.observations, self.now.mono_ms);
         for seen in observations.fresh(state, now_ms) {
@@ -31,7 +31,7 @@ impl Round<'_> {
         }
     }
 
-    /// Whether the cancellation that `orphans` requests has been failing for [`MOVE_TIMEOUT_MS`].
+    /// Whether the command to destroy this orphan replica has been failing for [`MOVE_TIMEOUT_MS`].
     fn is_unproven(&self, record: &v1::GroupRecord, seen: &ReplicaObservation) -> bool {
         let replica = seen.report.replica;
         let leader = self.leader(record.id);

@@ -40,7 +40,7 @@ fn heartbeat(node: u32, groups: Vec<v1::GroupReport>) -> v1::HeartbeatRequest {
 }
 
 #[test]
-fn cluster_version_is_the_minimum_of_fresh_reports() {
+fn supported_version_is_the_lowest_that_the_nodes_recently_reported() {
     let mut state = cluster();
     let mut observations = ObservedState::new(0);
     let observe =
@@ -73,12 +73,12 @@ fn cluster_version_is_the_minimum_of_fresh_reports() {
     assert_eq!(
         observations.machine_version(&state, 5_000),
         1,
-        "a new incarnation may run another release"
+        "a node with a new data directory may run another release"
     );
 }
 
 #[test]
-fn silence_is_measured_from_the_start_of_the_term() {
+fn time_without_a_heartbeat_is_counted_from_the_start_of_the_term() {
     let state = cluster();
     let mut observations = ObservedState::new(5_000);
     assert_eq!(observations.silent_ms(&state.nodes[0], 5_900), 900);
@@ -86,7 +86,7 @@ fn silence_is_measured_from_the_start_of_the_term() {
     observations.record_heartbeat(&heartbeat(1, Vec::new()), 6_000);
     assert_eq!(observations.silent_ms(&state.nodes[0], 6_500), 500);
     assert_eq!(observations.table_version(&state.nodes[0]), Some((3, 6_000)));
-    // A heartbeat from an incarnation that is not admitted does not count.
+    // A heartbeat from a data directory that is not admitted does not count.
     let mut other = heartbeat(1, Vec::new());
     other.incarnation = 8;
     observations.record_heartbeat(&other, 8_000);
@@ -94,7 +94,7 @@ fn silence_is_measured_from_the_start_of_the_term() {
 }
 
 #[test]
-fn leader_report_must_be_fresh_and_have_the_stored_membership() {
+fn leader_report_is_ignored_if_it_is_stale_or_has_an_outdated_membership() {
     let mut state = cluster();
     let mut observations = ObservedState::new(0);
     observations.record_heartbeat(&heartbeat(1, vec![leads(&state, 5)]), 1_000);
@@ -113,7 +113,7 @@ fn leader_report_must_be_fresh_and_have_the_stored_membership() {
 }
 
 #[test]
-fn previous_index_resets_with_the_term() {
+fn previously_reported_log_index_is_forgotten_when_the_term_changes() {
     let state = cluster();
     let mut observations = ObservedState::new(0);
     let seen = |observations: &ObservedState| {
@@ -131,7 +131,7 @@ fn previous_index_resets_with_the_term() {
 }
 
 #[test]
-fn command_is_in_flight_until_its_reply_updates_the_report() {
+fn reply_completes_a_command_and_updates_the_replica_report() {
     let state = cluster();
     let group = state.groups[0].id;
     let mut observations = ObservedState::new(0);
@@ -152,7 +152,7 @@ fn command_is_in_flight_until_its_reply_updates_the_report() {
     assert!(matches!(observations.command_status(&key), CommandStatus::Done(200, _)));
     assert_eq!(leader(&observations, &state, 300).unwrap().at_ms, 200);
     assert_eq!((observations.busy(), observations.last_transfer_ms(group + 1)), (0, None));
-    // A new generation makes it a different command.
+    // The same command with a newer fencing generation is tracked separately.
     let later = NodeCommand { generation: 5, ..request };
     assert!(matches!(observations.command_status(&later.key()), CommandStatus::New));
 }
@@ -166,7 +166,7 @@ fn failure(observations: &ObservedState, key: &CommandKey) -> Option<(u64, u64)>
 }
 
 #[test]
-fn failure_timer_runs_until_success_or_progress() {
+fn failure_timer_of_a_command_is_reset_only_by_success_or_a_running_copy() {
     for kind in [CommandKind::Seed, CommandKind::Create] {
         let mut observations = ObservedState::new(0);
         let key = CommandKey { group: 7, generation: 1, node: 1, kind, about: 9, index: 0 };
@@ -248,7 +248,7 @@ fn group_is_settled_while_its_membership_is_committed_and_not_joint() {
 }
 
 #[test]
-fn node_is_fenced_once_it_reports_this_manager_epoch() {
+fn node_counts_as_fenced_once_it_reports_this_manager_or_a_newer_one() {
     let state = cluster();
     let own = state.incarnation;
     let mut observations = ObservedState::new(0);
@@ -265,5 +265,5 @@ fn node_is_fenced_once_it_reports_this_manager_epoch() {
     };
     assert!(!observe(0, 0, 7) && !observe(1, 0, 7) && !observe(1, own - 1, 7));
     assert!(observe(1, own, 7) && observe(1, own + 1, 7) && observe(2, 1, 7));
-    assert!(!observe(2, 1, 8), "the incarnation is not admitted");
+    assert!(!observe(2, 1, 8), "only the admitted data directory may count");
 }

@@ -1,4 +1,4 @@
-//! Chooses the target table: the members, home and lane of every group.
+//! Chooses the target table: every group's members, home (preferred leader) and lane (index among that home's groups).
 //!
 //! Members and homes are both min-cost flow problems.
 //!
@@ -42,7 +42,7 @@ pub(super) struct Choice {
 
 /// Each group's members. Groups and nodes are identified by their index in the cluster.
 type Members = Vec<BTreeSet<usize>>;
-/// Each group's home by group index, or `None` if it has none yet.
+/// Each group's preferred leader by group index, or `None` if it has none yet.
 type Homes = Vec<Option<usize>>;
 /// The extra cost of adding a node to a group, keyed by `(group, node)`.
 type Prices = BTreeMap<(usize, usize), Cost>;
@@ -74,7 +74,7 @@ pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
         .collect()
 }
 
-/// Whether all homes can be chosen among the members, in which case the plan copies the fewest bytes possible.
+/// Whether every preferred leader can be chosen among its group's members. If so, the plan copies the fewest bytes.
 #[cfg(test)]
 pub(super) fn homes_are_members(cluster: &Cluster<'_>) -> bool {
     let undecided: Homes = vec![None; cluster.groups.len()];
@@ -100,7 +100,7 @@ struct Placement {
 }
 
 impl Assignment {
-    /// Assigns members to all groups that have a majority, keeping the given homes.
+    /// Assigns members to all groups that have a majority. The preferred leaders in `homes` are always members.
     fn new(cluster: &Cluster<'_>, homes: &[Option<usize>]) -> Self {
         let mut taken = vec![0; cluster.up.len()];
         for (view, home) in cluster.groups.iter().zip(homes) {
@@ -143,7 +143,7 @@ impl Assignment {
             let zone_vertex = self.network.node();
             let (mut mandatory, mut more) = (zone.low, zone.high - zone.low);
             further_units -= mandatory;
-            // The home already fills one of the zone's mandatory slots, or its optional one.
+            // The preferred leader counts towards the zone's minimum number of members, or else towards its maximum.
             if home.is_some_and(|home| zone.nodes.contains(&home)) {
                 if mandatory > 0 {
                     mandatory -= 1;
@@ -165,7 +165,7 @@ impl Assignment {
         entries.push((further, further_units));
     }
 
-    /// The members of each group, including the given homes.
+    /// The members of each group, including the preferred leaders in `homes`.
     fn members(&self, homes: &[Option<usize>]) -> Members {
         let mut members: Members =
             homes.iter().map(|home| home.iter().copied().collect()).collect();
@@ -177,7 +177,7 @@ impl Assignment {
         members
     }
 
-    /// The cost of each placement that was not chosen.
+    /// The extra cost of adding each node to each group that it was not assigned to.
     fn prices(&mut self) -> Prices {
         let Self { network, nodes, placements } = self;
         let mut paths: BTreeMap<usize, Vec<Option<Cost>>> = BTreeMap::new();
@@ -198,8 +198,8 @@ impl Assignment {
     }
 }
 
-/// Adds a vertex per node with two edges to the sink: a free one for the rest of its target, and an unbounded one at
-/// the over-quota cost.
+/// Adds a vertex per node with two edges to the sink: a free one whose capacity is the node's remaining quota, and an
+/// unbounded one at the over-quota cost.
 fn add_sink_edges(network: &mut Network, targets: &[u64], taken: &[u64]) -> Vec<usize> {
     let nodes: Vec<usize> = targets.iter().map(|_| network.node()).collect();
     for ((node, target), taken) in nodes.iter().zip(targets).zip(taken) {
@@ -209,8 +209,8 @@ fn add_sink_edges(network: &mut Network, targets: &[u64], taken: &[u64]) -> Vec<
     nodes
 }
 
-/// Chooses the home of every group that has a majority, among its members or among the nodes in `prices`. Also returns
-/// the number of homes above quota.
+/// Chooses the preferred leader of every group that has a majority, among its members or the nodes in `prices`. Also
+/// returns how many of these choices exceed a quota.
 fn choose_homes(
     cluster: &Cluster<'_>,
     members: &[BTreeSet<usize>],
@@ -254,8 +254,8 @@ fn choose_homes(
     (homes, beyond.sum())
 }
 
-/// Assigns lanes. A group that keeps its home keeps its lane. Any other gets the lowest lane that is unused at its new
-/// home, both now and in this plan. No two groups ever share a lane, whatever the order of the steps.
+/// Assigns each group its lane (index among the groups of its preferred leader). A group whose preferred leader changes
+/// gets the lowest lane unused there, both now and in this plan, so no order of steps makes two groups share a lane.
 fn lanes(cluster: &Cluster<'_>, homes: &[Option<usize>]) -> Vec<u32> {
     let mut used: BTreeMap<NodeId, BTreeSet<u32>> = BTreeMap::new();
     for view in &cluster.groups {

@@ -39,7 +39,7 @@ pub(super) struct GroupView<'a> {
     pub replicas: BTreeMap<NodeId, bool>,
     /// The number of members that are not corrupt and not on a dead node.
     pub live: usize,
-    /// Each node's position in the group's walk, from 0, by node index.
+    /// Each node's position in the group's preference order on the hash ring, from 0, by node index.
     ranks: Vec<i64>,
 }
 
@@ -108,13 +108,13 @@ impl<'a> Cluster<'a> {
         !self.groups.iter().any(GroupView::has_lost_majority)
     }
 
-    /// A node's position in the group's walk, from 1. Nodes that are not up rank last.
+    /// A node's position in the group's preference order on the hash ring, from 1. Nodes that are not up rank last.
     pub fn rank(&self, view: &GroupView<'_>, node: NodeId) -> i64 {
         let last = self.up.len() as i64;
         self.position(node).map_or(last, |at| view.ranks[at]) + 1
     }
 
-    /// The cost of making a node a member. An intact member needs no copy. Ties favour the home, then the walk order.
+    /// The cost of making a node a member. An intact member needs no copy. Ties favour the home, then ring order.
     pub fn replica_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
         let copied = Cost { bytes: i128::from(view.group.bytes), moves: 1, ..Cost::default() };
@@ -127,7 +127,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The cost of making a member the home. Nodes that already have the data cost less, since they can lead at once.
+    /// The cost of making a member the preferred leader. Nodes that have the data cost less, as they can lead at once.
     pub fn home_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
         if node == view.group.home {

@@ -1,4 +1,4 @@
-//! A min-cost flow solver, used to assign replicas and homes.
+//! A min-cost flow solver, used to assign replicas and preferred leaders.
 //!
 //! Units enter at any vertex and leave at the single sink. Each edge has a capacity and a cost per unit. The solver
 //! uses successive shortest paths: each unit takes the cheapest residual path, which may reroute earlier units.
@@ -17,13 +17,13 @@ use std::ops::{Add, Neg, Sub};
 /// A cost, compared lexicographically. The fields follow the priority of the placement rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cost {
-    /// Units above a quota (rule 3).
+    /// Replicas or preferred leaderships above a node's quota (placement rule 3).
     pub over: i64,
     /// Bytes copied over the network (rule 4).
     pub bytes: i128,
-    /// Replicas copied or homes changed. This keeps empty groups from moving needlessly.
+    /// The number of replicas copied or preferred leaders changed. This keeps empty groups from moving needlessly.
     pub moves: i64,
-    /// The sum of the positions in the groups' walks (rule 5).
+    /// The sum of the chosen nodes' positions in their groups' preference orders on the hash ring (placement rule 5).
     pub walk: i64,
 }
 
@@ -58,7 +58,6 @@ impl Sub for Cost {
 
 /// The vertex at which all units leave.
 pub(super) const SINK: usize = 0;
-/// An effectively unlimited capacity.
 pub(super) const UNLIMITED: u64 = u32::MAX as u64;
 
 /// One direction of an edge. Its reverse is at `index ^ 1`, with this edge's flow as capacity and the negated cost.
@@ -80,7 +79,6 @@ struct Label {
     settled: bool,
 }
 
-/// A flow network with its current flow.
 #[derive(Debug)]
 pub(super) struct Network {
     edges: Vec<Edge>,
@@ -94,7 +92,7 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// Creates a network that contains only the sink.
+    /// Creates a flow network that contains only the sink.
     pub(super) fn new() -> Self {
         let mut network = Self {
             edges: Vec::new(),
@@ -126,7 +124,6 @@ impl Network {
         edge
     }
 
-    /// The flow on an edge.
     pub(super) fn flow(&self, edge: usize) -> u64 {
         self.edges[edge ^ 1].capacity
     }

@@ -8,9 +8,9 @@
 //!
 //! 1. at most one replica of a group per node;
 //! 2. as many live zones as the group has members, used as evenly as possible;
-//! 3. homes, and replicas per zone and node, match their quotas exactly, starting from any table;
+//! 3. homes (preferred leaders), and replicas per zone and node, match their quotas exactly, starting from any table;
 //! 4. the fewest bytes over the network, then the fewest copies;
-//! 5. the walk order from the token of `lane{home}-{lane}`, using the group's current home and lane.
+//! 5. the ring order from the token of `lane{home}-{lane}`, using the group's current home and lane.
 //!
 //! The stages:
 //!
@@ -86,9 +86,8 @@ pub enum NodeState {
 /// A node with the storage role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
-    /// Must be unique.
     pub id: NodeId,
-    /// In hundredths, clamped to the ring's limits.
+    /// The node's relative share of the load, in hundredths. It is clamped to the ring's limits.
     pub weight: u32,
     /// The failure domain. Nodes without a zone share the zone `""`.
     pub zone: String,
@@ -98,9 +97,9 @@ pub struct PlanNode {
 /// A voting member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// An unlisted node counts as dead.
+    /// The member's node. If the planner's list of nodes lacks it, the node counts as dead.
     pub node: NodeId,
-    /// The replica is corrupt, or was lost with a previous incarnation. If the node stays a member, the replica is
+    /// The replica is corrupt, or was lost with a previous data directory. If the node stays a member, the replica is
     /// replaced in place.
     pub corrupt: bool,
 }
@@ -108,11 +107,11 @@ pub struct Member {
 /// A group's current placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanGroup {
-    /// Must be unique, and not the manager's group.
+    /// The group's id. It must be unique and must not be 0, the manager's group.
     pub id: GroupId,
     /// The preferred leader.
     pub home: NodeId,
-    /// The group's index among the groups with the same home.
+    /// The group's index among the groups with the same preferred leader.
     pub lane: u32,
     /// The voters, in any order.
     pub members: Vec<Member>,
@@ -159,11 +158,11 @@ pub enum StepKind {
     Replace { group: GroupId, from: Option<NodeId>, to: Option<NodeId> },
     /// Transfers a group's leadership to a member.
     Transfer { group: GroupId, to: NodeId },
-    /// Changes a group's home. No data moves.
+    /// Changes a group's preferred leader. No data moves.
     Rehome {
         group: GroupId,
         home: NodeId,
-        /// The group's lane at the new home.
+        /// The group's index among the groups of its new preferred leader.
         lane: u32,
     },
 }
@@ -186,14 +185,20 @@ impl fmt::Display for StepKind {
                 (Some(from), Some(to)) if from == to => {
                     write!(f, "replace group {group} on node {to} in place")
                 }
-                (Some(from), Some(to)) => write!(f, "move group {group} from {from} to {to}"),
-                (None, Some(to)) => write!(f, "add group {group} to {to}"),
-                (Some(from), None) => write!(f, "remove group {group} from {from}"),
+                (Some(from), Some(to)) => {
+                    write!(f, "move group {group} from node {from} to node {to}")
+                }
+                (None, Some(to)) => write!(f, "add a replica of group {group} on node {to}"),
+                (Some(from), None) => {
+                    write!(f, "remove the replica of group {group} from node {from}")
+                }
                 (None, None) => write!(f, "leave group {group} unchanged"),
             },
-            Self::Transfer { group, to } => write!(f, "transfer group {group} to {to}"),
+            Self::Transfer { group, to } => {
+                write!(f, "transfer leadership of group {group} to node {to}")
+            }
             Self::Rehome { group, home, lane } => {
-                write!(f, "rehome group {group} to {home}, lane {lane}")
+                write!(f, "make node {home} the home of group {group}, in lane {lane}")
             }
         }
     }
@@ -224,24 +229,24 @@ pub struct PlannedGroup {
     pub id: GroupId,
     /// The preferred leader.
     pub home: NodeId,
-    /// The group's index among the groups with the same home.
+    /// The group's index among the groups with the same preferred leader.
     pub lane: u32,
-    /// The home first, then by id. Includes members that could not be replaced.
+    /// The preferred leader first, then the others by id. Includes members that could not be replaced.
     pub members: Vec<NodeId>,
 }
 
 /// A node's quotas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
-    /// The number of groups with their home on the node.
+    /// The number of groups whose preferred leader is this node.
     pub groups: u64,
-    /// The number of replicas, including home replicas.
+    /// The number of replicas, including those of the groups that the node should lead.
     pub replicas: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In execution order.
+    /// The steps, in execution order.
     pub steps: Vec<Step>,
     /// The resulting table, sorted by group id.
     pub after: Vec<PlannedGroup>,
@@ -257,7 +262,6 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// The total bytes that all steps copy.
     #[must_use]
     pub fn bytes(&self) -> u128 {
         self.steps.iter().map(|step| u128::from(step.bytes)).sum()

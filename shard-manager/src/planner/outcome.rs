@@ -130,7 +130,6 @@ fn beyond(
 }
 
 impl Step {
-    /// Applies the step to a table.
     pub fn apply(&self, groups: &mut [PlanGroup]) {
         let Some(group) = groups.iter_mut().find(|group| group.id == self.kind.group()) else {
             return;
@@ -152,9 +151,9 @@ impl Step {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The number of groups with their home on the node.
+    /// The number of groups whose preferred leader is this node.
     pub groups: u64,
-    /// The number of replicas, including home replicas.
+    /// The number of replicas, including those of the groups that the node should lead.
     pub replicas: u64,
     /// The number of shard copies.
     pub copies: u64,

@@ -56,7 +56,7 @@ pub(super) fn zones(nodes: &[PlacementNode], size: usize) -> Vec<Zone> {
 /// The quotas of all nodes, by node index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Quotas {
-    /// The number of groups with their home on the node.
+    /// The number of groups whose preferred leader should be this node.
     pub homes: Vec<u64>,
     /// The replica quota by weight.
     pub replicas: Vec<u64>,
@@ -124,11 +124,11 @@ impl Quotas {
     }
 }
 
-/// A node's replicas above quota, per group that could use the node. The smallest ratio gets the next replica.
+/// A node's replicas above quota, divided by the groups that could use it. The smallest ratio gets the next replica.
 #[derive(Clone, Copy, Debug)]
 struct Excess {
     taken: u128,
-    /// The number of groups with another home. At least 1, unless the node is already a member of every group.
+    /// The number of groups with another preferred leader. At least 1, unless the node is already in every group.
     contenders: u128,
 }
 

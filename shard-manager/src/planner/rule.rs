@@ -11,7 +11,7 @@ use annulus_types::NodeId;
 pub enum Rule {
     /// A node has been down for too long.
     Dead { node: NodeId },
-    /// A replica is corrupt, or was lost with a previous incarnation.
+    /// A replica is corrupt, or was lost with a previous data directory.
     Corrupt { node: NodeId },
     /// A group has fewer members than it could have.
     Undersized { members: usize, wanted: usize },
@@ -23,13 +23,13 @@ pub enum Rule {
     Surplus { members: usize, wanted: usize },
     /// A node has too few or too many replicas (rule 3).
     Replicas { node: NodeId, has: u64, quota: u64 },
-    /// A node is the home of too few or too many groups (rule 3).
+    /// A node is the preferred leader of too few or too many groups (rule 3).
     Homes { node: NodeId, has: u64, quota: u64 },
     /// Neither node's quota requires the step, but it lets other nodes reach theirs.
     Exchange,
-    /// The current home is leaving the group.
+    /// The current preferred leader is leaving the group.
     HomeLeaves { node: NodeId },
-    /// Leadership returns to the home, which has received a new replica.
+    /// Leadership returns to the preferred leader, which has received a new replica.
     Leads { node: NodeId },
 }
 

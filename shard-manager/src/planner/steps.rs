@@ -1,4 +1,4 @@
-//! Turns the target table into ordered steps: which member replaces which, and when the home changes.
+//! Turns the target table into ordered steps: which member replaces which, and when the home (preferred leader) moves.
 //!
 //! A group's outgoing members are sorted by urgency: dead, corrupt, draining, healthy. Incoming members replace them in
 //! that order, and empty slots are filled along with the repairs. An incoming home takes the first replacement, so
@@ -52,7 +52,7 @@ pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts
     drafts
 }
 
-/// The current numbers of homes and replicas, by node index.
+/// The current numbers of preferred leaderships and replicas, by node index.
 struct Counts {
     homes: Vec<u64>,
     replicas: Vec<u64>,
@@ -120,11 +120,11 @@ impl Pairing {
     }
 }
 
-/// The steps that give a group's leadership to its home.
+/// The steps that give a group's leadership to its preferred leader.
 struct Handover {
     steps: Vec<(StepKind, Rule)>,
     priority: Priority,
-    /// Whether the steps must wait for the home's copy of the data. Otherwise they come first within their priority.
+    /// Whether the steps must wait until that node has the data. Otherwise they come first within their priority.
     follows: bool,
 }
 
@@ -134,7 +134,7 @@ struct Draft<'a> {
     view: &'a GroupView<'a>,
     choice: &'a Choice,
     counts: &'a Counts,
-    /// Each step has a flag for whether it sorts with the steps that copy data.
+    /// The steps, each with a flag that is set if it copies data or must be ordered like a step that does.
     steps: Vec<(bool, Step)>,
 }
 
@@ -160,7 +160,7 @@ impl Draft<'_> {
                 .is_some_and(|member| member.condition.is_live() && member.node == view.group.home);
             let from = leaving.map(|member| member.node);
             if old_leads && to == choice.home {
-                // Split the replacement, so that the new home leads before the old one is removed.
+                // Split the replacement, so that the new preferred leader takes over before the old one is removed.
                 self.replace(None, Some(to), priority, rule.clone());
                 self.arrived(to, following.as_ref());
                 self.replace(from, None, priority, rule);
@@ -201,7 +201,7 @@ impl Draft<'_> {
         let urgent =
             leaving.partition_point(|member| member.condition.priority() == Priority::Repair);
         let empty = incoming.len().saturating_sub(leaving.len());
-        // Empty slots are filled right after the repairs.
+        // An undersized group gets its missing members right after its dead or corrupt ones are replaced.
         let later = leaving.split_off(urgent);
         let mut slots: Vec<Option<Leaving>> = leaving.into_iter().map(Some).collect();
         slots.extend(repeat_n(None, empty));
@@ -213,7 +213,7 @@ impl Draft<'_> {
         for leaving in slots {
             let zone = leaving.and_then(|leaving| cluster.zone_name(leaving.node));
             let same_zone = |node: &NodeId| zone.is_some() && cluster.zone_name(*node) == zone;
-            // An incoming home always takes the first slot.
+            // If the preferred leader is among the incoming nodes, it is always added first.
             let at = match incoming.first() {
                 Some(first) if *first == choice.home => 0,
                 _ => incoming.iter().position(same_zone).unwrap_or(0),
@@ -236,7 +236,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The steps that make the home lead, or `None` if the home is unchanged and has the data.
+    /// The steps that make the preferred leader lead, or `None` if it is unchanged and has the data.
     fn handover(&self, replacements: &[(Option<Leaving>, NodeId)]) -> Option<Handover> {
         let (group, home) = (self.view.group.id, self.choice.home);
         let ready = self.view.has_intact(home);
@@ -326,7 +326,7 @@ impl Draft<'_> {
         below_quota.or_else(|| describe(from).filter(|(_, has, quota)| has > quota))
     }
 
-    /// Called once `node` has its copy. If it is the awaited home, appends the leadership steps.
+    /// Called once `node` has the data. If it is the new preferred leader, appends the steps that make it lead.
     fn arrived(&mut self, node: NodeId, following: Option<&Handover>) {
         if let Some(handover) = following.filter(|_| node == self.choice.home) {
             self.push_handover(handover, true);

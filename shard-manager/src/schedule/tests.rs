@@ -41,7 +41,6 @@ fn moves(proposals: &[v1::ManagerCommand]) -> &[v1::Move] {
     }
 }
 
-/// Applies the proposals to the state.
 fn apply_all(state: &mut v1::ManagerState, proposals: Vec<v1::ManagerCommand>, now_ms: u64) {
     for proposal in proposals {
         put(state, proposal.command.unwrap(), now_ms).unwrap();
@@ -61,7 +60,7 @@ fn new_cluster_needs_no_plan() {
 }
 
 #[test]
-fn join_is_planned_once_and_not_while_paused() {
+fn joining_node_triggers_one_plan_unless_moves_are_paused() {
     let mut state = cluster(3);
     let mut schedule = Schedule::default();
     assert!(schedule.next(&state, &none(), NOW).is_empty());
@@ -80,7 +79,7 @@ fn join_is_planned_once_and_not_while_paused() {
 }
 
 #[test]
-fn manual_rebalancing_starts_only_repairs_and_drains() {
+fn in_manual_mode_only_repairs_and_drains_start_automatically() {
     let mut state = cluster(4);
     set(&mut state, v1::SettingsChange { rebalance_manual: Some(true), ..Default::default() });
     join(&mut state, 5);
@@ -95,7 +94,7 @@ fn manual_rebalancing_starts_only_repairs_and_drains() {
 }
 
 #[test]
-fn weights_and_zones_wait_to_be_applied() {
+fn weight_change_is_not_planned_until_an_operator_applies_it() {
     let mut state = cluster(4);
     let mut schedule = Schedule::default();
     wanted(&mut state, 1, Wanted::Weight(1_000));
@@ -110,7 +109,7 @@ fn weights_and_zones_wait_to_be_applied() {
 }
 
 #[test]
-fn applied_plan_is_not_superseded_by_its_own_weights() {
+fn applying_a_plan_with_new_weights_does_not_trigger_another_plan() {
     let mut state = cluster(4);
     let mut schedule = Schedule::default();
     wanted(&mut state, 1, Wanted::Weight(1_000));
@@ -124,7 +123,7 @@ fn applied_plan_is_not_superseded_by_its_own_weights() {
 }
 
 #[test]
-fn repair_of_a_dead_node_supersedes_waiting_moves() {
+fn repair_of_a_dead_node_cancels_moves_that_have_not_started() {
     let mut state = cluster(5);
     let mut schedule = Schedule::default();
     assert!(schedule.next(&state, &none(), NOW).is_empty());
@@ -229,7 +228,7 @@ fn cancelled(id: u64) -> Change {
 }
 
 #[test]
-fn skipped_group_is_planned_while_another_is_still_blocked() {
+fn skipped_group_is_planned_when_its_move_ends_even_if_another_is_blocked() {
     let mut state = cluster(5);
     let groups = [state.groups[0].clone(), state.groups[1].clone()];
     let transfer = |group: &v1::GroupRecord| v1::Move {
@@ -258,7 +257,7 @@ fn skipped_group_is_planned_while_another_is_still_blocked() {
 }
 
 #[test]
-fn long_blocked_move_blocks_plans_only_for_its_group() {
+fn move_that_is_blocked_for_long_delays_planning_only_for_its_own_group() {
     for has_started in [false, true] {
         let mut state = cluster(5);
         let group = state.groups[0].clone();
@@ -319,7 +318,7 @@ fn moves_of_others(proposals: &[v1::ManagerCommand], group: u64) -> &[v1::Move] 
 }
 
 #[test]
-fn moves_in_undo_or_retire_do_not_block_planning() {
+fn moves_that_are_only_cleaning_up_do_not_block_planning() {
     use MoveState::{Create, Lead, Planned, Retire, Swap, Undo};
     // One move rolls back its new replica; the other has already removed its member.
     for (adds_replica, states) in [

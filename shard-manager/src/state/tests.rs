@@ -18,7 +18,7 @@ fn initial_state_has_exactly_the_planned_table() {
 }
 
 #[test]
-fn counter_covers_every_allocated_id() {
+fn id_counter_equals_the_highest_id_allocated_at_bootstrap() {
     let state = from_plan(&plan_of(5)).unwrap();
     let mut ids = BTreeSet::new();
     for group in &state.groups {

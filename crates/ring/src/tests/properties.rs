@@ -84,7 +84,7 @@ fn quota_by_definition(total: u64, candidates: &[Candidate]) -> Vec<u64> {
     shares
 }
 
-/// Counts per node: home groups, replicas and shard copies.
+/// Counts per node: the groups that it is the preferred leader of, its replicas, and its shard copies.
 fn counts(placement: &Placement) -> [BTreeMap<NodeId, u64>; 3] {
     let mut at_home: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut replicas: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -117,7 +117,7 @@ proptest! {
     }
 
     #[test]
-    fn larger_total_never_lowers_a_share(
+    fn raising_the_total_never_lowers_a_share(
         total in 0u64..60,
         candidates in any_candidates(),
     ) {
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn walk_matches_a_linear_scan(
+    fn ring_order_matches_a_linear_scan(
         nodes in btree_map(1u32..500, 1u32..=60, 1..=8),
         anywhere in vec(any::<u32>(), 16),
         near in vec(any::<prop::sample::Index>(), 16),
@@ -161,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn removing_a_node_keeps_the_walk_order_of_the_others(
+    fn removing_a_node_keeps_the_ring_order_of_the_others(
         nodes in any_nodes(),
         token in any::<u32>(),
     ) {
@@ -172,7 +172,7 @@ proptest! {
     }
 
     #[test]
-    fn every_shard_is_in_one_group_with_the_same_home(nodes in any_nodes(), settings in any_settings()) {
+    fn every_shard_is_in_one_group_and_shares_its_preferred_leader(nodes in any_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
         let groups = u64::from(settings.lanes * nodes.len() as u32).min(settings.shards.into());
         prop_assert_eq!(placement.homes.len(), settings.shards as usize);
@@ -182,14 +182,14 @@ proptest! {
             prop_assert!(!group.shards.is_empty());
             prop_assert!(group.shards.is_sorted());
             for shard in &group.shards {
-                prop_assert!(hosted.insert(*shard, group.home).is_none(), "shard {shard}");
+                prop_assert!(hosted.insert(*shard, group.home).is_none(), "shard {shard} is in two groups");
             }
         }
         prop_assert_eq!(hosted.into_values().collect::<Vec<_>>(), placement.homes);
     }
 
     #[test]
-    fn groups_are_sorted_by_lane_then_node(nodes in any_nodes(), settings in any_settings()) {
+    fn groups_are_sorted_by_index_then_preferred_leader(nodes in any_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
         let order: Vec<(u32, NodeId)> =
             placement.groups.iter().map(|group| (group.lane, group.home)).collect();
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn members_are_distinct_with_the_home_first(nodes in any_nodes(), settings in any_settings()) {
+    fn members_are_distinct_and_the_preferred_leader_is_first(nodes in any_nodes(), settings in any_settings()) {
         for group in place(&nodes, &settings).unwrap().groups {
             let distinct: BTreeSet<NodeId> = group.members.iter().copied().collect();
             prop_assert_eq!(group.members[0], group.home);
@@ -211,7 +211,7 @@ proptest! {
     }
 
     #[test]
-    fn group_spans_as_many_zones_as_possible(
+    fn every_group_spans_as_many_zones_as_possible(
         nodes in any_nodes(),
         settings in any_settings(),
     ) {
@@ -225,20 +225,20 @@ proptest! {
     }
 
     #[test]
-    fn equal_nodes_differ_by_at_most_one(nodes in equal_nodes(), settings in any_settings()) {
+    fn loads_of_equal_nodes_differ_by_at_most_one(nodes in equal_nodes(), settings in any_settings()) {
         let placement = place(&nodes, &settings).unwrap();
         let [at_home, replicas, _] = counts(&placement);
         let mut homes: BTreeMap<NodeId, u64> = BTreeMap::new();
         for home in &placement.homes {
             *homes.entry(*home).or_default() += 1;
         }
-        prop_assert!(even(&homes, &nodes, 1), "homes {homes:?}");
-        prop_assert!(even(&at_home, &nodes, 1), "groups {at_home:?}");
-        prop_assert!(even(&replicas, &nodes, 1), "replicas {replicas:?}");
+        prop_assert!(even(&homes, &nodes, 1), "uneven preferred leaders of shards: {homes:?}");
+        prop_assert!(even(&at_home, &nodes, 1), "uneven preferred leaders of groups: {at_home:?}");
+        prop_assert!(even(&replicas, &nodes, 1), "uneven replica counts: {replicas:?}");
     }
 
     #[test]
-    fn quotas_cover_all_replicas_up_to_replication_three(
+    fn quotas_cover_all_replicas_if_the_replication_factor_is_at_most_three(
         nodes in any_nodes(),
         settings in any_settings(),
     ) {
@@ -251,7 +251,7 @@ proptest! {
     }
 
     #[test]
-    fn node_order_does_not_matter(
+    fn placement_does_not_depend_on_the_order_of_the_nodes(
         (listed, shuffled) in any_nodes()
             .prop_flat_map(|nodes| (Just(nodes.clone()), Just(nodes).prop_shuffle())),
         settings in any_settings(),
@@ -263,14 +263,14 @@ proptest! {
 /// Checks the documented balance for the default settings. Covers the cluster sizes at which shards per node change
 /// most, and the largest sizes.
 #[test]
-fn shard_copies_of_equal_nodes_are_within_two_of_the_mean() {
+fn equal_nodes_hold_within_two_shard_copies_of_the_mean() {
     for node_count in (1..=24).chain([31, 32, 33, 43, 63, 64, 65, 100, 127, 128, 129, 150]) {
         let nodes: Vec<PlacementNode> = (1..=node_count)
             .map(|id| PlacementNode { id: NodeId(id), weight: 100, zone: String::new() })
             .collect();
         let placement = place(&nodes, &Settings::default()).unwrap();
         let [_, replicas, copies] = counts(&placement);
-        assert!(even(&replicas, &nodes, 1), "{node_count} nodes: replicas {replicas:?}");
-        assert!(even(&copies, &nodes, 2), "{node_count} nodes: copies {copies:?}");
+        assert!(even(&replicas, &nodes, 1), "uneven on {node_count} nodes: {replicas:?}");
+        assert!(even(&copies, &nodes, 2), "uneven shard copies on {node_count} nodes: {copies:?}");
     }
 }

@@ -18,22 +18,22 @@ use crate::{
 };
 
 #[test]
-fn quota_script_matches() {
+fn quotas_match_the_golden_script() {
     check("quota.txt", include_str!("../../testdata/quota.txt"));
 }
 
 #[test]
-fn walk_script_matches() {
+fn ring_orders_match_the_golden_script() {
     check("walk.txt", include_str!("../../testdata/walk.txt"));
 }
 
 #[test]
-fn placement_script_matches() {
+fn placements_match_the_golden_script() {
     check("place.txt", include_str!("../../testdata/place.txt"));
 }
 
 #[test]
-fn invalid_input_script_matches() {
+fn errors_for_invalid_input_match_the_golden_script() {
     check("invalid.txt", include_str!("../../testdata/invalid.txt"));
 }
 
@@ -74,7 +74,7 @@ fn execute(command: &str) -> String {
 }
 
 fn print_quota(command: &str) -> String {
-    let total = number(command, "total").expect("missing total");
+    let total = number(command, "total").expect("the command has no `total=`");
     let candidates: Vec<Candidate> = list(command, "to")
         .map(|text| {
             let [id, weight, bounds] = parts::<3>(text);
@@ -102,7 +102,7 @@ fn print_walk(command: &str) -> String {
         .map(|node| RingNode { id: node.id, weight: node.weight })
         .collect();
     let ring = Ring::new(&nodes);
-    let token = Token(number(command, "token").expect("missing token"));
+    let token = Token(number(command, "token").expect("the command has no `token=`"));
     let walk: Vec<NodeId> = ring.walk(token).collect();
     format!("{} points, walk {}", ring.points().len(), words(&walk))
 }

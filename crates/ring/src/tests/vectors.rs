@@ -85,7 +85,7 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 #[test]
-fn hashes_and_slices_match_the_vectors() {
+fn key_hashes_and_token_ranges_match_the_test_vectors() {
     let file: HashFile = serde_json::from_str(include_str!("../../testdata/murmur3.json")).unwrap();
     assert_eq!(file.vectors.len(), 32);
     for vector in file.vectors {
@@ -104,7 +104,7 @@ fn hashes_and_slices_match_the_vectors() {
 }
 
 #[test]
-fn five_node_ring_matches_the_vectors() {
+fn ring_of_five_nodes_matches_the_test_vectors() {
     let nodes: Vec<RingNode> = (1..=5).map(|id| RingNode { id: NodeId(id), weight: 100 }).collect();
     let ring = Ring::new(&nodes);
     let points: Vec<(u32, u32)> =
@@ -116,13 +116,13 @@ fn five_node_ring_matches_the_vectors() {
     assert_eq!(expected.walks.len(), 8);
     for vector in expected.walks {
         let walk: Vec<NodeId> = ring.walk(Token(vector.token)).collect();
-        assert_eq!(walk, ids(&vector.walk), "token {}", vector.token);
+        assert_eq!(walk, ids(&vector.walk), "wrong node order for token {}", vector.token);
         assert_eq!(ring.owner(Token(vector.token)), walk.first().copied());
     }
 }
 
 #[test]
-fn initial_placements_match_the_vectors() {
+fn initial_placements_match_the_test_vectors() {
     let placements = placement_file().placements;
     assert_eq!(placements.len(), 14);
     for vector in placements {
@@ -137,7 +137,7 @@ fn initial_placements_match_the_vectors() {
             replication: vector.replication,
         };
         let placement = place(&nodes, &settings).unwrap();
-        assert_eq!(placement.homes, ids(&vector.homes), "homes of {}", vector.name);
+        assert_eq!(placement.homes, ids(&vector.homes), "wrong homes in {}", vector.name);
         let groups: Vec<PlacedGroup> = vector
             .groups
             .into_iter()
@@ -148,6 +148,6 @@ fn initial_placements_match_the_vectors() {
                 shards: group.shards,
             })
             .collect();
-        assert_eq!(placement.groups, groups, "groups of {}", vector.name);
+        assert_eq!(placement.groups, groups, "wrong groups in {}", vector.name);
     }
 }

@@ -24,7 +24,7 @@ fn plan_for_an_outdated_table_is_rejected() {
 }
 
 #[test]
-fn automatic_plans_use_weights_only_after_they_are_applied() {
+fn new_weight_and_zone_take_effect_only_when_an_operator_applies_a_plan() {
     let mut state = cluster(3);
     put(&mut state, change(1, Wanted::Weight(300)), NOW).unwrap();
     put(&mut state, change(1, Wanted::Zone("x".to_owned())), NOW).unwrap();
@@ -50,7 +50,7 @@ fn replacement_passes_through_its_states_in_order() {
             states_in_order.into_iter().filter(|other| *other != pair[1] && *other != pair[0])
         {
             let result = put(&mut state, advance(id, pair[0], skipped), NOW);
-            assert!(is_stale(&result), "{pair:?} {skipped:?}");
+            assert!(is_stale(&result), "transition {pair:?} must not skip to {skipped:?}");
         }
         put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
         assert!(is_stale(&put(&mut state, advance(id, pair[0], pair[1]), NOW)), "twice");
@@ -63,7 +63,7 @@ fn replacement_passes_through_its_states_in_order() {
 }
 
 #[test]
-fn progress_updates_add_no_history_and_bytes_never_decrease() {
+fn progress_updates_add_no_history_and_never_lower_the_bytes_copied() {
     let mut state = movable();
     let plan = add(&state, vec![replacement(&state, 0)]);
     put(&mut state, plan, NOW).unwrap();
@@ -86,7 +86,7 @@ fn progress_updates_add_no_history_and_bytes_never_decrease() {
 }
 
 #[test]
-fn cancel_rolls_a_move_back_until_the_voters_change() {
+fn operator_can_cancel_a_move_until_it_starts_to_change_the_voters() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Undo, Verify};
     let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
     for steps in 0..states_in_order.len() {
@@ -124,7 +124,7 @@ fn cancel_rolls_a_move_back_until_the_voters_change() {
 }
 
 #[test]
-fn rehome_changes_home_and_lane_on_completion() {
+fn preferred_leader_changes_only_when_its_move_completes() {
     let mut state = cluster(3);
     let group = state.groups[0].clone();
     let other = group.members[2].node;
@@ -145,7 +145,7 @@ fn rehome_changes_home_and_lane_on_completion() {
 }
 
 #[test]
-fn plan_is_truncated_at_the_move_limit() {
+fn plan_is_truncated_at_the_limit_of_unfinished_moves() {
     let mut state = movable();
     let step = replacement(&state, 0);
     let plan = add(&state, vec![step.clone(); 4_000]);
@@ -159,7 +159,7 @@ fn plan_is_truncated_at_the_move_limit() {
 }
 
 #[test]
-fn only_early_states_and_swap_can_be_cancelled_without_rollback() {
+fn move_ends_without_rollback_only_before_catch_up_or_during_the_voter_swap() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Verify};
     let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
     for steps in 0..states_in_order.len() {
@@ -181,7 +181,7 @@ fn only_early_states_and_swap_can_be_cancelled_without_rollback() {
 }
 
 #[test]
-fn cancel_reports_what_happens_to_the_move() {
+fn late_cancellation_tells_the_operator_what_will_happen_to_the_move() {
     use MoveState::{Cancelled, Create, Done, Lead, Planned, Retire, Swap, Undo};
     let mut state = movable();
     let plan = add(&state, vec![v1::Move { to: None, ..replacement(&state, 0) }]);
@@ -206,13 +206,13 @@ fn cancel_reports_what_happens_to_the_move() {
     assert!(outcome.decisions[0].what.contains("being undone already"));
     let step = &state.moves[1];
     assert_eq!((step.state(), step.cancel), (Undo, true));
-    // The cancellation does not reset the time in the state.
+    // The cancellation does not reset the time at which the move entered UNDO.
     assert_eq!(state.entered_ms(step), NOW);
     put(&mut state, advance(id, Undo, Cancelled), NOW).unwrap();
 }
 
 #[test]
-fn cancelling_an_addition_cancels_dependent_moves() {
+fn cancelling_a_move_that_adds_a_member_cancels_the_moves_that_depend_on_it() {
     use MoveState::{Cancelled, Create, Planned, Undo};
     for has_started in [false, true] {
         for by_operator in [false, true] {
@@ -240,7 +240,7 @@ fn cancelling_an_addition_cancels_dependent_moves() {
                 put(&mut state, advance(id, Create, Undo), NOW).unwrap();
             }
             if has_started {
-                // The member may still be added.
+                // The dependent move is not cancelled yet, because the member may still be added during the rollback.
                 assert_eq!(state.moves[3].state(), Planned);
                 put(&mut state, advance(id, Undo, Cancelled), NOW + 1).unwrap();
             } else if !by_operator {

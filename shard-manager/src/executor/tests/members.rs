@@ -1,8 +1,8 @@
 //! A group keeps the members that it needs:
 //!
 //! - No member is removed if its replacement is missing or halted, or if too few live members would remain.
-//! - No move starts on a membership that is not settled and stored.
-//! - No replica is destroyed on a proof that is older than the replica.
+//! - No move starts until the group's membership is committed, not joint, and stored by the manager.
+//! - No replica is destroyed because it is missing from a membership that is older than the replica.
 
 use super::timeouts::{is_clean, last_reason, pass, stopped_in, until};
 use super::*;
@@ -50,7 +50,7 @@ fn removal_without_replacement_requires_enough_live_members() {
         (5, 3, false, true, false),
         (5, 2, false, false, true),
         (5, 2, true, false, false),
-        // There are no spare nodes.
+        // There is no spare node to replace the draining one.
         (3, 3, false, true, true),
         (3, 3, true, true, false),
     ];
@@ -88,7 +88,7 @@ fn member_is_not_replaced_by_an_unhealthy_replica() {
             replicas.remove(&to.replica);
         }
         let took_ms = until(&mut world, 3 * MOVE_TIMEOUT_MS, ended(id));
-        assert!(took_ms + 1_000 >= MOVE_TIMEOUT_MS, "{took_ms} ms");
+        assert!(took_ms + 1_000 >= MOVE_TIMEOUT_MS, "the move gave up after only {took_ms} ms");
         assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
         assert_eq!(voters(&world, group), before);
         until(&mut world, 60_000, is_clean);
@@ -114,7 +114,7 @@ fn new_replica_that_recovers_in_time_is_promoted() {
 }
 
 #[test]
-fn halted_voter_does_not_count_as_remaining() {
+fn halted_voter_does_not_count_towards_the_remaining_majority() {
     let mut world = World::new(5, 3);
     world.state.replication = 2;
     let record = world.state.groups[0].clone();
@@ -131,7 +131,7 @@ fn halted_voter_does_not_count_as_remaining() {
 }
 
 #[test]
-fn move_does_not_start_on_an_unsettled_membership() {
+fn move_does_not_start_during_a_membership_change() {
     let mut world = World::new(5, 3);
     let group = world.state.groups[0].id;
     turn(&mut world);
@@ -143,14 +143,14 @@ fn move_does_not_start_on_an_unsettled_membership() {
     pass(&mut world, 10_000);
     let step = move_of(&world, id);
     assert_eq!(step.state(), MoveState::Planned);
-    assert_eq!(step.waiting, "the membership to settle");
+    assert_eq!(step.waiting, "a membership change to finish");
     world.rejections.clear();
     until(&mut world, 60_000, ended(id));
     assert_eq!(move_of(&world, id).state(), MoveState::Done);
 }
 
 #[test]
-fn move_does_not_start_until_the_membership_is_stored() {
+fn move_does_not_start_until_the_manager_has_stored_the_membership() {
     let mut world = World::new(5, 3);
     let record = world.state.groups[1].clone();
     assert_eq!((record.membership_index, world.groups[&record.id].index), (0, 1));
@@ -205,7 +205,7 @@ fn membership_older_than_a_replica_is_no_proof_of_its_removal() {
 }
 
 #[test]
-fn unproven_orphan_is_reported_and_destroyed_after_the_first_change() {
+fn orphan_without_a_log_is_reported_and_kept_until_the_membership_first_changes() {
     let (mut world, _, id, to) = stopped_in(MoveState::Seed, 2);
     assert_eq!(world.state.groups[0].membership_index, 0);
     let held = world.nodes.get_mut(&to.node).unwrap().replicas.get_mut(&to.replica).unwrap();

@@ -1,12 +1,12 @@
-//! Notes for operators are deduplicated by their text, so the released strings must never change.
+//! Notes for operators are deduplicated by their text, so the text that earlier releases stored must never change.
 
 use annulus_types::ids::allocated_id;
 
 use super::timeouts::{pass, stopped_in};
 use super::*;
 
-/// Asserts that `wait_ms` later the history holds exactly one note about the replica from `setup`, with the released
-/// text. Runs once from an empty history and once with the note already stored.
+/// Asserts that `wait_ms` later the history holds exactly one note about the replica from `setup`, worded as in earlier
+/// releases. Runs once from an empty history and once with the note already stored.
 ///
 /// `why` is `None` if the reason is not used for deduplication.
 fn assert_noted_once(
@@ -57,7 +57,7 @@ fn lose_log(world: &mut World, member: v1::MemberRoute) {
 }
 
 #[test]
-fn released_note_about_an_unknown_group_is_not_repeated() {
+fn note_about_a_replica_of_an_unknown_group_is_recorded_only_once() {
     let setup = || {
         let mut world = World::new(5, 3);
         let record = world.state.groups.remove(0);
@@ -67,7 +67,7 @@ fn released_note_about_an_unknown_group_is_not_repeated() {
 }
 
 #[test]
-fn released_note_about_a_leaderless_group_is_not_repeated() {
+fn note_about_an_orphan_in_a_leaderless_group_is_recorded_only_once() {
     let setup = || {
         let (mut world, group, orphan) = with_foreign_orphan();
         world.leaderless.insert(group);
@@ -78,7 +78,7 @@ fn released_note_about_a_leaderless_group_is_not_repeated() {
 }
 
 #[test]
-fn released_note_about_an_unfenced_voter_is_not_repeated() {
+fn note_about_an_orphan_that_an_old_manager_could_add_is_recorded_only_once() {
     let setup = || {
         let (mut world, group, orphan) = with_foreign_orphan();
         world.unfenced.insert(world.state.groups[0].home);
@@ -89,7 +89,7 @@ fn released_note_about_an_unfenced_voter_is_not_repeated() {
 }
 
 #[test]
-fn released_note_about_an_unreadable_orphan_is_not_repeated() {
+fn note_about_an_unreadable_orphan_is_recorded_only_once() {
     let setup = || {
         let (mut world, group, orphan) = with_foreign_orphan();
         lose_log(&mut world, orphan);
@@ -100,7 +100,7 @@ fn released_note_about_an_unreadable_orphan_is_not_repeated() {
 }
 
 #[test]
-fn released_note_about_an_orphan_without_proof_is_not_repeated() {
+fn note_about_an_orphan_without_proof_of_removal_is_recorded_only_once() {
     let setup = || {
         let (mut world, group, id, to) = stopped_in(MoveState::Seed, 2);
         lose_log(&mut world, to);

@@ -70,7 +70,7 @@ fn step(state: &v1::ManagerState, (group, kind, pick): (usize, usize, usize)) ->
     v1::Move { kind: kind.into(), group: group.id, from, to, priority, ..Default::default() }
 }
 
-/// Builds a removal, usually preceded by an addition as in a real plan.
+/// Builds a move that removes a member, usually preceded by one that adds a member, as in a real plan.
 fn drop_steps(state: &v1::ManagerState, (group, pick): (usize, usize)) -> Vec<v1::Move> {
     let group = &state.groups[group % state.groups.len()];
     let from = Some(group.members[pick % group.members.len()]);
@@ -131,7 +131,6 @@ fn apply_event(world: &mut World, event: Event, wiped: &mut Option<u32>) {
     }
 }
 
-/// Whether nothing is left to do.
 fn has_converged(world: &World) -> bool {
     let members_agree = world.state.all_groups().all(|record| {
         let group = &world.groups[&record.id];
@@ -167,7 +166,7 @@ fn run_without_faults(world: &mut World) {
         }
     }
     let moves: Vec<&v1::Move> = world.state.unfinished().collect();
-    panic!("work is left: {moves:?} {:?} {:?}", world.groups, world.nodes);
+    panic!("the cluster did not converge: {moves:?} {:?} {:?}", world.groups, world.nodes);
 }
 
 fn add(world: &mut World, moves: Vec<v1::Move>) {
@@ -176,7 +175,7 @@ fn add(world: &mut World, moves: Vec<v1::Move>) {
     crate::testing::put(&mut world.state, Change::AddMoves(plan), world.now.group_ms).unwrap();
 }
 
-/// A permanent fault. Only `Led` reverts one.
+/// A fault that lasts for the rest of the run. The exception is `Leaderless`, which `Led` ends.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Leaderless(usize),
@@ -236,8 +235,8 @@ fn inject_fault(world: &mut World, fault: Fault) {
     }
 }
 
-/// The first move that should have ended but has not. A move that never started may keep waiting for a leader or a
-/// settled membership.
+/// The first move that should have ended but has not. A move that never started may keep waiting for a leader or for a
+/// membership change to finish.
 fn overdue_move(world: &World) -> Option<String> {
     let may_wait = |step: &&v1::Move| {
         let is_settled = world.groups[&step.group].next.is_none();
@@ -247,7 +246,7 @@ fn overdue_move(world: &World) -> Option<String> {
     world.state.unfinished().find(|step| !may_wait(step)).map(|step| format!("{step:?}"))
 }
 
-/// The first group whose home could lead but does not.
+/// The first group whose preferred leader could lead but does not.
 fn not_at_home(world: &World) -> Option<String> {
     let away = world.state.groups.iter().find(|record| {
         let group = &world.groups[&record.id];
@@ -348,7 +347,7 @@ proptest! {
         let mut world = World::new(NODES, replication);
         let mut moves: Vec<v1::Move> =
             steps.into_iter().map(|choice| step(&world.state, choice)).collect();
-        // The removal may conflict with other moves of the same group.
+        // This removal may conflict with other moves of the same group.
         moves.extend(dropped.into_iter().flat_map(|choice| drop_steps(&world.state, choice)));
         add(&mut world, moves);
         let mut wiped = None;
@@ -380,7 +379,7 @@ proptest! {
         let is_small = replication < 3;
         let mut moves: Vec<v1::Move> =
             steps.into_iter().map(|choice| step(&world.state, choice)).collect();
-        // The removal may conflict with other moves of the same group.
+        // This removal may conflict with other moves of the same group.
         moves.extend(dropped.into_iter().flat_map(|choice| drop_steps(&world.state, choice)));
         add(&mut world, moves);
         let mut wiped = None;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::schedule::Schedule;
 
-/// Runs turns of 250 ms until `done`, and returns the elapsed time.
+/// Runs the simulation in steps of 250 ms until `done`, and returns the elapsed time.
 pub(super) fn until(world: &mut World, timeout_ms: u64, done: impl Fn(&World) -> bool) -> u64 {
     let started_ms = world.now.mono_ms;
     while !done(world) {
@@ -57,7 +57,7 @@ pub(super) fn is_clean(world: &World) -> bool {
 }
 
 #[test]
-fn every_state_times_out_in_a_leaderless_group() {
+fn move_times_out_in_every_state_if_its_group_has_no_leader() {
     use MoveState::{CatchUp, Create, Lead, Seed, Swap, Undo, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Undo] {
         let start_state = if state == Undo { CatchUp } else { state };
@@ -96,7 +96,7 @@ fn move_resumes_if_a_leader_is_elected_in_time() {
 }
 
 #[test]
-fn change_that_commits_after_its_move_ended_is_accepted() {
+fn membership_change_that_commits_after_its_move_ended_is_accepted() {
     let (mut world, group, id, to) = stopped_in(MoveState::Swap, 2);
     let left = move_of(&world, id).from.unwrap();
     // The group loses its leader while the membership is joint.
@@ -114,7 +114,7 @@ fn change_that_commits_after_its_move_ended_is_accepted() {
 }
 
 #[test]
-fn permanently_rejected_command_ends_the_move() {
+fn move_ends_if_a_node_keeps_rejecting_its_command() {
     use MoveState::{Cancelled, Done, Planned};
     // The rejecting node is the leader (0), the new replica's node (1) or the outgoing node (2).
     let cases = [
@@ -130,7 +130,7 @@ fn permanently_rejected_command_ends_the_move() {
         let node = [world.leader_node(group).unwrap(), to.node, from.node][rejecter];
         world.rejections.insert((node, kind));
         let took_ms = until(&mut world, 3 * MOVE_TIMEOUT_MS, ended(id));
-        assert!(took_ms >= MOVE_TIMEOUT_MS, "{kind:?} after {took_ms} ms");
+        assert!(took_ms >= MOVE_TIMEOUT_MS, "the move gave up on {kind:?} after only {took_ms} ms");
         assert_eq!(move_of(&world, id).state(), end, "{kind:?}");
         let stays = voters(&world, group).contains(&from.node);
         assert_eq!(stays, end == Cancelled, "{kind:?}");
@@ -161,7 +161,7 @@ fn rollback_times_out_if_its_commands_are_rejected() {
 }
 
 #[test]
-fn removal_is_cancelled_if_the_rest_is_no_majority() {
+fn removal_is_cancelled_if_the_remaining_healthy_voters_are_not_a_majority() {
     let mut world = World::new(5, 3);
     // The group now has one member too many.
     world.state.replication = 2;
@@ -197,7 +197,7 @@ fn outgoing_leader_tries_each_voter_and_stays_if_none_accepts() {
         let step = move_of(&world, id);
         if refuses_leadership == 1 {
             assert_eq!(step.state(), MoveState::Done);
-            assert!(took_ms < MOVE_TIMEOUT_MS, "{took_ms} ms");
+            assert!(took_ms < MOVE_TIMEOUT_MS, "the transfer took {took_ms} ms");
         } else {
             assert_eq!(step.state(), MoveState::Cancelled);
             assert!(took_ms >= MOVE_TIMEOUT_MS);
@@ -209,7 +209,7 @@ fn outgoing_leader_tries_each_voter_and_stays_if_none_accepts() {
 }
 
 #[test]
-fn failing_transfer_is_cancelled_with_a_reason() {
+fn failing_leadership_transfer_is_cancelled_with_a_reason() {
     for kind in [MoveKind::Transfer, MoveKind::Rehome] {
         for leads in [true, false] {
             let mut world = World::new(5, 3);
@@ -257,7 +257,7 @@ fn stalled_learner_is_rolled_back_but_a_slow_one_is_not() {
 }
 
 #[test]
-fn non_member_with_a_lost_log_is_destroyed() {
+fn replica_that_lost_its_log_is_destroyed_if_it_is_not_a_member() {
     // Case 1: the new replica of a move that is rolled back.
     let (mut world, _, id, to) = stopped_in(MoveState::Verify, 2);
     let held = world.nodes.get_mut(&to.node).unwrap().replicas.get_mut(&to.replica).unwrap();
@@ -266,7 +266,7 @@ fn non_member_with_a_lost_log_is_destroyed() {
     assert_eq!(last_reason(&world, id), "the new replica was destroyed");
     until(&mut world, 30_000, is_clean);
 
-    // Case 2: a replica removed while its node was down, next to one with a foreign id.
+    // Case 2: a replica removed while its node was down, next to a replica that another manager created.
     let (mut world, group, id, _) = stopped_in(MoveState::Swap, 2);
     let left = move_of(&world, id).from.unwrap();
     world.kill(left.node);
@@ -282,11 +282,11 @@ fn non_member_with_a_lost_log_is_destroyed() {
     pass(&mut world, 30_000);
     let held = &world.nodes[&left.node].replicas;
     assert!(!held.contains_key(&left.replica));
-    assert!(held.contains_key(&foreign), "the manager cannot tell when it was a member");
+    assert!(held.contains_key(&foreign), "another manager's replica must stay without proof");
 }
 
 #[test]
-fn leftovers_of_a_previous_manager_are_cleaned_up() {
+fn replicas_left_by_a_previous_manager_are_cleaned_up() {
     use MoveState::{CatchUp, Create, Seed, Verify};
     for state in [Create, Seed, CatchUp, Verify] {
         let (mut world, group, _, to) = stopped_in(state, 2);
@@ -299,7 +299,7 @@ fn leftovers_of_a_previous_manager_are_cleaned_up() {
 }
 
 #[test]
-fn leftovers_of_a_previous_manager_are_cleaned_up_despite_a_dead_voter() {
+fn replicas_left_by_a_previous_manager_are_cleaned_up_despite_a_dead_voter() {
     let (mut world, group, _, to) = stopped_in(MoveState::Seed, 2);
     let exists = |world: &World| world.nodes[&to.node].replicas.contains_key(&to.replica);
     until(&mut world, 5_000, exists);
@@ -309,16 +309,16 @@ fn leftovers_of_a_previous_manager_are_cleaned_up_despite_a_dead_voter() {
     world.kill_permanently(gone.unwrap());
     world.replace_manager();
     pass(&mut world, 30_000);
-    assert!(exists(&world), "the voter may return and execute an old command");
+    assert!(exists(&world), "the replica must stay while the voter may return");
     let limit_ms = world.state.settings().down_after_ms + 60_000;
     until(&mut world, limit_ms, |world| !exists(world));
 }
 
 #[test]
-fn leaderless_group_blocks_no_other_transfer_move_or_plan() {
+fn leaderless_group_does_not_block_the_moves_and_plans_of_other_groups() {
     let (mut world, group, id, _) = stopped_in(MoveState::CatchUp, 2);
     world.leaderless.insert(group);
-    // The blocked move does not keep other groups from returning to their homes.
+    // The blocked move does not keep other groups from returning leadership to their preferred leaders.
     let others: Vec<v1::GroupRecord> =
         world.state.groups.iter().filter(|record| record.id != group).cloned().collect();
     for record in &others {
@@ -353,7 +353,7 @@ fn leaderless_group_blocks_no_other_transfer_move_or_plan() {
 }
 
 #[test]
-fn homes_that_refuse_leadership_do_not_starve_others() {
+fn preferred_leader_that_refuses_leadership_does_not_starve_other_groups() {
     let mut world = World::new(6, 3);
     let records = world.state.groups.clone();
     let last = records.last().unwrap();

@@ -27,7 +27,7 @@ pub struct Node {
     pub incarnation: u64,
     pub replicas: BTreeMap<u64, Replica>,
     tombstones: BTreeSet<u64>,
-    /// The highest term and generation accepted, by group (H6).
+    /// The highest manager term and move generation accepted per group. Older commands are rejected (H6).
     fences: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -38,7 +38,7 @@ pub struct Replica {
     pub halted: bool,
     /// The log is lost, so the replica cannot tell when it was a member.
     pub is_partial: bool,
-    /// The index of the newest membership in its log that includes it.
+    /// The index of the newest membership entry in the replica's log that includes the replica.
     member_at: Option<u64>,
 }
 
@@ -47,11 +47,11 @@ pub struct Group {
     /// The index of the membership entry.
     pub index: u64,
     pub members: Members,
-    /// All settled memberships with their indexes, including the current one. A lagging member may report any of them.
+    /// Every committed, non-joint membership so far, with its index. A lagging member may report any of them.
     past: Vec<(u64, Members)>,
     /// The target of the membership change in progress.
     pub next: Option<Members>,
-    /// The term in which the change was requested. A later leader commits the joint entry but appends no uniform one.
+    /// The term in which the change was requested. A later leader commits the joint entry but does not leave it.
     requested_term: u64,
     /// The leader's replica id, or 0 if there is none.
     pub leader: u64,
@@ -62,7 +62,6 @@ pub struct Group {
 /// A command with what the manager knew when sending it. The cluster may have changed by the time it arrives.
 #[derive(Clone, Debug)]
 pub struct Sent {
-    /// The manager's term.
     term: u64,
     pub request: NodeCommand,
     /// The replicas last reported healthy by nodes that are up.
@@ -78,7 +77,6 @@ pub struct World {
     pub term: u64,
     pub nodes: BTreeMap<u32, Node>,
     pub groups: BTreeMap<u64, Group>,
-    /// Commands in flight.
     pub in_flight: Vec<Sent>,
     /// Delivered or lost commands, which may arrive again.
     replayable: Vec<Sent>,
@@ -97,9 +95,9 @@ pub struct World {
     pub leaderless: BTreeSet<u64>,
     /// Nodes that never restart.
     pub permanently_dead: BTreeSet<u32>,
-    /// Entries replicated per tick, for replicas that lag.
+    /// The number of log entries replicated per tick, for replicas that lag.
     pub slow: BTreeMap<u64, u64>,
-    /// Nodes that have not fenced off the previous manager yet.
+    /// Nodes that still accept commands from the previous manager.
     pub unfenced: BTreeSet<u32>,
 }
 
@@ -313,7 +311,7 @@ impl World {
         self.observations = ObservedState::new(self.now.mono_ms);
     }
 
-    /// Simulates an adoption: the new manager knows no moves.
+    /// Replaces the manager with a rebuilt one, which knows no moves.
     pub fn replace_manager(&mut self) {
         self.change_manager();
         self.state.era += 1;
@@ -410,7 +408,7 @@ impl World {
             !node.draining && (is_up(node) || !is_gone)
         };
         let nodes = self.state.nodes.iter().filter(is_eligible).count();
-        // The manager's own group only keeps a majority.
+        // The manager's own group has no minimum size; it only has to keep a majority.
         if group == 0 { 0 } else { nodes.min(self.state.replication as usize) }
     }
 
@@ -461,7 +459,6 @@ impl World {
         self.replayable.push(sent);
     }
 
-    /// Drops a command in flight.
     pub fn lose(&mut self, pick: usize) {
         if !self.in_flight.is_empty() {
             let sent = self.in_flight.remove(pick % self.in_flight.len());

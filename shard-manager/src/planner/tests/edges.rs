@@ -32,7 +32,7 @@ fn empty_input_gives_an_empty_plan() {
 }
 
 #[test]
-fn single_node_holds_everything() {
+fn only_node_of_a_cluster_holds_every_group() {
     let settings = Settings { shards: 8, lanes: 2, replication: 3 };
     let groups = fresh(&equal_nodes(1), &settings, |_, _| 10);
     let plan = plan(&equal_nodes(1), &groups, &RULES);
@@ -41,7 +41,7 @@ fn single_node_holds_everything() {
 }
 
 #[test]
-fn replication_above_the_node_count_uses_all_nodes() {
+fn groups_use_all_nodes_if_the_replication_factor_exceeds_the_node_count() {
     let groups = [group(1, &[1], 10), group(2, &[1, 2], 20)];
     let plan = plan(&equal_nodes(2), &groups, &Rules { replication: 5, lanes: 1 });
     let rehome = StepKind::Rehome { group: GroupId(2), home: NodeId(2), lane: 0 };
@@ -91,8 +91,8 @@ fn unlisted_node_counts_as_dead() {
 }
 
 #[test]
-fn home_that_is_not_a_member_is_added() {
-    // Node 1 is the home by quota but not a member. It is added and then leads.
+fn preferred_leader_that_is_not_a_member_is_added_to_the_group() {
+    // The quotas make node 1 the preferred leader, but it is not a member. It is added and then leads.
     let homeless = PlanGroup { home: NodeId(1), ..group(1, &[2, 3, 4], 10) };
     let nodes = [node(1, 400, ""), node(2, 100, ""), node(3, 100, ""), node(4, 100, "")];
     let plan = plan(&nodes, std::slice::from_ref(&homeless), &RULES);
@@ -158,7 +158,7 @@ fn extreme_values_do_not_overflow() {
 }
 
 #[test]
-fn join_into_fifty_nodes_copies_only_to_the_new_node() {
+fn when_a_node_joins_fifty_others_data_is_copied_only_to_it() {
     let settings = Settings { shards: 256, lanes: 4, replication: 3 };
     let groups = fresh(&equal_nodes(50), &settings, |_, _| 1000);
     assert_eq!(groups.len(), 200);
@@ -177,16 +177,16 @@ fn join_into_fifty_nodes_copies_only_to_the_new_node() {
 }
 
 #[test]
-fn rules_and_steps_read_as_sentences() {
+fn steps_and_their_reasons_are_displayed_as_sentences() {
     let below_quota = Rule::Replicas { node: NodeId(4), has: 3, quota: 7 };
     assert_eq!(below_quota.to_string(), "node 4 has 3 replicas, below its quota of 7");
     let many = Rule::Homes { node: NodeId(2), has: 6, quota: 4 };
     assert_eq!(many.to_string(), "node 2 is the home of 6 groups, 2 above its quota of 4");
     let texts = [
-        (replace(1, 2, 3), "move group 1 from 2 to 3"),
+        (replace(1, 2, 3), "move group 1 from node 2 to node 3"),
         (replace(1, 2, 2), "replace group 1 on node 2 in place"),
-        (replace(1, 0, 3), "add group 1 to 3"),
-        (replace(1, 2, 0), "remove group 1 from 2"),
+        (replace(1, 0, 3), "add a replica of group 1 on node 3"),
+        (replace(1, 2, 0), "remove the replica of group 1 from node 2"),
     ];
     for (kind, text) in texts {
         assert_eq!(kind.to_string(), text);

@@ -65,7 +65,7 @@ proptest! {
 }
 
 #[test]
-fn push_without_a_path_changes_nothing() {
+fn pushing_a_unit_without_a_path_to_the_sink_changes_nothing() {
     let (mut network, nodes, edges) = assignment(&[vec![3], vec![1]], 1);
     assert!(network.push(nodes[0]));
     assert!(!network.push(nodes[1]));
@@ -74,7 +74,7 @@ fn push_without_a_path_changes_nothing() {
 }
 
 #[test]
-fn later_unit_reroutes_an_earlier_one() {
+fn later_unit_of_flow_can_reroute_an_earlier_one() {
     let (mut network, nodes, edges) = assignment(&[vec![1, 2], vec![1, 9]], 2);
     assert!(network.push(nodes[0]));
     assert_eq!(network.flow(edges[0][0]), 1);
@@ -84,7 +84,7 @@ fn later_unit_reroutes_an_earlier_one() {
 }
 
 #[test]
-fn prices_include_rerouting() {
+fn path_costs_account_for_rerouting_existing_flow() {
     let (mut network, nodes, _) = assignment(&[vec![1, 5], vec![4, 7]], 2);
     assert!(network.push(nodes[0]) && network.push(nodes[1]));
     // Rows 0 and 1 are in columns 0 and 1. The path from column 1 to row 0 undoes row 1's edge (cost 7), takes its edge

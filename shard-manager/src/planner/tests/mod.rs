@@ -45,12 +45,11 @@ fn fresh(
         .collect()
 }
 
-/// An intact member.
 fn member(node: NodeId) -> Member {
     Member { node, corrupt: false }
 }
 
-/// A group in lane 0 whose home is its first member.
+/// A group whose preferred leader is its first member, with `lane` 0.
 fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
     PlanGroup {
         id: GroupId(id),

@@ -1,8 +1,8 @@
 //! Checks that a plan copies the fewest bytes of any valid table. A plan may cost more only if a group must add a node
-//! just to get a home.
+//! just to get a preferred leader.
 //!
-//! For small clusters, a brute-force search enumerates all valid tables. Unlike the planner, it chooses homes and
-//! members together.
+//! For small clusters, a brute-force search enumerates all valid tables. Unlike the planner, it chooses preferred
+//! leaders and members together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ const ZONES: [&str; 3] = ["", "a", "b"];
 
 struct Search<'a> {
     groups: &'a [PlanGroup],
-    /// The member lists that rules 1 and 2 allow.
+    /// The member lists that have distinct nodes and span as many zones as possible.
     allowed: Vec<Vec<NodeId>>,
     shares: &'a BTreeMap<NodeId, Share>,
     min_bytes: Option<u128>,
@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn no_valid_table_costs_fewer_bytes(
+    fn no_valid_placement_needs_fewer_bytes_copied_than_the_plan(
         nodes in vec((1u32..=400, 0usize..ZONES.len()), 1..=4),
         zones in 1usize..=ZONES.len(),
         groups in vec((1u32..16, any::<prop::sample::Index>(), 0u64..1000), 1..=3),

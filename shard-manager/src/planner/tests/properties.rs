@@ -11,7 +11,7 @@ use super::{equal_nodes, fresh, group, members, node};
 use crate::planner::{Member, NodeState, PlanGroup, PlanNode, Rules, StepKind, plan};
 
 const ZONES: [&str; 4] = ["", "a", "b", "c"];
-/// Mostly up, so that most groups have a majority.
+/// The node states to draw from. Most are `Up`, so that most groups have a majority.
 const STATES: &[NodeState] =
     &[NodeState::Up, NodeState::Up, NodeState::Up, NodeState::Draining, NodeState::Dead];
 
@@ -89,7 +89,7 @@ fn up(nodes: &[PlanNode]) -> Vec<PlacementNode> {
         .collect()
 }
 
-/// Counts each node's home groups and replicas.
+/// Counts per node the groups that it is the preferred leader of, and its replicas.
 fn counts(nodes: &[PlacementNode], groups: &[PlanGroup]) -> [BTreeMap<NodeId, u64>; 2] {
     let none: BTreeMap<NodeId, u64> = nodes.iter().map(|node| (node.id, 0)).collect();
     let (mut homes, mut replicas) = (none.clone(), none);
@@ -151,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn no_step_endangers_a_group(case in any_case(STATES, true)) {
+    fn no_step_reduces_the_availability_of_a_group(case in any_case(STATES, true)) {
         let Case { nodes, groups, rules } = case;
         let size = up(&nodes).len().min(rules.replication as usize);
         let mut table = groups.clone();
@@ -171,7 +171,7 @@ proptest! {
                     let home = group.members.iter().find(|member| member.node == group.home);
                     home.is_some_and(|member| is_live(&nodes, member))
                 };
-                prop_assert!(!leads(was) || leads(is), "{step} removes the home's replica");
+                prop_assert!(!leads(was) || leads(is), "{step} removes the preferred leader's replica");
                 if let StepKind::Transfer { to, .. } = step.kind {
                     let healthy = was.members.contains(&Member { node: to, corrupt: false });
                     prop_assert!(healthy && state(&nodes, to) == NodeState::Up, "{step}");
@@ -187,7 +187,7 @@ proptest! {
     }
 
     #[test]
-    fn second_plan_is_empty(case in any_case(STATES, true)) {
+    fn planning_again_after_applying_a_plan_yields_no_steps(case in any_case(STATES, true)) {
         let Case { nodes, groups, rules } = case;
         let first = plan(&nodes, &groups, &rules);
         let after = first.apply(&groups);
@@ -240,7 +240,7 @@ proptest! {
     }
 
     #[test]
-    fn input_order_does_not_matter(
+    fn plan_does_not_depend_on_the_order_of_its_input(
         (case, nodes, groups) in any_case(STATES, true).prop_flat_map(|case| {
             let (nodes, groups) = (case.nodes.clone(), case.groups.clone());
             (Just(case), Just(nodes).prop_shuffle(), Just(groups).prop_shuffle())
@@ -255,7 +255,7 @@ proptest! {
     }
 
     #[test]
-    fn lanes_of_a_home_are_never_shared(
+    fn groups_with_the_same_preferred_leader_never_share_an_index(
         many in 1u32..=9,
         lanes in 1u32..=4,
         weights in vec(1u32..=400, 9),
@@ -278,7 +278,7 @@ proptest! {
     }
 
     #[test]
-    fn joining_equal_node_is_the_only_receiver(
+    fn when_a_node_of_equal_weight_joins_data_is_copied_only_to_it(
         many in 1u32..=9,
         doublings in 0u32..=7,
         lanes in 1u32..=4,

@@ -242,14 +242,14 @@ fn nodes(list: &str) -> Vec<PlanNode> {
         .map(|text| {
             let mut parts = text.split(':');
             let (id, weight) =
-                (parts.next().expect("missing id"), parts.next().expect("missing weight"));
+                (parts.next().expect("missing node id"), parts.next().expect("missing weight"));
             super::node(number(id), number(weight), parts.next().unwrap_or_default())
         })
         .collect()
 }
 
 #[test]
-fn diff_names_the_command() {
+fn diff_names_the_command_whose_output_differs() {
     let file = "join 4\n----\nsame\nold\nend\n";
     let now = "join 4\n----\nsame\nnew\nend\n";
     assert_eq!(diff(file, now), "  join 4\n- old\n+ new\n");

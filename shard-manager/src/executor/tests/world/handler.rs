@@ -39,7 +39,7 @@ impl World {
                 let to = seed.to.unwrap();
                 let exists = self.is_alive(to.replica, to.node);
                 let reply = v1::CommandReply { bytes: 100, ..self.reply(request) };
-                if exists { Ok(reply) } else { Err(refused("nothing to seed")) }
+                if exists { Ok(reply) } else { Err(refused("no such replica")) }
             }
             Command::Verify(verify) => {
                 let member = verify.seat.unwrap();
@@ -75,8 +75,8 @@ impl World {
         Ok(v1::CommandReply::default())
     }
 
-    /// With a `floor`, retires a former member (H4); without one, cancels a replica that was never a member. The floor
-    /// is the membership index since which, according to the manager, the replica is excluded, or 0 if unknown.
+    /// With a `floor`, destroys a former member (H4); without one, destroys a replica that was never a member. `floor`
+    /// is the log index of a membership since which the manager says the replica is excluded, or 0 if unknown.
     fn destroy(
         &mut self,
         request: &NodeCommand,
@@ -93,20 +93,20 @@ impl World {
                 Some(floor) => {
                     let from_manager = floor.checked_sub(1).filter(|_| held.is_partial);
                     let Some(min_index) = own.or(from_manager) else {
-                        return Err(refused("no proof"));
+                        return Err(refused("no membership proves that the replica was removed"));
                     };
                     let mut past = group.past.iter();
                     let is_proof = |(index, members): &&(u64, Members)| {
                         *index > min_index && !members.contains_key(&id)
                     };
                     let Some((proof, _)) = past.find(is_proof) else {
-                        return Err(refused("no proof"));
+                        return Err(refused("no membership proves that the replica was removed"));
                     };
                     let voted = group.past.iter().rfind(|(_, members)| counts(members));
                     let is_before = voted.is_some_and(|(index, _)| proof < index);
                     assert!(
                         !is_before,
-                        "{request:?} used entry {proof} as proof, but the replica voted later: {group:?}"
+                        "{request:?} relied on membership {proof}, but the replica was a voter later: {group:?}"
                     );
                 }
                 None if held.is_partial => return Err(refused("the replica's log is lost")),
