@@ -13,7 +13,7 @@ use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 
-/// The counters of a node that does not respond in time are unknown.
+/// If a node does not serve its metrics within this time, its counters are treated as unknown.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PAGE_BYTES: usize = 8 << 20;
 
@@ -27,11 +27,11 @@ pub enum Count {
     Syncs,
     /// Bytes written to the log.
     LogBytes,
-    /// Raft entries proposed.
+    /// Raft log entries proposed.
     Entries,
-    /// Operations in these entries.
+    /// Client operations in the proposed log entries.
     EntryOperations,
-    /// Rows written to the engines.
+    /// Rows written to the storage engines.
     EngineRows,
     /// Messages between nodes.
     Frames,
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_summed_over_labels_and_unknown_ones_ignored() {
+    fn known_metrics_are_summed_over_labels_and_others_are_ignored() {
         let page = "# HELP annulus_group_term x\nannulus_group_term{group=\"1\"} 3\n\
                     annulus_group_term{group=\"2\"} 4\nannulus_group_terms 9\n\
                     annulus_wal_syncs_total 12\nannulus_wal_syncs_total_x 1\n";
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn counter_missing_from_one_source_is_unknown() {
+    fn counter_is_unknown_if_any_source_lacks_it() {
         let one = Reading::from([(Count::Syncs, 1), (Count::Terms, 5)]);
         let other = Reading::from([(Count::Syncs, 2)]);
         let both = Reading::from([(Count::Syncs, 3)]);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn proc_stat_yields_cpu_time_and_memory() {
+    fn cpu_time_and_memory_are_read_from_proc() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4 0 0 0 0 30 12 0 0 20 0 1 0 9 1000 25 1 2";
         let expected = Reading::from([(Count::CpuUs, 420_000), (Count::ResidentBytes, 102_400)]);
         assert_eq!(parse_stat(stat), Some(expected));

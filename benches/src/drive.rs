@@ -77,9 +77,9 @@ pub struct Outcome {
     pub unsent: u64,
     /// Operations that still had no reply ten seconds after the run.
     pub unanswered: u64,
-    /// The increase of the store's counters.
+    /// The increase of the store's cost counters (CPU time, syncs and so on) during the measurement.
     pub spent: Reading,
-    /// The store's counters at the end.
+    /// The store's cost counters at the end of the run.
     pub after: Reading,
     /// The CPU time that this process used.
     pub own_cpu_us: Option<u64>,
@@ -161,7 +161,7 @@ pub async fn drive<T: Target>(
     let unanswered = Arc::strong_count(&driven) as u64 - 1;
     let tail = driven.recorder.take();
     let mut ledger = ledger;
-    // Late operations do not count towards latency, but their violations do count.
+    // Operations that finished after the measured period count only if they read an incorrect result.
     let Ledger { violations, examples, .. } = tail;
     ledger.add(&Ledger { violations, examples, ..Ledger::default() });
     let spent = cost::spent(&before, &after);
@@ -250,7 +250,7 @@ impl<T: Target> Workers<T> {
         }
     }
 
-    /// Runs one operation. The inner error is a violation in its read, with the key's number.
+    /// Runs one operation. The inner error holds the key's number and the violation if a read was incorrect.
     async fn operate(
         &self,
         kind: Kind,

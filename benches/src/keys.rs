@@ -24,7 +24,7 @@ const ITEMS: f64 = 1e10;
 const THETA: f64 = 0.99;
 /// The sum of `1 / n^THETA` for n from 1 to [`ITEMS`].
 const ZETA: f64 = 26.469_028_201_783_02;
-/// The limit on rejection sampling. Each draw succeeds with a probability of at least 1 / [`ZETA`].
+/// The maximum number of draws to find a rank in range. Each succeeds with a probability of at least 1 / [`ZETA`].
 const MAX_DRAWS: usize = 1_000;
 
 impl Distribution {
@@ -74,7 +74,7 @@ mod tests {
 
     const DRAWS: u32 = 200_000;
 
-    /// Returns the keys' shares in descending order, and the keys in the same order.
+    /// Returns the fraction of draws that each key received, in descending order, and the keys in the same order.
     fn shares(distribution: Distribution, keys: u64) -> (Vec<f64>, Vec<u64>) {
         let random = Random::seeded(7);
         let mut counts = vec![(0u32, 0u64); keys as usize];
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn hottest_key_share_is_independent_of_key_count() {
+    fn share_of_the_hottest_key_does_not_depend_on_the_key_count() {
         for keys in [1_000, 100_000] {
             let (shares, order) = shares(Distribution::Zipfian, keys);
             let first = 1.0 / ZETA;
@@ -100,13 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn uniform_keys_are_equally_popular() {
+    fn uniform_distribution_picks_all_keys_equally_often() {
         let (shares, _) = shares(Distribution::Uniform, 100);
         assert!(shares[0] < 0.012 && shares[99] > 0.008, "{} {}", shares[0], shares[99]);
     }
 
     #[test]
-    fn latest_favours_the_newest_keys() {
+    fn latest_distribution_favours_the_newest_keys() {
         let (shares, order) = shares(Distribution::Latest, 1_000);
         assert_eq!(order[..3], [999, 998, 997]);
         // With a zipfian distribution over 1,000 keys, the first gets 1 / 7.7 of the draws.

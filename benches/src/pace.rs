@@ -11,7 +11,7 @@ use annulus_runtime::{Clock, OnEnd, Tasks};
 use tokio::sync::Semaphore;
 
 const MIN_SLEEP: Duration = Duration::from_micros(100);
-/// Lets the thread notice the end of the run promptly.
+/// The pacer thread sleeps at most this long, so that it notices the end of the run promptly.
 const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]

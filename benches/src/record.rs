@@ -14,9 +14,9 @@ use crate::workload::Kind;
 /// Longer latencies are clamped to this value.
 const MAX_LATENCY_US: u64 = 120_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// Enough to avoid lock contention on a typical load generator.
+/// The number of separately locked ledgers. It is enough to avoid contention between workers.
 const LEDGERS: usize = 8;
-/// The limit on failures and violations that are kept as text.
+/// The maximum number of failure and violation messages that are kept as examples.
 const MAX_EXAMPLES: usize = 5;
 
 /// Creates an empty histogram of latencies in microseconds.
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn take_merges_and_resets_the_ledgers() {
+    fn taking_the_results_merges_and_resets_all_ledgers() {
         let recorder = Recorder::new();
         for worker in 0..100 {
             let mut ledger = recorder.of(worker).lock();

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_per_second_and_per_operation() {
+    fn report_divides_totals_by_duration_and_by_operation_count() {
         let report = report(10);
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!((report.throughput, report.latency.count), (100.0, 1_000));
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn plot_fits_the_width() {
+    fn throughput_plot_fits_the_requested_width() {
         for columns in [80, 40] {
             let plot = report(10).plot(columns).unwrap();
             assert!(plot.lines().all(|line| line.chars().count() <= columns), "{columns}\n{plot}");

@@ -20,7 +20,7 @@ pub const MIN_VALUE_BYTES: usize = 20;
 /// The maximum value size.
 pub const MAX_VALUE_BYTES: usize = VALUE_BYTES;
 
-/// The number of distinct offsets into the random padding.
+/// The number of positions in the shared random buffer at which a value's padding can start.
 const PADDING_OFFSETS: usize = 4_096;
 /// The number of separately locked partitions of the key states.
 const PARTITIONS: u64 = 64;
@@ -30,7 +30,7 @@ const PARTITIONS: u64 = 64;
 pub struct KeyState {
     /// The latest acknowledged version, or 0 if there is none.
     version: u64,
-    /// The stamp of the write that produced `version`.
+    /// The sequence number of the write that produced `version`.
     stamp: u64,
     /// Whether a write to the key was sent.
     is_touched: bool,
@@ -83,7 +83,7 @@ pub struct Space {
     inserts: Mutex<Inserts>,
     /// All keys below this number exist, except those whose insert failed.
     keys: AtomicU64,
-    /// A bit set of the stamps of rejected writes.
+    /// A bit set of the sequence numbers of rejected writes.
     rejected: Mutex<Vec<u64>>,
 }
 
@@ -153,7 +153,7 @@ impl Space {
         self.with_state(number, |known| *known)
     }
 
-    /// Returns the stamp and value for a new write.
+    /// Returns the sequence number (stamp) and value for a new write.
     #[must_use]
     pub fn begin_write(&self, number: u64) -> (u64, Bytes) {
         self.with_state(number, |known| known.is_touched = true);
@@ -215,7 +215,7 @@ impl Space {
         }
     }
 
-    /// The stamp of the write that produced `value`, or `None` if this run never wrote it to this key.
+    /// The sequence number of the write that produced `value`, or `None` if this run never wrote it to this key.
     fn stamp_of(&self, number: u64, value: &[u8]) -> Option<u64> {
         let (head, text) = value.split_at_checked(MIN_VALUE_BYTES)?;
         let (run, head) = head.split_at(4);
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn inserted_key_is_eligible_once_earlier_inserts_finish() {
+    fn inserted_key_can_be_chosen_only_after_earlier_inserts_finish() {
         let space = space();
         let (first, second) = (space.insert(), space.insert());
         assert_eq!((first, second, space.keys()), (10, 11, 10));

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_cycles_through_submodules_and_re_exports() {
+    fn cycles_through_submodules_and_re_exports_are_found() {
         let files = [
             ("lib.rs", "mod a; mod b; mod c; pub use c::C;"),
             ("a.rs", "use crate::b::{B, self};"),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn ignores_tests_and_parent_child_imports() {
+    fn imports_in_tests_or_between_parent_and_child_form_no_cycle() {
         let files = [
             ("a.rs", "mod inner; use inner::Inner; use std::fmt::Display;"),
             ("a/inner.rs", "use super::A; use crate::b::B;"),

@@ -119,7 +119,7 @@ const NODE: &[&str] = &[
 /// Packages that nothing may depend on, not even tests.
 const NEVER_USED: &[&str] = &["annulus-sim", "annulus-xtask"];
 
-/// Families of external crates, each with the only package that may depend on it.
+/// Pairs of an external crate (with its `name-*` subcrates) and the only package that may depend on it.
 const CONFINED: &[(&str, &str)] = &[
     ("openraft", "annulus-raft"),
     ("fjall", "annulus-engine"),
@@ -152,7 +152,7 @@ struct Package {
 struct Dependency {
     name: String,
     req: String,
-    /// Absent for a normal dependency.
+    /// `None` for a normal dependency, as opposed to a dev or build dependency.
     kind: Option<Kind>,
     /// Includes the features inherited from the workspace.
     #[serde(default)]
@@ -174,7 +174,7 @@ pub fn run() -> anyhow::Result<()> {
             .output()
             .context("cargo could not be started")?;
         if !output.status.success() {
-            anyhow::bail!("cargo metadata: {}", output.status);
+            anyhow::bail!("`cargo metadata` failed: {}", output.status);
         }
         let metadata: Metadata =
             serde_json::from_slice(&output.stdout).context("cannot parse cargo's metadata")?;
@@ -208,7 +208,7 @@ fn forbidden(metadata: &Metadata) -> Vec<String> {
                 if NEVER_USED.contains(&to) {
                     found.push(format!("{from} -> {to}: nothing may depend on {to}"));
                 } else if !is_dev && row.is_some_and(|allowed| !allowed.includes(to)) {
-                    found.push(format!("{from} -> {to}: not allowed by EDGES"));
+                    found.push(format!("{from} -> {to}: not allowed by EDGES in deps.rs"));
                 }
             }
             for (family, owner) in CONFINED {
@@ -311,7 +311,7 @@ mod tests {
     const BUILD: &str = r#""build""#;
 
     #[test]
-    fn reports_forbidden_edges() {
+    fn forbidden_dependencies_are_reported() {
         for (from, to, kind) in [
             ("annulus-types", "annulus-ring", NORMAL),
             ("annulus-ring", "annulus-runtime", NORMAL),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_allowed_edges() {
+    fn allowed_dependencies_are_accepted() {
         for (from, to, kind) in [
             ("annulus-ring", "annulus-types", NORMAL),
             ("annulus-raft", "annulus-wal", NORMAL),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_a_package_without_an_entry() {
+    fn package_without_dependency_rules_is_reported() {
         let text = r#"{"packages":[{"name":"annulus-new","dependencies":[]}]}"#;
         let found = forbidden(&serde_json::from_str(text).unwrap());
         assert!(found.len() == 1 && found[0].starts_with("annulus-new: no entry"), "{found:?}");
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn only_binaries_set_a_static_log_level() {
+    fn only_binaries_may_set_a_static_log_level() {
         for (from, to, feature, is_reported) in [
             ("annulus-client", "tracing", "release_max_level_info", true),
             ("annulus-runtime", "log", "max_level_off", true),
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn client_requires_a_recent_h2() {
+    fn client_package_must_require_a_recent_h2_version() {
         for (to, req, kind, is_reported) in [
             ("h2", "^0.4.20", NORMAL, false),
             ("h2", "^0.5", NORMAL, false),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_unpinned_versions() {
+    fn pinned_crate_without_an_exact_version_is_reported() {
         let pinned = r#"
             [workspace.dependencies]
             openraft = { version = "=0.10.0-alpha.37", default-features = false }

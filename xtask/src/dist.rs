@@ -27,7 +27,7 @@ pub fn run() -> anyhow::Result<()> {
     let built = root.join("target").join(&target).join("dist");
     let image = collect(&root, &built)?;
     println!("{}", image.display());
-    eprintln!("xtask: next: podman build -t annulus -f deploy/Containerfile {IMAGE}");
+    eprintln!("xtask: now run: podman build -t annulus -f deploy/Containerfile {IMAGE}");
     Ok(())
 }
 

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn converts_minutes_and_rejects_invalid_options() {
+    fn minutes_are_converted_to_seconds_and_invalid_options_are_rejected() {
         let args = ["--workload", "bank", "--minutes", "0.5", "--nemesis", "kill,stop"];
         let expected = ["run", "--workload", "bank", "--seconds", "30", "--nemesis", "kill,stop"];
         assert_eq!(harness_args(&args).unwrap(), expected);

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_only_documented_arguments() {
+    fn only_documented_arguments_are_accepted() {
         for good in [&["--seed", "7"][..], &["--seed", "7", "--trace"], &["--seeds", "0..20"]] {
             assert_eq!(sim_args(good).as_deref(), Some(good));
         }

@@ -38,7 +38,7 @@ pub fn run_cargo(root: &Path, args: &[&str], variables: &[(&str, &str)]) -> anyh
             .status()
             .context("cargo could not be started")?;
         if !status.success() {
-            anyhow::bail!("cargo {}: {status}", args.join(" "));
+            anyhow::bail!("`cargo {}` failed: {status}", args.join(" "));
         }
         Ok(())
     })
@@ -53,7 +53,6 @@ pub fn tested<'a, 'b>(line: &'b [&'a str]) -> (&'b [&'a str], bool) {
     }
 }
 
-/// The path of a built workspace binary.
 pub fn binary(root: &Path, profile: &str, name: &str) -> PathBuf {
     root.join("target").join(profile).join(name)
 }
@@ -68,7 +67,7 @@ pub fn run_binary(root: &Path, name: &str, args: &[&str]) -> anyhow::Result<()> 
             format!("{} could not be started: run `cargo xtask test` first", program.display())
         })?;
         if !status.success() {
-            anyhow::bail!("{name} {}: {status}", args.join(" "));
+            anyhow::bail!("`{name} {}` failed: {status}", args.join(" "));
         }
         Ok(())
     })
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn step_fails_only_with_findings() {
+    fn check_fails_only_if_it_found_problems() {
         assert!(timed("with a finding", || report(&["something".to_owned()])).is_err());
         assert!(timed("without", || report(&[])).is_ok());
     }

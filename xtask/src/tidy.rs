@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_need_a_doc_comment() {
+    fn source_file_without_a_module_comment_is_reported() {
         assert_eq!(findings_of("crates/wal/src/lib.rs", "//! The log.\n"), 0);
         assert_eq!(findings_of("crates/wal/src/lib.rs", "use std::fmt;\n"), 1);
         assert_eq!(findings_of("crates/wal/src/core/tests.rs", ""), 1);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_files_over_the_line_limit() {
+    fn file_over_the_line_limit_is_reported() {
         let full = "//! x\n".repeat(MAX_LINES);
         assert_eq!(findings_of("ring/src/lib.rs", &full), 0);
         assert_eq!(findings_of("ring/src/lib.rs", &format!("{full}//! x\n")), 1);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_banned_words_only_as_whole_words() {
+    fn banned_words_are_reported_only_as_whole_words() {
         for (word, _) in BANNED {
             let found = file(Path::new("a.md"), &format!("fine\nsee {word}1 or {word} here\n"));
             assert!(found.len() == 1 && found[0].starts_with("a.md:2: "), "{word}: {found:?}");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_broken_references_in_comments() {
+    fn comment_that_cites_a_missing_rule_or_file_is_reported() {
         let rules =
             rules_of("# Rules\n\nL1: no heading.\n\n### R1: One leader\n\n### W4: One attempt\n");
         assert_eq!(rules, BTreeSet::from(["R1", "W4"]));

@@ -29,7 +29,7 @@ pub async fn run(round: &mut Round<'_>, program: &Path) -> Result<()> {
     round.measure(Subject::AnnulusForwarded, Workload::Get, &forwarded, &space, &meter).await
 }
 
-/// A meter that scrapes the nodes' metrics.
+/// Returns a meter that reads the nodes' `/metrics` endpoints.
 pub fn meter(nodes: &Nodes) -> Meter {
     Meter { pages: nodes.nodes().map(|node| nodes.http(node)).collect(), processes: Vec::new() }
 }

@@ -19,7 +19,7 @@ pub struct Cli {
 pub enum Action {
     /// Measure Annulus, etcd, Redis and the baselines in turn, and print medians and ratios
     Compare(Compare),
-    /// Offer three nodes five times their peak load, and fail if a bound is violated
+    /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
     Overload(Overload),
     /// Run the server for the `echo` and `stream` baselines
     #[command(hide = true)]

@@ -21,10 +21,10 @@ pub const VALUE_BYTES: usize = 100;
 pub const CONNECTIONS: usize = 3;
 /// Concurrent writes while the keys are preloaded.
 const FILL_IN_FLIGHT: usize = 256;
-/// Short, because preloading has already warmed the system up.
+/// The warm-up is short, because preloading the keys has already warmed up the system.
 const WARM_UP: Duration = Duration::from_millis(200);
 
-/// A row of the tables.
+/// A measured system and client mode. Each is one row of the result tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subject {
@@ -75,14 +75,13 @@ pub struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Creates a key space for a newly started system.
     pub fn space(&self) -> Arc<Space> {
         Arc::new(Space::new("bench:", KEYS, VALUE_BYTES, &self.env.random))
     }
 
     /// Writes all keys, so that reads find them.
     pub async fn fill<T: Target>(&self, target: &T, space: &Space) -> Result<()> {
-        fill(target, space, FILL_IN_FLIGHT).await.context("preloading the keys")
+        fill(target, space, FILL_IN_FLIGHT).await.context("cannot preload the keys")
     }
 
     /// Measures one workload at each concurrency level.
@@ -104,7 +103,7 @@ impl Round<'_> {
                 length: self.args.length(),
                 seed: u64::from(self.number),
             };
-            // An interrupt cancels the whole comparison instead.
+            // This run needs no interrupt signal, because an interrupt cancels the whole comparison.
             let never = std::future::pending();
             let driven = drive(&self.env, target.clone(), space, &plan, meter, never, |_| {});
             let report = Report::new(&plan, &Box::pin(driven).await?);
@@ -217,5 +216,5 @@ pub async fn interrupted() -> &'static str {
 #[expect(clippy::disallowed_methods, reason = "benchmark output, not product data")]
 fn write_json(path: &Path, results: &Results) -> Result<()> {
     let text = serde_json::to_vec_pretty(results)?;
-    std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

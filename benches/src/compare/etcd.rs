@@ -137,7 +137,7 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
     let mut dir = WorkDir::new("etcd")?;
     let measured = Box::pin(run_in(round, &dir)).await;
     if measured.is_err() {
-        // Keep the logs for diagnosis.
+        // Keep the directory, so that the server logs can explain the failure.
         dir.keep();
     }
     measured

@@ -12,7 +12,7 @@ use tokio::process::Command;
 const TMPFS: u64 = 0x0102_1994;
 /// How long a server may take to start responding.
 pub const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Enough for one connection per operation in flight.
+/// The required open file limit. It allows one connection per operation in flight.
 const FILES_NEEDED: u64 = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -44,7 +44,7 @@ impl std::fmt::Display for Host {
     }
 }
 
-/// The value of the first line `name : value`.
+/// Returns the value from the first line of the form `name : value`.
 fn field(text: &str, name: &str) -> Option<String> {
     let mut pairs = text.lines().filter_map(|line| line.split_once(':'));
     pairs.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
@@ -63,7 +63,7 @@ pub fn prepare() -> Result<()> {
     );
     let dir = std::env::temp_dir();
     let system = rustix::fs::statfs(&dir)
-        .with_context(|| format!("inspecting the temporary directory {}", dir.display()))?;
+        .with_context(|| format!("cannot inspect the temporary directory {}", dir.display()))?;
     ensure!(
         system.f_type as u64 != TMPFS,
         "{} is on tmpfs, where fsync is free; set TMPDIR to a directory on a disk",
@@ -73,7 +73,7 @@ pub fn prepare() -> Result<()> {
     if current.is_some_and(|current| current < FILES_NEEDED) {
         let wanted = maximum.map_or(FILES_NEEDED, |hard_limit| hard_limit.min(FILES_NEEDED));
         let limit = Rlimit { current: Some(wanted), maximum };
-        setrlimit(Resource::Nofile, limit).context("raising the open file limit")?;
+        setrlimit(Resource::Nofile, limit).context("cannot raise the open file limit")?;
     }
     Ok(())
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_fields_are_parsed() {
+    fn fields_of_proc_files_are_parsed_by_name() {
         let text =
             "processor\t: 0\nmodel name\t: A: fast\nmodel name\t: B\nMemTotal:       2048 kB\n";
         assert_eq!(field(text, "model name").as_deref(), Some("A: fast"));

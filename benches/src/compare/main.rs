@@ -45,5 +45,5 @@ fn main() -> ExitCode {
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
     let built = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    built.context("starting the async runtime")
+    built.context("cannot start the async runtime")
 }

@@ -43,7 +43,7 @@ const COLUMNS: usize = 80;
 const READ_CONCURRENCY: usize = 4;
 
 const MIN_GOODPUT_PERCENT: f64 = 90.0;
-/// Per node, above idle.
+/// The maximum memory that a node may use under overload, in addition to its idle memory.
 const MAX_MEMORY_GROWTH_MIB: u64 = 256;
 /// The minimum rate that must reach the nodes, as a multiple of the peak rate.
 const MIN_SENT_FACTOR: f64 = 4.0;
@@ -82,7 +82,7 @@ fn two_cores() -> Result<(usize, usize)> {
 
 #[cfg(target_os = "linux")]
 fn two_cores() -> Result<(usize, usize)> {
-    let allowed = sched_getaffinity(None).context("reading the CPU affinity of this process")?;
+    let allowed = sched_getaffinity(None).context("cannot read the CPU affinity")?;
     let mut cores = (0..CpuSet::MAX_CPU).filter(|core| allowed.is_set(*core));
     cores
         .next()
@@ -95,7 +95,7 @@ fn two_cores() -> Result<(usize, usize)> {
 fn pin(core: usize) -> Result<()> {
     let mut cores = CpuSet::new();
     cores.set(core);
-    sched_setaffinity(None, &cores).with_context(|| format!("pinning a thread to core {core}"))
+    sched_setaffinity(None, &cores).with_context(|| format!("cannot pin a thread to core {core}"))
 }
 
 /// Counts `Overloaded` errors that do not guarantee that the write was not applied.
@@ -143,7 +143,7 @@ impl Bench {
             length,
             seed: 1,
         };
-        // An interrupt cancels the whole benchmark instead.
+        // This run needs no interrupt signal, because an interrupt cancels the whole benchmark.
         let never = std::future::pending();
         let target = self.target.clone();
         let driven = drive(&self.env, target, space, &plan, &self.meter, never, |_| {});
@@ -171,7 +171,7 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
         println!("{in_flight} in flight: {:.0} puts/s", report.throughput);
         peak = peak.max(report.throughput);
     }
-    ensure!(peak > 0.0, "no write succeeded in a closed loop");
+    ensure!(peak > 0.0, "cannot measure the peak rate, because no write succeeded");
 
     let before = bench.meter.read(&bench.env).await;
     let space = bench.space("overload:");
@@ -194,7 +194,7 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
         elections(&before, &after)?,
         none(
             bench.target.ambiguous.load(Ordering::Relaxed),
-            "Overloaded errors without \"not applied\"",
+            "`Overloaded` errors that may have been applied",
         ),
         none(wrong.len() as u64, &format!("of {checked} keys contradict the reply to their write")),
     ];
@@ -209,7 +209,7 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
     Ok(())
 }
 
-/// A bound, and whether it holds.
+/// One pass criterion of the benchmark, and whether it was met.
 #[derive(Debug, PartialEq, Eq)]
 struct Verdict {
     holds: bool,
@@ -231,7 +231,7 @@ fn memory(nodes: &Nodes, name: &str) -> Result<Vec<u64>> {
     let of = |node| {
         let id = nodes.process_id(node).with_context(|| format!("node {node} is not running"))?;
         let status = std::fs::read_to_string(format!("/proc/{id}/status"))
-            .with_context(|| format!("reading the memory usage of node {node}"))?;
+            .with_context(|| format!("cannot read the memory usage of node {node}"))?;
         kib(&status, name).with_context(|| format!("the process status has no {name} field"))
     };
     nodes.nodes().map(of).collect()
@@ -259,7 +259,7 @@ fn sent(peak: f64, report: &Report) -> Verdict {
 
 fn elections(before: &Reading, after: &Reading) -> Result<Verdict> {
     let terms =
-        *spent(before, after).get(&Count::Terms).context("the nodes do not report their terms")?;
+        *spent(before, after).get(&Count::Terms).context("the nodes report no Raft terms")?;
     Ok(none(terms, "elections"))
 }
 
@@ -282,7 +282,7 @@ async fn read_back(client: &Client, space: &Space) -> Result<(u64, Vec<String>)>
         anyhow::Ok(wrong.collect::<Vec<String>>())
     });
     let answers = stream::iter(requests).buffer_unordered(READ_CONCURRENCY);
-    let wrong: Vec<Vec<String>> = answers.try_collect().await.context("reading the keys back")?;
+    let wrong: Vec<Vec<String>> = answers.try_collect().await.context("cannot read back keys")?;
     Ok((touched.len() as u64, wrong.concat()))
 }
 
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_bound_applies_to_the_largest_growth() {
+    fn memory_limit_applies_to_the_node_that_grew_most() {
         let mib = 1_024;
         let idle = [40 * mib, 50 * mib];
         for (peaks, holds) in [([296 * mib, 60 * mib], true), ([50 * mib, 307 * mib], false)] {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_bound_fails_on_any_occurrence() {
+    fn check_that_requires_zero_events_fails_on_a_nonzero_count() {
         assert!(none(0, "elections").holds);
         assert_eq!(none(2, "elections").text, "2 elections; required: none");
         assert!(!none(2, "elections").holds);

@@ -73,7 +73,6 @@ fn broken(error: &dyn std::fmt::Display) -> Failure {
     Failure { kind: "Broken", may_have_applied: MayHaveApplied::Unknown, text }
 }
 
-/// One connection per operation in flight.
 #[derive(Clone)]
 struct Pooled {
     network: Arc<dyn Network>,
@@ -113,7 +112,6 @@ struct Operation {
     done: oneshot::Sender<Result<Found, Failure>>,
 }
 
-/// One connection per master.
 #[derive(Clone)]
 struct Pipelined(Arc<Vec<mpsc::Sender<Operation>>>);
 
@@ -147,7 +145,7 @@ async fn run_connection(mut connection: Connection, mut operations: mpsc::Receiv
         if group.iter().any(|operation| operation.value.is_some()) {
             connection.add(&[b"WAIT", b"1", b"0"]);
         }
-        // Waiters see the error when their channel closes.
+        // Returning drops the reply channels, which fails the waiting operations.
         if connection.exchange(&mut replies).await.is_err() {
             return;
         }
@@ -157,7 +155,7 @@ async fn run_connection(mut connection: Connection, mut operations: mpsc::Receiv
                 Some(_) => wait.clone().and_then(|()| found(reply)),
                 None => found(reply),
             };
-            // The worker may have been stopped.
+            // Sending fails only if the waiting worker was cancelled.
             let _ = operation.done.send(outcome);
         }
     }
@@ -183,7 +181,7 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
     let mut dir = WorkDir::new("redis")?;
     let measured = Box::pin(run_in(round, &dir)).await;
     if measured.is_err() {
-        // Keep the logs for diagnosis.
+        // Keep the directory, so that the server logs can explain the failure.
         dir.keep();
     }
     measured

@@ -49,7 +49,7 @@ impl Connection {
         self.add(&words);
         let mut replies = Vec::new();
         self.exchange(&mut replies).await?;
-        replies.pop().ok_or_else(|| invalid("no reply"))
+        replies.pop().ok_or_else(|| invalid("Redis sent no reply"))
     }
 }
 

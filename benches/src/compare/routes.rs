@@ -8,7 +8,7 @@ use annulus_types::{ShardRoute, token_of};
 use anyhow::{Context as _, Result};
 use tonic::transport::{Channel, Endpoint};
 
-/// The number of token slices when keys may go to any connection.
+/// The number of key hash ranges to spread over the connections to a single server.
 const SLICES: usize = 128;
 
 /// Connects with the same window sizes as the client library.
@@ -16,10 +16,10 @@ pub async fn connect(addr: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
         .initial_stream_window_size(CLIENT_WINDOW_BYTES)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES);
-    endpoint.connect().await.with_context(|| format!("connecting to {addr}"))
+    endpoint.connect().await.with_context(|| format!("cannot connect to {addr}"))
 }
 
-/// Maps each token slice to an address.
+/// Maps each range of key hashes to a server address.
 #[derive(Clone, Debug)]
 pub struct Routes {
     pub addrs: Vec<String>,
@@ -33,14 +33,14 @@ impl Routes {
         Self { addrs: vec![addr.to_owned(); connections], addr_indexes }
     }
 
-    /// Waits until every group is led by its home, and routes keys to those leaders. Later leader changes are not
-    /// followed.
+    /// Waits until every group has its preferred leader, and routes keys to those leaders. Ignores later leader
+    /// changes.
     pub async fn to_leaders(nodes: &Nodes, client: &Client) -> Result<Self> {
         nodes.wait_homes(client).await?;
         let homes_lead = |table: &RoutingTable| {
             table.groups.iter().all(|group| group.leader == Some(group.home))
         };
-        wait_until("the routing table names every home as leader", READY, || async {
+        wait_until("all routes point to the preferred leaders", READY, || async {
             client.routes().await.is_ok_and(|table| homes_lead(&table))
         })
         .await?;
@@ -57,7 +57,7 @@ impl Routes {
         Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), addr_indexes })
     }
 
-    /// The index in `addrs` for `key`.
+    /// Returns the index in `addrs` of the server for `key`.
     pub fn index_of(&self, key: &[u8]) -> usize {
         self.addr_indexes[token_of(key).slice(self.addr_indexes.len() as u32) as usize]
     }

@@ -63,7 +63,7 @@ impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
                     for answer in reply.answers {
                         let waiter = waiting.as_mut().and_then(|all| all.remove(&answer.id));
                         if let (Some(waiter), Some(answer)) = (waiter, answer.answer) {
-                            // The worker may have been stopped.
+                            // Sending fails only if the waiting worker was cancelled.
                             let _ = waiter.send(answer);
                         }
                     }

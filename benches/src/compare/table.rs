@@ -158,7 +158,7 @@ fn markdown(rows: &[Vec<String>]) -> String {
     let mut table = Builder::from_iter(rows).build();
     table.with(Style::markdown()).with(Alignment::right());
     table.modify(Columns::one(1), Alignment::left());
-    // `tabled` writes no Markdown alignment markers. Add one to every column, then remove the second.
+    // `tabled` writes no Markdown alignment markers. Right-align every column, then undo that for the second.
     let text = format!("{table}\n").replace("|-", "| ").replace("--|", ": |");
     text.replacen(": |", "- |", 2).replacen("- |", ": |", 1)
 }
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn table_has_medians_and_ratios_to_other_systems() {
+    fn table_shows_medians_and_ratios_to_other_systems() {
         let samples = [
             sample(1, Subject::Annulus, 3_000, 0),
             sample(1, Subject::Etcd, 500, 0),

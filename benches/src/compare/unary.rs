@@ -19,7 +19,7 @@ use crate::routes::{Routes, connect};
 pub struct Unary<const KEEPS_VALUES: bool> {
     routes: Arc<Routes>,
     connections: Arc<Vec<KvClient<Channel>>>,
-    /// The offset from the leader's index to the node that is called.
+    /// Added to the leader's index to choose the node to call: 0 for the leader, 1 for a node that must forward.
     leader_offset: usize,
 }
 

@@ -80,7 +80,7 @@ async fn run(store: &MockStore, plan: &Plan) -> Outcome {
 }
 
 #[tokio::test]
-async fn correct_store_passes_every_workload() {
+async fn correct_store_causes_no_violations_in_any_workload() {
     for workload in [Workload::A, Workload::B, Workload::C, Workload::D, Workload::F, Workload::Put]
     {
         let store = MockStore::default();
@@ -102,7 +102,7 @@ async fn lost_writes_are_detected() {
 }
 
 #[tokio::test]
-async fn rejections_are_counted_and_applied_ones_are_violations() {
+async fn rejected_writes_are_counted_and_are_violations_if_applied() {
     for applies_rejected in [false, true] {
         let store =
             MockStore(Arc::new(Inner { rejects_every: 7, applies_rejected, ..Inner::default() }));

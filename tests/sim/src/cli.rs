@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_valid_arguments_and_rejects_the_rest() {
+    fn valid_arguments_are_parsed_and_invalid_ones_are_rejected() {
         let args = parse(&["--seed", "7", "--trace"]).unwrap();
         assert_eq!((args.first, args.end, args.prints), (7, 8, true));
         assert_eq!(args.active, Options::ACTIVE);

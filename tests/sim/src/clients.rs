@@ -27,7 +27,6 @@ use crate::world::World;
 mod counter;
 mod ttl_key;
 
-/// Deadline of one operation.
 const OP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for connecting to the cluster, even during faults.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,7 +39,7 @@ pub(crate) struct Client {
     id: u64,
     random: Random,
     library: Library,
-    /// The number and version that this client last observed for each key.
+    /// For each key, the numeric value and version that this client last observed.
     seen: BTreeMap<u64, (u64, Revision)>,
     ttl_key: Option<ttl_key::TtlKey>,
     written: u64,
@@ -102,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Performs one random operation on a register.
+    /// Performs one random operation on a register, which is a key whose history is checked for linearizability.
     async fn register_op(&mut self) {
         let index = self.random.below(self.world.plan.keys);
         let known = self.seen.get(&index).copied();
@@ -200,7 +199,6 @@ impl Client {
     }
 }
 
-/// Converts a result into an outcome for the history.
 fn outcome_of(call: Call, result: &OpResult) -> Outcome {
     match (call, result) {
         (_, OpResult::Failed) => Outcome::Failed,

@@ -84,7 +84,7 @@ impl EngineDisk {
     }
 }
 
-/// One process's handle to an [`EngineDisk`].
+/// The storage engine as one process sees it: a handle to the machine's [`EngineDisk`].
 struct EngineHandle {
     state: Arc<Mutex<State>>,
     process: u64,

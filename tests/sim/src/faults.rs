@@ -147,7 +147,7 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
     let before = batches();
     machine.fail_next_log_sync();
     let stopped = tokio::time::timeout(STOP_TIMEOUT, process.env.tasks.stop_requested()).await;
-    // Every batch is synced and the first sync fails, so no further batch may complete.
+    // The log syncs every batch and the next sync fails, so a batch that completed since then is a violation.
     let made_progress = before.is_some() && batches() > before;
     if !world.end_process(node, Some(&process), Exit::Kill) {
         return;
@@ -158,7 +158,7 @@ async fn fail_sync(world: &Arc<World>, node: NodeId, down_ms: u64) {
     restart(world, node, down_ms).await;
 }
 
-/// Starts a transfer and holds the target's messages once the leader revokes its lease, to delay the vote requests.
+/// Starts a leadership transfer, and delays the target's vote requests once the leader has revoked its lease.
 async fn stall_transfer(world: &Arc<World>, group: GroupId, to: NodeId, for_ms: u64) {
     let leader = world.processes().into_iter().find_map(|process| {
         let replica = process.group(group).filter(|replica| replica.status().lease_valid)?;

@@ -34,9 +34,9 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Deadline of each final read, including the wait for a leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time allowed for all TTL keys to expire. An idle group advances its time every 10 s.
+/// Time allowed for all TTL keys to expire. An idle group advances its replicated clock only every 10 s.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time allowed for all replicas to apply all entries.
+/// Time allowed for all replicas to apply all log entries.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Length of the node-local prefix of a data key.
@@ -80,7 +80,7 @@ async fn await_idle(world: &Arc<World>) {
         let pending_work = if world.operator_done() {
             idle::pending_work(world)
         } else {
-            Some("the operator has steps left".to_owned())
+            Some("the simulated operator has not finished its steps".to_owned())
         };
         let Some(detail) = pending_work else { break };
         if Instant::now() >= deadline {
@@ -116,7 +116,7 @@ async fn await_idle(world: &Arc<World>) {
     }
 }
 
-/// Reads the final value of every key. These reads end the history.
+/// Reads the final value of every key. These reads are the last operations in the checked history.
 async fn read_every_key(world: &Arc<World>) {
     let id = world.plan.clients + 1;
     let reader = Client::connect(Arc::clone(world), id, Random::seeded(id)).await;
@@ -230,7 +230,7 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
         let rows =
             rows.into_iter().map(|(key, value)| (key.slice(PREFIX_BYTES.min(key.len())..), value));
         let mut record = engine.rows(key::record_range(id, shard.id), usize::MAX)?;
-        // The head row contains the node-local prefix, so it is compared separately.
+        // The shard's metadata row contains the node-local key prefix, so it is compared separately.
         record.retain(|(row, _)| *row != key::record(id, shard.id, 0, &[]));
         let head = ShardHead { prefix: Prefix(0), ..head };
         shards.insert(shard.id, ShardCopy { head, rows: rows.collect(), record });

@@ -15,7 +15,7 @@ use annulus_types::{GroupId, ReplicaId};
 use crate::process::Process;
 use crate::world::World;
 
-/// Returns the process and manager that lead the manager group with a valid lease.
+/// Returns the manager group's leader, as its process and manager, if it holds a valid lease.
 pub(crate) fn manager(world: &World) -> Option<(Arc<Process>, Arc<Manager>)> {
     let leads = |process: &Arc<Process>| {
         let group = process.group(GroupId::MANAGER)?;

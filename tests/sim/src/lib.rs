@@ -115,13 +115,12 @@ impl Options {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Operations that got a definite reply.
+    /// Operations that got a successful reply or a version mismatch.
     pub answered: u64,
     /// Operations that were definitely not applied.
     pub failed: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Faults injected.
     pub faults: u64,
     /// Moves completed by the manager.
     pub moves: u64,

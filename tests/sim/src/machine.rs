@@ -45,7 +45,7 @@ struct Slot {
     is_in_service: bool,
     boots: u64,
     wipes: u64,
-    /// A fault is about to kill the process, so it is allowed to stop on its own.
+    /// An injected fault is about to kill the process, so stopping early is not a violation.
     is_doomed: bool,
 }
 
@@ -105,7 +105,7 @@ impl Machine {
         self.engine.wipe();
     }
 
-    /// Starts a boot. Returns `None` if a process is already running or the machine is out of service.
+    /// Begins starting a process. Returns `None` if one is already running or the machine is out of service.
     pub(crate) fn begin_boot(&self) -> Option<Boot> {
         let mut slot = self.slot.lock();
         if slot.process.is_some() || !slot.is_in_service {
@@ -118,7 +118,7 @@ impl Machine {
         Some(Boot { count, wipes })
     }
 
-    /// Installs the process. Must be called in the same simulation step as [`Machine::begin_boot`].
+    /// Makes `process` the current one. Must be called in the same simulation step as [`Machine::begin_boot`].
     pub(crate) fn run(&self, process: Arc<Process>) {
         let mut slot = self.slot.lock();
         slot.is_doomed = false;

@@ -20,7 +20,7 @@ use crate::process::Process;
 use crate::world::World;
 
 const TICK: Duration = Duration::from_millis(20);
-/// Counters are traced once per this many samples.
+/// Disk and log statistics are added to the trace once per this many samples.
 const SAMPLES_PER_COUNTER_LINE: u64 = 25;
 
 /// Runs until the task is aborted.
@@ -156,7 +156,7 @@ fn check_members(world: &World, seen: &[Sample]) -> Vec<Violation> {
     violations
 }
 
-/// Traces the manager's decisions after `last_traced`, the last one traced.
+/// Adds the manager's decisions that are newer than `last_traced` to the trace.
 fn trace_decisions(world: &World, last_traced: &mut Option<v1::Decision>) {
     let Some(state) = idle::manager(world).and_then(|(_, manager)| manager.state().ok()) else {
         return;

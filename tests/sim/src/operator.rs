@@ -110,7 +110,7 @@ async fn replace_manager(world: &Arc<World>, coordinators: usize) {
     }
 }
 
-/// Asks one node to coordinate an adoption.
+/// Asks one node to create a new manager for the existing nodes (an adoption).
 async fn request_adoption(
     world: &World,
     coordinator: &str,
@@ -130,7 +130,7 @@ async fn request_adoption(
 /// Whether all nodes are healthy and no work is in progress that only the manager knows about.
 fn may_be_replaced(world: &World, state: &v1::ManagerState) -> bool {
     let processes = world.processes();
-    // A node whose disk is about to fail could not store the new era, so the adoption would fail halfway.
+    // A node whose disk is about to fail could not store the new manager's epoch, so adoption would fail halfway.
     let is_available =
         |process: &Arc<Process>| process.host().is_some() && !process.is_exiting(world);
     processes.len() == world.node_ids().len()

@@ -34,7 +34,7 @@ impl fmt::Display for Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachinePlan {
     pub(crate) node: NodeId,
-    /// Clock rate in thousandths. The safety rules tolerate a ratio of 4/3 between two clocks.
+    /// Clock speed in thousandths of the normal rate. The safety rules tolerate a ratio of 4/3 between two clocks.
     pub(crate) clock_per_mille: u64,
     /// Duration of one log write and sync.
     pub(crate) sync_ms: Span,
@@ -106,7 +106,6 @@ impl fmt::Display for Fault {
     }
 }
 
-/// An action of the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Adds a node to the cluster.
@@ -115,7 +114,7 @@ pub(crate) enum Step {
     Drain { node: NodeId },
     /// Wipes a node's data directory and restarts the node under the same id.
     Wipe { node: NodeId, down_ms: u64 },
-    /// Replaces the manager by adoption. With `rivals`, two nodes start an adoption at once, and one must win.
+    /// Replaces the manager with a new one. With `rivals`, two nodes try this at once, and one must win.
     Replace { rivals: bool },
 }
 
@@ -138,7 +137,7 @@ pub(crate) struct Plan {
     pub(crate) size: Size,
     pub(crate) shards: u32,
     pub(crate) latency_ms: Span,
-    /// In node id order.
+    /// The settings of each machine, in node id order.
     pub(crate) machines: Vec<MachinePlan>,
     pub(crate) clients: u64,
     pub(crate) keys: u64,
@@ -148,14 +147,14 @@ pub(crate) struct Plan {
     pub(crate) think_ms: Span,
     /// Operator steps, sorted by their start time in milliseconds since the clients started.
     pub(crate) steps: Vec<(u64, Step)>,
-    /// Faults, timed and sorted like `steps`.
+    /// Faults, sorted by their start time in milliseconds since the clients started.
     pub(crate) faults: Vec<(u64, Fault)>,
     /// Whether the cluster upgrades to the newest state machine version once all nodes are up (W8).
     pub(crate) upgrades_version: bool,
     pub(crate) captures_traffic: bool,
 }
 
-/// Size of values that exceed one piece of a peer envelope, or a small log segment.
+/// Size of large values, which exceed one chunk of a message between nodes, or a small log segment.
 pub(crate) const LARGE_BYTES: Span = Span { min: 50_000, max: 90_000 };
 /// One value in this many is large.
 pub(crate) const LARGE_ODDS: u64 = 30;
@@ -295,7 +294,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
     let how = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
     let down_ms = Span { min: 50, max: 2500 }.draw(random);
     let for_ms = Span { min: 100, max: 2500 }.draw(random);
-    // Larger groups get more transfers: they can elect a leader without the target and a second voter.
+    // Stall more leadership transfers in larger groups, which can elect a leader without two of their voters.
     let transfers = 2 * u64::from(size.voters.saturating_sub(2));
     match random.below(16 + transfers) {
         0..=2 => Fault::Kill { node, down_ms },
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_ordered_and_never_wipe_the_drained_node() {
+    fn operator_steps_are_ordered_and_never_wipe_the_drained_node() {
         for seed in 0..100 {
             let steps = plan(seed).steps;
             assert!(steps.windows(2).all(|pair| pair[0].0 < pair[1].0));
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_kind_is_drawn_with_valid_nodes() {
+    fn plans_contain_every_kind_of_fault_and_name_only_valid_nodes() {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..100 {
             let faults = plan(seed).faults;

@@ -30,13 +30,13 @@ use crate::routes::{CLIENT_PORT, HTTP_PORT, PEER_PORT, host_of};
 use crate::trace::Trace;
 use crate::world::World;
 
-/// Kept small, so that entries have to be read back from disk.
+/// The size of the log's in-memory cache. It is small, so that entries have to be read back from disk.
 const LOG_TAIL_BYTES: usize = 64 << 10;
-/// In bytes per second. Kept low, so that even small snapshots are throttled.
+/// The snapshot rate limit in bytes per second. It is low, so that even small snapshots are throttled.
 const SNAPSHOT_RATE: u64 = 64 << 10;
-/// Kept short, so that verification overlaps with faults.
+/// The interval between comparisons of replica digests. It is short, so that they overlap with faults.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum that a node allows.
+/// The log's disk budget in segments. This is the minimum that a node allows.
 const SEGMENTS_PER_BUDGET: u64 = 4;
 /// The wall clock time at the start of a run.
 const WALL_START_MS: u64 = 1_700_000_000_000;
@@ -94,7 +94,7 @@ impl Process {
         let others = world.plan.size.initial_node_ids().filter(|other| *other != self.id);
         Options {
             node_id: self.id,
-            // A new path hides the data of previous incarnations.
+            // Each wipe switches to a new path, so the node starts with an empty data directory.
             data_dir: PathBuf::from(format!("/data-{}", self.boot.wipes)),
             listen: at(CLIENT_PORT),
             peer_listen: at(PEER_PORT),
@@ -151,7 +151,7 @@ impl Process {
     }
 }
 
-/// Runs the log's writer in a task.
+/// Runs the write-ahead log's write loop in a task instead of a thread.
 struct LogTask {
     machine: Arc<Machine>,
     trace: Trace,

@@ -24,7 +24,7 @@ pub(crate) enum Request {
     Delete,
 }
 
-/// A definite reply to a [`Request`].
+/// A reply that tells the client the outcome of its [`Request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// A read's result: the value's number and version, and the shard revision that was read.
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_round_trip_their_number_and_are_padded() {
+    fn padded_value_still_yields_its_number() {
         for (number, bytes, length) in [(7, 0, 2), (7, 12, 12), (123_456, 3, 7)] {
             let body = body_of(number, bytes);
             assert_eq!((number_of(&body), body.len()), (Some(number), length));

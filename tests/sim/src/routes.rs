@@ -12,7 +12,6 @@ pub(crate) const CLIENT_PORT: u16 = 7400;
 pub(crate) const PEER_PORT: u16 = 7401;
 pub(crate) const HTTP_PORT: u16 = 7402;
 
-/// A group and the shards that it hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupRoute {
     pub(crate) id: GroupId,

@@ -20,7 +20,6 @@ use crate::wire::{Described, Party, Tap};
 use crate::world::World;
 use crate::{idle, run_on_thread};
 
-/// Timeout of every wait in a scenario.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY: &str = "greeting";
 
@@ -90,7 +89,7 @@ async fn put(world: &World) -> anyhow::Result<String> {
     settle(world).await?;
     let endpoints = Size::DEFAULT.initial_node_ids().map(client_addr);
     let library = Library::builder().endpoints(endpoints).env(world.env()).connect().await?;
-    // The first write opens the client's writer.
+    // The first write also opens the client's writer (session), which the trace should not show.
     library.put(KEY, "hello").await?;
     let routes = world.routes();
     let shard = routes.shard_of(token_of(KEY.as_bytes()));

@@ -24,7 +24,7 @@ pub(crate) struct Message {
     pub(crate) at_us: u64,
     pub(crate) from: IpAddr,
     pub(crate) to: IpAddr,
-    /// The tap's connection index and the HTTP/2 stream id.
+    /// Identifies the gRPC call: the index of its connection, and its HTTP/2 stream id.
     call: (usize, u32),
     /// The gRPC method path.
     path: String,

@@ -62,10 +62,10 @@ pub(crate) struct Observations {
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    /// Set after bootstrap.
+    /// The mapping of shards to groups. Set after bootstrap.
     pub(crate) routes: OnceLock<Routes>,
     pub(crate) net: SimWorld,
-    /// Set if the plan captures network traffic.
+    /// The recorder of network traffic, if the plan asks for one.
     pub(crate) tap: Option<Tap>,
     pub(crate) clock: Clock,
     pub(crate) trace: Trace,

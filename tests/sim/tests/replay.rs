@@ -27,7 +27,7 @@ fn trace_of_process(seed: u64) -> String {
 /// Asserts that two traces are equal, and reports the first differing line.
 fn assert_equal(one: &str, two: &str) {
     for (number, (left, right)) in one.lines().zip(two.lines()).enumerate() {
-        assert_eq!(left, right, "line {}", number + 1);
+        assert_eq!(left, right, "the traces differ at line {}", number + 1);
     }
     assert_eq!(one, two, "one trace is a prefix of the other");
 }
@@ -53,7 +53,7 @@ fn trace_is_determined_by_the_seed() {
 }
 
 #[test]
-fn short_runs_under_faults_pass() {
+fn short_runs_under_faults_violate_no_invariant() {
     for seed in [1, 2] {
         let active = Duration::from_secs(4);
         let options = Options { active, ..Options::new(seed) };
@@ -66,7 +66,7 @@ fn short_runs_under_faults_pass() {
 }
 
 #[test]
-fn five_voters_survive_stalled_transfers() {
+fn group_of_five_voters_stays_safe_when_leadership_transfers_stall() {
     let options = Options { active: Duration::from_secs(3), voters: 5, ..Options::new(100) };
     let report = run(&options).expect("the simulation runs");
     assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, options.replay());

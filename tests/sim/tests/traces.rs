@@ -21,11 +21,11 @@ fn compare(name: &str) {
 }
 
 #[test]
-fn put_matches_golden_trace() {
+fn messages_of_a_put_match_the_golden_trace() {
     compare("put");
 }
 
 #[test]
-fn move_matches_golden_trace() {
+fn messages_of_a_replica_move_match_the_golden_trace() {
     compare("move");
 }

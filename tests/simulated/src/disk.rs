@@ -76,7 +76,7 @@ struct State {
     counters: DiskCounters,
     /// Total size of the visible files, updated incrementally on writes.
     used: u64,
-    /// The limit for `used`.
+    /// The maximum total size of the files, in bytes.
     capacity: u64,
     total: u64,
 }
@@ -97,7 +97,7 @@ enum Step {
 }
 
 impl State {
-    /// Returns whether the step succeeds under the injected faults, and counts it if so.
+    /// Returns whether the disk operation succeeds under the injected faults, and counts it if so.
     fn passes(&mut self, step: Step) -> bool {
         let mut passes = take(&mut self.faults.changes_left);
         match step {
@@ -369,7 +369,7 @@ impl Disk for SimDisk {
 
 struct SimFile {
     disk: SimDisk,
-    /// Locked only while the disk's own lock is held.
+    /// Lock order: take the disk's lock before this one.
     content: Arc<Mutex<Content>>,
     writable: bool,
 }

@@ -66,7 +66,7 @@ pub struct SimWorld(Arc<Mutex<World>>);
 pub struct SimNetwork {
     world: SimWorld,
     host: IpAddr,
-    /// The host's kill count when the process started.
+    /// How often the host had been killed when this process started. A later kill invalidates the handle.
     kills: u64,
 }
 

@@ -26,7 +26,7 @@ pub async fn serve(addr: SocketAddr) -> Result<()> {
         .initial_stream_window_size(CLIENT_WINDOW_BYTES)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES)
         .add_service(KvServer::new(Echo));
-    server.serve(addr).await.with_context(|| format!("serving on {addr}"))
+    server.serve(addr).await.with_context(|| format!("cannot run the echo server on {addr}"))
 }
 
 struct Echo;

@@ -20,7 +20,7 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
     {
         let ports = PortBlock::reserve(1)?;
         let addr = format!("127.0.0.1:{}", ports.client(1));
-        let program = std::env::current_exe().context("locating the current executable")?;
+        let program = std::env::current_exe().context("cannot locate the current executable")?;
         let server = Process::spawn("echo", &program, ["echo", &addr], dir.path())?;
         let meter = Meter { pages: Vec::new(), processes: vec![server.id()] };
         wait_until("the echo server accepts connections", START_TIMEOUT, || async {

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 /// The default size of a log segment.
 const FILE_BYTES: usize = 16 << 20;
 const BLOCK_BYTES: usize = 4_096;
-/// Holds every operation in flight, so that senders never wait.
+/// The queue has room for every operation in flight, so that senders never wait.
 const MAX_QUEUED: usize = annulus_benches::drive::MAX_IN_FLIGHT;
 
 struct Append {
@@ -29,9 +29,10 @@ pub struct Log(mpsc::Sender<Append>);
 
 impl Log {
     pub fn start(env: &Env, dir: &Path) -> Result<Self> {
-        let file = env.disk.open(&dir.join("log"), Open::CreateNew).context("creating the log")?;
-        file.write_all_at(&vec![0; FILE_BYTES], 0).context("pre-filling the log")?;
-        file.sync_data().context("syncing the log")?;
+        let file =
+            env.disk.open(&dir.join("log"), Open::CreateNew).context("cannot create the log")?;
+        file.write_all_at(&vec![0; FILE_BYTES], 0).context("cannot pre-fill the log file")?;
+        file.sync_data().context("cannot sync the log file")?;
         let (queue, appends) = mpsc::channel(MAX_QUEUED);
         env.tasks.spawn_thread("bench log", OnEnd::Ignore, move || run(&*file, appends))?;
         Ok(Self(queue))
@@ -54,7 +55,7 @@ fn run(file: &dyn DiskFile, mut appends: mpsc::Receiver<Append>) {
         let written = append(file, &block, offset);
         offset += block.len();
         for append in batch.drain(..) {
-            // The worker may have been stopped.
+            // Sending fails only if the waiting worker was cancelled.
             let _ = append.done.send(written.as_ref().map_err(ToString::to_string).copied());
         }
     }

@@ -76,8 +76,8 @@ impl Ledger {
             None => "its value is lost",
         };
         let detail = format!(
-            "key {key:?}: {problem}; last acknowledged {value:?} at {last}, found {:?} in a shard \
-             at {}",
+            "key {key:?}: {problem}; acknowledged {value:?} at revision {last}, but found {:?} \
+             at shard revision {}",
             held.value, held.revision
         );
         Some(Violation::new(RULE, detail))
@@ -94,18 +94,18 @@ mod tests {
     }
 
     #[test]
-    fn detects_a_lost_acknowledged_write() {
+    fn lost_acknowledged_write_is_a_violation() {
         let mut ledger = Ledger::default();
         assert!(!is_violation(&ledger, 0, None));
-        assert!(is_violation(&ledger, 1, Some((1, 1))), "never sent");
+        assert!(is_violation(&ledger, 1, Some((1, 1))), "the stored value was never sent");
         ledger.acknowledged("key", Revision(7), Some(70));
         ledger.acknowledged("key", Revision(5), Some(50));
         assert!(!is_violation(&ledger, 9, Some((70, 7))));
-        assert!(is_violation(&ledger, 6, Some((50, 5))), "the shard is behind");
+        assert!(is_violation(&ledger, 6, Some((50, 5))), "the shard lost revisions");
         assert!(is_violation(&ledger, 9, Some((50, 5))), "overwritten by an older write");
-        assert!(is_violation(&ledger, 9, Some((50, 7))), "wrong value");
+        assert!(is_violation(&ledger, 9, Some((50, 7))), "the stored value is wrong");
         assert!(is_violation(&ledger, 9, None), "lost");
-        assert!(is_violation(&ledger, 9, Some((80, 8))), "rejected or never sent");
+        assert!(is_violation(&ledger, 9, Some((80, 8))), "the value was rejected or never sent");
     }
 
     #[test]

@@ -8,23 +8,23 @@ use super::Violation;
 
 const RULE: &str = "W8 no unexpected stops";
 
-/// A process stopped although no fault targeted it.
+/// Reports a process that stopped although no fault was injected into it.
 pub(crate) fn stopped(node: NodeId, reason: &str) -> Violation {
     Violation::new(RULE, format!("node {node} stopped unexpectedly: {reason}"))
 }
 
-/// A process failed to start from its machine's disk.
+/// Reports a process that failed to start from its machine's disk.
 pub(crate) fn did_not_start(node: NodeId, reason: &str) -> Violation {
     Violation::new(RULE, format!("node {node} did not start: {reason}"))
 }
 
-/// Reports a violation if a replica has halted. Call this only for processes that no fault is stopping.
+/// Reports a violation if a replica has halted. Do not call this for a process that an injected fault is killing.
 pub(crate) fn halted(node: NodeId, group: GroupId, reason: Option<&str>) -> Option<Violation> {
     let reason = reason?;
     Some(Violation::new(RULE, format!("group {group} on node {node} has halted: {reason}")))
 }
 
-/// A process kept running after its log failed. L9 forbids acknowledging anything after that.
+/// Reports a process that kept running after a log failure. It must stop, because it can no longer sync writes (L9).
 pub(crate) fn outlived_its_log(node: NodeId) -> Violation {
     Violation::new(RULE, format!("node {node} kept running after its log failed"))
 }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_a_halted_replica() {
+    fn halted_replica_is_a_violation() {
         assert!(halted(NodeId(1), GroupId(2), None).is_none());
         let found = halted(NodeId(1), GroupId(2), Some("apply failed"));
         assert!(found.is_some_and(|found| found.detail.ends_with("has halted: apply failed")));

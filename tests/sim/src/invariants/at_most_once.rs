@@ -80,18 +80,18 @@ mod tests {
     }
 
     #[test]
-    fn detects_impossible_sums() {
+    fn duplicate_decreasing_or_excessive_sums_are_violations() {
         for (sum, is_violation) in [(0, true), (1, false), (2, false), (3, true)] {
             assert_eq!(one_of_two(sum).1.is_some(), is_violation, "{sum}");
         }
         let (mut counters, _) = one_of_two(2);
-        assert!(counters.added("key", 0, 2).is_some(), "the same sum twice");
+        assert!(counters.added("key", 0, 2).is_some(), "two increments returned the same sum");
         assert_eq!(counters.sent("key"), 2);
         assert!(counters.added("key", 2, 1).is_some(), "the sum decreased");
     }
 
     #[test]
-    fn final_value_is_between_acknowledged_and_sent() {
+    fn final_sum_must_lie_between_acknowledged_and_sent_increments() {
         let (mut counters, _) = one_of_two(1);
         for (sum, is_violation) in [(0, true), (1, false), (2, false), (3, true)] {
             assert_eq!(counters.check("key", sum).is_some(), is_violation, "{sum}");

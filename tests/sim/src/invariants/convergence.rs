@@ -12,18 +12,16 @@ use super::Violation;
 
 const RULE: &str = "W8 replicas are equal";
 
-/// One replica's copy of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardCopy {
-    /// The shard's head, with the node-local prefix zeroed.
+    /// The shard's metadata, with the node-local key prefix set to zero.
     pub(crate) head: ShardHead,
     /// Key-value pairs in key order, with the prefix stripped.
     pub(crate) rows: Vec<(Bytes, Bytes)>,
-    /// The other rows of the shard's record, mainly its writer table, in key order.
+    /// The shard's other metadata rows, in key order. Most belong to its table of writers (client sessions).
     pub(crate) record: Vec<(Bytes, Bytes)>,
 }
 
-/// One replica's copy of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupCopy {
     pub(crate) applied: u64,
@@ -35,16 +33,16 @@ impl GroupCopy {
     fn difference(&self, other: &Self) -> Option<String> {
         if (self.applied, self.group_time_ms) != (other.applied, other.group_time_ms) {
             return Some(format!(
-                "applied {} at {} ms and {} at {} ms",
+                "applied index {} at group time {} ms differs from index {} at {} ms",
                 self.applied, self.group_time_ms, other.applied, other.group_time_ms
             ));
         }
         if !self.shards.keys().eq(other.shards.keys()) {
-            return Some("different sets of shards".to_owned());
+            return Some("the replicas host different sets of shards".to_owned());
         }
         for ((shard, one), two) in self.shards.iter().zip(other.shards.values()) {
             if one.head != two.head {
-                return Some(format!("shard {shard}: {:?} and {:?}", one.head, two.head));
+                return Some(format!("shard {shard}: {:?} differs from {:?}", one.head, two.head));
             }
             for (detail, one, two) in
                 [("rows", &one.rows, &two.rows), ("record", &one.record, &two.record)]
@@ -101,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_every_kind_of_difference() {
+    fn any_difference_between_replicas_is_a_violation() {
         let checked =
             |other: GroupCopy| check(GroupId(1), &[(NodeId(1), copy(4, "v")), (NodeId(2), other)]);
         assert_eq!(checked(copy(4, "v")), None);

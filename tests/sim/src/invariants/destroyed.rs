@@ -12,7 +12,7 @@ use super::Violation;
 
 const RULE: &str = "H4 only removed replicas are destroyed";
 
-/// Checks the voters in a leader's membership. `tombstones` returns a node's tombstones, or `None` if it is down.
+/// Checks that no voter was destroyed. `tombstones` returns a node's destroyed replicas, or `None` if it is down.
 pub(crate) fn check<'a>(
     group: GroupId,
     mut voters: impl Iterator<Item = (NodeId, ReplicaId)>,
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_a_voter_with_a_tombstone() {
+    fn destroying_a_current_voter_is_a_violation() {
         let destroyed = BTreeSet::from([StreamId { group: GroupId(1), replica: ReplicaId(12) }]);
         let found = |node: u32, replica: u64| {
             let voters = [(NodeId(1), ReplicaId(11)), (NodeId(node), ReplicaId(replica))];

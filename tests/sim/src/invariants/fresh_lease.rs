@@ -21,7 +21,7 @@ pub(crate) fn check(
     }
     let held = held.map_or_else(|| "nothing".to_owned(), |held| format!("revision {held}"));
     let detail = format!(
-        "shard {shard}: node {node} has a valid lease and holds {held}, but {acknowledged} was acknowledged"
+        "shard {shard}: lease holder {node} has applied {held}, but {acknowledged} was acknowledged"
     );
     Some(Violation::new(RULE, detail))
 }
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_a_stale_lease_holder() {
+    fn lease_holder_that_lacks_an_acknowledged_write_is_a_violation() {
         let checked = |held, acknowledged| {
             check(NodeId(1), ShardId(2), held, Revision(acknowledged)).is_some()
         };

@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_a_stale_read() {
+    fn stale_read_is_a_violation() {
         let operation = |call, at_us, outcome| Operation {
             process: 1,
             key: "key".to_owned(),

@@ -1,4 +1,4 @@
-//! Placement rule 3: in an idle cluster, each node's number of homes and replicas equals its quota.
+//! Placement rule 3: in an idle cluster, each node has exactly its quota of replicas and of preferred leaders (homes).
 //!
 //! Simulated nodes have equal weights and no zones. A drained node has a quota of zero.
 
@@ -11,7 +11,7 @@ use super::Violation;
 
 const RULE: &str = "placement: nodes hold their quotas";
 
-/// The number of homes and replicas on one node.
+/// The number of groups that prefer one node as their leader (homes), and the number of replicas on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) homes: u64,
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_loads_that_differ_from_quotas() {
+    fn load_that_differs_from_the_quota_is_a_violation() {
         assert!(!is_violation(&[(1, 3), (1, 3), (1, 3)], &[1, 2, 3]));
         assert!(is_violation(&[(1, 3), (1, 3), (1, 2)], &[1, 2, 3]));
         assert!(!is_violation(&[(1, 3), (1, 2), (1, 2), (0, 2)], &[1, 2, 3, 4]));

@@ -15,7 +15,7 @@ const RULE: &str = "W1 revisions never decrease";
 #[derive(Default)]
 pub(crate) struct Revisions {
     answered: BTreeMap<ShardId, Revision>,
-    /// Keyed by replica, boot count and shard.
+    /// The last observed revision, by replica, boot count of its node, and shard.
     held: BTreeMap<(ReplicaId, u64, ShardId), Revision>,
 }
 
@@ -40,7 +40,7 @@ impl Revisions {
             return None;
         }
         let detail =
-            format!("shard {shard}: revision {revision} was returned after {min_revision}");
+            format!("shard {shard} returned revision {revision} after revision {min_revision}");
         Some(Violation::new(RULE, detail))
     }
 
@@ -54,7 +54,9 @@ impl Revisions {
     ) -> Option<Violation> {
         let previous = self.held.insert((replica, boot, shard), revision);
         let previous = previous.filter(|previous| *previous > revision)?;
-        let detail = format!("shard {shard} of replica {replica}: {revision} after {previous}");
+        let detail = format!(
+            "shard {shard} of replica {replica} went back from revision {previous} to {revision}"
+        );
         Some(Violation::new(RULE, detail))
     }
 }
@@ -66,7 +68,7 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     #[test]
-    fn detects_a_reply_below_the_floor() {
+    fn reply_with_an_older_revision_than_an_earlier_reply_is_a_violation() {
         let mut revisions = Revisions::default();
         assert_eq!(revisions.min_revision(SHARD), Revision(0));
         assert!(revisions.answered(SHARD, Revision(0), Revision(0), false).is_none());
@@ -76,7 +78,7 @@ mod tests {
         assert!(revisions.answered(SHARD, min_revision, Revision(5), false).is_none());
         assert!(
             revisions.answered(SHARD, min_revision, Revision(5), true).is_some(),
-            "revision used twice"
+            "two writes must not share a revision"
         );
         assert!(revisions.answered(SHARD, min_revision, Revision(4), false).is_some());
         let concurrent = revisions.answered(SHARD, Revision(0), Revision(3), true);
@@ -85,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_regression_only_within_one_boot_of_a_replica() {
+    fn replica_revision_may_decrease_only_across_a_restart() {
         let mut revisions = Revisions::default();
         assert!(revisions.observed(ReplicaId(1), 1, SHARD, Revision(5)).is_none());
         assert!(revisions.observed(ReplicaId(1), 2, SHARD, Revision(1)).is_none());

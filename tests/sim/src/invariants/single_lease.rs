@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_two_lease_holders_in_one_group() {
+    fn two_lease_holders_in_one_group_are_a_violation() {
         let open = |group, node| (GroupId(group), (NodeId(node), 5));
         assert_eq!(holders(&[open(1, 1), open(2, 2), open(3, 1)]).unwrap().len(), 3);
         let both = holders(&[open(1, 1), open(2, 2), open(1, 3)]).unwrap_err();

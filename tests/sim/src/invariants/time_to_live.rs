@@ -1,7 +1,7 @@
 //! W5: a key with a TTL never expires early, and does expire eventually.
 //!
-//! Each key is written and read by a single client. Group time follows the leader's clock, which may run faster than
-//! the simulation's clock.
+//! Each key is written and read by a single client. Expiry uses the group's replicated clock. That follows the leader's
+//! clock, which may run faster than the simulation's clock.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ const RULE: &str = "W5 time to live";
 /// The highest clock rate in any plan, in thousandths of the simulation's clock rate.
 const FASTEST_PER_MILLE: u32 = 1100;
 
-/// Checks a key that was found absent. Its put, with `ttl`, started `since` ago, and no client deleted it.
+/// Checks that a missing key did not expire early. Its put started `since` ago, and no client deleted it.
 pub(crate) fn check_expired(key: &str, ttl: Duration, since: Duration) -> Option<Violation> {
     if since * FASTEST_PER_MILLE / 1000 >= ttl {
         return None;
@@ -24,7 +24,7 @@ pub(crate) fn check_expired(key: &str, ttl: Duration, since: Duration) -> Option
     Some(Violation::new(RULE, detail))
 }
 
-/// A key still exists long after its TTL and after all faults have ended.
+/// Reports a key that still exists long after its TTL and after all faults have ended.
 pub(crate) fn never_expired(key: &str) -> Violation {
     Violation::new(RULE, format!("{key} never expired"))
 }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_only_early_expiry() {
+    fn expiry_is_a_violation_only_if_it_is_early() {
         let ms = Duration::from_millis;
         for (since, is_violation) in
             [(ms(0), true), (ms(900), true), (ms(910), false), (ms(5000), false)]

@@ -11,17 +11,16 @@ use super::Violation;
 
 const RULE: &str = "H3 a move keeps the live voters";
 
-/// Exceeds the manager's failure detection time plus the time that a command can be in flight.
+/// The liveness window. It exceeds the manager's failure detection time plus the time that a command can be in flight.
 const WINDOW_MS: u64 = 10_000;
 
-/// The voters and their liveness, as observed so far.
 #[derive(Default)]
 pub(crate) struct Voters {
     /// For each running replica, the time since which it has appeared in every sample.
     since_ms: BTreeMap<ReplicaId, u64>,
     /// When each replica was last seen running.
     last_ms: BTreeMap<ReplicaId, u64>,
-    /// The index and voters of each group's latest committed, non-joint membership.
+    /// The log index and voters of each group's latest committed, non-joint membership.
     settled: BTreeMap<GroupId, (u64, BTreeSet<ReplicaId>)>,
 }
 
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_moves_to_dead_replicas_and_double_moves() {
+    fn adding_a_dead_voter_or_replacing_two_at_once_is_a_violation() {
         assert!(checked(28_000, 99_000, &[1, 2, 4]).is_none());
         assert!(
             checked(5_000, 29_000, &[1, 2, 4]).is_none(),

@@ -40,7 +40,6 @@ pub(crate) fn short(id: u64) -> u64 {
     id & u64::from(u32::MAX)
 }
 
-/// Describes the messages in order.
 pub(super) fn describe_all(messages: &[Message]) -> Vec<Described> {
     let mut describer = Describer::default();
     let mut described = Vec::new();
@@ -59,11 +58,11 @@ pub(super) fn describe_all(messages: &[Message]) -> Vec<Described> {
 /// The context from earlier messages that is needed to describe later ones.
 #[derive(Default)]
 struct Describer {
-    /// One for each direction of each link.
+    /// Reassembles chunked messages, separately for each direction of each link between nodes.
     assemblers: BTreeMap<((usize, u32), bool), Assembler>,
     /// The group that each command or snapshot call concerns.
     call_groups: BTreeMap<(usize, u32), u64>,
-    /// Heartbeats and appends without entries, whose replies are omitted.
+    /// Identifies heartbeats and appends without log entries, so that their replies can be omitted.
     notices: BTreeSet<((usize, u32), u64)>,
 }
 
@@ -130,7 +129,7 @@ impl Describer {
         }
     }
 
-    /// Returns `None` for envelopes that are omitted from the trace.
+    /// Describes a message between nodes. Returns `None` if it is omitted from the trace.
     fn envelope(
         &mut self,
         link: (usize, u32),

@@ -62,7 +62,7 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// With the default timing multiplied by `scale`.
+    /// Creates a cluster whose default timeouts and intervals are multiplied by `scale`.
     pub fn with_timing(scale: u32) -> Self {
         let default = Timing::default();
         let timing = Timing {
@@ -82,7 +82,7 @@ impl Cluster {
         }
         let client = self.client(1).await;
         until("bootstrap", async || client.init(8, 1, 3).await.is_ok()).await;
-        until("every group is led by its home", async || {
+        until("every group has its preferred leader", async || {
             let table = client.routes().await;
             table.is_ok_and(|table| table.groups.iter().all(|it| it.leader == Some(it.home)))
         })

@@ -18,7 +18,7 @@ async fn nodes_do_not_need_each_others_client_addresses() {
             let put = v1::PutRequest { key: key.clone().into(), ..Default::default() };
             KvClient::new(channel.clone()).put(put).await.unwrap();
         }
-        until("status is complete", async || cluster.sees_all(id, 3).await).await;
+        until("all three nodes are up", async || cluster.sees_all(id, 3).await).await;
         let client = cluster.client(id).await;
         client.admin().settings().await.unwrap();
         for group in &client.routes().await.unwrap().groups {
@@ -31,7 +31,7 @@ async fn nodes_do_not_need_each_others_client_addresses() {
     until("node 4 joins", async || cluster.sees_all(4, 4).await).await;
 }
 
-/// Makes every kind of call while the addresses of nodes 2 and 3 behave as `destination`.
+/// Checks that calls succeed through node 1 while the addresses of nodes 2 and 3 behave as `destination`.
 async fn falls_back(cluster: &Cluster, destination: Destination) {
     for exactly_once in [true, false] {
         let wan = Wan::to(cluster);
@@ -49,17 +49,17 @@ async fn falls_back(cluster: &Cluster, destination: Destination) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_falls_back_when_connections_are_refused() {
+async fn client_uses_another_node_when_connections_are_refused() {
     falls_back(&Cluster::default().start().await, Destination::Refusal).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_falls_back_from_a_black_hole() {
+async fn client_uses_another_node_when_an_address_drops_all_packets() {
     falls_back(&Cluster::default().start().await, Destination::BlackHole).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_falls_back_from_other_services() {
+async fn client_uses_another_node_when_an_address_leads_to_a_different_service() {
     let cluster = Cluster::default().start().await;
     falls_back(&cluster, Destination::Banner("HTTP/1.1 400 Bad Request\r\n\r\n")).await;
     falls_back(&cluster, Destination::Banner("")).await;
@@ -67,7 +67,7 @@ async fn client_falls_back_from_other_services() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_falls_back_from_a_node_outside_the_cluster() {
+async fn client_uses_another_node_when_an_address_leads_outside_the_cluster() {
     let cluster = Cluster::default().start().await;
     cluster.start_node(9, &[]).await;
     falls_back(&cluster, Destination::Address(addr(9))).await;
@@ -76,7 +76,7 @@ async fn client_falls_back_from_a_node_outside_the_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_handles_a_tunnel_on_another_nodes_address() {
+async fn client_works_when_the_address_of_one_node_leads_to_another() {
     let cluster = Cluster::default().start().await;
     falls_back(&cluster, Destination::Address(addr(1))).await;
 
@@ -93,7 +93,7 @@ async fn client_handles_a_tunnel_on_another_nodes_address() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_falls_back_from_an_address_that_stops_working() {
+async fn client_uses_another_node_when_an_address_stops_responding() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     let client = wan.client().connect().await.unwrap();
@@ -104,7 +104,7 @@ async fn client_falls_back_from_an_address_that_stops_working() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_majority_is_still_reported_as_no_quorum() {
+async fn lost_majority_is_reported_as_no_quorum_when_nodes_are_unreachable() {
     let cluster = Cluster::with_timing(1).start().await;
     for id in [2, 3] {
         cluster.freeze(id);
@@ -125,7 +125,7 @@ async fn lost_majority_is_still_reported_as_no_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn address_is_reused_once_it_reaches_the_right_node() {
+async fn client_uses_an_address_again_once_it_leads_to_the_right_node() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     wan.shape().addresses.insert(addr(2), Destination::Address(addr(3)));

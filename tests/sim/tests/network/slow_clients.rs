@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, addr};
 use crate::ms;
 use crate::wan::{Bottleneck, Destination, Wan};
 
-/// A client with a connection to every node and a writer for every key.
+/// Returns a client that has already connected to every node and opened a writer (session) for every key.
 async fn warm_client(cluster: &Cluster, wan: &Wan) -> Client {
     let client = wan.client().connect().await.unwrap();
     for key in &cluster.keys {
@@ -68,7 +68,7 @@ async fn largest_value_crosses_a_low_bandwidth_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn download_may_take_over_thirty_seconds() {
+async fn slow_download_succeeds_even_if_it_takes_over_thirty_seconds() {
     let cluster = Cluster::default().start().await;
     let wan = Wan::to(&cluster);
     let (client, key) = (wan.client().connect().await.unwrap(), &cluster.keys[0]);
@@ -90,7 +90,7 @@ async fn slow_upload_continues_while_other_nodes_respond_quickly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_calls_share_a_throttled_connection() {
+async fn many_concurrent_calls_succeed_on_one_throttled_connection() {
     transfer(Bottleneck::Connection, false, 100, 5_000, 6).await;
 }
 
@@ -114,7 +114,7 @@ async fn slow_link_is_not_reported_as_no_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_is_quick_again_after_a_slow_period() {
+async fn client_fails_over_quickly_after_high_latency_has_ended() {
     let cluster = Cluster::with_timing(1).start().await;
     let wan = Wan::to(&cluster);
     wan.shape().round_trip = ms(1_000);

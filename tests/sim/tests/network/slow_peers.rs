@@ -18,7 +18,7 @@ async fn operates_at(round_trip_ms: u64, scale: u32) {
     };
     serves().await;
     for id in 1..=3 {
-        assert!(cluster.sees_all(id, 3).await, "status at node {id}");
+        assert!(cluster.sees_all(id, 3).await, "node {id} must report three nodes as up");
     }
     let group = client.routes().await.unwrap().groups[0].id;
     client.admin().verify(group.0).await.unwrap();
@@ -37,11 +37,11 @@ async fn operates_at(round_trip_ms: u64, scale: u32) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn default_timing_tolerates_300_ms() {
+async fn default_timeouts_tolerate_a_300_ms_round_trip_between_nodes() {
     Box::pin(operates_at(300, 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn doubled_timing_tolerates_600_ms() {
+async fn doubled_timeouts_tolerate_a_600_ms_round_trip_between_nodes() {
     Box::pin(operates_at(600, 2)).await;
 }

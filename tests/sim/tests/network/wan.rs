@@ -37,15 +37,15 @@ pub enum Bottleneck {
 #[derive(Debug, Default)]
 pub struct Shape {
     pub round_trip: Duration,
-    /// Restricts the latency to this address.
+    /// If set, `round_trip` applies only to this address, and other addresses have no latency.
     pub only: Option<String>,
     pub bytes_per_second: Option<u32>,
     pub bottleneck: Bottleneck,
-    /// Buffers hold 16 KiB instead of a whole transfer.
+    /// Whether the link buffers only 16 KiB instead of a whole transfer.
     pub is_shallow: bool,
     pub addresses: BTreeMap<String, Destination>,
     pub connections: usize,
-    /// This many connections, starting with the first, drop all data.
+    /// The first `dead` connections that the client opened silently drop all data.
     pub dead: usize,
     busy_until: BTreeMap<(String, bool), Instant>,
 }

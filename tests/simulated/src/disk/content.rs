@@ -16,7 +16,7 @@ use annulus_runtime::Random;
 pub(super) const SECTOR: u64 = 512;
 const SECTOR_BYTES: usize = 512;
 
-/// An unsynced sector is written back before being overwritten with a probability of one in this many.
+/// When an unsynced sector is overwritten, its old version reaches the disk with a probability of one in this many.
 const WRITEBACK_ODDS: u64 = 4;
 
 type Sector = [u8; SECTOR_BYTES];
@@ -99,7 +99,7 @@ impl Content {
         }
     }
 
-    /// Like a real kernel, the cache keeps returning data that may never reach the disk.
+    /// Simulates a failed sync. As in a real kernel, reads keep returning cached data that may never reach the disk.
     pub(super) fn fail_sync(&mut self) {
         for sector in self.unsynced.values_mut() {
             sector.sync_failed = true;
@@ -108,7 +108,7 @@ impl Content {
     }
 
     pub(super) fn crash(&mut self, random: &Random) {
-        // Vary the odds per crash. With fixed odds, a large file would never survive or vanish entirely.
+        // Vary the survival odds per crash, or a large file's unsynced sectors would never all survive or all be lost.
         let odds = random.below(5);
         for (index, sector) in std::mem::take(&mut self.unsynced) {
             if random.below(4) < odds {

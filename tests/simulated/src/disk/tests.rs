@@ -12,7 +12,7 @@ use annulus_runtime::disk::{
 };
 use annulus_runtime::random::Random;
 
-/// Enough seeds to observe every outcome with a probability of at least 1 in 40.
+/// Enough seeds to observe every outcome whose probability is at least 1 in 40.
 const SEEDS: u64 = 500;
 
 const SECTOR: usize = 512;
@@ -81,7 +81,7 @@ fn synced_data_survives_every_crash() {
 }
 
 #[test]
-fn unsynced_sectors_survive_atomically() {
+fn each_unsynced_sector_survives_a_crash_entirely_or_not_at_all() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -97,7 +97,7 @@ fn unsynced_sectors_survive_atomically() {
             let (start, end) =
                 (if index == 0 { 100 } else { 0 }, if index == 3 { 100 } else { 512 });
             let new = sector[start];
-            assert!(sector[start..end].iter().all(|byte| *byte == new), "seed {seed}: torn");
+            assert!(sector[start..end].iter().all(|byte| *byte == new), "seed {seed}: torn write");
             assert!(!sector[..start].contains(&true) && !sector[end..].contains(&true));
             outcome.push(new);
         }
@@ -112,7 +112,7 @@ fn unsynced_sectors_survive_atomically() {
 }
 
 #[test]
-fn overwritten_sector_may_survive_in_earlier_version() {
+fn overwritten_sector_may_hold_an_earlier_version_after_a_crash() {
     let mut versions = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -127,7 +127,7 @@ fn overwritten_sector_may_survive_in_earlier_version() {
 }
 
 #[test]
-fn partial_growth_ends_at_sector_boundary_and_holes_read_as_zeros() {
+fn unsynced_growth_is_cut_at_a_sector_boundary_and_lost_sectors_read_as_zeros() {
     let mut lengths = BTreeSet::new();
     let mut holes = 0;
     for seed in 0..SEEDS {
@@ -150,7 +150,7 @@ fn partial_growth_ends_at_sector_boundary_and_holes_read_as_zeros() {
 }
 
 #[test]
-fn successful_sync_does_not_persist_data_of_failed_sync() {
+fn later_sync_does_not_persist_the_data_of_a_failed_sync() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -209,7 +209,7 @@ fn directory_changes_are_durable_only_after_directory_sync() {
 }
 
 #[test]
-fn failed_directory_sync_leaves_entries_uncertain() {
+fn new_file_may_be_lost_in_a_crash_after_a_failed_directory_sync() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -240,7 +240,7 @@ fn synced_directory_can_be_lost_if_parent_is_unsynced() {
 }
 
 #[test]
-fn cross_directory_rename_never_loses_file() {
+fn crash_during_a_rename_across_directories_never_loses_the_file() {
     let mut places = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -320,7 +320,7 @@ fn crash_and_kill_invalidate_handles_and_locks() {
 }
 
 #[test]
-fn kill_neither_loses_nor_persists_data() {
+fn killing_the_process_neither_loses_nor_persists_unsynced_data() {
     let mut survived = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
@@ -335,14 +335,14 @@ fn kill_neither_loses_nor_persists_data() {
 }
 
 #[test]
-fn injected_write_faults_write_a_prefix_and_end_with_process() {
+fn failed_write_stores_a_prefix_and_the_fault_ends_with_the_process() {
     let mut parts = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), b"");
         disk.fail_after_writes(2);
-        open.write_all_at(b"a", 0).expect("first allowed write");
-        open.write_all_at(b"b", 1).expect("second allowed write");
+        open.write_all_at(b"a", 0).expect("the fault allows the first write");
+        open.write_all_at(b"b", 1).expect("the fault allows the second write");
         assert!(open.write_all_at(&[7; 1534], 2).is_err());
         parts.insert(open.len().expect("only writes fail"));
         open.sync_data().expect("only writes fail");
@@ -368,7 +368,7 @@ fn flipped_byte_corrupts_durable_data_only() {
 }
 
 #[test]
-fn space_is_consumed_and_released() {
+fn writes_consume_free_space_and_removing_a_file_releases_it() {
     let disk = disk(1);
     let open = create(&disk, file(), &[1; 100]);
     disk.set_space(50, 1000);
@@ -392,7 +392,7 @@ fn counters_count_successful_operations() {
 }
 
 #[test]
-fn same_seed_gives_same_disk() {
+fn same_seed_gives_the_same_disk_contents_after_a_crash() {
     let run = |seed| {
         let disk = disk(seed);
         let open = create(&disk, file(), &[1; 8 * SECTOR]);

@@ -28,7 +28,7 @@ pub(super) enum Side {
 
 pub(super) struct PathState {
     pub(super) now: Instant,
-    /// Data due by this time has arrived. It is `now`, or the start of the partition.
+    /// Data due by this time has arrived. It equals `now`, or the start of the partition if the path is partitioned.
     pub(super) horizon: Instant,
     pub(super) is_open: bool,
 }

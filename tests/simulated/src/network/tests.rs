@@ -13,7 +13,7 @@ use super::{Cut, SimWorld};
 use annulus_runtime::network::{Network, Stream};
 use annulus_runtime::random::Random;
 
-/// Longer than any delivery that is not blocked.
+/// A timeout that expires only if delivery is blocked.
 const LONG: Duration = Duration::from_secs(60);
 
 fn world(seed: u64) -> SimWorld {
@@ -69,7 +69,7 @@ async fn bytes_arrive_in_order_with_latency() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writer_blocks_when_window_is_full() {
+async fn write_blocks_while_the_send_window_is_full() {
     let (mut near, mut far) = pair(&world(1)).await;
     let sent = vec![7_u8; WINDOW + 1000];
     assert_eq!(near.write(&sent).await.expect("stream is open"), WINDOW);
@@ -123,7 +123,7 @@ async fn one_way_partition_leaves_other_direction_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resetting_partition_breaks_both_ends_and_blocks_connects() {
+async fn partition_with_reset_breaks_open_streams_and_blocks_new_connections() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
     let (mut other, mut served) = {
@@ -158,7 +158,7 @@ async fn resetting_partition_breaks_both_ends_and_blocks_connects() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn killing_host_breaks_its_streams_and_listeners() {
+async fn killing_a_host_breaks_its_streams_and_listeners() {
     let world = world(1);
     let (mut near, mut far) = pair(&world).await;
     let (first, second) = (world.network(host(1)), world.network(host(2)));
@@ -190,7 +190,7 @@ async fn killing_host_breaks_its_streams_and_listeners() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reset_from_killed_host_arrives_after_partition_heals() {
+async fn peer_of_a_killed_host_gets_the_reset_only_after_the_partition_heals() {
     let world = world(1);
     let (mut near, _far) = pair(&world).await;
     world.cut(host(1), host(2), Cut::Hold);
@@ -202,7 +202,7 @@ async fn reset_from_killed_host_arrives_after_partition_heals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unaccepted_connections_are_refused_or_reset() {
+async fn connection_is_refused_without_a_listener_and_reset_if_the_listener_closes() {
     let world = world(1);
     let (caller, called) = (world.network(host(1)), world.network(host(2)));
     let target = addr(2).to_string();
@@ -219,7 +219,7 @@ async fn unaccepted_connections_are_refused_or_reset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_stream_sends_eof_or_reset() {
+async fn dropping_a_stream_sends_eof_or_a_reset_if_data_is_unread() {
     let (mut near, mut far) = pair(&world(1)).await;
     near.write_all(b"bye").await.expect("stream is open");
     drop(near);
@@ -237,7 +237,7 @@ async fn dropping_stream_sends_eof_or_reset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_leaves_other_direction_open() {
+async fn shutting_down_writes_leaves_the_other_direction_open() {
     let (mut near, mut far) = pair(&world(1)).await;
     near.shutdown().await.expect("stream is open");
     assert_eq!(far.read(&mut [0; 4]).await.expect("clean EOF"), 0);
@@ -247,7 +247,7 @@ async fn shutdown_leaves_other_direction_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn addresses_are_validated_and_ports_assigned() {
+async fn invalid_addresses_are_rejected_and_port_zero_gets_a_free_port() {
     let world = world(1);
     let network = world.network(host(1));
     let any = network.listen("0.0.0.0:0".parse().expect("parse address")).await.expect("listen");
@@ -280,7 +280,7 @@ async fn trace(seed: u64) -> Vec<Duration> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn same_seed_gives_same_deliveries() {
+async fn same_seed_gives_the_same_delivery_times() {
     assert_eq!(trace(7).await, trace(7).await);
     assert_ne!(trace(7).await, trace(8).await);
 }
