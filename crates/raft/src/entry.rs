@@ -27,10 +27,10 @@ use crate::types::Malformed;
 
 /// Mask for the version in the first field.
 const VERSION_BITS: u16 = 0x0fff;
-/// Entry kinds of version 1, shifted into position.
+/// The entry kinds of state machine version 1, shifted into the upper four bits of the first field.
 const OPERATIONS: u16 = 0;
 const DIGEST: u16 = 1 << 12;
-/// Added to a kind in versions above 1.
+/// Added to the entry kind if the state machine version is above 1.
 const LATER_VERSION: u16 = 2 << 12;
 const UPGRADE: u16 = 4 << 12;
 
@@ -54,7 +54,7 @@ fn split(first: u16) -> Result<(u16, u16), Malformed> {
         {
             Ok((kind ^ LATER_VERSION, version))
         }
-        _ => Err(Malformed("unknown entry kind")),
+        _ => Err(Malformed("unknown log entry kind")),
     }
 }
 
@@ -62,7 +62,7 @@ fn split(first: u16) -> Result<(u16, u16), Malformed> {
 pub struct Operation {
     /// The target shard. Apply rejects the operation if the group does not host it (W8).
     pub shard: ShardId,
-    /// The operation, in the machine's encoding.
+    /// The operation, encoded by the state machine.
     pub body: Bytes,
 }
 
@@ -73,7 +73,7 @@ pub struct EntryBody {
     pub group_time_ms: u64,
     /// The proposer's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The operations in apply order; empty in a time entry.
+    /// The operations in apply order; empty if the entry only advances the group's replicated clock.
     pub operations: Vec<Operation>,
 }
 
@@ -100,9 +100,9 @@ impl EntryBody {
     /// # Errors
     /// If the input is truncated, has trailing bytes, or is another kind of entry.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let short = |_| Malformed("truncated entry");
+        let short = |_| Malformed("truncated log entry");
         let (OPERATIONS, version) = split(bytes.try_get_u16().map_err(short)?)? else {
-            return Err(Malformed("unexpected entry kind"));
+            return Err(Malformed("unexpected log entry kind"));
         };
         let group_time_ms = bytes.try_get_u64().map_err(short)?;
         let wall_ms = bytes.try_get_u64().map_err(short)?;
@@ -112,12 +112,12 @@ impl EntryBody {
             let shard = ShardId(bytes.try_get_u64().map_err(short)?);
             let length = bytes.try_get_u32().map_err(short)? as usize;
             if bytes.len() < length {
-                return Err(Malformed("truncated entry"));
+                return Err(Malformed("truncated log entry"));
             }
             operations.push(Operation { shard, body: bytes.split_to(length) });
         }
         if bytes.has_remaining() {
-            return Err(Malformed("entry has trailing bytes"));
+            return Err(Malformed("log entry has trailing bytes"));
         }
         Ok(Self { version, group_time_ms, wall_ms, operations })
     }
@@ -153,11 +153,11 @@ impl ControlEntry {
     }
 
     fn decode(version: u16, mut rest: Bytes) -> Result<Self, Malformed> {
-        let short = |_| Malformed("truncated entry");
+        let short = |_| Malformed("truncated log entry");
         let group_time_ms = rest.try_get_u64().map_err(short)?;
         let wall_ms = rest.try_get_u64().map_err(short)?;
         if rest.has_remaining() {
-            return Err(Malformed("entry has trailing bytes"));
+            return Err(Malformed("log entry has trailing bytes"));
         }
         Ok(Self { version, group_time_ms, wall_ms })
     }
@@ -179,7 +179,7 @@ impl Decoded {
     /// If the input is truncated, has trailing bytes, or has an unknown kind.
     pub fn read(bytes: Bytes) -> Result<Self, Malformed> {
         let Some(first) = bytes.first_chunk().copied().map(u16::from_be_bytes) else {
-            return Err(Malformed("truncated entry"));
+            return Err(Malformed("truncated log entry"));
         };
         match split(first)? {
             (OPERATIONS, _) => EntryBody::decode(bytes).map(Self::Operations),
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_round_trip_and_truncation_is_rejected() {
+    fn log_entry_round_trips_and_is_rejected_if_truncated() {
         let body = EntryBody {
             version: MIN_MACHINE_VERSION,
             group_time_ms: 5,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn time_entry_encoding_is_stable() {
+    fn encoding_of_an_entry_without_operations_is_stable() {
         let (version, operations) = (MIN_MACHINE_VERSION, Vec::new());
         let body = EntryBody { version, group_time_ms: 5, wall_ms: 6, operations };
         let bytes = body.encode();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_entry_encoding_is_stable() {
+    fn encoding_of_a_digest_entry_is_stable() {
         let control = ControlEntry { version: MIN_MACHINE_VERSION, group_time_ms: 5, wall_ms: 6 };
         let bytes = control.encode_digest();
         assert_eq!(bytes.as_ref(), b"\x10\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_and_later_entries_use_kinds_unknown_to_first_release() {
+    fn entries_of_later_versions_use_kinds_that_the_first_release_rejects() {
         let control = ControlEntry { version: 2, group_time_ms: 5, wall_ms: 6 };
         let upgrade = control.encode_upgrade();
         assert_eq!(upgrade.as_ref(), b"\x40\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatched_kind_and_version_are_rejected() {
+    fn entry_whose_kind_contradicts_its_version_is_rejected() {
         let rest = [0; 20];
         for (first, is_read) in [
             (0x0001, true),

@@ -7,13 +7,13 @@ use annulus_wal::WalError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    #[error("write-ahead log: {0}")]
+    #[error("the write-ahead log failed: {0}")]
     Wal(#[from] WalError),
-    #[error("storage engine: {0}")]
+    #[error("the storage engine failed: {0}")]
     Engine(#[from] EngineError),
-    #[error("raft: {0}")]
+    #[error("the Raft instance failed: {0}")]
     Raft(String),
-    #[error("reading the log: {0}")]
+    #[error("cannot access the replica's log or files: {0}")]
     Io(#[from] std::io::Error),
     #[error("{0}")]
     BadTiming(#[from] BadTiming),
@@ -30,7 +30,7 @@ pub enum HostError {
         "the engine's state is lost and the log starts only after entry {begins_after}: {reason}"
     )]
     StateLost {
-        /// The last purged entry.
+        /// The index of the last purged log entry.
         begins_after: u64,
         /// Why no retained snapshot can fill the gap.
         reason: String,
@@ -42,7 +42,7 @@ pub enum HostError {
     Tombstone(ReplicaId),
     #[error("this node already hosts replica {0} of the group")]
     Occupied(ReplicaId),
-    /// The replica belongs to another manager epoch (H6).
+    /// The replica belongs to the Raft group of a previous or rival manager (H6).
     #[error("replica {0} does not belong to the current manager's group")]
     Deposed(ReplicaId),
 }

@@ -20,7 +20,7 @@ pub struct ApplyContext {
     pub id: EntryId,
     /// The state machine version whose rules apply to the entry (W8).
     pub version: u16,
-    /// The group time at the entry (W5).
+    /// The group's replicated clock at this log entry (W5).
     pub group_time_ms: u64,
     /// The proposer's wall clock; informational only.
     pub wall_ms: u64,
@@ -56,8 +56,8 @@ pub trait Import: Send {
 
 /// Interprets operations. Calls are sequential and in log order, except [`Machine::export`], which may run at any time.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies the operations of one entry, adding changes to `batch` and returning one reply per operation. A time
-    /// entry has no operations (W5).
+    /// Applies the operations of one log entry, adding changes to `batch` and returning one reply per operation. An
+    /// entry that only advances the group's replicated clock has no operations (W5).
     ///
     /// Must be deterministic: the same state and operations give the same batch and replies on every replica. A
     /// rejected operation yields a reply, not an error, and does not affect the others.
@@ -71,14 +71,14 @@ pub trait Machine: Send + Sync + 'static {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError>;
 
-    /// Called after every entry, once its batch and group time are visible in the engine.
+    /// Called after every log entry, once its changes and its timestamp are visible in the engine.
     fn batch_visible(&self, group_time_ms: u64);
 
-    /// The group time of the next expiry, or a lower bound on it; `None` if nothing expires. Called after every entry
-    /// and snapshot.
+    /// The time of the next expiry on the group's replicated clock, or a lower bound on it; `None` if nothing expires.
+    /// Called after every log entry and snapshot.
     ///
-    /// An entry at or after that time must expire what is due, up to the per-entry limit, and advance this value. An
-    /// idle leader keeps proposing time entries until it does (W5).
+    /// An entry at or after that time must expire what is due, up to a fixed number of keys, and advance this value. An
+    /// idle leader keeps proposing empty entries until the value advances (W5).
     fn next_expiry_ms(&self) -> Option<u64> {
         None
     }
@@ -86,13 +86,13 @@ pub trait Machine: Send + Sync + 'static {
     /// The snapshot files that make up the current state.
     fn files(&self) -> Vec<FileSpec>;
 
-    /// A cheap lower bound on the size of a snapshot, for checks of free space before an export.
+    /// A cheap lower bound on the size of a snapshot, used to check for free space before writing one.
     fn min_snapshot_bytes(&self) -> u64 {
         0
     }
 
     /// Converts an engine row to a snapshot row by removing node-local parts, so that equal states produce equal files.
-    /// The row may come from an old view, so the machine must not rely on its current state.
+    /// The row may come from an earlier state, so the machine must not rely on its current one.
     ///
     /// # Errors
     /// If the row is invalid.

@@ -80,7 +80,7 @@ impl Group {
         precondition()?;
         let control = ControlEntry {
             version,
-            // Reuse the applied time: an upgrade does not advance group time (W5).
+            // Reuse the last applied time: an upgrade does not advance the group's replicated clock (W5).
             group_time_ms: self.group_time_ms(),
             wall_ms: self.env.clock.wall_ms(),
         };

@@ -5,17 +5,17 @@
 pub(crate) enum Weaken {
     /// R1 a: credit a confirmation with its arrival time instead of the frame's send time.
     CreditReplyTime,
-    /// R1 a: request no promise ahead of the heartbeat reply.
+    /// R1 a: extend the lease only with full heartbeat replies, which wait for the follower's disk.
     AwaitDisks,
-    /// R1 a: promise before openraft has accepted the frame.
+    /// R1 a: send a vote promise before openraft has accepted the heartbeat.
     PromiseBeforeAccept,
     /// R1 c: keep the lease after voting for another candidate.
     NoRevokeOnVote,
     /// R1 b: keep counting the voters of an older membership.
     IgnoreMembership,
-    /// R1 d: count confirmations of any vote for a strict read.
+    /// R1 d: count heartbeat confirmations from any term for a strict read.
     AnyVoteConfirms,
-    /// R1 e: confirm a heartbeat although a transfer's vote request may end the promise.
+    /// R1 e: confirm a heartbeat although a pending leadership transfer may cancel the vote promise.
     ConfirmDuringTransfer,
     /// H3, R1 c: keep the lease during a leadership transfer.
     NoRevokeOnTransfer,
@@ -29,7 +29,7 @@ pub(crate) enum Weaken {
     NoQuarantine,
     /// W9: propose without a valid lease.
     ProposeWithoutLease,
-    /// W5: propose a time entry only when something is due.
+    /// W5: advance an idle group's clock only when something expires, not periodically.
     NoTimeSteps,
     /// L7: do not reset a log that ends before the applied entry.
     KeepLogBelowApplied,
@@ -37,15 +37,15 @@ pub(crate) enum Weaken {
     ResetBeforeDurable,
     /// N1, N2: accept frames without checking cluster, sender or receiver.
     TrustEveryFrame,
-    /// N1: keep no boot history of other nodes.
+    /// N1: do not remember the boot counts and log positions of other nodes.
     ForgetBootHistory,
     /// R1 d: let a follower read before it has applied the read index.
     ReadBeforeApplied,
-    /// R4: reply to polls without a valid lease.
+    /// R4: give followers a read index without holding a valid lease.
     PollWithoutLease,
     /// H6: change the membership without checking the expected index.
     AnyMembership,
-    /// H2: send a seeded replica entries that it already has.
+    /// H2: resend log entries that a new replica already got with its initial snapshot.
     ForgetSeeds,
     /// H4: destroy a replica without proof of its removal.
     DestroyWithoutProof,

@@ -9,7 +9,7 @@ use crate::types::{LogId, Membership, TypeConfig};
 pub struct MemberView {
     pub replica: ReplicaId,
     pub node: NodeId,
-    /// Whether the member is a voter in any config of the membership.
+    /// Whether the member is a voter; in a joint membership, among either the old or the new voters.
     pub voter: bool,
     /// The last index that the member has flushed. Known only on the leader; 0 elsewhere.
     pub matched: u64,
@@ -18,7 +18,7 @@ pub struct MemberView {
 /// The effective membership: the last one appended, whether committed or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipView {
-    /// The index of the membership entry; also 0 if there is none yet.
+    /// The log index of the membership; also 0 if there is none yet.
     pub index: u64,
     pub committed: bool,
     /// Whether the membership is joint, meaning that a voter change is in progress.

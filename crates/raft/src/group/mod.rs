@@ -26,7 +26,7 @@ use crate::storage::state_machine::StateMachine;
 use crate::types::TypeConfig;
 use crate::weaken::{Weaken, Weakened};
 
-/// If a transfer produces no successor within this time, the other voters are asked to campaign (H3).
+/// If a leadership transfer elects no new leader within this time, the other voters are asked to campaign (H3).
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// This node's replica of a Raft group.
@@ -44,7 +44,7 @@ pub struct Group {
 /// Permission to read local state, which includes every write acknowledged before the request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadGrant {
-    /// The proof behind the grant.
+    /// How the replica established that its state is recent enough.
     pub served_by: ServedBy,
     /// This replica's role at the time of the grant.
     pub role: Role,
@@ -64,11 +64,11 @@ pub struct GroupStatus {
     pub leader: Option<NodeId>,
     pub last_index: u64,
     pub applied_index: u64,
-    /// The group time at the last applied entry.
+    /// The group's replicated clock at the last applied log entry.
     pub group_time_ms: u64,
     /// Whether this replica holds a valid leader lease.
     pub lease_valid: bool,
-    /// Why the replica is halted or distrusted, if it is.
+    /// Why the replica has halted or is suspected of corruption, if either applies.
     pub halted: Option<String>,
     /// The members, sorted by replica id.
     pub members: Vec<MemberView>,
@@ -89,8 +89,8 @@ impl Group {
         self.replica.me
     }
 
-    /// Proposes one operation on a shard and waits up to `limit` for the machine's reply. Dropping the future does not
-    /// cancel the operation.
+    /// Proposes one operation on a shard and waits up to `limit` for the state machine's reply. Dropping the future
+    /// does not cancel the operation.
     ///
     /// # Errors
     /// After `NotLeader`, `NoQuorum` or `Overloaded` the operation was not and will not be applied. After
@@ -113,8 +113,8 @@ impl Group {
         }
     }
 
-    /// Marks this replica's state as suspect after a failed check. The replica stops serving reads and transfers
-    /// leadership as soon as another voter can take it.
+    /// Marks this replica as possibly corrupt after a failed integrity check. The replica stops serving reads and
+    /// transfers leadership as soon as another voter can take it.
     pub fn distrust(&self, reason: &str) {
         self.replica.health.distrust(reason);
     }
@@ -148,7 +148,7 @@ impl Group {
         else {
             return Err(Error::refused(ErrorKind::NoQuorum));
         };
-        // The replica may have become distrusted while waiting.
+        // The replica may have been marked as corrupt during the wait.
         self.check_trusted()?;
         granted
     }
@@ -159,7 +159,7 @@ impl Group {
         self.check_trusted().ok()?;
         let lease = &self.replica.lease;
         let vote = lease.view().leading?;
-        // The lease must be checked first, as in `grant`.
+        // Check the lease before loading the commit index that was sent to followers (R2).
         let is_valid = lease.is_valid(self.env.clock.boot());
         let is_applied = lease.published() <= self.replica.progress.applied().id.index;
         (is_valid && is_applied).then(|| self.granted(ServedBy::Lease, vote.term))
@@ -185,7 +185,7 @@ impl Group {
             return if strict { self.grant_from_leader().await } else { Err(self.not_leader()) };
         };
         if !strict && lease.is_valid(self.env.clock.boot()) {
-            // R2: loaded after the request arrived, so it covers every commit index sent to followers.
+            // R2: this index is loaded after the read arrived, so it covers every commit index sent to followers.
             self.replica.progress.wait_applied(lease.published()).await;
             return Ok(self.granted(ServedBy::Lease, vote.term));
         }
@@ -226,7 +226,7 @@ impl Group {
     }
 
     /// Returns a read index for a strict read (R1 d): loads the index, waits until a quorum confirms later heartbeats
-    /// of `vote`, then waits until the index is applied.
+    /// in the term of `vote`, then waits until the index is applied.
     pub(crate) async fn strict_index(&self, vote: Vote) -> Result<u64, Error> {
         let lease = &self.replica.lease;
         let mut watch = lease.watch();
@@ -253,7 +253,7 @@ impl Group {
             if view.leading != Some(vote) || view.revoked {
                 return Err(self.not_leader());
             }
-            // Strictly later: a frame stamped in the same microsecond may predate the load.
+            // Strictly later: a heartbeat sent in the same microsecond may predate the read index.
             if view.horizon.is_some_and(|horizon| horizon > loaded) {
                 break;
             }
@@ -266,7 +266,7 @@ impl Group {
     }
 
     fn granted(&self, served_by: ServedBy, term: u64) -> ReadGrant {
-        // A leader deposed while waiting has no horizon, so the bound is unknown rather than zero.
+        // A leader deposed during the wait has no confirmed heartbeat, so its staleness is unknown, not zero.
         let horizon = self.replica.lease.view().horizon;
         let now = self.env.clock.boot();
         let staleness_bound_us = horizon.map(|horizon| now.0.saturating_sub(horizon.0));
@@ -286,7 +286,7 @@ impl Group {
         let Some(vote) = self.replica.lease.view().leading else { return Err(self.not_leader()) };
         let target = self.status().members.into_iter().find(|m| m.node == to && m.voter);
         let Some(target) = target.filter(|member| member.replica != self.replica.me) else {
-            return Err(Error::bad_request("node", format!("node {to} is not another voter")));
+            return Err(Error::bad_request("node", format!("node {to} is not a voting follower")));
         };
         if !self.links.is_up(to) {
             let reason = format!("no link to node {to}");
@@ -365,7 +365,7 @@ impl Group {
         Error::unknown(ErrorKind::NotReady { reason: "the replica has stopped".to_owned() })
     }
 
-    /// The vote under which this replica leads, provided that its lease is valid and no transfer is in progress.
+    /// The term and id with which this replica leads. Fails without a valid lease or during a leadership transfer.
     pub(crate) fn require_lease(&self) -> Result<Vote, Error> {
         let view = self.replica.lease.view();
         let Some(vote) = view.leading else { return Err(self.not_leader()) };
@@ -378,10 +378,7 @@ impl Group {
         Ok(vote)
     }
 
-    /// Checks that the replica may serve `any` reads: it has caught up once and is trusted (E6).
-    ///
-    /// # Errors
-    /// `NotReady` with the reason.
+    /// Checks that the replica may serve reads of consistency `any`: it has caught up once and is not corrupt (E6).
     pub fn check_caught_up(&self) -> Result<(), Error> {
         self.check_trusted()?;
         if self.replica.progress.is_caught_up() {
@@ -403,7 +400,7 @@ impl Group {
         self.replica.progress.wait_applied(index.saturating_add(1)).await;
     }
 
-    /// The group time of the last applied entry.
+    /// The group's replicated clock at the last applied log entry.
     #[must_use]
     pub fn group_time_ms(&self) -> u64 {
         self.replica.progress.applied().group_time_ms

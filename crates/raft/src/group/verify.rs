@@ -1,9 +1,9 @@
 //! Compares replicas (E5): the leader proposes a digest entry, collects the members' digests and compares them with its
 //! own. `replica::digest` computes the digests.
 //!
-//! [`Group::verify`] checks one member before a move promotes it. [`Group::verify_voters`] checks all voters at one
-//! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] distrusts the others:
-//! they stop serving reads, give up leadership and are replaced.
+//! [`Group::verify`] checks one member before it is promoted. [`Group::verify_voters`] checks all voters at one log
+//! entry. Neither changes anything. If a majority of voters agrees, [`Group::distrust_outvoted`] marks the others as
+//! corrupt: they stop serving reads, give up leadership and are replaced.
 //!
 //! # Invariants
 //!
@@ -38,12 +38,12 @@ use crate::types::{Command, entry_id, log_id, log_id_from_wire, log_id_to_wire};
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a member may be unreachable before its verdict is unknown. A broken link reconnects well within this.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same limit during a move, where waiting is cheaper than computing another digest.
+/// Like `UNREACHABLE_TIMEOUT`, but during a replica replacement, where waiting is cheaper than another digest.
 const MOVE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const OUTVOTED: &str = "the replica's state differs from the majority of its group";
 
-/// The time allowed for a replica to reach the digest entry.
+/// The time allowed for a replica to apply the log entry that requests the digest.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of comparing one replica with the leader.
@@ -65,10 +65,10 @@ pub struct ComparedReplica {
     pub reason: String,
 }
 
-/// The voters of a group, compared at one entry.
+/// The result of comparing the digests of a group's voters at one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// The digest entry.
+    /// The log entry at which the digests were computed.
     pub at: EntryId,
     /// The leader, whose verdict is always `Equal`.
     pub leader: ComparedReplica,
@@ -133,7 +133,7 @@ impl Group {
         let mut members = self.membership().members.into_iter();
         let is_member = members.any(|member| (member.replica, member.node) == (replica, node));
         if !is_member || replica == self.replica() {
-            let message = format!("replica {replica} on node {node} is not another member");
+            let message = format!("replica {replica} on node {node} is not a follower");
             return Err(Error::bad_request("seat", message));
         }
         let at = self.propose_digest().await?;
@@ -177,7 +177,7 @@ impl Group {
         Ok(Comparison { at, leader, others })
     }
 
-    /// Marks the voters that differ from a majority as distrusted. Voters with an unknown verdict are left alone.
+    /// Marks the voters that differ from the majority as corrupt. Voters whose digest is unknown are left alone.
     pub async fn distrust_outvoted(&self, comparison: &Comparison) {
         let Comparison { at, leader, others } = comparison;
         let voters: Vec<&ComparedReplica> = others.iter().chain([leader]).collect();
@@ -197,7 +197,7 @@ impl Group {
             let entry = Some(log_id_to_wire(&log_id(*at)));
             let reported = Body::Digest(v1::DigestRequest { entry, is_outvoted: true });
             if let Err(error) = self.links.request(voter.node, route, reported).await {
-                // The next comparison detects the difference again.
+                // The next comparison detects the difference again and retries the notification.
                 tracing::warn!(replica = %voter.replica, %error, "cannot notify a diverged replica");
             }
         }
@@ -250,7 +250,7 @@ impl Group {
         let _control_entry_lock = self.replica.control_entry_lock.lock().await;
         let control = ControlEntry {
             version: self.replica.progress.applied().machine_version,
-            // Reuse the applied time: a digest does not advance group time (W5).
+            // Reuse the last applied time: a digest does not advance the group's replicated clock (W5).
             group_time_ms: self.group_time_ms(),
             wall_ms: self.env.clock.wall_ms(),
         };
@@ -259,7 +259,7 @@ impl Group {
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 Err(self.not_leader())
             }
-            Err(_) => Err(Error::not_ready("the digest entry was not applied")),
+            Err(_) => Err(Error::not_ready("the digest's log entry was not applied")),
         }
     }
 
@@ -315,7 +315,7 @@ impl Group {
                         let reason = format!("replica {replica} on node {node}: {error}");
                         return Err(Error::not_ready(reason));
                     }
-                    // Retry; the link may reconnect.
+                    // Retry, because the link may reconnect.
                     (WireDigest::Pending(v1::Plain {}), Vec::new())
                 }
             };
@@ -341,7 +341,7 @@ impl Group {
 
     pub(crate) fn digest_reply(&self, request: v1::DigestRequest) -> Body {
         let Some(at) = request.entry.map(|entry| entry_id(&log_id_from_wire(entry))) else {
-            let reason = "digest request without an entry id".to_owned();
+            let reason = "the digest request names no log entry".to_owned();
             return Body::Undeliverable(v1::Undeliverable { reason });
         };
         if request.is_outvoted {
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_that_differ_from_majority_are_outvoted() {
+    fn voters_whose_digest_differs_from_the_majority_are_outvoted() {
         let outvoted_among = |states: &[u128]| {
             let voters: Vec<ComparedReplica> =
                 (1..).zip(states).map(|(id, of)| voter(id, *of)).collect();

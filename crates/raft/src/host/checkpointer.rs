@@ -36,9 +36,9 @@ use crate::types::group_state::GroupState;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Bytes that may be exported for each byte written to the log.
+/// The maximum bytes of checkpoint files to write for each byte written to the log.
 const MAX_AMPLIFICATION: u64 = 4;
-/// Without enough log writes, the pause after a round lasts this many times the round's duration.
+/// With few log writes, the pause between checkpoint rounds lasts this many times the last round's duration.
 const REST_FACTOR: u32 = 20;
 
 /// Spawns the checkpoint task if the host's engine needs checkpoint files.
@@ -57,7 +57,7 @@ pub(crate) fn spawn(host: &Arc<Host>) {
     });
 }
 
-/// The pause after a round of exports. It ends when either limit is reached.
+/// The pause after a round of checkpoints. It ends at a deadline, or earlier once enough log has been written.
 struct Pause {
     until_log_bytes: u64,
     until: Instant,
@@ -79,14 +79,14 @@ impl Pause {
 
 #[derive(Default)]
 struct Schedule {
-    /// The entry that the export must include. It stays fixed, or a slow replica would never reach it.
+    /// The log index that the next checkpoint must cover. It does not grow, or a slow replica would never reach it.
     target: Option<u64>,
     retry_delay: Duration,
     retry_at: Option<Instant>,
 }
 
 impl Schedule {
-    /// `needed` is the last entry that has been or should be purged.
+    /// Whether to write a checkpoint now. `needed` is the last log index that has been or should be purged.
     fn is_due(&mut self, needed: u64, checkpoint: u64, applied: u64) -> bool {
         let target = self.target.map_or(needed, |target| target.min(needed));
         self.target = (target > checkpoint).then_some(target);
@@ -121,7 +121,7 @@ impl Checkpointer {
         let mut exported_bytes = 0;
         for group in groups {
             let schedule = self.schedules.entry(group.stream()).or_default();
-            // Files that do not reach the start of the log are replaced even during a pause.
+            // A checkpoint that ends before the start of the log is replaced even during a pause.
             let purged = group.log.state().purged.map(|id| id.index);
             let needed = purged.max(segment.and_then(|segment| group.log.last_below(segment)));
             let checkpoint = group.replica.checkpoints.own();
@@ -170,9 +170,9 @@ impl Host {
         }
     }
 
-    /// Returns the bytes exported, or 0 if too many views are open.
+    /// Writes checkpoint files and returns their size, or 0 if too many snapshots are in progress.
     async fn write_checkpoint(&self, group: &Group) -> io::Result<u64> {
-        // Not shared with a transfer, because the files are renamed.
+        // Take a new snapshot view: the files get renamed, so a snapshot transfer cannot share them.
         let taken = group.raft.with_state_machine(|machine| {
             let view = machine.new_view();
             Box::pin(async move { view })
@@ -206,7 +206,7 @@ impl Host {
         Ok(())
     }
 
-    /// Saves the state of a replica that is not open yet and is about to drop its log (L7).
+    /// Writes a checkpoint for a replica that is not open yet and is about to drop its log (L7).
     pub(crate) async fn checkpoint_before_reset(
         &self,
         stream: StreamId,
@@ -230,7 +230,7 @@ impl Host {
             Ok(stored) => retained::retain(&stored, stream).await,
             // A node with a full disk must still start, so that data can be deleted (N4). The checkpointer retries.
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(group = %stream.group, %error, "checkpoint failed; the replica depends on its engine");
+                tracing::warn!(group = %stream.group, %error, "checkpoint failed; the engine has the only copy");
                 Ok(())
             }
             Err(error) => Err(error),
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pause_ends_after_enough_writes_or_time() {
+    async fn pause_between_checkpoints_ends_after_enough_log_writes_or_time() {
         let started = Instant::now();
         sleep(Duration::from_secs(10)).await;
         let pause = Pause::after(started, 500, 4_000);
@@ -255,9 +255,9 @@ mod tests {
     }
 
     #[test]
-    fn lagging_replica_is_exported_at_its_first_target() {
+    fn checkpoint_of_a_lagging_replica_is_due_at_the_index_first_requested() {
         let mut schedule = Schedule::default();
-        assert!(!schedule.is_due(10, 10, 50), "the checkpoint suffices");
+        assert!(!schedule.is_due(10, 10, 50), "the existing checkpoint suffices");
         assert!(!schedule.is_due(100, 10, 50));
         assert!(schedule.is_due(150, 10, 100));
     }

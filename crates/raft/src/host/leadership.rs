@@ -16,7 +16,7 @@ impl Host {
         futures_util::future::join_all(transferred).await;
         let over = self.groups().into_iter().map(|group| async move {
             let mut view = group.replica.lease.watch();
-            // Wait until a successor's vote ends the leadership, or until the timeout.
+            // Wait until this replica learns of a successor and steps down, or until the timeout.
             let led = view.wait_for(|view| view.leading.is_none() || !view.revoked);
             let _ = tokio::time::timeout(limit, led).await;
         });

@@ -31,8 +31,8 @@ use crate::host::Host;
 use crate::weaken::Weaken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A checkpoint is taken each time this fraction of the budget has been written, because other nodes may need it to
-/// purge. Smaller amounts are checkpointed every `CHECKS_PER_CHECKPOINT` checks.
+/// A checkpoint is taken this many times per log budget written, because other nodes may need it to purge. With fewer
+/// writes, one is taken every `CHECKS_PER_CHECKPOINT` checks.
 const CHECKPOINTS_PER_BUDGET: u64 = 16;
 const CHECKS_PER_CHECKPOINT: u32 = 20;
 /// The log retains entries for a new replica or a slow follower until it reaches this multiple of its budget.
@@ -59,7 +59,7 @@ pub(crate) fn spawn(host: &Arc<Host>) {
 
 #[derive(Default)]
 struct Purger {
-    /// The log's write counter at the last checkpoint.
+    /// The total bytes written to the log at the time of the last checkpoint.
     taken_at: u64,
     checks_since: u32,
     requested: RequestedPurges,
@@ -68,7 +68,7 @@ struct Purger {
 impl Purger {
     async fn check(&mut self, host: &Host) -> std::io::Result<()> {
         let groups = host.groups();
-        // Runs even if this node never purges, because followers may depend on it.
+        // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
         groups.iter().for_each(|group| group.replica.update_majority_checkpoint());
         let budget = host.log_budget();
         if groups.is_empty() || host.options.log_budget == u64::MAX {
@@ -110,7 +110,7 @@ impl Purger {
         Ok(())
     }
 
-    /// Takes checkpoints in the engine if they are due.
+    /// Syncs the engine if a checkpoint is due.
     async fn sync_engine(&mut self, host: &Host, must_purge: bool) -> std::io::Result<()> {
         let (budget, written) = (host.log_budget(), host.wal.stats().bytes_written);
         let since = written - self.taken_at;
@@ -126,7 +126,7 @@ impl Purger {
 }
 
 impl Host {
-    /// The segments below this one exceed the budget or include a corrupt one.
+    /// The oldest log segment to keep, if older ones must be purged because of the size budget or corruption.
     pub(crate) fn oldest_wanted_segment(&self) -> Option<u64> {
         self.wal
             .oldest_segment_within(self.log_budget())
@@ -152,7 +152,7 @@ impl Host {
         Ok(())
     }
 
-    /// Removes retained snapshots of replicas whose logs were purged, because they no longer connect to the log.
+    /// Removes a replica's retained snapshot once its log is purged, because that leaves a gap after the snapshot.
     async fn remove_outdated_snapshots(&self, requested: &mut RequestedPurges) {
         for group in self.groups() {
             let stream = group.stream();
@@ -188,7 +188,7 @@ impl Group {
             && purged.index <= max_purge_index
             && self.log.keeps_dropped()
         {
-            // The entries that a log reset dropped are now durable in the engines (L7).
+            // The entries that a log reset dropped are now durable in the engines, so their records may go (L7).
             self.log.purge(purged);
         }
         let last_in_segments = self.log.last_below(segment)?;

@@ -80,7 +80,7 @@ impl Host {
             }
             None => {
                 let lost = self.registry.absent(stream);
-                lost.map(|(_, reason)| format!("its state is lost: {reason}"))
+                lost.map(|(_, reason)| format!("the replica's state is lost: {reason}"))
             }
         };
         let absent = streams.filter_map(|s| Some((s.group, s.replica, reason(s)?)));
@@ -93,7 +93,7 @@ impl Host {
         &self.wal
     }
 
-    /// The traffic spent on seeding new replicas since the process started.
+    /// The bytes sent and received to fill new replicas since the process started.
     #[must_use]
     pub fn move_traffic(&self) -> MoveTraffic {
         self.meter.read()
@@ -139,8 +139,8 @@ impl Host {
         self.links.capabilities(node)
     }
 
-    /// Durably records the incarnation that the manager admits for each node. Other incarnations are rejected from now
-    /// on, and previously admitted ones forever (N1). The caller must never pass an older table than before.
+    /// Durably records the incarnation (data directory id) that the manager admits for each node. Others are rejected
+    /// from now on, and previously admitted ones forever (N1). The caller must never pass an older table than before.
     ///
     /// # Errors
     /// If the write fails. The caller must then treat the table as not applied.
@@ -151,7 +151,7 @@ impl Host {
         self.links.boot_history.admit(&others).await
     }
 
-    /// The known incarnation of each other node: the admitted one if there is one, otherwise the one observed.
+    /// The data directory id of each other node: the one that the manager admitted, or else the one last observed.
     #[must_use]
     pub fn peer_incarnations(&self) -> Vec<(NodeId, u64)> {
         self.links.boot_history.accepted_incarnations()

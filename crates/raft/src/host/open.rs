@@ -72,7 +72,7 @@ impl Host {
         }
         let same = |group: &Arc<Group>| group.replica() == spec.replica;
         if let Some(group) = self.group(spec.group).filter(same) {
-            // An earlier call may have been cancelled before this step.
+            // An earlier call may have opened the replica but been cancelled before bootstrapping it.
             Self::initialise(&group, &spec).await?;
             return Ok(group);
         }
@@ -161,7 +161,7 @@ impl Host {
             .map(|id| (id.index, state.membership.membership().clone()));
         let store = LogStore::open(log.clone(), Arc::clone(&replica), base)?;
         if state.is_upgraded() {
-            // Normally a no-op, unless the engine's state was produced with another log.
+            // Mark the log as upgraded. It already is, unless the engine's state came from another log.
             store.upgrade_version().await?;
         }
         let (engine, snapshots) = (Arc::clone(&self.engine), Arc::clone(&self.snapshots));
@@ -255,8 +255,8 @@ impl Host {
         config.validate().map_err(|error| HostError::Raft(error.to_string()))
     }
 
-    /// Closes the group's halted or distrusted replica so that `new_replica` can replace it. The old replica is
-    /// reported as absent from then on. Does nothing if no other replica is open. Not cancel-safe.
+    /// Closes the group's halted or corrupt replica so that `new_replica` can replace it. The old replica is reported
+    /// as unavailable from then on. Does nothing if no other replica is open. Not cancel-safe.
     ///
     /// # Errors
     /// `Occupied` if the open replica is healthy, or if it does not stop in time; retry in that case.
@@ -310,7 +310,7 @@ impl Host {
         }
     }
 
-    /// Marks an older replica as permanently absent because `other` has replaced it.
+    /// Records that an older replica can never be opened again, because `other` has replaced it.
     fn mark_superseded(&self, stream: StreamId, other: ReplicaId) -> HostError {
         let reason = format!("replaced by replica {other} of the same group");
         self.registry.set_absent(stream, 0, &reason);

@@ -6,7 +6,7 @@ use std::time::Duration;
 pub struct Options {
     /// This node's identity and the cluster's timing. The host owns the `snapshots` subdirectory of the data directory.
     pub own: annulus_peers::Options,
-    /// For tests: leaders delay each applied batch by a random time below this, so that followers get ahead.
+    /// For tests: leaders delay each apply by a random time up to this, so that followers get ahead.
     pub slow_apply: Duration,
     /// The state machine version to which the manager upgrades the cluster (W8). Only tests override
     /// [`annulus_peers::DEFAULT_MACHINE_VERSION`].

@@ -1,7 +1,7 @@
 //! Polls leaders to bound the staleness of each replica (R4).
 //!
 //! About every 50 ms a node asks each node that leads any of its groups for the read indexes of those groups, in one
-//! message. It records its own boot time `p` before sending. A replica that has applied the returned index holds every
+//! message. It notes its local time `p` before sending. A replica that has applied the returned index holds every
 //! write acknowledged before `p`, so its state is at most `now - p` old. A leader does not poll; it uses its lease
 //! horizon as `p` (`LeaderLease::current_as_of`).
 //!
@@ -49,18 +49,18 @@ use crate::weaken::Weaken;
 
 /// The maximum number of polls in flight to one node.
 const MAX_POLLS_IN_FLIGHT: usize = 4;
-/// Items beyond this number in a poll are ignored.
+/// The maximum number of groups that one poll may ask about; the rest are ignored.
 const MAX_POLL_ITEMS: usize = 4096;
 
 impl Group {
-    /// The boot time before which every acknowledged write is applied here (R4); `None` if unknown.
+    /// The local time before which every acknowledged write is applied here (R4); `None` if unknown.
     ///
     /// To bound the staleness of a read, call this, read the data, then pass the result to [`Group::age_us`]. The state
     /// only gets newer in between, so the bound holds for the data read (R3). Costs two atomic loads, plus a clock read
     /// on a leader.
     #[must_use]
     pub fn current_as_of(&self) -> Option<BootTime> {
-        // A sole voter's horizon is in the future.
+        // A sole voter's lease reports an infinite time, so cap it at the present.
         let own = self.replica.lease.current_as_of().map(|since| since.min(self.env.clock.boot()));
         own.max(self.replica.progress.freshness.reached())
     }
@@ -150,7 +150,7 @@ fn poll_leaders(host: &Host, windows: &mut Windows) {
     }
 }
 
-/// Sends one poll for these replicas, each paired with its presumed leader.
+/// Asks one node for the read indexes of these replicas, each paired with its presumed leader.
 fn send_poll(
     host: &Host,
     link: &Link,

@@ -1,4 +1,4 @@
-//! The registry of a host's replicas: open, closing and absent.
+//! The registry of a host's replicas: open ones, closing ones, and those that cannot be opened.
 //!
 //! Invariant: at most one replica per group is open.
 

@@ -27,7 +27,7 @@ impl Host {
             let batching = AssertUnwindSafe(batcher.run(raft, pacer)).catch_unwind();
             tokio::select! {
                 // The node cannot work without the batcher, whether it returned or panicked.
-                _ = batching => tasks.request_stop("task batcher ended"),
+                _ = batching => tasks.request_stop("the batcher task exited"),
                 // The replica is being destroyed.
                 () = replica.health.until_ended() => {}
             }
@@ -63,7 +63,7 @@ impl Host {
             let raft = group.raft.clone();
             let lease = self.options.own.timing.lease;
             self.env.tasks.spawn("vote quarantine", OnEnd::Ignore, async move {
-                // N3: a promise made before the restart may still hold for `timing.lease`.
+                // N3: a promise not to vote, made before the restart, may still hold for `timing.lease`.
                 tokio::time::sleep(lease).await;
                 raft.runtime_config().elect(true);
             });

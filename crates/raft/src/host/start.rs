@@ -46,7 +46,7 @@ impl Host {
         let disk = Arc::clone(&env.disk);
         let dir = options.own.dir.join("snapshots");
         let snapshots = SnapshotStore::open(disk, dir, env.blocking, options.snapshot_rate);
-        // Corruption may hide a replica's creation record, so its snapshot is kept too.
+        // Log corruption may hide a replica's creation record, so the snapshots of corrupt replicas are kept too.
         let created = wal.streams();
         snapshots
             .remove_orphans(|stream| created.contains(&stream) || wal.damage(stream).is_some());

@@ -2,7 +2,7 @@
 //!
 //! - *Early elections* (R1 a). openraft detects a dead leader only after `timing.lease` plus up to another election
 //!   timeout. If the leader has resigned (H3) or its node is suspected (broken link or three missed pings), a replica
-//!   campaigns earlier: `timing.lease` after the last accepted leader frame, plus 50 ms times its rank. It retries
+//!   campaigns earlier: `timing.lease` after the last accepted leader frame, plus 50 ms per lower-id rival. It retries
 //!   every 50 ms until it accepts a leader's frame. After saving any vote it pauses for 300 ms, so that candidates do
 //!   not keep outbidding each other's terms. Both delays grow on slow links. openraft's current leader is not
 //!   consulted, because openraft keeps naming a dead one.

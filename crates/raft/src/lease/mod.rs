@@ -48,7 +48,7 @@ use crate::weaken::{Weaken, Weakened};
 pub(crate) struct LeaseTiming {
     /// The duration of a follower's vote promise: openraft's `election_timeout_max`.
     pub(crate) promise: Duration,
-    /// How long a leader without a quorum pauses sending between attempts (R1 a).
+    /// How long a leader that hears from no quorum stays silent before it tries sending again (R1 a).
     pub(crate) silence: Duration,
 }
 
@@ -58,7 +58,7 @@ impl LeaseTiming {
     }
 }
 
-/// Promises alone keep a leader sending for this long after a follower's last full reply. A follower with a hung disk
+/// How long after a follower's last full reply its vote promises still count as contact. A follower with a hung disk
 /// promises forever; a leader that depends on it can commit nothing and must let another leader be elected.
 const MAX_PROMISE_ONLY_PERIOD: Duration = Duration::from_secs(30);
 
@@ -70,7 +70,7 @@ struct FollowerContact {
     answered: Option<BootTime>,
     /// The arrival time of the last reply to any request.
     replied: Option<BootTime>,
-    /// The arrival time of the last message that keeps the leader sending.
+    /// The arrival time of the last message that counts as contact for [`LeaseState::may_send`].
     last_heard: Option<BootTime>,
 }
 
@@ -86,15 +86,15 @@ struct Leading {
 /// The lease state as published to readers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseView {
-    /// The vote under which this replica leads; `None` if it is not the leader.
+    /// The term and id with which this replica leads; `None` if it is not the leader.
     pub(crate) leading: Option<Vote>,
-    /// The horizon `T`; `BootTime(u64::MAX)` if this replica is the only voter.
+    /// The latest heartbeat send time that a quorum has confirmed; `BootTime(u64::MAX)` for a sole voter.
     pub(crate) horizon: Option<BootTime>,
-    /// The lease expiry in microseconds of boot time; 0 if there is no lease.
+    /// When the lease expires, as a `BootTime` in microseconds; 0 if there is no lease.
     pub(crate) valid_until_us: u64,
     /// The lease is revoked for the rest of the term.
     pub(crate) revoked: bool,
-    /// An entry of this leader's own term is applied.
+    /// A log entry from this leader's own term is applied.
     pub(crate) own_entry_applied: bool,
 }
 
@@ -121,7 +121,7 @@ impl LeaseState {
         self.configs = configs;
     }
 
-    /// Call this before saving a vote. This replica's own committed vote starts its leadership; any other ends it.
+    /// Call this before saving a vote. A vote that records this replica's election starts leadership; others end it.
     pub(crate) fn vote_saved(&mut self, vote: Vote, now: BootTime) {
         if vote.committed && vote.leader == self.me {
             let same = self.leading.as_ref().is_some_and(|leading| leading.vote == vote);
@@ -142,7 +142,7 @@ impl LeaseState {
         self.leading = None;
     }
 
-    /// Records that `follower` replied at `now` to the heartbeat sent at `t0` under `vote`.
+    /// Records that `follower` replied at `now` to the heartbeat sent at `t0` in the term of `vote`.
     pub(crate) fn confirmed(
         &mut self,
         vote: Vote,
@@ -157,7 +157,7 @@ impl LeaseState {
         }
     }
 
-    /// Records a vote promise, which arrives before the full reply because it does not wait for the follower's disk.
+    /// Records a follower's promise not to vote for another candidate. Unlike the full reply, it needs no disk sync.
     pub(crate) fn promised(
         &mut self,
         vote: Vote,
@@ -181,7 +181,7 @@ impl LeaseState {
         }
     }
 
-    /// Records a reply to any frame sent under `vote`. It keeps the leader sending but does not extend the lease.
+    /// Records a reply to any request in the term of `vote`. It counts as contact but does not extend the lease.
     pub(crate) fn replied(&mut self, vote: Vote, follower: ReplicaId, now: BootTime) {
         if let Some(contact) = self.contact(vote, follower) {
             contact.replied = contact.replied.max(Some(now));
@@ -211,7 +211,7 @@ impl LeaseState {
         self.leading.as_mut().map(|leading| leading.revoked = true).is_some()
     }
 
-    /// The highest value that a quorum of every config has reached, given each member's value.
+    /// The highest value that a majority has reached, given each member's value. A joint membership needs both.
     fn quorum<T: Ord + Copy>(&self, reached: impl Fn(ReplicaId) -> T) -> Option<T> {
         let of_config = |config: &BTreeSet<ReplicaId>| {
             let mut all: Vec<T> = config.iter().copied().map(&reached).collect();
@@ -229,9 +229,9 @@ impl LeaseState {
         self.quorum(|id| if id == self.me { own } else { moment(id) }).flatten()
     }
 
-    /// The unresponsive voters of each config in which no majority replied to a heartbeat sent at or after `since`.
-    /// Promises do not count, because committing needs disks. Returns `None` if this replica does not lead under `vote`
-    /// or has revoked its lease.
+    /// The unresponsive voters of each voter set in which no majority replied to a heartbeat sent at or after `since`.
+    /// Vote promises do not count, because committing needs disks. Returns `None` if this replica does not lead in the
+    /// term of `vote` or has revoked its lease.
     fn unresponsive(
         &self,
         vote: Vote,
@@ -298,7 +298,7 @@ pub(crate) struct LeaderLease {
     current_as_of_us: AtomicU64,
     published: AtomicU64,
     view: watch::Sender<LeaseView>,
-    /// Notified by every [`LeaderLease::change`], even if the view stays the same.
+    /// Notified by every [`LeaderLease::change`], even if the published [`LeaseView`] stays the same.
     changed: Notify,
 }
 
@@ -337,7 +337,7 @@ impl LeaderLease {
         self.lease_state.lock().replied(vote, follower, now);
     }
 
-    /// Records an applied entry. Only the leader's first own entry matters, and its vote is saved before that.
+    /// Records an applied log entry. Only the first one of this leader's term matters, and that follows its election.
     pub(crate) fn applied(&self, id: EntryId) {
         let view = self.view();
         if view.leading.is_some() && !view.own_entry_applied {
@@ -379,9 +379,9 @@ impl LeaderLease {
         now.0 < self.valid_until_us.load(Ordering::SeqCst)
     }
 
-    /// The time before which every acknowledged write is applied here (R4): the horizon `T`, once an entry of this term
-    /// is applied. A quorum accepted a frame sent at `T` or later, so no newer leader existed until `T`.
-    /// `BootTime(u64::MAX)` for a sole voter.
+    /// The time before which every acknowledged write is applied here (R4), known once an entry of this term is
+    /// applied. It is the latest heartbeat send time that a quorum has confirmed, because no newer leader existed until
+    /// then. `BootTime(u64::MAX)` for a sole voter.
     pub(crate) fn current_as_of(&self) -> Option<BootTime> {
         match self.current_as_of_us.load(Ordering::SeqCst) {
             0 => None,
@@ -397,7 +397,7 @@ impl LeaderLease {
         *self.view.borrow()
     }
 
-    /// Records the `leader_commit` of a frame before it is sent (R2).
+    /// Records the commit index of an append request before the request is sent (R2).
     pub(crate) fn publish(&self, commit: u64) {
         self.published.fetch_max(commit, Ordering::SeqCst);
     }
@@ -407,7 +407,7 @@ impl LeaderLease {
         !self.weaken.is(Weaken::IgnoreResignation)
     }
 
-    /// Whether heartbeats request a promise ahead of the reply. Only tests disable this.
+    /// Whether heartbeats ask the follower for a vote promise ahead of its full reply. Only tests disable this.
     pub(crate) fn wants_promises(&self) -> bool {
         !self.weaken.is(Weaken::AwaitDisks)
     }

@@ -1,4 +1,4 @@
-//! Tests for R1 b–d. Tests with a `Weaken` value also show what breaks without the rule.
+//! Tests of the leader lease (R1 b–d). Tests with a `Weaken` value also show what breaks without the rule.
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn expiry_after_late_reply(weaken: Weakened) -> u64 {
 }
 
 #[test]
-fn late_reply_counts_from_its_send_time() {
+fn lease_counts_from_when_the_heartbeat_was_sent_even_if_the_reply_is_late() {
     assert_eq!(expiry_after_late_reply(Weakened::default()), 550_000);
     let weak = Weakened::by(Weaken::CreditReplyTime);
     assert_ne!(expiry_after_late_reply(weak), 550_000);
@@ -50,7 +50,7 @@ fn valid_after_voting_for_another(weaken: Weakened) -> bool {
 }
 
 #[test]
-fn vote_for_another_candidate_ends_lease() {
+fn voting_for_another_candidate_ends_the_lease() {
     assert!(!valid_after_voting_for_another(Weakened::default()));
     assert!(valid_after_voting_for_another(Weakened::by(Weaken::NoRevokeOnVote)));
 }
@@ -63,7 +63,7 @@ fn valid_with_only_old_config_confirmed(weaken: Weakened) -> bool {
 }
 
 #[test]
-fn appended_membership_counts_before_commit() {
+fn lease_uses_a_new_membership_as_soon_as_it_is_appended() {
     assert!(!valid_with_only_old_config_confirmed(Weakened::default()));
     let weak = Weakened::by(Weaken::IgnoreMembership);
     assert!(valid_with_only_old_config_confirmed(weak));
@@ -71,7 +71,7 @@ fn appended_membership_counts_before_commit() {
     lease_state.membership_appended(vec![config(&[1, 2, 3]), config(&[1, 4, 5])]);
     lease_state.confirmed(vote(5, 1), ReplicaId(2), ms(100), ms(101));
     lease_state.confirmed(vote(5, 1), ReplicaId(4), ms(80), ms(101));
-    assert_eq!(lease_state.view().horizon, Some(ms(80)), "the slower config decides");
+    assert_eq!(lease_state.view().horizon, Some(ms(80)), "the slower voter set decides");
 }
 
 fn horizon_after_re_election(weaken: Weakened) -> Option<BootTime> {
@@ -83,14 +83,14 @@ fn horizon_after_re_election(weaken: Weakened) -> Option<BootTime> {
 }
 
 #[test]
-fn confirmations_from_earlier_term_are_ignored() {
+fn heartbeat_confirmations_from_an_earlier_term_are_ignored() {
     assert_eq!(horizon_after_re_election(Weakened::default()), None);
     let weak = Weakened::by(Weaken::AnyVoteConfirms);
     assert_ne!(horizon_after_re_election(weak), None);
 }
 
 #[test]
-fn lease_requires_applied_entry_of_own_term() {
+fn lease_is_valid_only_after_an_entry_of_the_leaders_term_is_applied() {
     let mut lease_state = LeaseState::new(ME, TIMING, Weakened::default());
     lease_state.membership_appended(vec![config(&[1, 2, 3])]);
     lease_state.vote_saved(vote(5, 1), ms(0));
@@ -102,7 +102,7 @@ fn lease_requires_applied_entry_of_own_term() {
 }
 
 #[test]
-fn revoked_lease_ignores_confirmations() {
+fn heartbeat_confirmations_do_not_extend_a_revoked_lease() {
     let mut lease_state = leader(Weakened::default());
     lease_state.confirmed(vote(5, 1), ReplicaId(2), ms(100), ms(101));
     assert!(lease_state.revoke());
@@ -111,7 +111,7 @@ fn revoked_lease_ignores_confirmations() {
 }
 
 #[test]
-fn leader_is_current_from_first_own_entry_until_revocation() {
+fn leader_tracks_its_staleness_from_its_first_entry_until_the_lease_is_revoked() {
     let lease = LeaderLease::new(LeaseState::new(ME, TIMING, Weakened::default()));
     lease.change(|lease_state| {
         lease_state.membership_appended(vec![config(&[1, 2, 3])]);
@@ -131,7 +131,7 @@ fn leader_is_current_from_first_own_entry_until_revocation() {
 }
 
 #[test]
-fn removed_leader_does_not_count_and_sole_voter_is_a_quorum() {
+fn leader_counts_toward_a_quorum_only_while_it_is_a_voter() {
     let mut lease_state = leader(Weakened::default());
     lease_state.membership_appended(vec![config(&[2, 3, 4])]);
     lease_state.confirmed(vote(5, 1), ReplicaId(2), ms(100), ms(101));
@@ -143,7 +143,7 @@ fn removed_leader_does_not_count_and_sole_voter_is_a_quorum() {
 }
 
 #[test]
-fn leader_without_quorum_pauses_and_retries() {
+fn leader_without_a_quorum_pauses_sending_and_tries_again_later() {
     let mut lease_state = leader(Weakened::default());
     assert!(lease_state.may_send(ms(600)));
     assert!(!lease_state.may_send(ms(700)) && !lease_state.may_send(ms(1799)));
@@ -154,7 +154,7 @@ fn leader_without_quorum_pauses_and_retries() {
 }
 
 #[test]
-fn promise_extends_lease_but_does_not_count_for_membership_change() {
+fn vote_promise_extends_the_lease_but_does_not_make_a_voter_responsive() {
     let mut lease_state = leader(Weakened::default());
     lease_state.promised(vote(5, 1), ReplicaId(2), ms(100), ms(101));
     assert_eq!(lease_state.view().horizon, Some(ms(100)));
@@ -165,7 +165,7 @@ fn promise_extends_lease_but_does_not_count_for_membership_change() {
 }
 
 #[test]
-fn promises_alone_keep_leader_sending_for_limited_time() {
+fn leader_stops_sending_if_it_gets_only_vote_promises_for_too_long() {
     let mut lease_state = leader(Weakened::default());
     lease_state.replied(vote(5, 1), ReplicaId(2), ms(1_000));
     for now in (1_000..=40_000).step_by(100) {
@@ -178,7 +178,7 @@ fn promises_alone_keep_leader_sending_for_limited_time() {
 }
 
 #[test]
-fn unresponsive_voters_are_listed_per_config() {
+fn unresponsive_voters_are_listed_for_each_voter_set_without_a_majority() {
     let mut lease_state = leader(Weakened::default());
     lease_state.confirmed(vote(5, 1), ReplicaId(2), ms(100), ms(101));
     lease_state.confirmed(vote(5, 1), ReplicaId(4), ms(90), ms(101));
@@ -188,7 +188,7 @@ fn unresponsive_voters_are_listed_per_config() {
     };
     assert_eq!(unresponsive(&lease_state, &[&[1, 2, 3]], ms(100)), Some(config(&[])));
     assert_eq!(unresponsive(&lease_state, &[&[1, 2, 3], &[1, 3, 4]], ms(90)), Some(config(&[])));
-    // Heartbeats sent before `since` do not count, and each config needs its own majority.
+    // Heartbeats sent before `since` do not count, and each voter set needs its own majority.
     assert_eq!(
         unresponsive(&lease_state, &[&[1, 2, 3], &[1, 3, 4]], ms(91)),
         Some(config(&[3, 4]))
@@ -201,7 +201,7 @@ fn unresponsive_voters_are_listed_per_config() {
     assert_eq!(
         unresponsive(&lease_state, &[&[2, 3, 4]], ms(90)),
         Some(config(&[])),
-        "a majority without the leader"
+        "the followers form a majority without the leader"
     );
     assert_eq!(lease_state.unresponsive(vote(4, 1), &[config(&[1])], ms(0)), None);
     assert!(lease_state.revoke());

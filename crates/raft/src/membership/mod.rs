@@ -123,7 +123,7 @@ fn next_step(me: ReplicaId, now: &Membership, change: &Change) -> Result<Option<
 /// The error for an effective membership that differs from the expected one (H6).
 fn membership_mismatch(expected: u64, found: Option<&LogId>) -> Error {
     let found = found.map_or(0, |id| id.index);
-    let message = format!("the current membership is entry {found}, not {expected}");
+    let message = format!("the current membership has log index {found}, not {expected}");
     Error::bad_request("membership_index", message)
 }
 
@@ -170,7 +170,7 @@ impl Group {
             return Err(membership_mismatch(expected_index, id.as_ref()));
         }
         let mut steps = 0;
-        // A failure does not undo earlier steps.
+        // A failure does not undo earlier steps, so the change may be partly applied.
         let failed = |steps: u32, error: Error| match steps {
             0 => error,
             _ => Error { may_have_applied: MayHaveApplied::Unknown, ..error },
@@ -284,7 +284,7 @@ impl Group {
         query.await.map_err(|_| self.stopped())
     }
 
-    /// Converts openraft's error for a change that was conditional on membership `on`.
+    /// Converts openraft's error for a change that required the current membership to be `on`.
     fn change_error(
         &self,
         error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
@@ -292,7 +292,7 @@ impl Group {
     ) -> Error {
         let RaftError::APIError(error) = error else { return self.stopped() };
         match error {
-            // This may concern the joint entry or the uniform one, so the outcome is unknown.
+            // Leadership may have been lost before or after the joint membership was logged, so the outcome is unknown.
             ClientWriteError::ForwardToLeader(_) => {
                 Error { may_have_applied: MayHaveApplied::Unknown, ..self.not_leader() }
             }

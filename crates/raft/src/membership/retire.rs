@@ -72,17 +72,17 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 enum NoProof {
     #[error("the replica is still a member")]
     StillMember,
-    #[error("the membership is joint")]
+    #[error("the reported membership is in the middle of a voter change")]
     Joint,
     #[error("the membership is not known to be committed")]
     Uncommitted,
-    #[error("the membership is not newer than one that includes the replica")]
+    #[error("the reported membership may predate the replica's addition to the group")]
     TooOld,
     #[error("the responder is not a voter in the membership")]
     NotAVoter,
 }
 
-/// Checks whether the membership that `reporter` sent proves the removal of a replica that was a member at `member_at`.
+/// Checks whether a reported membership proves the removal of a replica that was a member at log index `member_at`.
 fn check_proof(
     reply: &v1::MembershipReply,
     reporter: NodeId,
@@ -114,7 +114,7 @@ fn check_proof(
 struct MembershipHistory {
     /// The index of the newest membership that includes the replica.
     member_at: Option<u64>,
-    /// The nodes in any of the memberships.
+    /// The nodes in any membership that the replica knows.
     nodes: BTreeSet<NodeId>,
     /// Part of the log or state is lost, so a missing membership proves nothing.
     is_partial: bool,
@@ -141,9 +141,9 @@ pub(crate) enum DestroyError {
     StillRunning,
     #[error("the replica has become a member")]
     BecameMember,
-    #[error("write-ahead log: {0}")]
+    #[error("the write-ahead log failed: {0}")]
     Wal(#[from] WalError),
-    #[error("storage engine: {0}")]
+    #[error("the storage engine failed: {0}")]
     Engine(#[from] io::Error),
 }
 
@@ -215,8 +215,8 @@ impl Host {
         self.destroy(stream, true).await
     }
 
-    /// Destroys this node's replica of a previous manager. This needs no proof, because a later era is stored here
-    /// (H6). Succeeds if the replica is already destroyed. Dropping the future does not cancel the destruction.
+    /// Destroys this node's replica of a previous manager's group. No member has to confirm that, because the node has
+    /// stored a newer manager (H6). Succeeds if already destroyed. Dropping the future does not cancel the destruction.
     ///
     /// # Errors
     /// `NotReady` without any change if the replica belongs to the current manager epoch. After any other error, retry;
@@ -306,7 +306,7 @@ impl Host {
         }
     }
 
-    /// Asks one node. Returns the index of the membership that proves the removal.
+    /// Asks one node for the group's membership, and returns its log index if it proves the replica's removal.
     async fn ask_for_proof(
         &self,
         stream: StreamId,

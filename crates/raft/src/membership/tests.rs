@@ -34,7 +34,7 @@ fn swap() -> Change {
 }
 
 #[test]
-fn replacement_resumes_from_any_step() {
+fn replica_replacement_resumes_from_any_step() {
     let learner = BTreeMap::from([(4, MemberNode { node: node(4) })]);
     let before = membership(&[&[1, 2, 3]], &[1, 2, 3]);
     assert_eq!(step(&before, swap()), Some(ChangeMembers::AddNodes(learner)));
@@ -52,7 +52,7 @@ fn replacement_resumes_from_any_step() {
 }
 
 #[test]
-fn unrelated_learners_are_kept() {
+fn membership_change_keeps_unrelated_learners() {
     let now = membership(&[&[1, 2, 3]], &[1, 2, 3, 5]);
     let remove = Change { remove: Some(ReplicaId(3)), ..Change::default() };
     assert_eq!(step(&now, remove), Some(ChangeMembers::ReplaceAllVoters(config(&[1, 2]))));
@@ -80,7 +80,7 @@ fn leader_does_not_remove_itself() {
 }
 
 #[test]
-fn invalid_change_is_rejected_with_its_field() {
+fn rejection_of_an_invalid_change_names_the_offending_field() {
     let now = membership(&[&[1, 2, 3]], &[1, 2, 3]);
     let promote = Change { promote: Some(ReplicaId(4)), ..Change::default() };
     assert_eq!(refused(&now, promote).as_deref(), Some("promote"));

@@ -22,13 +22,13 @@ use crate::metrics::work::WorkMeter;
 /// Byte counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MoveTraffic {
-    /// Snapshot files sent to other replicas, whether or not they arrived.
+    /// Bytes of snapshot files sent to other replicas, whether or not they arrived.
     pub state_sent: u64,
-    /// Append frames sent to learners, including heartbeats.
+    /// Bytes of append requests sent to learners, including heartbeats.
     pub log_sent: u64,
-    /// Row names and values of the snapshots installed here by replicas that have since become voters.
+    /// Bytes of the snapshot rows installed here by new replicas that have since become voters.
     pub state_needed: u64,
-    /// Log entries that those replicas appended before their promotion.
+    /// Bytes of the log entries that new replicas on this node appended before they became voters.
     pub log_needed: u64,
 }
 
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn received_bytes_count_once_on_promotion() {
+    fn received_bytes_are_counted_once_when_the_replica_becomes_a_voter() {
         let meter = Meter::default();
         let (voted, gave_up) = (CatchUpBytes::default(), CatchUpBytes::default());
         for catch_up in [&voted, &gave_up] {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct WriteStats {
     /// Raft entries proposed here.
     pub entries: u64,
-    /// Operations in these entries.
+    /// Operations in the Raft entries proposed here.
     pub operations: u64,
     /// Rows that applied entries wrote or deleted in this node's engine.
     pub rows: u64,

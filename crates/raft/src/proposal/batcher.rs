@@ -52,11 +52,11 @@ use crate::storage::state_machine::StateMachine;
 use crate::types::{Command, Reply, TypeConfig};
 use crate::weaken::{Weaken, Weakened};
 
-/// The interval of time entries in an idle group with deadlines (W5), aligned to the wall clock.
+/// How often an idle group with pending expiries logs an empty entry to advance its clock (W5). Wall-clock aligned.
 const TIME_ENTRY_INTERVAL_MS: u64 = 8_000;
-/// The minimum gap between any entry and the next periodic time entry.
+/// The minimum gap between any log entry and the next periodic empty one.
 const MIN_TIME_ENTRY_GAP_MS: u64 = 2_000;
-/// The delay before a time entry after a failed entry, which usually means that leadership is being lost.
+/// The delay before an empty entry is proposed after a failed one, which usually means that leadership is being lost.
 const TIME_RETRY_US: u64 = 100_000;
 
 /// The retry delay after openraft rejects an entry because its own lease has expired. Under overload that lease is
@@ -70,7 +70,7 @@ type WriteResult = Result<
 
 struct QueuedOperation {
     operation: Operation,
-    /// On the monotonic clock.
+    /// When the operation times out, on the monotonic clock.
     deadline_us: u64,
     answer: Answer,
 }
@@ -127,8 +127,8 @@ impl Queue {
     }
 
     fn is_full(&self, more: usize) -> bool {
-        // A group may queue no more than what remains free, so that a stuck group cannot starve the others. An empty
-        // queue is exempt.
+        // A group may queue no more than what remains free of the shared budget, so that a stuck group cannot starve
+        // the others. An empty queue is exempt.
         let left = || {
             self.queue_budget.max.saturating_sub(self.queue_budget.taken.load(Ordering::Relaxed))
         };
@@ -216,7 +216,7 @@ pub(crate) struct Batcher {
     weaken: Weakened,
 }
 
-/// The leader's clock for group time (W5), started at the beginning of each term.
+/// The leader's source for the group's replicated clock (W5), started at the beginning of each term.
 struct GroupClock {
     vote: Vote,
     base_ms: u64,
@@ -224,8 +224,8 @@ struct GroupClock {
     last_ms: u64,
 }
 
-/// The delay until an idle leader's next time entry; `None` if it needs none. `now_ms` is the current group time.
-/// Periodic entries fall on multiples of `step_ms` on the wall clock.
+/// The delay until an idle leader must propose an empty entry to advance the replicated clock, which reads `now_ms`;
+/// `None` if it need not. Periodic entries fall on multiples of `step_ms` on the wall clock.
 fn until_time_entry(
     applied: AppliedAt,
     now_ms: u64,
@@ -374,7 +374,7 @@ impl Batcher {
         taken
     }
 
-    /// Dequeues one entry's operations, then reads the group time, so that the time is not earlier than any of them.
+    /// Dequeues the operations for one log entry, then reads its timestamp, which therefore follows all their arrivals.
     fn take_timed(
         &self,
         clock: &mut Option<GroupClock>,
@@ -412,7 +412,7 @@ impl Batcher {
                     let time_ms = self.group_time(&mut clock, vote);
                     let now_us = self.env.clock.monotonic_us();
                     let until = |at_us: u64| Duration::from_micros(at_us.saturating_sub(now_us));
-                    // Every new deadline comes from an entry proposed by this loop, so none is missed.
+                    // Every new expiry time comes from a log entry proposed by this loop, so none is missed.
                     let applied = self.replica.progress.applied();
                     let wall_ms = self.env.clock.wall_ms();
                     pause = until_time_entry(applied, time_ms, wall_ms, self.step_ms())
@@ -423,8 +423,8 @@ impl Batcher {
                     }
                     if pause.is_some_and(|pause| pause.is_zero()) {
                         self.in_flight.send_replace(true);
-                        // `pause` sets its flag before `idle` reads ours, and this is the reverse order, so at least
-                        // one side sees the other.
+                        // A pauser sets `pauses` and then reads `in_flight`. This task does the reverse, so at least
+                        // one of them sees the other's write.
                         if !self.is_paused() {
                             let (taken, time_ms) = self.take_timed(&mut clock, vote);
                             if is_due || !taken.is_empty() {
@@ -447,7 +447,7 @@ impl Batcher {
                         continue;
                     }
                 }
-                // A lease renewal changes the view and wakes this loop; lease expiry needs no action.
+                // A lease renewal wakes this loop; lease expiry needs no action.
                 Some(_) => {}
             }
             tokio::select! {
@@ -472,7 +472,7 @@ impl Batcher {
         let applied = self.replica.progress.applied().group_time_ms;
         let clock = match clock {
             Some(clock) if clock.vote == vote => clock,
-            // The lease is valid, so an entry of this term is applied. Its time is the base.
+            // The lease is valid, so an entry of this term is applied. The clock continues from the applied time.
             _ => clock.insert(GroupClock {
                 vote,
                 base_ms: applied,
@@ -485,7 +485,7 @@ impl Batcher {
         clock.last_ms
     }
 
-    /// Proposes one entry, which is a time entry if `taken` is empty. Returns whether it is known to be applied.
+    /// Proposes one log entry, without operations if `taken` is empty. Returns whether it is known to be applied.
     async fn propose_one(
         &self,
         raft: &Raft<TypeConfig, StateMachine>,
@@ -516,8 +516,8 @@ impl Batcher {
                 biased;
                 outcome = &mut write => break Some(outcome),
                 changed = lease.changed() => {
-                    // If deposed, fail the queue now instead of waiting for the in-flight entry, which only the new
-                    // leader's log decides.
+                    // A deposed leader fails its queue now, without waiting for the in-flight entry, whose outcome
+                    // depends on the new leader's log.
                     let leading = lease.borrow_and_update().leading;
                     if leading.is_none() {
                         self.reject_all();
@@ -568,7 +568,7 @@ impl Batcher {
             Some(Ok(response)) => {
                 let term = response.log_id.committed_leader_id().term;
                 let Reply(replies) = response.data;
-                assert_eq!(replies.len(), answers.len(), "one reply for each operation");
+                assert_eq!(replies.len(), answers.len(), "each operation needs one reply");
                 let replies = replies.into_iter().map(|reply| Ok(Proposed { reply, term }));
                 return give(
                     answers.zip(replies).filter_map(|(answer, reply)| Some((answer?, reply))),

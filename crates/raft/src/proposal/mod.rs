@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 /// The result of an applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
-    /// The machine's reply.
+    /// The state machine's reply.
     pub reply: Bytes,
     pub term: u64,
 }
@@ -59,7 +59,7 @@ impl Answer {
         Self(Some(To::Outbox(outbox, ticket)))
     }
 
-    /// Returns the outbox to flush, if any.
+    /// Delivers the result, and returns the [`Outbox`] that must then be flushed, if any.
     fn deliver(&mut self, result: ProposalResult) -> Option<Arc<dyn Outbox>> {
         match self.0.take()? {
             To::Caller(answer) => {
@@ -102,7 +102,7 @@ pub(crate) fn give(answers: impl IntoIterator<Item = (Answer, ProposalResult)>) 
     outboxes.iter().for_each(|outbox| outbox.flush());
 }
 
-/// Delivers the same error to every answer.
+/// Fails all of these proposals with the same error.
 pub(crate) fn refuse(answers: impl IntoIterator<Item = Answer>, error: &Error) {
     give(answers.into_iter().map(|answer| (answer, Err(error.clone()))));
 }

@@ -52,7 +52,7 @@ impl Checkpoints {
     /// lost its engine.
     pub(crate) fn record_report(&self, replica: ReplicaId, index: u64) {
         self.reported.lock().insert(replica, index);
-        // The receiver needs only the entries after its checkpoint.
+        // Once a snapshot receiver reports a checkpoint, it needs only the log entries after that.
         if let Some((upto, _)) = self.awaited.lock().get_mut(&replica) {
             *upto = index.max(*upto);
         }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn purge_requires_own_and_majority_checkpoint() {
+    fn log_is_purged_only_up_to_both_the_local_and_the_majority_checkpoint() {
         let checkpoints = Checkpoints::default();
         let now = BootTime(1);
         checkpoints.advance(7);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_after_snapshot_are_retained_for_its_receiver() {
+    fn log_entries_after_a_snapshot_are_retained_for_its_receiver() {
         let checkpoints = Checkpoints::default();
         let now = BootTime(1);
         checkpoints.advance(9);

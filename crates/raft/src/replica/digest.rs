@@ -81,7 +81,7 @@ impl Digest {
     }
 }
 
-/// The status of the digest at one entry.
+/// The status of the digest computation for one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The rows are being read.
@@ -139,8 +139,8 @@ impl Digests {
         self.queue.lock().is_enabled
     }
 
-    /// Opens the views for the digest at entry `at` and queues the job. The entry must be visible in the engine, and
-    /// nothing may be applied during the call.
+    /// Opens engine views of the state at log entry `at` and queues them for hashing. The entry must be visible in the
+    /// engine, and nothing may be applied during the call.
     pub(crate) fn take(
         &self,
         at: EntryId,
@@ -249,7 +249,7 @@ impl DigestWorker {
     }
 }
 
-/// Hashes all rows of one file and releases its views.
+/// Hashes the rows that make up one snapshot file, and releases their engine views.
 fn hash_of(machine: &dyn Machine, part: Part) -> io::Result<u128> {
     let Part { id, views } = part;
     let mut rows =
@@ -257,11 +257,11 @@ fn hash_of(machine: &dyn Machine, part: Part) -> io::Result<u128> {
     murmur3::murmur3_x64_128(&mut rows, 0)
 }
 
-/// The rows of one file, as bytes.
+/// Reads the rows that make up one snapshot file as a byte stream.
 struct Rows<'a> {
     machine: &'a dyn Machine,
     file: u64,
-    /// The ranges not started yet.
+    /// The key ranges that have not been read yet.
     views: VecDeque<(Range<Bytes>, Arc<dyn View>)>,
     /// The remainder of the range being read.
     rest: Option<(Range<Bytes>, Arc<dyn View>)>,

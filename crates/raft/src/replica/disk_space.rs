@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 /// How much free space a node's disk has, ordered from least to most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
-    /// Almost full; the remaining space is reserved for votes.
+    /// Almost full; the remaining space is reserved for persisting Raft votes.
     None,
     /// Enough only for deletions and for reclaiming their space.
     Reserve,
-    /// Enough if the log is kept short.
+    /// Enough for all writes if the log is kept short.
     Little,
     /// No restrictions.
     #[default]

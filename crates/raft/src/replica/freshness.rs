@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 #[cfg(test)]
 mod tests;
 
-/// The maximum number of poll replies that wait for apply.
+/// The maximum number of stored poll replies whose read index is not applied yet.
 const MAX_WAITING: usize = 16;
 
 /// Poll replies whose index is not applied yet.
@@ -78,7 +78,7 @@ impl Pending {
 #[derive(Debug, Default)]
 pub(crate) struct Freshness {
     pending: Mutex<Pending>,
-    /// `reached` in microseconds; 0 if unknown.
+    /// [`Freshness::reached`] in microseconds; 0 if unknown.
     reached_us: AtomicU64,
 }
 

@@ -1,4 +1,4 @@
-//! The health of a replica: halted, distrusted or being destroyed.
+//! The health of a replica: halted, suspected of corruption ("distrusted") or being destroyed.
 
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ impl Health {
     pub(crate) fn distrust(&self, reason: &str) {
         let mut distrusted = self.distrusted.lock();
         if distrusted.is_none() {
-            tracing::error!(group = %self.stream.group, replica = %self.stream.replica, reason, "replica is distrusted");
+            tracing::error!(group = %self.stream.group, replica = %self.stream.replica, reason, "replica seems corrupt");
             *distrusted = Some(reason.to_owned());
         }
     }

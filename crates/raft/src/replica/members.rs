@@ -13,7 +13,7 @@ pub(crate) struct Members {
     learners: Mutex<BTreeSet<ReplicaId>>,
     has_learners: AtomicBool,
     own_index: Mutex<Option<u64>>,
-    /// The replicas that this one has seeded, each with the last entry of its snapshot (H2).
+    /// The new replicas to which this one has sent an initial snapshot, each with that snapshot's last entry (H2).
     seeded: Mutex<BTreeMap<ReplicaId, EntryId>>,
 }
 
@@ -51,7 +51,7 @@ impl Members {
         self.seeded.lock().insert(replica, upto);
     }
 
-    /// Forgets the seeding after the replica reports a conflict.
+    /// Forgets which entries `replica` got with its initial snapshot, because it has reported a log conflict.
     pub(crate) fn forget_seeded(&self, replica: ReplicaId) {
         self.seeded.lock().remove(&replica);
     }

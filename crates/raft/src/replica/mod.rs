@@ -54,7 +54,7 @@ pub(crate) struct ReplicaState {
     /// The node's counters, or a private default until `with_meter` is called.
     pub(crate) meter: Arc<Meter>,
     pub(crate) catch_up: CatchUpBytes,
-    /// Held while proposing a control entry, so that no entry of an older version follows an upgrade (W8).
+    /// Held while proposing a digest or version upgrade, so that no entry of an older version follows an upgrade (W8).
     pub(crate) control_entry_lock: tokio::sync::Mutex<()>,
     promise_duration: Duration,
     /// The indexes of the entries sent to each replica.

@@ -14,7 +14,7 @@ use crate::replica::freshness::Freshness;
 pub(crate) struct AppliedAt {
     pub(crate) id: EntryId,
     pub(crate) group_time_ms: u64,
-    /// The group time of the next expiry (W5).
+    /// The time of the next expiry on the group's replicated clock (W5).
     pub(crate) next_expiry_ms: Option<u64>,
     /// The group's state machine version at this entry (W8).
     pub(crate) machine_version: u16,

@@ -11,23 +11,23 @@ use annulus_runtime::{BootTime, Clock};
 use annulus_wal::Vote;
 use parking_lot::Mutex;
 
-/// The time and vote of the last accepted leader frame (R1 a).
+/// When this replica last accepted a message from a leader, and that leader's term and id (R1 a).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderContact {
     pub(crate) at: BootTime,
     pub(crate) vote: Vote,
 }
 
-/// The vote saved last, and the transfers that may replace it.
+/// The last saved vote, and the pending vote requests of leadership transfers that may replace it.
 #[derive(Debug, Default)]
 struct Votes {
     saved: Option<Vote>,
     saved_at: Option<BootTime>,
-    /// The candidate's vote of each [`PendingTransfer`].
+    /// The candidate's term and id for each [`PendingTransfer`].
     pending: Vec<Vote>,
 }
 
-/// An admitted vote request of a transfer. Hold it until openraft has answered: a granted vote is saved by then.
+/// Guards a leadership transfer's vote request. Hold it until openraft has replied: a granted vote is saved by then.
 #[must_use]
 pub(crate) struct PendingTransfer<'a> {
     votes: &'a Mutex<Votes>,
@@ -50,7 +50,7 @@ pub(crate) struct Promises {
     last_contact: Mutex<Option<LeaderContact>>,
     resigned: Mutex<Option<Vote>>,
     votes: Mutex<Votes>,
-    /// The leader's vote of the last transfer that named this replica.
+    /// The term and id of the last leader that asked this replica to take over leadership.
     transfer_from: Mutex<Option<Vote>>,
     /// The replica neither grants nor requests votes before this time (N3).
     quarantine_until: BootTime,
@@ -106,16 +106,16 @@ impl Promises {
         self.votes.lock().saved_at
     }
 
-    /// Whether a heartbeat of `leader` that openraft has accepted may be confirmed: its vote is the one saved last, and
-    /// no pending transfer can replace it.
+    /// Whether a heartbeat that openraft has accepted may be confirmed: `leader` (term and id) is the last saved vote,
+    /// and no pending leadership transfer can replace that vote.
     pub(crate) fn may_confirm(&self, leader: Vote) -> bool {
         let votes = self.votes.lock();
         let is_higher = |vote: &Vote| (vote.term, vote.leader) > (leader.term, leader.leader);
         votes.saved == Some(leader) && !votes.pending.iter().any(is_higher)
     }
 
-    /// Admits the vote request of a transfer if this replica still follows the leader `from` that started it, or has
-    /// already saved the candidate's vote.
+    /// Admits the vote request of a leadership transfer if this replica still follows the leader `from` that started
+    /// it, or has already voted for the candidate in that term.
     pub(crate) fn admit_transfer(
         &self,
         candidate: Vote,
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn transfer_lifts_only_the_promise_to_its_initiator() {
+    fn transfer_overrides_only_the_vote_promise_to_the_leader_that_started_it() {
         let clock = Clock::real();
         let promises = Promises::new(clock.clone(), Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn pending_transfer_withholds_confirmations_from_lower_votes() {
+    fn pending_transfer_blocks_confirming_heartbeats_of_a_leader_it_could_depose() {
         let clock = Clock::real();
         let promises = Promises::new(clock.clone(), Duration::ZERO);
         let save = |vote| promises.vote_saved(vote, clock.boot());
         let (asking, newer, wanted) = (vote(5, 1, true), vote(6, 1, true), vote(6, 2, false));
         save(asking);
-        assert!(!promises.may_confirm(newer), "the leader's vote is not saved yet");
+        assert!(!promises.may_confirm(newer), "the leader's term is not saved yet");
         let [first, repeated] = [(); 2].map(|()| promises.admit_transfer(wanted, asking).unwrap());
         save(newer);
         drop(first);
@@ -182,6 +182,6 @@ mod tests {
         let _pending = promises.admit_transfer(wanted, newer).unwrap();
         let winner = vote(6, 2, true);
         save(winner);
-        assert!(promises.may_confirm(winner), "a transfer does not delay its own winner");
+        assert!(promises.may_confirm(winner), "the transfer's own winner is confirmed");
     }
 }

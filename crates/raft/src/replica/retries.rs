@@ -8,20 +8,20 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const MIN_DELAY: Duration = Duration::from_millis(250);
-/// Checks are cheap, and a receiver that has freed disk space should not wait long.
+/// The longest backoff after a failed check. Checks are cheap, and a receiver that freed space should not wait long.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(8);
 const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
 
-/// The stage at which a transfer failed.
+/// The stage at which a snapshot transfer failed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FailedAt {
-    /// Before anything was written.
+    /// In the checks of both nodes, before any snapshot file was written.
     Check,
-    /// During or after the export.
+    /// While writing or sending the snapshot files.
     Export,
 }
 
-/// The failures of one replica's transfers since the last success.
+/// The backoff state of one replica's snapshot transfers, per receiving node. A success resets it.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotRetries(Mutex<BTreeMap<NodeId, Retry>>);
 
@@ -29,7 +29,7 @@ pub(crate) struct SnapshotRetries(Mutex<BTreeMap<NodeId, Retry>>);
 struct Retry {
     delay: Duration,
     not_before: Option<Instant>,
-    /// The estimate for the last export, and the amount by which its files exceeded it.
+    /// The estimated size of the last snapshot, and the amount by which its files exceeded the estimate.
     estimated_bytes: u64,
     excess_bytes: u64,
 }
@@ -55,7 +55,7 @@ impl SnapshotRetries {
         self.0.lock().remove(&node);
     }
 
-    /// Records the real size of an export, so that a low estimate does not pass the checks twice.
+    /// Records a snapshot's real size, so that a low estimate does not pass the free space checks twice.
     pub(crate) fn exported(&self, node: NodeId, estimated_bytes: u64, actual_bytes: u64) {
         let mut retries = self.0.lock();
         let retry = retries.entry(node).or_default();
@@ -63,7 +63,7 @@ impl SnapshotRetries {
         retry.excess_bytes = actual_bytes.saturating_sub(estimated_bytes);
     }
 
-    /// Corrects an estimate by the error of the last one, unless the state has since shrunk by an eighth.
+    /// Adds the last snapshot's excess to a size estimate, unless the state has since shrunk by an eighth.
     pub(crate) fn expected_bytes(&self, node: NodeId, estimated_bytes: u64) -> u64 {
         let retries = self.0.lock();
         let last =

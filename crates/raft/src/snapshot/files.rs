@@ -32,7 +32,7 @@ use crate::types::{LogId, Malformed, TypeConfig};
 
 const VERSION: u8 = 1;
 pub(super) const MANIFEST: &str = "manifest";
-/// Far above the manifest size of a group that hosts every shard.
+/// A sanity limit, far above the manifest size of a group that hosts every shard.
 const MAX_MANIFEST_BYTES: u64 = 16 * 1024 * 1024;
 /// The approximate size of each file read or write.
 pub(crate) const CHUNK_BYTES: usize = 1024 * 1024;
@@ -113,7 +113,7 @@ impl Manifest {
 
     /// The last entry that the snapshot includes.
     pub(crate) fn last(&self) -> Result<LogId, Malformed> {
-        self.state.applied.ok_or(Malformed("snapshot has no applied entry"))
+        self.state.applied.ok_or(Malformed("the snapshot names no last applied log entry"))
     }
 
     /// The snapshot's metadata for openraft.

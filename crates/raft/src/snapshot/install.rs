@@ -59,7 +59,7 @@ impl FileImport {
     }
 }
 
-/// A complete state that is in the engine but not visible yet.
+/// A snapshot's complete state that is written to the engine but not visible to readers yet.
 pub(crate) struct StagedState {
     import: Box<dyn Import>,
     /// The batch that makes the state visible.

@@ -64,7 +64,7 @@ use crate::types::group_state::GroupState;
 
 /// The maximum number of rows per read from a view: bounds memory for large values and amortizes reads of small ones.
 const PAGE_ROWS: usize = 32;
-/// The first page is smaller; its row sizes determine the size of the next page.
+/// The row limit of the first read from a view. The sizes of those rows determine the limit of the next read.
 const FIRST_PAGE_ROWS: usize = 4;
 
 /// The data of a snapshot, as passed through openraft.
@@ -72,14 +72,14 @@ const FIRST_PAGE_ROWS: usize = 4;
 pub(crate) enum SnapshotContent {
     /// Metadata only; cannot be sent.
     MetadataOnly,
-    /// Engine views, which are exported to files on demand.
+    /// Point-in-time views of the engine, which are written to files on demand.
     View(Arc<SnapshotView>),
     /// Files received from the leader.
     Stored(Arc<StoredSnapshot>),
 }
 
 impl SnapshotContent {
-    /// Returns the files, exporting them first if necessary. Cancel-safe.
+    /// Returns the snapshot files, writing them first if necessary. Cancel-safe.
     pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
         match self {
             Self::MetadataOnly => Err(io::Error::other("too many snapshots are in progress")),
@@ -101,9 +101,9 @@ impl fmt::Debug for SnapshotContent {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Throttled and not synced.
+    /// For sending to another replica: throttled and not synced.
     Transfer,
-    /// Not throttled, because the log grows meanwhile. Synced in chunks: one large sync would stall the log.
+    /// For purging the log: unthrottled, as the log grows meanwhile. Synced in chunks, so that the log does not stall.
     Checkpoint,
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct SnapshotView {
     group: GroupId,
     state: GroupState,
     min_bytes: u64,
-    /// Released once the files are exported.
+    /// The engine views, released once the snapshot files are written.
     views: Mutex<Option<Arc<Views>>>,
     stored: OnceCell<Arc<StoredSnapshot>>,
 }
@@ -124,14 +124,14 @@ struct Views {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The views of one file.
+/// The key ranges that go into one snapshot file, each with a point-in-time view of the engine.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) id: u64,
     pub(crate) views: Vec<(Range<Bytes>, Arc<dyn View>)>,
 }
 
-/// Opens views of the whole state, in manifest order. Nothing may be applied during the call.
+/// Opens engine views of the whole state, in manifest order. Nothing may be applied during the call.
 pub(crate) fn parts(
     engine: &dyn Engine,
     machine: &Arc<dyn Machine>,
@@ -150,7 +150,7 @@ pub(crate) fn parts(
 }
 
 impl SnapshotView {
-    /// Opens the views, or returns `None` if too many are open. Nothing may be applied during the call.
+    /// Captures the current state; `None` if too many snapshots are in progress. Nothing may be applied meanwhile.
     pub(crate) fn take(
         store: &Arc<SnapshotStore>,
         engine: &dyn Engine,
@@ -190,12 +190,12 @@ impl SnapshotView {
         if self.stored.initialized() { Ok(()) } else { self.store.check_export_space(bytes).await }
     }
 
-    /// The files for a transfer, exported on first use. Cancel-safe.
+    /// The snapshot files for a transfer, written on first use. Cancel-safe.
     pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
         self.stored.get_or_try_init(|| self.copy(Purpose::Transfer)).await.map(Arc::clone)
     }
 
-    /// Exports files that may replace log entries: they are synced and read back from the disk.
+    /// Writes snapshot files that may replace log entries: they are synced and read back from the disk.
     pub(crate) async fn export_durably(&self) -> io::Result<Arc<StoredSnapshot>> {
         self.check_space(self.min_bytes).await?;
         let stored = self.copy(Purpose::Checkpoint).await?;
@@ -204,11 +204,11 @@ impl SnapshotView {
         Ok(stored)
     }
 
-    /// Exports the files. A cancelled or failed export leaves nothing on disk.
+    /// Writes the snapshot files. If cancelled or failed, it leaves nothing on disk.
     async fn copy(&self, purpose: Purpose) -> io::Result<Arc<StoredSnapshot>> {
         let views = self.views.lock().clone();
         let Some(views) = views else {
-            return Err(io::Error::other("the snapshot's views are already released"));
+            return Err(io::Error::other("the snapshot's engine views are already closed"));
         };
         let snapshot_dir = self.store.reserve_dir(self.group, self.last_index());
         snapshot_dir.create().await?;
@@ -244,7 +244,7 @@ impl SnapshotView {
         for (range, view) in &part.views {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
-                // The estimate may be low, and other writers share the disk.
+                // Check the free space again: the size estimate may be low, and other tasks also write to the disk.
                 self.store.check_export_space(0).await?;
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();

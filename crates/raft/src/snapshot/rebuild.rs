@@ -13,7 +13,7 @@
 //!
 //! # Failure
 //!
-//! If the snapshot is missing, too old or corrupt, nothing changes and the replica stays absent until it is replaced.
+//! If the snapshot is missing, too old or corrupt, nothing changes and the replica stays closed until it is replaced.
 //! Any other state would have gaps, and an empty one would make a voter forget what it acknowledged.
 
 use std::io;
@@ -90,7 +90,7 @@ pub(crate) async fn load_or_rebuild(
     Ok(manifest.state)
 }
 
-/// Finds the replica's retained snapshot and checks that it connects to the log.
+/// Finds the replica's retained snapshot and checks that there is no gap between it and the log.
 async fn find_retained(
     store: &SnapshotStore,
     stream: StreamId,

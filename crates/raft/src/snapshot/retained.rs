@@ -111,7 +111,7 @@ fn retain_dir(disk: &dyn Disk, root: &Path, dir: &Path, stream: StreamId) -> io:
 
 fn sync_root(disk: &dyn Disk, root: &Path) -> io::Result<()> {
     disk.sync_dir(root)?;
-    // The root itself may be new.
+    // Also sync the parent, because the snapshot root directory may be new.
     match root.parent() {
         Some(parent) if parent.as_os_str().is_empty() => disk.sync_dir(Path::new(".")),
         Some(parent) => disk.sync_dir(parent),

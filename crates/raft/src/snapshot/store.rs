@@ -28,12 +28,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::retained;
 use super::throttle::Throttle;
 
-/// The maximum number of groups that hold snapshot views at once (E2).
+/// The maximum number of groups that hold engine views open for a snapshot at once (E2).
 const MAX_SNAPSHOT_VIEWS: usize = 2;
 const MAX_RECEIVES: usize = 2;
 /// The maximum number of groups that compute a digest at once (E5).
 const MAX_DIGESTS: usize = 2;
-/// An export leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
+/// Writing a snapshot leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
 
 /// Manages the snapshots of all groups on a node.
@@ -49,7 +49,7 @@ pub(crate) struct SnapshotStore {
     pub(crate) throttle: Throttle,
     /// Distinguishes directories of the same group and entry.
     next: AtomicU64,
-    /// Whether to flip a bit in the next part sent.
+    /// For tests: whether to flip a bit in the next snapshot chunk sent.
     #[cfg(test)]
     corrupt_next: std::sync::atomic::AtomicBool,
 }
@@ -112,7 +112,7 @@ impl SnapshotStore {
         self.run(move || disk.create_dir_all(&dir).and_then(|()| disk.space(&dir))).await
     }
 
-    /// Fails with `StorageFull` if exporting `bytes` more would take space that the log and the engine need.
+    /// Fails with `StorageFull` if `bytes` more of snapshot files would take space that the log and the engine need.
     pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<()> {
         let Space { free, total } = self.space().await?;
         let needed = bytes.saturating_add(EXPORT_HEADROOM_BYTES.min(total / 8));
@@ -120,7 +120,7 @@ impl SnapshotStore {
             return Ok(());
         }
         let message = format!(
-            "the export needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
+            "the snapshot needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
             self.dir.display()
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, message))
@@ -134,7 +134,7 @@ impl SnapshotStore {
         &self.dir
     }
 
-    /// A permit to hold snapshot views of one group; `None` if all are taken.
+    /// A permit to hold engine views for one group's snapshot; `None` if all are taken.
     pub(crate) fn try_view_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.views).try_acquire_owned().ok()
     }
@@ -151,7 +151,7 @@ impl SnapshotStore {
         Arc::clone(turn).try_acquire_owned().ok()
     }
 
-    /// A permit to hold views for a digest; `None` if all are taken.
+    /// A permit to hold engine views for a digest; `None` if all are taken.
     pub(crate) fn try_digest_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.digests).try_acquire_owned().ok()
     }
@@ -163,7 +163,7 @@ impl SnapshotStore {
         SnapshotDir { store: Arc::clone(self), path }
     }
 
-    /// The number of exports and receptions that have started.
+    /// The number of snapshots that this node has started to write or receive.
     #[cfg(test)]
     pub(crate) fn started(&self) -> u64 {
         self.next.load(Ordering::Relaxed)

@@ -22,7 +22,7 @@ pub(crate) struct Throttle {
     used_until: Mutex<Option<Instant>>,
 }
 
-/// The period during which one step is throttled.
+/// The period during which writing, sending or installing one snapshot is throttled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ThrottlePeriod {
     until: Option<Instant>,
@@ -32,7 +32,7 @@ impl ThrottlePeriod {
     /// No throttling, for steps that must finish quickly.
     pub(crate) const NONE: Self = Self { until: None };
 
-    /// Whether the step is still throttled. It then also syncs each chunk, because one large sync would stall the log.
+    /// Whether throttling still applies. Each chunk is then also synced, because one large sync would stall the log.
     pub(crate) fn is_active(self) -> bool {
         self.until.is_some_and(|until| Instant::now() < until)
     }
@@ -72,7 +72,7 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// The seconds that a step with `pieces` chunks of 1,000 bytes takes.
+    /// The seconds that `pieces` chunks of 1,000 bytes take to pass the throttle.
     async fn step(throttle: &Throttle, pieces: u64, period: ThrottlePeriod) -> u64 {
         let started = Instant::now();
         for _ in 0..pieces {
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn steps_share_the_rate_and_idle_time_earns_no_credit() {
+    async fn concurrent_snapshots_share_the_rate_and_idle_time_allows_no_burst() {
         let throttle = Throttle::new(1_000);
         let default_step = || step(&throttle, 10, throttle.begin());
         assert_eq!(default_step().await, 9);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_step_finishes_at_full_speed_without_debt() {
+    async fn long_snapshot_finishes_unthrottled_and_does_not_delay_the_next_one() {
         let throttle = Throttle::new(1_000);
         assert_eq!(step(&throttle, 10_000, throttle.begin()).await, 60);
         assert_eq!(step(&throttle, 2, throttle.begin()).await, 2);

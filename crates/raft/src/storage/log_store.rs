@@ -108,7 +108,7 @@ impl LogStore {
         let store = Self { log, replica, memberships, member_at };
         store.publish_membership();
         if let Some(saved) = state.vote {
-            // The lease is not updated: a vote from before a restart never restores leadership.
+            // The lease is not updated, because a replica never resumes its leadership after a restart.
             store.replica.promises.vote_restored(saved);
         }
         Ok(store)
@@ -145,7 +145,7 @@ impl LogStore {
         self.publish_membership();
     }
 
-    /// Durably marks the node's log so that releases that support only state machine version 1 refuse to open it.
+    /// Durably marks the node's log, so that releases limited to state machine version 1 refuse to open it.
     pub(crate) async fn upgrade_version(&self) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
         self.log.upgrade_version(Box::new(move |result| drop(done.send(result))));
@@ -169,7 +169,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(clamp_to_log(&self.log, range), usize::MAX)
     }
 
-    /// Streams entries for apply one frame at a time, because the backlog may not fit in memory.
+    /// Streams entries for apply in small reads, because the backlog may not fit in memory.
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + Send,

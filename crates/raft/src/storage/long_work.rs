@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_keep_running() {
+    async fn other_tasks_keep_running_during_cpu_bound_work() {
         let (from_other, other_ran) = sync_channel(1);
         let (done, outcome) = oneshot::channel();
         let tasks = Tasks::new();

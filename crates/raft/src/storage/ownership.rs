@@ -34,7 +34,7 @@ use bytes::Bytes;
 
 use crate::machine::Machine;
 
-/// The key part of the owner row.
+/// The key suffix of the row that names the replica owning a group's rows.
 const OWNER: u8 = 1;
 const PAGE_ROWS: usize = 256;
 
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_removed_only_for_their_owner() {
+    fn rows_are_deleted_only_if_the_destroyed_replica_owns_them() {
         let engine = MemoryEngine::new();
         let shards = 0..3 * PAGE_ROWS as u64;
         put(&engine, shards.map(|shard| key::record(GROUP, ShardId(shard), 0, &[])));

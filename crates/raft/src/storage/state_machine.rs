@@ -103,7 +103,7 @@ pub(crate) struct StateMachine {
     pub(crate) max_backlog_bytes: usize,
     /// The highest state machine version that this release supports.
     pub(crate) newest: u16,
-    /// The newest snapshot view, reused while it is alive.
+    /// The newest snapshot view, reused as long as another task still holds it.
     view: Weak<SnapshotView>,
 }
 
@@ -140,7 +140,7 @@ impl StateMachine {
         })
     }
 
-    /// A snapshot of the current state. It has only metadata if nothing is applied yet or too many views are open.
+    /// A snapshot of the current state. It has only metadata if nothing is applied yet or too many are in progress.
     pub(crate) fn content(&mut self) -> io::Result<SnapshotContent> {
         if self.state.applied.is_none() {
             return Ok(SnapshotContent::MetadataOnly);
@@ -155,14 +155,14 @@ impl StateMachine {
         Ok(SnapshotContent::View(view))
     }
 
-    /// Opens views of the current state; `None` while too many are open.
+    /// Captures the current state for a snapshot; `None` while too many snapshots are in progress.
     pub(crate) fn new_view(&self) -> io::Result<Option<Arc<SnapshotView>>> {
         let group = self.replica.group;
         SnapshotView::take(&self.store, self.engine.as_ref(), &self.machine, group, &self.state)
             .map_err(io::Error::other)
     }
 
-    /// Builds a metadata-only snapshot. Files are exported only when a follower needs them.
+    /// Builds a metadata-only snapshot. Files are written only when a follower needs them.
     fn builder(&self) -> Builder {
         Builder { meta: self.described() }
     }
@@ -192,7 +192,7 @@ impl StateMachine {
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }
 
-    /// Decodes an entry and checks its version. Marks the log before the first upgrade.
+    /// Decodes an entry and checks its version. Before the first upgrade, marks the log so that old releases reject it.
     async fn decode_entry(&self, payload: Payload) -> io::Result<DecodedPayload> {
         let command = match payload {
             Payload::Blank => return Ok(DecodedPayload::Blank),
@@ -221,7 +221,7 @@ impl StateMachine {
     }
 
     async fn apply_decoded(&mut self, id: LogId, opened: DecodedPayload) -> io::Result<Reply> {
-        // While keys are overdue, even an empty entry expires a thousand of them.
+        // With a backlog of expired keys, even an entry without operations deletes a thousand of them.
         let last = self.replica.progress.applied();
         let is_expiring = last.next_expiry_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
         let long_work = self.long_work.clone().filter(|_| is_expiring || opened.is_long());
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn apply_lag_stays_below_its_maximum() {
+    fn injected_apply_delay_stays_below_its_maximum() {
         let random = Random::seeded(1);
         assert!(ApplyLag::of(Duration::ZERO, &random).is_none());
         let lag = ApplyLag::of(Duration::from_millis(2), &random).unwrap();

@@ -1,7 +1,7 @@
-//! Tests that group time advances in an idle group while anything has a deadline (W5).
+//! Tests that an idle group's replicated clock advances while anything is waiting to expire (W5).
 //!
-//! Only entries carry group time, and time that a leader has not put into an entry is lost with that leader. Without
-//! periodic time entries, a leader change would delay a deadline by the leader's whole idle period.
+//! Only log entries carry the time, and time that a leader has not put into an entry is lost with that leader. Without
+//! periodic empty entries, a leader change would delay an expiry by the leader's whole idle period.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn has_expired(cluster: &TestCluster, nodes: &[u32]) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn group_without_deadlines_proposes_nothing() {
+async fn idle_group_proposes_nothing_if_no_key_has_a_ttl() {
     let cluster = Box::pin(TestCluster::new(3, 301, Weakened::default())).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
@@ -40,7 +40,7 @@ async fn group_without_deadlines_proposes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_group_expires_keys_with_few_entries() {
+async fn idle_group_needs_only_a_few_empty_log_entries_to_expire_a_key() {
     let cluster = Box::pin(TestCluster::new(3, 302, Weakened::default())).await;
     let started = expire_after(&cluster, 25_000).await;
     let first = cluster.applied(1).index;
@@ -55,7 +55,7 @@ async fn idle_group_expires_keys_with_few_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn regular_writes_replace_time_entries() {
+async fn no_empty_entries_are_proposed_while_regular_writes_advance_the_clock() {
     let cluster = Box::pin(TestCluster::new(3, 303, Weakened::default())).await;
     expire_after(&cluster, 600_000).await;
     let first = cluster.applied(1).index;
@@ -67,7 +67,7 @@ async fn regular_writes_replace_time_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expiry_backlog_paces_time_entries_but_not_writes() {
+async fn backlog_of_expired_keys_slows_down_empty_entries_but_not_writes() {
     let cluster = Box::pin(TestCluster::new(3, 308, Weakened::default())).await;
     cluster.propose(1, BACKLOG, 1, TIMEOUT).await.expect("the cluster works");
     expire_after(&cluster, 0).await;
@@ -79,11 +79,11 @@ async fn expiry_backlog_paces_time_entries_but_not_writes() {
     }
     // These durations are simulated time.
     let writing = started.elapsed() - expiring;
-    assert!(expiring > 5 * writing, "50 time entries took {expiring:?}, 50 writes {writing:?}");
+    assert!(expiring > 5 * writing, "50 empty entries took {expiring:?}, 50 writes {writing:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitioned_leader_proposes_no_time_entries() {
+async fn partitioned_leader_does_not_advance_the_replicated_clock() {
     let cluster = Box::pin(TestCluster::new(3, 304, Weakened::default())).await;
     expire_after(&cluster, 5_000).await;
     cluster.partition(1, 2);
@@ -99,7 +99,7 @@ async fn partitioned_leader_proposes_no_time_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pausing_proposals_also_pauses_time_entries() {
+async fn replicated_clock_does_not_advance_while_proposals_are_paused() {
     let cluster = Box::pin(TestCluster::new(3, 306, Weakened::default())).await;
     expire_after(&cluster, 5_000).await;
     let (group, last) = (cluster.group(1), cluster.applied(1));
@@ -112,7 +112,7 @@ async fn pausing_proposals_also_pauses_time_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_with_revoked_lease_proposes_no_time_entries() {
+async fn leader_with_a_revoked_lease_does_not_advance_the_replicated_clock() {
     let cluster = Box::pin(TestCluster::new(3, 307, Weakened::default())).await;
     expire_after(&cluster, 5_000).await;
     let (group, last) = (cluster.group(1), cluster.applied(1));
@@ -144,7 +144,7 @@ async fn the_leader_dies_before_the_deadline(weaken: Weakened) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_change_delays_deadline_only_slightly() {
+async fn leader_change_delays_key_expiry_only_slightly() {
     let lifetime = Box::pin(the_leader_dies_before_the_deadline(Weakened::default())).await;
     // Expiry is late by at most 10 s plus the time without a leader.
     assert!(lifetime >= ms(40_000) && lifetime < ms(52_000), "{lifetime:?}");

@@ -41,7 +41,7 @@ fn log_formats(cluster: &TestCluster, node: u32) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_after_upgrade_use_new_version_across_restarts() {
+async fn log_entries_after_an_upgrade_use_the_new_version_even_after_a_restart() {
     let mut cluster = Box::pin(TestCluster::new(3, 401, Weakened::default())).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     let group = cluster.group(1);
@@ -109,7 +109,7 @@ async fn rejected_upgrade_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_replica_halts_at_upgrade_with_reason() {
+async fn replica_that_lacks_the_new_version_halts_at_the_upgrade_and_says_why() {
     let mut cluster = Box::pin(TestCluster::new(3, 403, Weakened::default())).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have applied the write", || cluster.everyone_holds("x", 1)).await;
@@ -136,7 +136,7 @@ async fn older_replica_halts_at_upgrade_with_reason() {
     assert!(log_formats(&cluster, 3).iter().all(|format| *format == 1));
 }
 
-/// Seeds a node that supports versions up to `machine_version` from a group at version 2.
+/// Sends the initial snapshot of a group at version 2 to a node that supports versions up to `machine_version`.
 async fn seeded(machine_version: u16) -> Result<u64, Error> {
     let mut cluster = Box::pin(TestCluster::with_members(4, 3, 404, Weakened::default())).await;
     for value in 0..200 {
@@ -162,7 +162,7 @@ async fn seeded(machine_version: u16) -> Result<u64, Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_snapshot_is_sent_to_node_without_its_version() {
+async fn no_snapshot_is_sent_to_a_node_that_lacks_the_groups_version() {
     let sent = Box::pin(seeded(2)).await;
     assert!(sent.as_ref().is_ok_and(|bytes| *bytes > 0), "{sent:?}");
     let refused = Box::pin(seeded(1)).await.expect_err("node 4 does not support version 2");

@@ -6,11 +6,11 @@
 //! # Invariants
 //!
 //! - A frame's commit index is recorded in the lease before the frame is sent (R2).
-//! - A confirmation carries the vote and send time of its own frame. The reply or promise callback records it, even if
+//! - A confirmation carries the term and send time of its own frame. The reply or promise callback records it, even if
 //!   openraft has stopped waiting.
 //! - A leader that hears from no quorum pauses sending (R1 a).
-//! - During the vote quarantine no vote or pre-vote request is sent, except for a leadership transfer (N3).
-//! - Entries that a seeded follower already has are trimmed from its frames (`seed`).
+//! - For one lease after a restart no vote or pre-vote request is sent, except for a leadership transfer (N3).
+//! - Entries that a follower got with its initial snapshot are trimmed from its frames (`seed`).
 //! - A request without entries, which only carries the commit index, waits up to [`COMMIT_DELAY`] for the next request.
 //!   That request supersedes it, and its reply covers both.
 //! - A broken link is reported as `Unreachable`, so that openraft backs off instead of spinning.
@@ -109,7 +109,7 @@ pub(crate) struct PeerClient {
     factory: NetworkFactory,
     node: NodeId,
     target: ReplicaId,
-    /// `None` in a replication client.
+    /// The unanswered heartbeats; `None` in a client that replicates entries.
     heartbeats: Option<Heartbeats>,
 }
 
@@ -184,7 +184,7 @@ impl RpcSender {
         #[cfg(test)]
         self.replica.note_sent(self.target, request.entries.iter().map(|entry| entry.log_id.index));
         let mut frame = append_to_wire(request, stream);
-        // The full reply waits for the follower's disk; a promise does not.
+        // The full reply waits for the follower's disk, so ask for a vote promise, which does not.
         frame.wants_promise = self.heartbeat && self.replica.lease.wants_promises();
         let bytes = frame.entries.iter().map(|entry| entry.payload.len()).sum();
         if self.replica.members.is_learner(self.target) {
@@ -252,7 +252,7 @@ fn append_result(sent: &Sent, reply: Replied) -> Result<StreamAppendResult<TypeC
     match result {
         Wire::Ok(_) => Ok(Ok(sent.last)),
         Wire::Partial(id) => Ok(Ok(Some(log_id_from_wire(id)))),
-        // The conflict concerns the trimmed request, not the original `prev`. The retry is sent untrimmed.
+        // A conflict on a trimmed request says nothing about the original `prev`. The retry is sent untrimmed.
         Wire::Conflict(_) if sent.is_trimmed => Err(unreachable(LinkError::Undeliverable)),
         // Only a request with a previous log id can conflict.
         Wire::Conflict(_) => match sent.prev {
@@ -397,7 +397,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
                     None => std::future::pending().await,
                 }
             };
-            // Replies first: they free the window. All arms are cancel-safe.
+            // Handle replies first, because they make room for more in-flight requests. All arms are cancel-safe.
             let sent = tokio::select! {
                 biased;
                 reply = reply => {
@@ -468,13 +468,13 @@ impl NetSnapshot<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let (links, replica) = (Arc::clone(&self.factory.links), Arc::clone(&self.factory.replica));
         let group = replica.group;
-        // openraft retries shortly with a new snapshot. Waiting here would keep this one's views open.
+        // Fail instead of waiting, which would keep this snapshot's engine views open. openraft retries with a new one.
         let later = || StreamingError::Unreachable(Unreachable::new(&SendError::Busy));
         if replica.snapshot_retries.delayed_until(self.node).is_some() {
             return Err(later());
         }
         let SnapshotContent::View(view) = snapshot.snapshot else { return Err(later()) };
-        // A returning node needs many snapshots. Exporting all at once would double the data on this disk.
+        // A returning node needs many snapshots. Writing all at once would double the data on this disk.
         let _turn = self.factory.snapshots.try_send_permit(self.node).ok_or_else(later)?;
         let sending = SnapshotSender { links, replica, node: self.node, target: self.target, vote };
         let sent = tokio::select! {

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn seeded_entries_are_trimmed_and_prev_is_updated() {
+    fn entries_covered_by_the_initial_snapshot_are_trimmed_from_an_append() {
         assert_eq!(left(frame(None, 0..9)), Some((Some(5), vec![6, 7, 8])));
         assert_eq!(left(frame(Some(2), 3..8)), Some((Some(5), vec![6, 7])));
         assert_eq!(
@@ -191,11 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn other_frames_are_unchanged() {
+    fn append_is_unchanged_unless_it_overlaps_the_initial_snapshot() {
         assert_eq!(left(frame(Some(5), 6..9)), None);
         assert_eq!(left(frame(Some(3), 0..0)), None, "a heartbeat");
         let mut other = frame(Some(4), 5..7);
         other.entries[0].log_id = LogId::new(LeaderId { term: 1, node_id: 1 }, 5);
-        assert_eq!(left(other), None, "entry 5 differs from the seeded one");
+        assert_eq!(left(other), None, "entry 5 differs from the snapshot's last entry");
     }
 }

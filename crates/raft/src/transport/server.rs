@@ -11,7 +11,7 @@
 //! - Messages are rejected if the membership places the sender on another node, or if the sender belongs to a previous
 //!   manager (H6).
 //! - Appends of one replication stream reach openraft in the order in which they were sent.
-//! - During the vote quarantine no vote or pre-vote is granted, except for a leadership transfer (N3).
+//! - For one lease after a restart no vote or pre-vote is granted, except for a leadership transfer (N3).
 //! - Leader contact is recorded, and a promise sent, only after openraft has accepted the frame. Unlike the reply, the
 //!   promise does not wait for the disk: it holds without a sync, and the vote quarantine covers a restart (N3).
 //! - Neither a promise nor a reply confirms a heartbeat while a transfer may end that promise (R1 e).
@@ -46,7 +46,7 @@ use crate::types::{
 };
 use crate::weaken::Weaken;
 
-/// The reply queue capacity of one link. The peer's own windows keep the queue far shorter.
+/// The reply queue capacity of one link. The peer's limits on in-flight requests keep the queue far shorter.
 const MAX_QUEUED_REPLIES: usize = 8192;
 const STREAM_BUFFER: usize = 64;
 
@@ -58,7 +58,7 @@ pub type FrameStream = futures_util::stream::BoxStream<'static, Result<v1::Frame
 struct Inbound {
     host: Arc<Host>,
     replies: Replies,
-    /// The peer's node and incarnation, set once its ping is accepted (N1).
+    /// The peer's node id and data directory id, set once its ping is accepted (N1).
     peer: Option<(NodeId, u64)>,
     /// The active replication stream of each group and sender.
     streams: BTreeMap<(GroupId, ReplicaId), (u64, Feeder)>,
@@ -123,7 +123,7 @@ impl Inbound {
         }
         frames::check(frame, self.host.options.own.cluster)?;
         if self.peer.is_some_and(|peer| peer != from) {
-            return Err(Malformed("the sender's node or incarnation changed within one link"));
+            return Err(Malformed("the sender's node or data directory changed mid-link"));
         }
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Inbound {
         };
         if self.host.links.boot_history.is_replaced(from.0, from.1) {
             // The peer learns the reason when it reconnects.
-            tracing::info!(peer = %from.0, "closing link: the manager admitted another incarnation of the peer");
+            tracing::info!(peer = %from.0, "closing link: the manager admitted another data directory for the peer");
             return false;
         }
         let body = match body {
@@ -182,7 +182,7 @@ impl Inbound {
         true
     }
 
-    /// Validates the boot history in a ping and replies (N1). Returns `false` if the link must close.
+    /// Checks a ping for a rolled-back or copied data directory, and replies (N1). Returns `false` to close the link.
     async fn greet(&mut self, from: (NodeId, u64), ping: v1::Ping, envelope: v1::Envelope) -> bool {
         let (boot, epoch) = (BootReport::from_ping(from.1, &ping), ManagerEpoch::from_ping(&ping));
         let info = ping.info.map(NodeInfo::from).filter(|info| info.id == from.0);
@@ -193,7 +193,7 @@ impl Inbound {
         let other_lease = self.host.options.own.lease_mismatch(from.0, ping.lease_ms);
         if let Some(reason) = other_lease.filter(|_| !self.host.weaken.is(Weaken::TrustEveryFrame))
         {
-            // Both ends log this, because each dials the other and is rejected.
+            // Both nodes log the mismatch, because each dials the other and is rejected.
             let about = Some(self.host.links.ping());
             let body = Body::Refused(v1::Refused { reason, dead: false, about });
             reply(&self.replies, envelope, body).await;
@@ -219,7 +219,7 @@ impl Inbound {
         }
     }
 
-    /// Replies to a poll, which addresses the node rather than a replica (R4).
+    /// Replies to a poll for read indexes, which addresses the node rather than one replica (R4).
     fn answer_poll(&self, from: NodeId, poll: &v1::Poll) -> Body {
         if self.peer.is_none() && !self.host.weaken.is(Weaken::TrustEveryFrame) {
             let reason = "the sender has not completed the handshake".to_owned();
@@ -300,7 +300,7 @@ async fn run_stream(
     let requested = ReceiverStream::new(from_us);
     let results = Seeded::scope(seed, async { group.raft.stream_append(requested) }).await;
     let mut results = std::pin::pin!(results);
-    // The envelope, vote and last log id of each request that awaits a result.
+    // The envelope, leader's term and id, and last log id of each request that awaits a result.
     let mut waiting = std::collections::VecDeque::new();
     loop {
         tokio::select! {
@@ -397,7 +397,7 @@ async fn answer(group: &Arc<Group>, body: Body) -> Body {
         }
         Body::Membership(v1::MembershipRequest {}) => group.membership_reply(),
         Body::Digest(request) => group.digest_reply(request),
-        _ => Body::Undeliverable(v1::Undeliverable { reason: "not a request".into() }),
+        _ => Body::Undeliverable(v1::Undeliverable { reason: "expected a request".into() }),
     }
 }
 
@@ -420,7 +420,7 @@ async fn answer_append(group: &Arc<Group>, request: v1::AppendRequest) -> Body {
     };
     group.replica.promises.record_leader_contact(vote);
     if !may_confirm(group, vote) {
-        return failed("a higher vote is pending or saved");
+        return failed("the replica has voted, or may vote, for a newer leader");
     }
     append_reply(accepted)
 }
@@ -429,7 +429,7 @@ fn may_confirm(group: &Group, leader: annulus_wal::Vote) -> bool {
     group.replica.promises.may_confirm(leader) || group.weaken.is(Weaken::ConfirmDuringTransfer)
 }
 
-/// Replies to a leader's heartbeat. If the reply has to wait for the disk, `promise` is sent first.
+/// Replies to a leader's heartbeat. If the reply has to wait for the disk, a vote promise is sent first.
 pub(crate) async fn answer_heartbeat(
     group: &Arc<Group>,
     request: v1::AppendRequest,
@@ -449,7 +449,7 @@ pub(crate) async fn answer_heartbeat(
     }
 }
 
-/// Returns the vote if openraft has renewed its promise to that leader at or after `since`, and no other leader's
+/// Returns the leader's term and id if openraft has renewed its vote promise at or after `since`, and no other leader's
 /// transfer can end the promise. The replica then votes for no other candidate for `timing.lease`.
 async fn is_renewed(
     group: &Group,
@@ -476,7 +476,7 @@ pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) ->
     let refused =
         |why: &str| Body::VoteReply(v1::VoteReply { failed: why.to_owned(), ..Default::default() });
     if group.replica.promises.is_quarantined() && !request.transfer {
-        return refused("not voting yet after a restart");
+        return refused("the replica has just restarted and does not vote yet");
     }
     let Ok(vote) = vote_from_wire(request.vote) else { return refused("malformed vote") };
     let _pending = if request.transfer && !request.pre {

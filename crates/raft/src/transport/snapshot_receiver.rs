@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - Nothing is stored until the header is validated: cluster, protocol, group and replica (N2), and that the snapshot
-//!   is consistent with the sender's vote. openraft would treat a snapshot that contradicts its vote or committed
+//!   is consistent with the sender's term. openraft would treat a snapshot that contradicts its term or committed
 //!   entries as corruption and stop the replica.
 //! - The sender is checked as on a link: by its boot history (N1) and, if it is a known member, by its node.
 //! - openraft gets a snapshot only after every file has been read back from disk and matches the manifest's length and
@@ -57,12 +57,12 @@ enum ReceiveError {
     #[error("{0}")]
     NotNow(&'static str),
     #[error(
-        "it needs {needed} free bytes on the receiver, but only {free} are free; free up space or enlarge the disk"
+        "the snapshot needs {needed} free bytes on the receiver, which has {free}; free up space or enlarge its disk"
     )]
     NoSpace { needed: u64, free: u64 },
     #[error("too many snapshots are being received")]
     Busy,
-    #[error("the snapshot contradicts the sender's vote or the receiver's committed log")]
+    #[error("the snapshot contradicts the sender's term or the receiver's committed log")]
     Contradiction,
     #[error("file {0} differs from the manifest")]
     Corrupt(u64),
@@ -102,7 +102,7 @@ impl Host {
         mut parts: Streaming<v1::SnapshotPart>,
     ) -> Result<v1::SnapshotReply, ReceiveError> {
         let Some(Part::Header(header)) = next_part(&mut parts).await? else {
-            return Err(Malformed("snapshot without a header").into());
+            return Err(Malformed("the snapshot does not start with a header").into());
         };
         frames::check_sender(&header.cluster_id, header.protocol, self.options.own.cluster)?;
         self.check_sender_boot(&header).await?;
@@ -126,14 +126,14 @@ impl Host {
         while let Some(part) = next_part(&mut parts).await? {
             match part {
                 Part::Data(data) => incoming.take(data).await?,
-                Part::Header(_) => return Err(Malformed("a second snapshot header").into()),
+                Part::Header(_) => return Err(Malformed("the snapshot has a second header").into()),
             }
         }
         let stored = incoming.finish().await?;
         install(&group, vote, stored).await
     }
 
-    /// Validates the sender's boot history in the header, as for a ping (N1).
+    /// Checks the header for a rolled-back or copied data directory of the sender, as for a ping (N1).
     async fn check_sender_boot(&self, header: &v1::SnapshotHeader) -> Result<(), ReceiveError> {
         if self.weaken.is(Weaken::TrustEveryFrame) {
             return Ok(());
@@ -141,7 +141,7 @@ impl Host {
         let about = header.about.as_ref();
         let is_of = |info: &v1::NodeInfo| info.id == header.node;
         let about = about.filter(|about| about.info.as_ref().is_some_and(is_of));
-        let about = about.ok_or(Malformed("snapshot header without a sender"))?;
+        let about = about.ok_or(Malformed("the snapshot header does not identify its sender"))?;
         if let Some(reason) = self.options.own.lease_mismatch(NodeId(header.node), about.lease_ms) {
             return Err(ReceiveError::LeaseMismatch(reason));
         }
@@ -150,7 +150,7 @@ impl Host {
         Ok(())
     }
 
-    /// Validates the header and returns the target group, the sender's vote and the manifest.
+    /// Validates the header and returns the target group, the sender's term and id, and the manifest.
     fn addressee(
         &self,
         header: v1::SnapshotHeader,
@@ -170,7 +170,7 @@ impl Host {
         let vote = vote_from_wire(header.vote)?;
         let manifest = Manifest::decode(header.manifest)?;
         if manifest.group != group.id() {
-            return Err(Malformed("snapshot of another group").into());
+            return Err(Malformed("the snapshot belongs to another group").into());
         }
         let (last, leads) = (entry_id(&manifest.last()?), wal_vote(&vote));
         let is_from_leader = leads.committed
@@ -221,7 +221,7 @@ async fn install(
 struct IncomingSnapshot {
     snapshot_dir: SnapshotDir,
     manifest: Manifest,
-    /// The manifest position of the current file.
+    /// The index of the current file in the manifest.
     at: usize,
     writer: Option<FileWriter>,
     /// Data received but not written yet.

@@ -35,7 +35,7 @@ use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay between offers to a busy receiver.
 const OFFER_INTERVAL: Duration = Duration::from_millis(500);
-/// The engine's views stay open while a probe is pending (E2).
+/// How long the receiver may take to answer a probe. Short, because the engine's views stay open meanwhile (E2).
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Releases without probe support treat a probe as a truncated snapshot. They return this text, which has no status
 /// code of its own, only after all other checks have passed.
@@ -55,7 +55,7 @@ pub(crate) enum SendError {
     Busy,
     #[error("the peer did not reply within {PROBE_TIMEOUT:?}")]
     ProbeTimeout,
-    #[error("snapshot files: {0}")]
+    #[error("cannot write or read the snapshot files: {0}")]
     Files(#[from] io::Error),
     #[error("the peer rejected the snapshot: {0}")]
     Refused(String),
@@ -72,7 +72,7 @@ impl From<Status> for SendError {
     }
 }
 
-/// Checks that `node` supports the group's state machine version. Call this before exporting.
+/// Checks that `node` supports the group's state machine version. Call this before writing snapshot files.
 pub(crate) fn check_receiver(
     links: &Links,
     replica: &ReplicaState,
@@ -93,14 +93,14 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Exports the snapshot, sends it and waits until it is installed. Returns the receiver's vote. Dropping the future
-    /// aborts the transfer.
+    /// Writes the snapshot files, sends them and waits until they are installed. Returns the receiver's term and
+    /// leader. Dropping the future aborts the transfer.
     pub(crate) async fn run(&self, view: &SnapshotView) -> Result<Vote, SendError> {
         let stored = self.export(view).await?;
         self.send(&stored).await
     }
 
-    /// Exports the snapshot if both ends are ready for it.
+    /// Writes the snapshot files if both nodes are ready for them.
     pub(crate) async fn export(
         &self,
         view: &SnapshotView,
@@ -118,7 +118,7 @@ impl SnapshotSender {
         Ok(stored)
     }
 
-    /// Sends exported files and waits until they are installed. Returns the receiver's vote.
+    /// Sends the snapshot files and waits until they are installed. Returns the receiver's term and leader.
     pub(crate) async fn send(&self, stored: &Arc<StoredSnapshot>) -> Result<Vote, SendError> {
         let transfer = Box::pin(async {
             loop {
@@ -147,7 +147,7 @@ impl SnapshotSender {
         let header = v1::SnapshotHeader { probe: true, ..self.header(&manifest) };
         let probe = stream::iter([v1::SnapshotPart { part: Some(Part::Header(header)) }]);
         match tokio::time::timeout(PROBE_TIMEOUT, self.call(probe)).await {
-            // A busy receiver passes the check; the exported files are offered again later.
+            // A busy receiver passes the probe; the snapshot files are offered again later.
             Ok(Ok(_) | Err(SendError::Busy)) => Ok(()),
             Ok(Err(SendError::Refused(reason))) if reason == LEGACY_PROBE_ACCEPTED => Ok(()),
             Ok(Err(error)) => Err(error),
@@ -218,10 +218,10 @@ impl SnapshotSender {
 /// Produces the parts of one transfer on demand.
 struct Parts {
     replica: Arc<ReplicaState>,
-    /// `None` once sent.
+    /// The first message of the transfer; `None` once sent.
     header: Option<v1::SnapshotHeader>,
     stored: Arc<StoredSnapshot>,
-    /// The manifest position of the current file.
+    /// The index of the current file in the manifest.
     file: usize,
     reader: Option<FileReader>,
     /// Data read but not sent yet.

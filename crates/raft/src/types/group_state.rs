@@ -16,20 +16,20 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::types::codec;
 use crate::types::{LogId, Malformed, StoredMembership};
 
-/// The key part of the [`GroupState`] row.
+/// The key suffix of the [`GroupState`] row.
 const STATE: u8 = 0;
 /// The layout without a version field, which implies state machine version 1.
 const OLDEST_LAYOUT: u8 = 1;
 const NEWEST_LAYOUT: u8 = 2;
 
-/// The engine key of a group's state row. Every entry updates the row, so reading it atomically with data gives the
-/// group time of exactly that data (R3).
+/// The engine key of a group's state row. Every log entry updates the row, so reading it atomically with data gives the
+/// replicated clock's time for exactly that data (R3).
 #[must_use]
 pub fn state_key(group: GroupId) -> Bytes {
     GroupState::key(group)
 }
 
-/// Extracts the group time in milliseconds from a state row; 0 if there is no row.
+/// Extracts the group's replicated clock, in milliseconds, from a state row; 0 if there is no row.
 ///
 /// # Errors
 /// If the row is malformed.
@@ -52,7 +52,7 @@ pub(crate) struct GroupState {
     pub(crate) group_time_ms: u64,
     /// Whether the replica has ever applied up to a leader's read index (E6).
     pub(crate) caught_up: bool,
-    /// The version set by the last upgrade entry (W8).
+    /// The state machine version that the last upgrade entry set (W8).
     pub(crate) machine_version: u16,
 }
 
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn group_time_is_read_from_state_row() {
+    fn replicated_clock_is_read_from_the_state_row() {
         for version in [1, 2] {
             let row = state(version).encode();
             assert_eq!(group_time_of(Some(&row[..])).unwrap(), 77);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn both_layouts_are_stable() {
+    fn both_encodings_of_the_state_row_are_stable() {
         let head = b"\x01\0\0\0\0\0\0\0\x4d";
         // The applied log id, then an empty membership without a log id.
         let applied = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x28";

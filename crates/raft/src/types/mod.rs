@@ -141,7 +141,7 @@ pub(crate) fn append_to_wire(request: AppendRequest, stream: u64) -> v1::AppendR
 
 pub(crate) fn append_from_wire(request: v1::AppendRequest) -> Result<AppendRequest, Malformed> {
     let entries = request.entries.into_iter().map(|entry| {
-        let id = entry.id.ok_or(Malformed("entry without an id"))?;
+        let id = entry.id.ok_or(Malformed("the log entry has no id"))?;
         // Copy the payload, because a retained slice would pin the whole frame's buffer.
         let payload = Bytes::copy_from_slice(&entry.payload);
         Ok(Entry { log_id: log_id_from_wire(id), payload: codec::decode_payload(payload)? })

@@ -85,17 +85,17 @@ fn lease_read_is_never_stale() {
 }
 
 #[test]
-fn confirmation_must_count_from_send_time() {
+fn lease_must_count_from_when_the_heartbeat_was_sent() {
     assert_needed(Weaken::CreditReplyTime);
 }
 
 #[test]
-fn vote_for_another_candidate_must_revoke_lease() {
+fn voting_for_another_candidate_must_revoke_the_lease() {
     assert_needed(Weaken::NoRevokeOnVote);
 }
 
 #[test]
-fn transfer_must_revoke_lease() {
+fn leadership_transfer_must_revoke_the_lease() {
     assert_needed(Weaken::NoRevokeOnTransfer);
 }
 
@@ -104,20 +104,20 @@ fn restarted_replica_must_abstain_from_voting() {
     assert_needed(Weaken::NoQuarantine);
 }
 
-/// Otherwise a transfer's late vote can elect a second leader during the lease.
+/// Without this rule, the delayed vote request of a leadership transfer can elect a second leader during the lease.
 #[test]
-fn lease_must_wait_for_entry_of_own_term() {
+fn lease_must_wait_for_an_entry_of_the_leaders_own_term() {
     assert_needed(Weaken::NoOwnEntry);
 }
 
 #[test]
-fn lease_as_long_as_promise_is_unsafe_with_slow_clock() {
+fn lease_as_long_as_the_vote_promise_is_unsafe_if_clocks_drift() {
     assert_stale_read(Rule { lease: PROMISE, weaken: None, slow: vec![Some(0)] });
 }
 
 /// The safety margin covers only clock drift: the model's time is exact to the tick.
 #[test]
-fn lease_may_equal_promise_with_equal_clocks() {
+fn lease_as_long_as_the_vote_promise_is_safe_without_clock_drift() {
     explore(Rule { lease: PROMISE, weaken: None, slow: vec![None] }).assert_properties();
     assert_stale_read(Rule { lease: PROMISE + 1, weaken: None, slow: vec![None] });
 }

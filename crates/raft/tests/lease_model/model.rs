@@ -7,7 +7,7 @@ use stateright::{Model, Property};
 
 /// The duration of a vote promise, in ticks of the follower's clock.
 pub const PROMISE: u8 = 4;
-/// The duration of the leader lease, in ticks of the leader's clock: 0.75 of a promise.
+/// The duration of the leader lease, in ticks of the leader's clock: three quarters of a vote promise.
 pub const LEASE: u8 = 3;
 /// A slow clock misses one in this many ticks, so the rates differ by a factor of 4/3.
 const SLOW_TICK_INTERVAL: u8 = 4;
@@ -55,7 +55,7 @@ impl Rule {
     }
 }
 
-/// A vote's identity. A term may have several leaders; the higher replica id wins (L1).
+/// A term and a candidate's id. A term may have several leaders; the higher replica id wins (L1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Ballot {
     term: u8,
@@ -67,8 +67,8 @@ struct Leading {
     ballot: Ballot,
     own_entry: bool,
     revoked: bool,
-    /// The remaining lease ticks. The leader and either follower form a quorum, so the newest confirmation is the
-    /// horizon `T`.
+    /// The remaining lease ticks. The leader and either follower form a quorum, so the newest heartbeat confirmation
+    /// determines the lease.
     lease_left: u8,
 }
 
@@ -83,10 +83,10 @@ enum Role {
 struct Replica {
     /// The vote saved last; it survives a restart.
     ballot: Ballot,
-    /// Whether the ballot is known to have won.
+    /// Whether the candidate in `ballot` is known to have won its election.
     committed: bool,
-    /// The remaining ticks in which this replica neither campaigns nor votes, except in a transfer: the longer of its
-    /// promise (R1) and its vote quarantine (N3).
+    /// The remaining ticks in which this replica neither campaigns nor votes, except in a leadership transfer: the
+    /// longer of its vote promise (R1) and its wait after a restart (N3).
     bound: u8,
     /// The end of the log, as a position in the sequence of committed entries.
     log: u8,
@@ -98,7 +98,7 @@ struct Replica {
 struct Frame {
     to: usize,
     ballot: Ballot,
-    /// The lease ticks that a confirmation of this frame would still grant.
+    /// The lease ticks that a confirmation of this heartbeat would still grant.
     lease_left: u8,
     accepted: bool,
 }
@@ -286,7 +286,7 @@ impl State {
         }
     }
 
-    /// A follower accepts any frame from a leader and renews its promise.
+    /// A follower accepts a message from a leader and renews its vote promise.
     fn follow(&mut self, follower: usize, ballot: Ballot, rule: &Rule) -> bool {
         if self.replicas[follower].ballot > ballot {
             return false;
@@ -346,7 +346,7 @@ impl State {
         true
     }
 
-    /// A transfer message lifts the promise of a replica that still follows its sender.
+    /// A leadership transfer message cancels the vote promise of a replica that still follows its sender.
     fn deliver_transfer(&mut self, replica: usize) -> bool {
         let Some(Transfer { ballot, to }) = self.transfer else { return false };
         let own = &mut self.replicas[replica];
@@ -395,7 +395,7 @@ impl State {
         true
     }
 
-    /// N3: the vote quarantine replaces the forgotten promise.
+    /// N3: a restarted replica forgets its vote promise, and abstains for the same duration instead.
     fn restart(&mut self, replica: usize, rule: &Rule) {
         let own = &mut self.replicas[replica];
         own.bound = if rule.without(Weaken::NoQuarantine) { 0 } else { PROMISE };
@@ -427,9 +427,9 @@ impl State {
         self.renumber_logs();
     }
 
-    /// A frame that cannot extend a lease only renews its receiver's promise, so it can be dropped. A current leader
-    /// can do the same with a new frame whose reply is lost, and a promise to a deposed leader only restricts the
-    /// receiver.
+    /// A heartbeat that cannot extend a lease only renews its receiver's vote promise, so it can be dropped. A current
+    /// leader can do the same with a new heartbeat whose reply is lost, and a promise to a deposed leader only
+    /// restricts the receiver.
     fn frame_matters(&self, from: usize, frame: Frame, rule: &Rule) -> bool {
         let awaited = self
             .leading(from)
@@ -442,8 +442,8 @@ impl State {
         awaited && counts
     }
 
-    /// Drops a request that no voter can grant, or whose candidate has given up, unless it is a transfer's and so still
-    /// lifts promises. A candidate that cannot be elected becomes a follower.
+    /// Drops a vote request that no voter can grant, or whose candidate has given up, unless it belongs to a transfer
+    /// and so still cancels vote promises. A candidate that cannot be elected becomes a follower.
     fn normalize_request(&mut self, candidate: usize) {
         let Some(request) = self.requests[candidate] else { return };
         let own = self.replicas[candidate];
@@ -488,7 +488,7 @@ impl State {
                     actions.push(Action::CatchUp { leader, follower: other });
                 }
             }
-            // H3: only to a fully caught-up voter, and one transfer at a time.
+            // H3: leadership is transferred only to a fully caught-up voter, one transfer at a time.
             if leading.own_entry && follower.log == log && self.transfer.is_none() {
                 actions.push(Action::Transfer { from: leader, to: other });
             }
@@ -521,7 +521,7 @@ impl Model for Rule {
                 }
                 None => {}
             }
-            // Restarting a replica without an active promise would only restrict it.
+            // A restart without an active vote promise would only restrict the replica, so it is not explored.
             if own.bound > 0 {
                 actions.push(Action::Restart { replica });
             }

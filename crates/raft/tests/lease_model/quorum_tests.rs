@@ -35,7 +35,7 @@ fn assert_needed(part: Omit, model: Quorums) {
 }
 
 #[test]
-fn lease_is_exclusive_in_groups_of_any_size() {
+fn no_rival_is_elected_during_a_lease_in_groups_of_any_size() {
     let mut models = vec![group(3), group(4), group(5)];
     if is_deep() {
         models.extend([group(6), group(7), Quorums { rivals: 3, ..group(5) }]);
@@ -46,7 +46,7 @@ fn lease_is_exclusive_in_groups_of_any_size() {
 }
 
 #[test]
-fn lease_is_exclusive_during_membership_changes() {
+fn no_rival_is_elected_during_a_lease_while_the_membership_changes() {
     let mut models = vec![change(3, 1, 1)];
     if is_deep() {
         models.extend([change(3, 1, 0), change(4, 0, 1), change(4, 1, 0), change(5, 0, 1)]);
@@ -58,7 +58,7 @@ fn lease_is_exclusive_during_membership_changes() {
 }
 
 #[test]
-fn pending_transfer_must_block_confirmations_with_five_voters() {
+fn pending_transfer_must_block_heartbeat_confirmations_with_five_voters() {
     for voters in [3, 4] {
         explore(Quorums { omit: Some(Omit::PendingCheck), ..group(voters) }).assert_properties();
     }
@@ -66,12 +66,12 @@ fn pending_transfer_must_block_confirmations_with_five_voters() {
 }
 
 #[test]
-fn pending_transfer_must_block_confirmations_while_replacing_a_voter() {
+fn pending_transfer_must_block_heartbeat_confirmations_while_a_voter_is_replaced() {
     assert_needed(Omit::PendingCheck, change(3, 1, 1));
 }
 
 #[test]
-fn every_other_check_is_needed() {
+fn omitting_any_of_the_remaining_safety_checks_allows_two_leaders() {
     for part in [Omit::SavedCheck, Omit::OriginCheck] {
         assert_needed(part, group(5));
     }

@@ -24,7 +24,7 @@ use stateright::{Model, Property};
 
 pub const EXCLUSIVE: &str = "no rival is elected while the lease is valid";
 
-/// A rank in the order of votes.
+/// A term and candidate id, reduced to its rank among all such pairs.
 type Ballot = u8;
 const FORMER: Ballot = 0;
 const LEADER: Ballot = 1;
@@ -39,12 +39,12 @@ const UNIFORM: Log = 3;
 /// A part of the rule that a test disables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Omit {
-    /// Followers confirm while a transfer request is pending, and only conceal a vote that ended a newer promise.
-    /// Releases 760b2e2 and 57dcebf behave like this.
+    /// Followers confirm heartbeats while a transfer's vote request is pending, and only withhold the reply to a vote
+    /// that ended a newer promise. Releases 760b2e2 and 57dcebf behave like this.
     PendingCheck,
-    /// Followers confirm before the leader's vote is saved.
+    /// Followers confirm a heartbeat before they have saved the leader's term.
     SavedCheck,
-    /// Followers admit the transfer request of any leader.
+    /// Followers admit the vote request of a transfer started by any leader, not just their current one.
     OriginCheck,
     /// The lease is valid before the leader's first entry is committed.
     OwnEntry,
@@ -62,7 +62,7 @@ pub struct Quorums {
     /// Voters that the leader adds and removes in one joint change.
     pub added: usize,
     pub removed: usize,
-    /// The maximum number of campaigns. All but one may be transfers, each from a former leader.
+    /// The maximum number of elections. All but one may be leadership transfers, each from a former leader.
     pub rivals: u8,
     pub omit: Option<Omit>,
 }
@@ -94,9 +94,9 @@ pub struct Follower {
     heartbeat: Heartbeat,
     promised: bool,
     quarantined: bool,
-    /// Admitted transfer requests that openraft has yet to decide, one bit per ballot.
+    /// The vote requests of leadership transfers that openraft has yet to decide, as a bit set indexed by ballot.
     pending: u8,
-    /// Votes that their candidates can count, one bit per ballot.
+    /// The granted votes that their candidates can count, as a bit set indexed by ballot.
     granted: u8,
 }
 
@@ -105,7 +105,7 @@ impl Follower {
         !self.promised && !self.quarantined
     }
 
-    /// openraft drops the promise with every vote that it grants.
+    /// Grants a vote, which also ends the vote promise, as in openraft.
     fn grant(self, ballot: Ballot) -> Self {
         let granted = self.granted | (1 << ballot);
         Self { vote: ballot, saved: ballot, promised: false, granted, ..self }
@@ -128,7 +128,7 @@ pub struct State {
 }
 
 impl State {
-    /// Whether the followers that `count`, and optionally the leader, are a quorum of the membership in `log`.
+    /// Whether the followers that satisfy `count`, and optionally the leader, are a quorum of the membership in `log`.
     fn is_quorum(&self, log: Log, with_leader: bool, count: impl Fn(&Follower) -> bool) -> bool {
         let is_majority_without = |outsider: Member| {
             let (mut voters, mut counted) = (1, u8::from(with_leader));
@@ -158,7 +158,7 @@ pub enum Step {
     Confirm,
     AppendEntry,
     Restart,
-    /// A restart that loses the leader's vote: a follower may promise before that vote is durable.
+    /// A restart that loses the leader's term: a follower may promise before that term is durable.
     PowerCut,
     Campaign(Request),
     Vote(Request),
@@ -169,7 +169,7 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     AppendMembership,
-    /// A follower in this state takes a step.
+    /// Any one of the followers that are in the given state takes the step.
     Follower(Follower, Step),
 }
 

@@ -27,12 +27,12 @@ fn checked(reply: &v1::MembershipReply) -> Result<(), NoProof> {
 }
 
 #[test]
-fn newer_uniform_committed_membership_from_voter_is_proof() {
+fn newer_committed_membership_reported_by_a_voter_proves_the_removal() {
     assert_eq!(checked(&reply()), Ok(()));
 }
 
 #[test]
-fn every_condition_of_the_proof_is_required() {
+fn removal_is_not_proven_if_any_condition_fails() {
     let with_replica = [member(11, false), member(12, true), member(13, true)].to_vec();
     let as_learner = [member(12, false), member(13, true), member(14, true)].to_vec();
     let cases = [
@@ -51,13 +51,13 @@ fn every_condition_of_the_proof_is_required() {
 }
 
 #[test]
-fn voter_is_trusted_only_over_its_own_link() {
+fn reported_membership_counts_only_if_it_comes_from_the_voters_own_node() {
     assert_eq!(check_proof(&reply(), NodeId(3), ME, MEMBER_AT), Err(NoProof::NotAVoter));
     assert_eq!(check_proof(&reply(), NodeId(9), ME, MEMBER_AT), Err(NoProof::NotAVoter));
 }
 
 #[test]
-fn floor_is_used_only_if_history_is_lost() {
+fn callers_removal_index_is_used_only_if_the_membership_history_is_lost() {
     let own =
         |member_at, is_partial| MembershipHistory { member_at, is_partial, ..Default::default() };
     assert_eq!(own(None, true).proof_threshold(22), Some(21));
@@ -67,13 +67,13 @@ fn floor_is_used_only_if_history_is_lost() {
     assert_eq!(
         check_proof(&reply(), NodeId(2), ME, 21),
         Ok(()),
-        "a membership at the floor is proof"
+        "a membership at exactly the caller's index proves the removal"
     );
     assert_eq!(check_proof(&reply(), NodeId(2), ME, 22), Err(NoProof::TooOld));
 }
 
 #[test]
-fn newest_membership_including_the_replica_counts() {
+fn history_keeps_the_newest_membership_that_includes_the_replica() {
     let members = |ids: &[u64]| {
         let members: std::collections::BTreeMap<u64, crate::types::MemberNode> = ids
             .iter()

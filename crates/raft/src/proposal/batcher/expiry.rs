@@ -1,11 +1,11 @@
-//! Paces a leader's entries while more keys are due than one entry expires.
+//! Paces a leader's log entries while there is a backlog of expired keys to delete.
 //!
 //! Every entry then deletes at least 1,000 keys, however few operations it carries. That number is replicated behaviour
 //! (W8), but the rate of entries is the leader's choice. Unpaced, they fill the engine's write buffer, and a full
 //! buffer stops apply, and with it reads and writes, in all groups of the node.
 //!
-//! Time entries are therefore spaced out, and all entries slow down with the square of the buffer's fill level. Waiting
-//! operations share the next entry, so a pause costs writes a bounded delay and reads nothing.
+//! Empty entries are therefore spaced out, and all entries slow down with the square of the buffer's fill level.
+//! Waiting operations share the next entry, so a pause delays writes by a bounded time and does not affect reads.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use annulus_engine::Engine;
 
 use crate::replica::AppliedAt;
 
-/// The pause before a time entry is this many times the duration of the last entry, within the bounds below.
+/// The pause before an empty log entry is this many times the duration of the last entry, within the bounds below.
 const IDLE_FACTOR: u64 = 9;
 const MIN_IDLE_US: u64 = 10_000;
 const MAX_IDLE_US: u64 = 500_000;
@@ -37,10 +37,10 @@ impl NotBefore {
     }
 }
 
-/// Derives pauses from the state of the node's engine.
+/// Computes the pause between log entries from how full the engine's write buffer is.
 pub(crate) struct ExpiryPacer {
     pub(crate) engine: Arc<dyn Engine>,
-    /// Apply stops above this backlog of the engine.
+    /// Apply pauses while the engine buffers more than this many bytes.
     pub(crate) max_backlog_bytes: usize,
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_slow_down_as_buffer_fills_and_precede_time_entries() {
+    fn writes_wait_longer_as_the_buffer_fills_and_empty_entries_wait_longest() {
         let paced = [0.0, 0.25, 0.5, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
         assert_eq!(paced.map(|next| next.operations_us), [0, 62_500, 250_000, 1_000_000]);
         assert!(paced.iter().all(|next| next.time_entry_us == next.operations_us + 18_000));

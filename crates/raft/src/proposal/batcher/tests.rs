@@ -1,4 +1,4 @@
-//! Tests of the queue budget, entry timestamps and the scheduling of time entries.
+//! Tests of the queue budget, log entry timestamps and the scheduling of empty entries that advance the clock.
 
 use std::net::IpAddr;
 
@@ -37,7 +37,7 @@ fn queue(batcher: &Batcher) {
 }
 
 #[test]
-fn queues_share_and_release_the_budget() {
+fn queues_of_all_groups_share_one_byte_budget_and_release_their_part() {
     let queue_budget = Arc::new(QueueBudget::new(10 * (1 + OPERATION_OVERHEAD)));
     let waiting = || {
         let operation = Operation { shard: ShardId(1), body: Bytes::from_static(b"x") };
@@ -61,13 +61,13 @@ fn queues_share_and_release_the_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn entry_time_is_read_after_dequeue() {
+async fn log_entry_is_timestamped_after_its_operations_are_dequeued() {
     let (batcher, mut clock) = (batcher(), None);
     let vote = Vote { term: 1, leader: ME, committed: true };
     assert_eq!(
         batcher.group_time(&mut clock, vote),
         0,
-        "the clock starts at the applied group time"
+        "the clock starts at the time of the last applied entry"
     );
     tokio::time::advance(Duration::from_millis(7)).await;
     queue(&batcher);
@@ -77,16 +77,16 @@ async fn entry_time_is_read_after_dequeue() {
 }
 
 #[test]
-fn time_entries_are_due_at_next_expiry_and_periodically() {
+fn empty_entry_is_scheduled_at_the_next_expiry_and_periodically_before_it() {
     let at = |group_time_ms, next_expiry_ms| AppliedAt {
         next_expiry_ms,
         group_time_ms,
         ..AppliedAt::default()
     };
-    // The wall clock equals the group time here.
+    // The wall clock equals the group's replicated clock here.
     let wait = |applied, now_ms| until_time_entry(applied, now_ms, now_ms, TIME_ENTRY_INTERVAL_MS);
     let ms = |span| Some(Duration::from_millis(span));
-    assert_eq!(wait(at(5_000, None), 99_000), None, "no deadline, so no time entry");
+    assert_eq!(wait(at(5_000, None), 99_000), None, "nothing expires, so no entry is needed");
     assert_eq!(wait(at(5_000, Some(7_500)), 6_000), ms(1_500));
     assert_eq!(wait(at(5_000, Some(7_500)), 7_500), ms(0));
     assert_eq!(wait(at(5_000, Some(90_000)), 6_000), ms(2_000), "the periodic entry");
@@ -94,10 +94,10 @@ fn time_entries_are_due_at_next_expiry_and_periodically() {
     assert_eq!(
         wait(at(6_001, Some(90_000)), 6_002),
         ms(9_998),
-        "skipped right after another entry"
+        "a periodic entry is skipped right after another entry"
     );
     assert_eq!(wait(at(5_000, Some(90_000)), 16_000), ms(0));
-    // More keys were due than one entry may expire.
+    // Expired keys are left over from the last log entry, so the next one is due immediately.
     assert_eq!(wait(at(5_000, Some(4_000)), 5_000), ms(0));
     assert_eq!(until_time_entry(at(5_000, Some(90_000)), 6_000, 6_000, u64::MAX), ms(84_000));
 }

@@ -7,7 +7,7 @@ fn ms(ms: u64) -> BootTime {
 }
 
 #[test]
-fn reply_counts_only_once_its_index_is_applied() {
+fn poll_reply_lowers_the_staleness_bound_only_once_its_index_is_applied() {
     let mut pending = Pending::default();
     pending.record_reply(7, ms(100), 5);
     pending.applied(6);
@@ -19,7 +19,7 @@ fn reply_counts_only_once_its_index_is_applied() {
 }
 
 #[test]
-fn latest_applied_reply_counts() {
+fn staleness_is_measured_from_the_latest_poll_whose_index_is_applied() {
     let mut pending = Pending::default();
     pending.record_reply(7, ms(100), 5);
     pending.record_reply(8, ms(150), 5);
@@ -35,7 +35,7 @@ fn latest_applied_reply_counts() {
 }
 
 #[test]
-fn redundant_replies_are_dropped() {
+fn redundant_poll_replies_are_dropped() {
     let mut pending = Pending::default();
     pending.record_reply(9, ms(100), 5);
     pending.record_reply(9, ms(150), 5);
@@ -66,7 +66,7 @@ fn worst_overestimate(lag: u64) -> u64 {
         assert!(pending.waiting.len() <= MAX_WAITING);
         assert!(pending.waiting.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1));
         if turn > lag * 2 {
-            let reached = pending.reached.expect("the first reply is applied after one lag");
+            let reached = pending.reached.expect("the first reply's index is applied by now");
             assert!(reached <= ms((turn - lag) * 50), "the bound must not cover unapplied entries");
             worst = worst.max((turn - lag) - reached.0 / 50_000);
         }
@@ -75,8 +75,8 @@ fn worst_overestimate(lag: u64) -> u64 {
 }
 
 #[test]
-fn bound_of_lagging_replica_stays_close_to_its_lag() {
-    assert_eq!(worst_overestimate(MAX_WAITING as u64), 0, "exact while all replies fit");
+fn staleness_bound_of_a_lagging_replica_stays_close_to_its_real_lag() {
+    assert_eq!(worst_overestimate(MAX_WAITING as u64), 0, "exact if no reply is evicted");
     for lag in [20, 60, 200] {
         let worst = worst_overestimate(lag);
         assert!(worst <= 1 + lag / 8, "overestimated by {worst} polls at a lag of {lag}");
@@ -84,7 +84,7 @@ fn bound_of_lagging_replica_stays_close_to_its_lag() {
 }
 
 #[test]
-fn stalled_replica_keeps_first_and_last_reply() {
+fn stalled_replica_keeps_its_oldest_and_newest_poll_reply() {
     let mut pending = Pending::default();
     for turn in 1..=1000 {
         pending.record_reply(turn, ms(turn * 50), 0);
@@ -94,7 +94,7 @@ fn stalled_replica_keeps_first_and_last_reply() {
 }
 
 #[test]
-fn reply_and_apply_work_in_either_order() {
+fn poll_reply_counts_whether_it_arrives_before_or_after_its_index_is_applied() {
     // First apply precedes the reply, then the reply precedes apply.
     let freshness = Freshness::default();
     assert_eq!(freshness.reached(), None);

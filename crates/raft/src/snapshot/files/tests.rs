@@ -91,7 +91,7 @@ fn corrupt_or_truncated_manifest_is_rejected() {
 }
 
 #[tokio::test]
-async fn file_encoding_is_stable_and_drop_deletes_files() {
+async fn file_encoding_is_stable_and_dropping_a_snapshot_deletes_its_files() {
     let (disk, store) = store();
     let stored = stored(&store).await;
     let entry = FileEntry { id: 3, bytes: FILE_BYTES.len() as u64, crc: FILE_CRC };
@@ -139,7 +139,7 @@ async fn leftover_snapshots_are_deleted_at_startup() {
 }
 
 #[test]
-fn rows_parse_with_any_chunk_size() {
+fn rows_are_parsed_correctly_with_any_chunk_size() {
     let rows: Vec<Row> = vec![
         (Bytes::from_static(b"k"), Bytes::from_static(b"vw")),
         (Bytes::from_static(b"kk"), Bytes::new()),

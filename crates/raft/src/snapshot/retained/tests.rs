@@ -76,7 +76,7 @@ fn owned(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn name_encodes_owner_and_order() {
+fn directory_name_encodes_the_replica_and_a_sequence_number() {
     let name = RetainedName { stream: MINE, number: 2 };
     assert_eq!(name.to_string(), "kept-5-13-2");
     assert_eq!(RetainedName::parse("kept-5-13-2"), Some(name));
@@ -102,7 +102,7 @@ fn name_encodes_owner_and_order() {
 }
 
 #[tokio::test]
-async fn new_snapshot_replaces_only_that_of_the_same_replica() {
+async fn new_snapshot_replaces_only_the_snapshot_of_the_same_replica() {
     let disk = disk(1).await;
     let store = store(&disk);
     write_and_retain(&store, OTHERS, 7).await.unwrap();
@@ -154,7 +154,7 @@ async fn left_after_each_step(seed: u64, kill_first: bool) -> Vec<(bool, u64)> {
 }
 
 #[tokio::test]
-async fn power_failure_leaves_old_or_new_snapshot() {
+async fn power_failure_leaves_either_the_old_or_the_new_snapshot() {
     for kill_first in [false, true] {
         let mut seen = BTreeSet::new();
         for seed in 0..20 {
@@ -166,7 +166,7 @@ async fn power_failure_leaves_old_or_new_snapshot() {
 }
 
 #[tokio::test]
-async fn flipped_byte_is_detected() {
+async fn flipped_byte_in_a_retained_snapshot_is_detected() {
     let disk = disk(3).await;
     let dir = find(&disk, Path::new(ROOT), MINE).unwrap().unwrap();
     let files = disk.list(&dir).unwrap();

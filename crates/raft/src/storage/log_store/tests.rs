@@ -97,7 +97,7 @@ fn is_refused(log: &GroupLog, base: Option<u64>, why: &str) {
 }
 
 #[test]
-fn open_reads_only_unapplied_memberships() {
+fn open_reads_only_memberships_that_are_not_applied_yet() {
     let (log, _wal, _writer) = new_log();
     assert_eq!(known(&open(&log, None).expect("an empty log")), (vec![], vec![]));
     append(&log);
@@ -114,7 +114,7 @@ fn open_reads_only_unapplied_memberships() {
 }
 
 #[tokio::test]
-async fn truncation_after_open_restores_previous_membership() {
+async fn truncating_a_membership_entry_restores_the_previous_membership() {
     for base in [None, Some(0)] {
         let (log, _wal, _writer) = new_log();
         append(&log);
@@ -128,7 +128,7 @@ async fn truncation_after_open_restores_previous_membership() {
 }
 
 #[test]
-fn open_fails_if_membership_is_missing_from_log_and_engine() {
+fn open_fails_if_the_latest_membership_is_in_neither_log_nor_engine() {
     let (log, _wal, _writer) = new_log();
     append(&log);
     log.purge(id(4));
@@ -142,7 +142,7 @@ fn open_fails_if_membership_is_missing_from_log_and_engine() {
 }
 
 #[test]
-fn possibly_overwritten_membership_does_not_block_open() {
+fn open_succeeds_after_an_uncommitted_membership_is_dropped_from_the_log() {
     // A snapshot was installed, or the engine was ahead of the log (L7).
     let ways: [fn(&GroupLog); 2] = [
         |log: &GroupLog| log.purge(overruling()),
@@ -176,7 +176,7 @@ fn entry_wrongly_flagged_as_membership_is_rejected() {
 }
 
 #[tokio::test]
-async fn entries_stream_one_frame_at_a_time_without_gaps() {
+async fn log_entries_are_streamed_lazily_and_a_gap_is_an_error() {
     let (log, _wal, _writer) = new_log();
     let large = annulus_wal::Entry { payload: vec![u8::MAX; FRAME_BYTES].into(), ..undecodable(1) };
     log.append(vec![change(0, [1, 2, 3]), large, change(2, [1, 2, 4])], Box::new(drop));

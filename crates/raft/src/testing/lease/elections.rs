@@ -7,7 +7,7 @@ use crate::testing::support::node::{Crash, Rows};
 use crate::weaken::Weakened;
 
 #[tokio::test(start_paused = true)]
-async fn restarted_followers_elect_early_after_leader_dies() {
+async fn restarted_followers_elect_a_new_leader_soon_after_the_old_one_dies() {
     let mut cluster = TestCluster::new(3, 71, Weakened::default()).await;
     cluster.propose(1, "before", 1, TIMEOUT).await.expect("the cluster works");
     for follower in [2, 3] {

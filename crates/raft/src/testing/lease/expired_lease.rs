@@ -31,7 +31,7 @@ async fn propose_without_lease(weaken: Weakened) -> (Error, bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn operation_rejected_without_lease_is_never_applied() {
+async fn operation_rejected_for_lack_of_a_lease_is_never_applied() {
     let observed = Box::pin(propose_without_lease(Weakened::default())).await;
     assert_eq!(observed, (Error::refused(ErrorKind::NoQuorum), false));
 
@@ -41,7 +41,7 @@ async fn operation_rejected_without_lease_is_never_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn operation_rejected_by_openraft_lease_is_retried() {
+async fn operation_is_retried_if_only_the_lease_inside_openraft_has_expired() {
     // openraft has its own lease, which may expire before ours.
     let weaken = Weakened::by(Weaken::ProposeWithoutLease);
     let cluster = Box::pin(TestCluster::new(3, 66, weaken)).await;

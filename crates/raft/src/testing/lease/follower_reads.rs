@@ -18,7 +18,7 @@ async fn read_on_lagging_follower(weaken: Weakened) -> (Option<u64>, Option<u64>
 }
 
 #[tokio::test(start_paused = true)]
-async fn strict_follower_read_sees_acknowledged_writes() {
+async fn strict_read_on_a_follower_sees_all_acknowledged_writes() {
     let observed = Box::pin(read_on_lagging_follower(Weakened::default())).await;
     assert_eq!(observed, (None, Some(2)));
 

@@ -26,7 +26,7 @@ async fn read_on_lagging_leader(weaken: Weakened) -> [Option<u64>; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_read_waits_for_commit_index_sent_to_followers() {
+async fn read_on_the_leader_waits_for_the_commit_index_sent_to_followers() {
     let answers = Box::pin(read_on_lagging_leader(Weakened::default())).await;
     assert_eq!(answers, [None, Some(2)]);
 

@@ -13,9 +13,9 @@ use crate::weaken::Weakened;
 /// The behaviour of the partitioned leader.
 #[derive(Debug, PartialEq, Eq)]
 struct Observed {
-    /// Its lease was still valid when another leader was elected.
+    /// Whether the old leader's lease was still valid when another leader was elected.
     two_could_answer: bool,
-    /// The value that it returned after the new leader had overwritten it.
+    /// The value that the old leader returned after the new leader had overwritten it.
     answer: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ async fn late_reply_to_partitioned_leader(weaken: Weakened) -> Observed {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_reply_does_not_extend_lease_of_partitioned_leader() {
+async fn late_heartbeat_reply_does_not_extend_the_lease_of_a_partitioned_leader() {
     let scenario = late_reply_to_partitioned_leader(Weakened::default());
     let observed = Box::pin(scenario).await;
     assert_eq!(observed, Observed { two_could_answer: false, answer: None });

@@ -24,7 +24,7 @@ const LEADER: u32 = 2;
 const RIVAL: u32 = 3;
 /// The voter that misses `LEADER`'s entries, then receives both messages at once.
 const VOTER: u32 = 4;
-/// The target of the transfer. Its id is higher than the leader's, and so is its vote in the same term.
+/// The target of the leadership transfer. Its id is higher than `LEADER`'s, so it wins a tie within one term.
 const TARGET: u32 = 5;
 
 fn wire(saved: Vote) -> Option<v1::Vote> {
@@ -35,7 +35,7 @@ fn leading(cluster: &TestCluster, node: u32) -> Vote {
     cluster.group(node).replica.lease.view().leading.expect("the node leads")
 }
 
-/// Runs pre-vote elections, which respect all promises, until `node` wins one.
+/// Runs elections with pre-vote, which respect all vote promises, until `node` wins one.
 async fn elect(cluster: &TestCluster, node: u32) {
     let campaign = async {
         while !cluster.leads(node) {
@@ -50,7 +50,7 @@ async fn elect(cluster: &TestCluster, node: u32) {
 async fn overtake_transfer(cluster: &TestCluster) -> v1::VoteRequest {
     cluster.propose(FORMER, "x", 0, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("x", 0)).await;
-    // The acknowledgements arrive.
+    // Let the acknowledgements arrive.
     pass(ms(20)).await;
     for node in [FORMER, LEADER, RIVAL] {
         cluster.partition(VOTER, node);
@@ -99,7 +99,7 @@ async fn read_at_deposed_leader(weaken: Weakened) -> Option<u64> {
     let request = Box::pin(overtake_transfer(&cluster)).await;
     cluster.propose(LEADER, "x", 1, TIMEOUT).await.expect("three of five are a majority");
 
-    // The rival's promise expires. The leader is one confirmation short of a majority.
+    // The rival's vote promise expires, which leaves the leader one confirmation short of a majority.
     cluster.partition(RIVAL, LEADER);
     cluster.partition(RIVAL, FORMER);
     pass(Timing::default().lease).await;
@@ -114,7 +114,7 @@ async fn read_at_deposed_leader(weaken: Weakened) -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stale_transfer_causes_no_stale_read_with_five_voters() {
+async fn delayed_leadership_transfer_causes_no_stale_read_with_five_voters() {
     assert_eq!(Box::pin(read_at_deposed_leader(Weakened::default())).await, None);
 
     let weaken = Weakened::by(Weaken::ConfirmDuringTransfer);
@@ -127,7 +127,7 @@ async fn stale_transfer_causes_no_stale_read_with_five_voters() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn voter_confirms_again_after_rejecting_transfer() {
+async fn voter_confirms_heartbeats_again_after_rejecting_a_leadership_transfer() {
     let cluster = Box::pin(TestCluster::new(2, 75, Weakened::default())).await;
     let from = leading(&cluster, 1);
     let candidate = Vote { term: from.term + 1, leader: replica_of(3), committed: false };

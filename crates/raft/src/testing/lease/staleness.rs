@@ -31,7 +31,7 @@ fn is_fresh(cluster: &TestCluster, node: u32) -> bool {
     age(cluster, node).is_some_and(|age| age < FRESH)
 }
 
-/// Whether a node's bound implies that it holds the write acknowledged at that time.
+/// Whether a node's staleness bound implies that it holds a write acknowledged at that time.
 fn claims(cluster: &TestCluster, node: u32, acknowledged: Instant) -> bool {
     age(cluster, node).is_some_and(|age| age < acknowledged.elapsed())
 }
@@ -60,13 +60,13 @@ impl Acknowledged {
         node
     }
 
-    /// Asserts that a node's bound is at least the age of the oldest write that it lacks.
+    /// Asserts that a node's staleness bound is at least the age of the oldest write that it lacks.
     fn check(&self, cluster: &TestCluster, node: u32) {
-        // Get the bound before the data, as a reader does (R3).
+        // Get the staleness bound before the data, as a reader does (R3).
         let age = age(cluster, node);
         let value = cluster.register(node, "x").unwrap_or(0);
         let acknowledged = self.0.borrow();
-        let lacked = acknowledged.get(usize::try_from(value).expect("a small number"));
+        let lacked = acknowledged.get(usize::try_from(value).expect("the value fits into a usize"));
         if let (Some(age), Some(lacked)) = (age, lacked) {
             let lacked = lacked.elapsed();
             assert!(
@@ -77,7 +77,7 @@ impl Acknowledged {
     }
 }
 
-/// Checks for one second that every replica has a low and correct bound.
+/// Checks for one second that every replica has a low and correct staleness bound.
 async fn all_stay_fresh(cluster: &TestCluster, acknowledged: &Acknowledged) {
     for _ in 0..1000 {
         pass(ms(1)).await;
@@ -102,7 +102,7 @@ async fn a_cluster_is_healthy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn healthy_replicas_stay_fresh_with_and_without_writes() {
+async fn healthy_replicas_keep_a_low_staleness_bound_with_and_without_writes() {
     Box::pin(a_cluster_is_healthy()).await;
 }
 
@@ -142,7 +142,7 @@ async fn a_follower_is_cut_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bound_of_partitioned_follower_grows() {
+async fn staleness_bound_of_a_partitioned_follower_grows() {
     Box::pin(a_follower_is_cut_off()).await;
 }
 
@@ -167,7 +167,7 @@ async fn apply_is_held_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unapplied_poll_reply_does_not_lower_bound() {
+async fn poll_reply_does_not_lower_the_staleness_bound_until_its_index_is_applied() {
     Box::pin(apply_is_held_back()).await;
 }
 
@@ -192,11 +192,11 @@ async fn a_follower_starts_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bound_is_unknown_after_restart_until_leader_replies() {
+async fn staleness_is_unknown_after_a_restart_until_the_leader_replies() {
     Box::pin(a_follower_starts_again()).await;
 }
 
-/// Returns whether any survivor's bound covers a write that only the dead leader has applied.
+/// Returns whether any survivor's staleness bound wrongly covers a write that only the dead leader has applied.
 async fn a_new_leader_has_applied_nothing_of_its_term(weaken: Weakened) -> bool {
     let mut cluster = TestCluster::new(3, 94, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -218,7 +218,7 @@ async fn a_new_leader_has_applied_nothing_of_its_term(weaken: Weakened) -> bool 
     drop(apply_guard);
     if !claimed {
         let all_claim = || survivors.iter().all(|node| claims(&cluster, *node, acknowledged));
-        until("both bounds cover the write", all_claim).await;
+        until("both staleness bounds cover the write", all_claim).await;
         assert!(survivors.iter().all(|node| cluster.register(*node, "x") == Some(2)));
     }
     claimed
@@ -229,14 +229,14 @@ fn polls_without_lease() -> Weakened {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_ignores_polls_until_own_entry_is_applied() {
+async fn new_leader_ignores_polls_until_it_applies_an_entry_of_its_term() {
     let scenario = a_new_leader_has_applied_nothing_of_its_term(Weakened::default());
     assert!(!Box::pin(scenario).await);
     let scenario = a_new_leader_has_applied_nothing_of_its_term(polls_without_lease());
-    assert!(Box::pin(scenario).await, "without the rule the bound hides the write of 2");
+    assert!(Box::pin(scenario).await, "without the rule the staleness bound is too low");
 }
 
-/// Returns whether any bound in the minority partition covers a write that the majority acknowledged.
+/// Returns whether a staleness bound in the minority partition wrongly covers a write that the majority acknowledged.
 async fn a_follower_asks_a_deposed_leader(weaken: Weakened) -> bool {
     let cluster = TestCluster::new(5, 95, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -263,10 +263,10 @@ async fn a_follower_asks_a_deposed_leader(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deposed_leader_provides_no_bound() {
+async fn deposed_leader_does_not_refresh_the_staleness_bound_of_its_followers() {
     assert!(!Box::pin(a_follower_asks_a_deposed_leader(Weakened::default())).await);
     let claimed = Box::pin(a_follower_asks_a_deposed_leader(polls_without_lease())).await;
-    assert!(claimed, "without the rule the bound hides the write of 2");
+    assert!(claimed, "without the rule the staleness bound is too low");
 }
 
 fn request(from: u64, to: u64) -> v1::Envelope {
@@ -318,7 +318,7 @@ async fn poll_from_various_senders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_replies_only_to_members_on_their_own_nodes() {
+async fn leader_answers_polls_only_from_members_on_their_registered_nodes() {
     Box::pin(poll_from_various_senders()).await;
 }
 
@@ -361,6 +361,6 @@ async fn run_mixed_faults() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bounds_hold_through_partition_transfer_and_stall() {
+async fn staleness_bounds_stay_correct_through_partitions_transfers_and_stalls() {
     Box::pin(run_mixed_faults()).await;
 }

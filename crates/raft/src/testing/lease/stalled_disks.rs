@@ -37,19 +37,19 @@ async fn the_disks_of_all_followers_stall(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_serves_reads_while_follower_disks_stall() {
+async fn leader_serves_reads_while_the_disks_of_all_followers_are_stalled() {
     assert!(Box::pin(the_disks_of_all_followers_stall(Weakened::default())).await);
 
     let weaken = Weakened::by(Weaken::AwaitDisks);
     assert!(!Box::pin(the_disks_of_all_followers_stall(weaken)).await);
 }
 
-/// The behaviour of a partitioned leader that reaches a voter again while it is saving a vote for another candidate.
+/// The behaviour of a partitioned leader that reconnects to a voter just as that voter votes for another candidate.
 #[derive(Debug, PartialEq, Eq)]
 struct Observed {
-    /// Its lease was still valid when another leader was elected.
+    /// Whether the old leader's lease was still valid when another leader was elected.
     two_could_answer: bool,
-    /// The value that it returned after the new leader had overwritten it.
+    /// The value that the old leader returned after the new leader had overwritten it.
     answer: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ async fn old_leader_reaches_voter_during_election(weaken: Weakened) -> Observed 
 }
 
 #[tokio::test(start_paused = true)]
-async fn voter_makes_no_promise_to_its_previous_leader() {
+async fn follower_does_not_extend_the_old_leaders_lease_while_voting_for_another() {
     let observed = Box::pin(old_leader_reaches_voter_during_election(Weakened::default())).await;
     assert_eq!(observed, Observed { two_could_answer: false, answer: None });
 

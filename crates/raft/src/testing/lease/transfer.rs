@@ -34,7 +34,7 @@ async fn write_many(cluster: &TestCluster, writer: u64) -> BTreeMap<String, u64>
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfer_under_load_loses_nothing_and_redirects_writers() {
+async fn leadership_transfer_under_load_loses_no_write_and_redirects_clients() {
     let cluster = Box::pin(TestCluster::new(3, 67, Weakened::default())).await;
     let writers = futures_util::future::join_all((0..8).map(|writer| write_many(&cluster, writer)));
     let transfer = async {
@@ -71,7 +71,7 @@ async fn read_on_old_leader_after_transfer(weaken: Weakened) -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_is_revoked_before_transfer() {
+async fn lease_is_revoked_before_a_leadership_transfer() {
     let scenario = read_on_old_leader_after_transfer(Weakened::default());
     assert_eq!(Box::pin(scenario).await, None);
 
@@ -81,7 +81,7 @@ async fn lease_is_revoked_before_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfer_target_must_be_another_voter() {
+async fn leadership_can_be_transferred_only_to_another_voter() {
     let cluster = Box::pin(TestCluster::new(3, 69, Weakened::default())).await;
     let group = cluster.group(1);
     let learner = group.raft.add_learner(14, MemberNode { node: NodeId(4) }, false);
@@ -101,7 +101,7 @@ async fn transfer_target_must_be_another_voter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopping_leader_transfers_to_reachable_voter() {
+async fn leader_that_shuts_down_transfers_leadership_to_a_reachable_voter() {
     let mut cluster = Box::pin(TestCluster::new(3, 70, Weakened::default())).await;
     cluster.stop(2, Crash::Kill).await;
     until("the link is down", || !cluster.host(1).is_linked(NodeId(2))).await;
@@ -111,7 +111,7 @@ async fn stopping_leader_transfers_to_reachable_voter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_transfer_resumes_proposals() {
+async fn proposals_resume_after_a_leadership_transfer_is_cancelled() {
     let cluster = Box::pin(TestCluster::new(3, 73, Weakened::default())).await;
     cluster.stall_disk(2, true);
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("nodes 1 and 3 are a majority");
@@ -139,13 +139,13 @@ async fn nobody_takes_over(weaken: Weakened) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_campaign_early_if_transfer_finds_no_successor() {
+async fn voters_campaign_early_if_the_transfer_target_does_not_take_over() {
     let with_resignation = Box::pin(nobody_takes_over(Weakened::default())).await;
     let weaken = Weakened::by(Weaken::IgnoreResignation);
     let without_resignation = Box::pin(nobody_takes_over(weaken)).await;
     assert!(
         with_resignation < ms(800),
-        "expected one promise plus the rank delay, took {with_resignation:?}"
+        "expected one lease plus the campaign stagger, took {with_resignation:?}"
     );
     assert!(
         with_resignation + ms(200) < without_resignation,

@@ -13,9 +13,9 @@ use crate::weaken::Weakened;
 /// The behaviour of the old leader after its only follower restarted.
 #[derive(Debug, PartialEq, Eq)]
 struct Observed {
-    /// Its lease was still valid when another leader was elected.
+    /// Whether the old leader's lease was still valid when another leader was elected.
     two_could_answer: bool,
-    /// The value that it returned after the new leader had overwritten it.
+    /// The value that the old leader returned after the new leader had overwritten it.
     answer: Option<u64>,
 }
 
@@ -24,12 +24,12 @@ async fn the_only_follower_starts_again(weaken: Weakened) -> Observed {
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
 
-    // Node 3's promise expires; node 1 keeps its lease through node 2.
+    // Node 3's vote promise expires; node 1 keeps its lease through node 2.
     cluster.partition(1, 3);
     pass(Timing::default().lease + ms(200)).await;
     assert!(cluster.has_lease(1) && !cluster.leads(3));
 
-    // Node 2 is killed right after a promise and restarts immediately.
+    // Node 2 is killed right after it confirms a heartbeat, and restarts immediately.
     let before = cluster.group(1).replica.lease.view().horizon;
     until("node 2 confirms", || cluster.group(1).replica.lease.view().horizon > before).await;
     cluster.stop(2, Crash::Kill).await;
@@ -45,7 +45,7 @@ async fn the_only_follower_starts_again(weaken: Weakened) -> Observed {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_replica_does_not_vote_while_its_promise_may_hold() {
+async fn restarted_replica_does_not_vote_while_the_leaders_lease_may_be_valid() {
     let observed = Box::pin(the_only_follower_starts_again(Weakened::default())).await;
     assert_eq!(observed, Observed { two_could_answer: false, answer: None });
 

@@ -61,7 +61,7 @@ async fn partition_leader_of_grown_group(weaken: Weakened) -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_counts_newly_added_voters() {
+async fn lease_requires_a_majority_that_includes_newly_added_voters() {
     let scenario = partition_leader_of_grown_group(Weakened::default());
     assert_eq!(Box::pin(scenario).await, None);
 
@@ -115,14 +115,14 @@ async fn a_command_comes_late(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn change_based_on_outdated_membership_is_rejected() {
+async fn change_based_on_an_outdated_membership_is_rejected() {
     assert!(!Box::pin(a_command_comes_late(Weakened::default())).await);
     let weaken = Weakened::by(Weaken::AnyMembership);
     assert!(Box::pin(a_command_comes_late(weaken)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitioned_leader_does_not_report_change_as_complete() {
+async fn partitioned_leader_does_not_report_a_membership_change_as_complete() {
     let cluster = Box::pin(TestCluster::new(3, 93, Weakened::default())).await;
     let group = cluster.group(1);
     cluster.partition(1, 2);
@@ -138,11 +138,11 @@ fn config(nodes: [u32; 3]) -> BTreeSet<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leftover_joint_membership_is_finished_first() {
+async fn leftover_joint_membership_is_finished_before_the_next_change() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 94, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     change(&cluster, 1, join_4()).await;
-    // Simulate a leader that died between the joint and the uniform entry.
+    // Simulate a leader that died after logging the joint membership but before logging the final one.
     let members: BTreeMap<u64, MemberNode> =
         (1..=4).map(|node| (replica_of(node).0, MemberNode { node: NodeId(node) })).collect();
     let configs = vec![config([1, 2, 3]), config([1, 2, 4])];
@@ -163,7 +163,7 @@ async fn leftover_joint_membership_is_finished_first() {
     assert_eq!(
         (changed.members.len(), changed.index),
         (3, observed.index + 1),
-        "only the uniform entry was missing"
+        "only the final membership entry was missing"
     );
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the group works");
 }
@@ -193,7 +193,7 @@ fn swap_4_for(leaves: u32) -> Change {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_voters_are_not_proposed() {
+async fn voter_change_is_rejected_if_most_of_the_new_voters_do_not_respond() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 96, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     let index = change(&cluster, 1, join_4()).await.index;
@@ -219,7 +219,7 @@ async fn unresponsive_voters_are_not_proposed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_with_stalled_disks_are_not_proposed_despite_promises() {
+async fn voter_change_is_rejected_if_most_of_the_new_voters_have_stalled_disks() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 98, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     let index = change(&cluster, 1, join_4()).await.index;
@@ -242,7 +242,7 @@ async fn voters_with_stalled_disks_are_not_proposed_despite_promises() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn joint_membership_is_finished_with_majority_of_both_configs() {
+async fn joint_membership_is_finished_with_a_majority_of_both_old_and_new_voters() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 97, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     change(&cluster, 1, join_4()).await;

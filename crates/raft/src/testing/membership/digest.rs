@@ -19,7 +19,7 @@ async fn with_some_state(seed: u64, weaken: Weakened) -> TestCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn equal_replicas_match_during_writes() {
+async fn digests_of_equal_replicas_match_despite_concurrent_writes() {
     let cluster = with_some_state(101, Weakened::default()).await;
     let group = cluster.group(1);
     let writing = async {
@@ -74,14 +74,14 @@ async fn a_follower_applies_late(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn digest_covers_state_at_its_entry() {
+async fn digest_covers_the_state_exactly_at_its_log_entry() {
     assert!(Box::pin(a_follower_applies_late(Weakened::default())).await);
     let weaken = Weakened::by(Weaken::LateDigest);
     assert!(!Box::pin(a_follower_applies_late(weaken)).await, "a late digest covers a later state");
 }
 
 #[tokio::test(start_paused = true)]
-async fn third_concurrent_digest_is_reported_as_not_ready() {
+async fn verification_fails_as_not_ready_while_a_node_computes_two_other_digests() {
     let cluster = with_some_state(104, Weakened::default()).await;
     let group = cluster.group(1);
     let store = &cluster.host(3).snapshots;
@@ -97,7 +97,7 @@ async fn third_concurrent_digest_is_reported_as_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_leader_verifies_and_only_other_members() {
+async fn only_the_leader_can_compare_digests_and_only_with_other_members() {
     let cluster = with_some_state(105, Weakened::default()).await;
     let refused =
         cluster.group(2).verify(member_of(3), TIMEOUT).await.expect_err("node 2 is not the leader");
@@ -122,7 +122,7 @@ fn verdicts(others: &[ComparedReplica]) -> Vec<(NodeId, Verdict)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_are_compared_per_file_at_one_entry() {
+async fn comparison_of_voters_identifies_the_replica_and_file_that_differ() {
     let cluster = with_some_state(106, Weakened::default()).await;
     registers::corrupt(cluster.host(3).engine().as_ref(), "beta", 77);
     let found = cluster.group(1).verify_voters(TIMEOUT).await.expect("node 1 leads");
@@ -143,7 +143,7 @@ async fn voters_are_compared_per_file_at_one_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreachable_voter_is_unknown() {
+async fn unreachable_voter_gets_the_verdict_unknown() {
     let cluster = with_some_state(107, Weakened::default()).await;
     cluster.partition(1, 3);
     for limit in [ms(300), ms(5_000)] {

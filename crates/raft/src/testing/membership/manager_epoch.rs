@@ -51,7 +51,7 @@ async fn lead(cluster: &TestCluster, from: ReplicaId, to: ReplicaId) -> Option<B
 }
 
 #[tokio::test(start_paused = true)]
-async fn pings_spread_later_epoch_and_epoch_never_goes_back() {
+async fn pings_spread_a_newer_manager_epoch_and_the_epoch_never_decreases() {
     let cluster = Box::pin(TestCluster::new(3, 131, Weakened::default())).await;
     cluster.host(1).enter_manager_epoch(CURRENT);
     let knows_current = |node: u32| {
@@ -63,14 +63,14 @@ async fn pings_spread_later_epoch_and_epoch_never_goes_back() {
     assert_eq!(
         cluster.host(2).manager_epoch(),
         ManagerEpoch::default(),
-        "a node does not enter an epoch from a ping alone"
+        "a ping alone does not switch a node to a new manager epoch"
     );
     cluster.host(1).enter_manager_epoch(FORMER);
     assert_eq!(cluster.host(1).manager_epoch(), CURRENT);
 }
 
 #[test]
-fn epoch_with_unknown_incarnation_admits_any_replica() {
+fn manager_epoch_without_a_known_manager_id_admits_any_replica() {
     let unknown = ManagerEpoch { era: 1, incarnation: UNKNOWN_INCARNATION };
     assert!(
         unknown.admits(replica_in(FORMER, 1))
@@ -81,7 +81,7 @@ fn epoch_with_unknown_incarnation_admits_any_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn higher_incarnation_wins_within_an_era() {
+async fn manager_with_the_higher_id_wins_between_rivals_of_the_same_era() {
     let cluster = Box::pin(TestCluster::new(3, 134, Weakened::default())).await;
     let rival = ManagerEpoch { incarnation: CURRENT.incarnation + 2, ..CURRENT };
     let host = cluster.host(2);
@@ -108,7 +108,7 @@ async fn higher_incarnation_wins_within_an_era() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn previous_manager_replica_is_destroyed_without_proof_and_cannot_return() {
+async fn replica_of_a_previous_manager_is_destroyed_at_once_and_cannot_be_reopened() {
     let cluster = Box::pin(TestCluster::new(3, 132, Weakened::default())).await;
     let host = cluster.host(2);
     let previous = replica_in(FORMER, 2);
@@ -145,7 +145,7 @@ async fn accepts_previous_manager_leader(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_of_previous_manager_is_rejected() {
+async fn append_from_the_leader_of_a_previous_manager_is_rejected() {
     assert!(!Box::pin(accepts_previous_manager_leader(Weakened::default())).await);
     let trusting = Weakened::by(Weaken::TrustEveryFrame);
     assert!(Box::pin(accepts_previous_manager_leader(trusting)).await);

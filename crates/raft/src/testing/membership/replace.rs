@@ -179,12 +179,12 @@ async fn replace_node_1_with_node_4(seed: u64, kill_before: Option<usize>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_is_replaced_under_writes() {
+async fn member_is_replaced_while_writes_continue() {
     Box::pin(replace_node_1_with_node_4(121, None)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn replacement_survives_leader_death_before_any_step() {
+async fn replacement_completes_if_the_leader_is_killed_before_any_of_its_steps() {
     for kill_before in 0..STEPS.len() {
         Box::pin(replace_node_1_with_node_4(122, Some(kill_before))).await;
     }

@@ -1,4 +1,4 @@
-//! Tests that replicas are destroyed only with proof from their group (H4).
+//! Tests that a replica is destroyed only after its group confirms its removal (H4).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -104,14 +104,14 @@ async fn a_removal_is_not_committed_yet() {
     let retired = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     assert!(is_destroyed(&cluster, 3).await);
-    // Retiring is idempotent.
+    // Destroying a replica is idempotent.
     let again = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(again, Ok(()));
-    cluster.propose(1, "y", 1, TIMEOUT).await.expect("nodes 1 and 2 are the group");
+    cluster.propose(1, "y", 1, TIMEOUT).await.expect("nodes 1 and 2 are the remaining voters");
 }
 
 #[tokio::test(start_paused = true)]
-async fn removal_counts_only_once_committed() {
+async fn replica_is_destroyed_only_after_its_removal_is_committed() {
     Box::pin(a_removal_is_not_committed_yet()).await;
 }
 
@@ -143,12 +143,12 @@ async fn a_replica_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn non_member_can_be_cancelled_but_member_cannot() {
+async fn creation_of_a_replica_can_be_cancelled_only_if_it_never_became_a_member() {
     Box::pin(a_replica_is_cancelled()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn learner_needs_proof_of_removal() {
+async fn learner_is_destroyed_only_after_the_group_confirms_its_removal() {
     let cluster = Box::pin(TestCluster::with_members(4, 3, 114, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     let join = Change { add_learner: Some(member_of(4)), ..Change::default() };
@@ -186,7 +186,7 @@ async fn open_successor_replica(weaken: Weakened) -> Option<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_replica_does_not_inherit_rows_of_destroyed_one() {
+async fn new_replica_does_not_inherit_the_rows_of_a_destroyed_one() {
     assert_eq!(Box::pin(open_successor_replica(Weakened::default())).await, None);
     let weaken = Weakened::by(Weaken::KeepOldRows);
     assert_eq!(
@@ -197,7 +197,7 @@ async fn new_replica_does_not_inherit_rows_of_destroyed_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rows_left_by_crash_are_deleted_at_startup() {
+async fn rows_of_a_destroyed_replica_left_by_a_crash_are_deleted_at_startup() {
     let cluster = Box::pin(a_crash_leaves_rows(116, Weakened::default())).await;
     let engine = cluster.host(3).engine().as_ref();
     assert_eq!(
@@ -209,7 +209,7 @@ async fn rows_left_by_crash_are_deleted_at_startup() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_replica_of_a_group_does_not_open() {
+async fn node_refuses_to_open_a_second_replica_of_the_same_group() {
     let mut cluster = Box::pin(holding_x(3, 117, Weakened::default())).await;
     let other = ReplicaId(33);
     let beside = cluster.open_replica(3, other).await;
@@ -225,7 +225,7 @@ async fn second_replica_of_a_group_does_not_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pending_read_fails_when_replica_is_destroyed() {
+async fn pending_read_fails_when_its_replica_is_destroyed() {
     let weaken = Weakened::by(Weaken::DestroyWithoutProof);
     let cluster = Box::pin(holding_x(3, 118, weaken)).await;
     let group = cluster.group(3);
@@ -263,7 +263,7 @@ async fn a_replica_that_failed_is_replaced_in_place() {
     assert!(matches!(healthy, Err(HostError::Occupied(id)) if id == replica_of(3)), "{healthy:?}");
     let applied = cluster.applied(3);
     cluster.group(3).distrust("a value does not match its checksum");
-    host.close_failed_replica(GROUP, new).await.expect("the old replica is distrusted");
+    host.close_failed_replica(GROUP, new).await.expect("the old replica is marked as corrupt");
     assert!(cluster.try_group(3).is_none());
     assert!(host.absent().iter().any(|(_, id, _)| *id == replica_of(3)));
     cluster.open_replica(3, new).await.expect("the old replica is closed");
@@ -292,6 +292,6 @@ async fn a_replica_that_failed_is_replaced_in_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_replica_is_superseded_and_destroyed_with_proof() {
+async fn corrupt_replica_is_replaced_on_the_same_node_and_destroyed_once_removed() {
     Box::pin(a_replica_that_failed_is_replaced_in_place()).await;
 }

@@ -1,4 +1,4 @@
-//! Tests of seeding a new replica before it becomes a member (H2).
+//! Tests of seeding: sending a new replica its initial snapshot before it becomes a member (H2).
 
 use annulus_types::{ErrorKind, NodeId};
 
@@ -55,7 +55,7 @@ async fn a_replica_is_seeded(weaken: Weakened) -> (u64, Vec<u64>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seeded_learner_gets_only_newer_entries() {
+async fn learner_receives_only_log_entries_newer_than_its_initial_snapshot() {
     let (upto, sent) = Box::pin(a_replica_is_seeded(Weakened::default())).await;
     assert!(!sent.is_empty() && sent.iter().all(|index| *index > upto), "{upto}: {sent:?}");
 
@@ -66,7 +66,7 @@ async fn seeded_learner_gets_only_newer_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_replica_traffic_is_counted_on_promotion() {
+async fn bytes_received_by_a_new_replica_are_counted_when_it_becomes_a_voter() {
     let cluster = Box::pin(node_4_is_new(95, Weakened::default())).await;
     let seeded = cluster.group(1).seed(member_of(4), TIMEOUT).await.expect("node 4 is empty");
     node_4_joins(&cluster).await;
@@ -91,7 +91,7 @@ async fn a_seeded_replica_starts_again(rows: Rows) {
     assert!(seeded.is_ok_and(|bytes| bytes > 0));
     pass(ms(20)).await;
     cluster.stop(4, Crash::PowerCut).await;
-    cluster.restart(4, rows).await.expect("the retained snapshot connects to the log");
+    cluster.restart(4, rows).await.expect("the log continues from the retained snapshot");
     assert_eq!(cluster.register(4, "x"), Some(WRITES), "{rows:?}");
     let begins = cluster.log_state(4).purged;
     // The first attempts may fail on the old connection.
@@ -103,20 +103,20 @@ async fn a_seeded_replica_starts_again(rows: Rows) {
         pass(ms(20)).await;
         again = cluster.group(1).seed(member_of(4), TIMEOUT).await;
     }
-    assert_eq!(again, Ok(0), "the replica is already seeded");
+    assert_eq!(again, Ok(0), "the replica already has its initial snapshot");
     node_4_joins(&cluster).await;
     assert_eq!(cluster.registers(4), cluster.registers(1));
     assert_eq!(cluster.log_state(4).purged, begins, "no other snapshot was needed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn seeded_replica_survives_restart_before_joining() {
+async fn initial_snapshot_survives_a_restart_before_the_replica_joins() {
     Box::pin(a_seeded_replica_starts_again(Rows::Kept)).await;
     Box::pin(a_seeded_replica_starts_again(Rows::Lost)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn seeding_is_skipped_if_log_is_smaller_than_state() {
+async fn initial_snapshot_is_skipped_if_the_log_is_smaller_than_the_state() {
     let cluster = Box::pin(node_4_is_new(98, Weakened::default())).await;
     for number in 0..2000 {
         registers::corrupt(cluster.host(1).engine().as_ref(), &format!("much {number}"), 1);
@@ -132,13 +132,13 @@ async fn seeding_is_skipped_if_log_is_smaller_than_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_leader_seeds_and_only_reachable_replicas() {
+async fn only_the_leader_sends_an_initial_snapshot_and_only_to_a_reachable_replica() {
     let mut cluster = Box::pin(node_4_is_new(99, Weakened::default())).await;
     let refused =
         cluster.group(2).seed(member_of(4), TIMEOUT).await.expect_err("node 2 is not the leader");
     assert_eq!(refused.kind, ErrorKind::NotLeader { leader: Some(NodeId(1)) });
     let group = cluster.group(1);
-    assert_eq!(group.seed(member_of(3), TIMEOUT).await, Ok(0), "members are not seeded");
+    assert_eq!(group.seed(member_of(3), TIMEOUT).await, Ok(0), "members get no initial snapshot");
     let nobody = group
         .seed((replica_of(9), NodeId(4)), TIMEOUT)
         .await
@@ -155,7 +155,7 @@ async fn only_leader_seeds_and_only_reachable_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_exported_for_new_replica_without_space() {
+async fn no_snapshot_is_written_for_a_new_replica_that_lacks_disk_space() {
     let cluster = Box::pin(node_4_is_new(126, Weakened::default())).await;
     until("all links are up", || cluster.is_meshed()).await;
     cluster.disk(4).set_space(1, 1 << 30);

@@ -62,7 +62,7 @@ async fn a_power_cut_leaves_the_engine_ahead(weaken: Weakened) -> Result<(), Hos
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_behind_engine_is_reset_to_applied_entry() {
+async fn log_that_is_behind_the_engine_is_reset_to_the_applied_entry() {
     let started = Box::pin(a_power_cut_leaves_the_engine_ahead(Weakened::default())).await;
     assert!(started.is_ok(), "{started:?}");
 

@@ -16,7 +16,7 @@ fn refuses(cluster: &TestCluster) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn growth_is_rejected_while_no_quorum_has_space() {
+async fn writes_that_add_data_are_rejected_while_no_quorum_has_disk_space() {
     let mut cluster = Box::pin(TestCluster::new(3, 95, Weakened::default())).await;
     cluster.host(1).set_disk_space(DiskSpace::Little);
     cluster.host(2).set_disk_space(DiskSpace::Reserve);
@@ -27,21 +27,21 @@ async fn growth_is_rejected_while_no_quorum_has_space() {
     pass(ms(DISK_CHECK_MS)).await;
     assert!(!refuses(&cluster), "two nodes have space");
     cluster.host(3).set_disk_space(DiskSpace::Reserve);
-    until("growth is rejected", || refuses(&cluster)).await;
+    until("writes that add data are rejected", || refuses(&cluster)).await;
     // Even almost full nodes accept entries, so that deletions can free space.
     cluster.host(2).set_disk_space(DiskSpace::None);
     cluster.host(3).set_disk_space(DiskSpace::None);
     pass(ms(DISK_CHECK_MS)).await;
-    cluster.propose(1, "x", 1, TIMEOUT).await.expect("deletions are proposed like this");
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("almost full nodes still accept entries");
     cluster.host(2).set_disk_space(DiskSpace::Ample);
-    until("growth is allowed again", || !refuses(&cluster)).await;
+    until("writes that add data are allowed again", || !refuses(&cluster)).await;
     // An unreachable node does not count as having space.
     cluster.stop(2, Crash::Kill).await;
-    until("growth is rejected again", || refuses(&cluster)).await;
+    until("writes that add data are rejected again", || refuses(&cluster)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_node_rejects_entries_and_gives_up_leadership() {
+async fn node_with_a_full_disk_rejects_log_entries_and_gives_up_leadership() {
     let cluster = Box::pin(TestCluster::new(3, 96, Weakened::default())).await;
     cluster.host(2).set_disk_space(DiskSpace::None);
     until("node 2 rejects entries", || cluster.group(2).replica.disk_limits.rejects_entries())

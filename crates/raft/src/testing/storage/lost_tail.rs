@@ -37,7 +37,7 @@ fn holding(registers: &[(&str, u64)]) -> BTreeMap<String, u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_that_lost_its_tail_does_not_resume_its_term() {
+async fn leader_that_lost_unsynced_log_entries_does_not_resume_its_term() {
     let values = Box::pin(registers_after_a_leader_lost_its_tail(Weakened::default())).await;
     let all = holding(&[("settled", 1), ("first", 2), ("second", 3)]);
     assert_eq!(values, [all.clone(), all.clone(), all]);

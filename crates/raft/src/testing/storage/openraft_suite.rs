@@ -98,7 +98,7 @@ macro_rules! run_cases {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_store_passes_openraft_suite() {
+async fn log_store_passes_the_openraft_test_suite() {
     let stores = Stores::new();
     run_cases!(stores:
         save_vote,
@@ -124,13 +124,13 @@ async fn log_store_passes_openraft_suite() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn state_machine_passes_openraft_suite() {
+async fn state_machine_passes_the_openraft_test_suite() {
     let stores = Stores::new();
     run_cases!(stores: last_applied_state, apply_single, apply_multiple, snapshot_meta_optional);
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_store_with_state_machine_passes_openraft_suite() {
+async fn log_store_and_state_machine_together_pass_the_openraft_test_suite() {
     let stores = Stores::new();
     run_cases!(stores:
         last_membership_in_log_initial,
@@ -151,14 +151,14 @@ async fn log_store_with_state_machine_passes_openraft_suite() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_transfer_passes_openraft_suite() {
+async fn snapshot_transfer_passes_the_openraft_test_suite() {
     let stores = Stores::new();
     Box::pin(Suite::transfer_snapshot(&stores)).await.expect("transfer_snapshot");
 }
 
 /// When a log lacks its first entries, as after a reset (L7), openraft asks the state machine for snapshot metadata.
 #[tokio::test(start_paused = true)]
-async fn purged_log_passes_openraft_suite() {
+async fn purged_log_passes_the_openraft_test_suite() {
     let stores = Stores::new();
     run_cases!(stores:
         get_initial_state_membership_from_empty_log_and_sm,

@@ -1,4 +1,4 @@
-//! Tests that purging the log loses no acknowledged write, despite absent followers and power failures (E1).
+//! Tests that purging the log loses no acknowledged write, despite stopped followers and power failures (E1).
 
 mod checkpoint_files;
 
@@ -11,9 +11,9 @@ use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows};
 use crate::weaken::{Weaken, Weakened};
 
-/// Four segments.
+/// The log's size budget: four segments.
 const BUDGET: u64 = 1 << 20;
-/// Each write is a log batch of at least 4 KiB, so this fills several budgets.
+/// Each write takes at least 4 KiB of log, so this many fill the budget several times.
 const WRITES: u64 = 1_000;
 /// Allows for the budget, writes since the last check, the active segment and one recycled segment.
 const MAX_LOG_BYTES: u64 = 2 * BUDGET;
@@ -87,7 +87,7 @@ async fn logs_are_purged_without_data_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_waiting_for_snapshot_does_not_block_purge() {
+async fn follower_that_waits_for_a_snapshot_does_not_block_log_purging() {
     let (mut cluster, leader) = Box::pin(with_budgets(95, BUDGET, Weakened::default())).await;
     let away = leader % 3 + 1;
     cluster.stop(away, Crash::Kill).await;
@@ -114,7 +114,7 @@ async fn lose_power_after_purge(weaken: Weakened) -> Result<(), HostError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_synced_entries_are_purged() {
+async fn log_entries_are_purged_only_after_the_engine_has_synced_them() {
     Box::pin(lose_power_after_purge(Weakened::default())).await.expect("the replica reopens");
     let weaken = Weakened::by(Weaken::PurgeWithoutCheckpoint);
     let lost = Box::pin(lose_power_after_purge(weaken)).await;
@@ -130,7 +130,7 @@ async fn with_corrupt_segment(seed: u64) -> (TestCluster, u32, u64) {
     let segment = cluster.host(node).wal().full_segments()[1];
     cluster.stop(node, Crash::Kill).await;
     let path = format!("/log/{segment:020}.wal");
-    // Corrupt the sector tags of several batches.
+    // Flip the last byte of forty sectors, which corrupts several log batches.
     for sector in 100..140 {
         cluster.disk(node).flip_byte(Path::new(&path), sector * 512 - 1).expect("a full segment");
     }
@@ -138,7 +138,7 @@ async fn with_corrupt_segment(seed: u64) -> (TestCluster, u32, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_segment_is_purged_and_replica_survives() {
+async fn corrupt_log_segment_is_purged_and_the_replica_keeps_working() {
     let (mut cluster, node, segment) = Box::pin(with_corrupt_segment(93)).await;
     cluster.restart(node, Rows::Kept).await.expect("the engine holds those entries");
     let wal = cluster.host(node).wal();
@@ -153,7 +153,7 @@ async fn corrupt_segment_is_purged_and_replica_survives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corruption_in_replayed_entries_fails_open() {
+async fn replica_does_not_open_if_entries_that_it_must_replay_are_corrupt() {
     let (mut cluster, node, _) = Box::pin(with_corrupt_segment(94)).await;
     let opened = cluster.restart(node, Rows::Lost).await;
     assert!(matches!(opened, Err(HostError::Corrupt { .. })), "{opened:?}");

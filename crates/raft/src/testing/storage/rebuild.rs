@@ -1,7 +1,7 @@
 //! Tests of rebuilding a lost engine whose log has been purged (E1).
 //!
 //! A follower that installed a snapshot has no entries below it, so it needs the retained snapshot plus its log. If
-//! these do not suffice, the replica stays absent with a reason and the others keep serving.
+//! these do not suffice, the replica stays closed, reports why, and the others keep serving.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,7 +67,7 @@ async fn an_engine_is_lost(caught_up: bool) {
     // Isolate node 3, so that it can use only local data.
     cluster.partition(1, 3);
     cluster.partition(2, 3);
-    cluster.restart(3, Rows::Lost).await.expect("the retained snapshot connects to the log");
+    cluster.restart(3, Rows::Lost).await.expect("the log continues from the retained snapshot");
     assert_eq!(
         cluster.register(3, "removed from every log"),
         Some(1),
@@ -97,12 +97,12 @@ async fn an_engine_is_lost(caught_up: bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_engine_is_rebuilt_from_retained_snapshot_and_log() {
+async fn lost_engine_is_rebuilt_from_the_retained_snapshot_and_the_log() {
     Box::pin(an_engine_is_lost(true)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn rebuilt_replica_takes_caught_up_flag_from_snapshot() {
+async fn rebuilt_replica_takes_its_caught_up_flag_from_the_snapshot() {
     Box::pin(an_engine_is_lost(false)).await;
 }
 
@@ -142,13 +142,13 @@ async fn corrupt_retained_snapshot() {
         assert_eq!(cluster.host(3).absent().len(), 1, "{name}");
         cluster.stop(3, Crash::Kill).await;
     }
-    cluster.restart(3, Rows::Lost).await.expect("the retained snapshot connects to the log");
+    cluster.restart(3, Rows::Lost).await.expect("the log continues from the retained snapshot");
     let leader = cluster.leader_among(&[1, 2]).await;
     until_node_3_catches_up(&cluster, leader).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_with_corrupt_retained_snapshot_stays_absent() {
+async fn lost_engine_is_not_rebuilt_from_a_corrupt_snapshot() {
     Box::pin(corrupt_retained_snapshot()).await;
 }
 
@@ -173,7 +173,7 @@ async fn outdated_retained_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_with_outdated_retained_snapshot_stays_absent() {
+async fn lost_engine_is_not_rebuilt_from_a_snapshot_that_ends_before_the_log_starts() {
     Box::pin(outdated_retained_snapshot()).await;
 }
 
@@ -196,11 +196,11 @@ async fn received(machine: &StateMachine, index: u64) -> SnapshotContent {
     ))
 }
 
-/// Retaining syncs the file, the manifest and the directory, renames it, then syncs the root and its parent.
+/// The disk operations that retain a snapshot: syncing file, manifest and directory, a rename, and two more syncs.
 const RETAIN_STEPS: u64 = 6;
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_is_not_installed_if_it_cannot_be_retained() {
+async fn snapshot_is_not_installed_if_its_files_cannot_be_made_durable() {
     let stores = Stores::new();
     let (_log, mut machine) = stores.store().await;
     for steps in 0..=RETAIN_STEPS {

@@ -82,7 +82,7 @@ async fn follower_catches_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn follower_behind_purged_log_catches_up_by_snapshot() {
+async fn follower_that_needs_purged_entries_catches_up_from_a_snapshot() {
     Box::pin(follower_catches_up()).await;
 }
 
@@ -110,7 +110,7 @@ fn snapshot_dirs(cluster: &TestCluster, node: u32) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn export_waits_for_permit_and_is_reused_for_busy_receiver() {
+async fn snapshot_is_written_once_a_permit_is_free_and_reused_while_the_receiver_is_busy() {
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(80)).await;
     let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).expect("node 3 is down");
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
@@ -120,7 +120,7 @@ async fn export_waits_for_permit_and_is_reused_for_busy_receiver() {
     assert!(snapshot_dirs(&cluster, leader).is_empty(), "the send permit is taken");
 
     drop(turn);
-    until("the snapshot is exported", || !snapshot_dirs(&cluster, leader).is_empty()).await;
+    until("the snapshot files are written", || !snapshot_dirs(&cluster, leader).is_empty()).await;
     let made = snapshot_dirs(&cluster, leader);
     pass(ms(3_000)).await;
     assert_eq!(snapshot_dirs(&cluster, leader), made);
@@ -179,8 +179,8 @@ async fn strangers_send_snapshots() {
     let mut impossible = header(&cluster);
     impossible.vote = impossible.vote.map(|vote| v1::Vote { term: 0, ..vote });
     let impossible = answer(&cluster, impossible).await;
-    assert!(impossible.contains("contradicts the sender's vote"), "{impossible}");
-    assert_eq!(cluster.log_state(2).vote, voted, "rejected snapshots do not change the vote");
+    assert!(impossible.contains("contradicts the sender's term"), "{impossible}");
+    assert_eq!(cluster.log_state(2).vote, voted, "a rejected snapshot does not change the term");
     // A valid header is accepted; node 2 already has the state.
     assert_eq!(answer(&cluster, header(&cluster)).await, "accepted");
     assert!(cluster.everyone_holds("x", 1));
@@ -191,12 +191,12 @@ async fn misaddressed_or_inconsistent_snapshot_is_rejected() {
     Box::pin(strangers_send_snapshots()).await;
 }
 
-/// Node 2's replies to snapshots that claim to be from node 3's replica, but come from another node, another
-/// incarnation, an earlier boot, or an unidentified sender.
+/// Node 2's replies to snapshots that claim to be from node 3's replica, but come from another node, another data
+/// directory, an earlier run of the process, or an unidentified sender.
 async fn others_send_snapshots(weaken: Weakened) -> [String; 4] {
     let mut answers: [String; 4] = Default::default();
     for (nth, reply) in answers.iter_mut().enumerate() {
-        // Each case needs its own cluster, because an accepted snapshot changes the vote.
+        // Each case needs its own cluster, because an accepted snapshot changes the receiver's term and leader.
         let cluster = cluster_with_a_write(79, weaken).await;
         let mut header = header(&cluster);
         match nth {
@@ -216,7 +216,7 @@ async fn others_send_snapshots(weaken: Weakened) -> [String; 4] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn snapshot_from_wrong_node_incarnation_or_boot_is_rejected() {
+async fn snapshot_from_the_wrong_node_or_data_directory_or_an_old_process_is_rejected() {
     let answers = Box::pin(others_send_snapshots(Weakened::default())).await;
     let reasons =
         ["on a different node", "is known with data directory", "this is boot 0", "sender"];

@@ -250,7 +250,7 @@ impl TestCluster {
         self.world.heal(host_of(a), host_of(b));
     }
 
-    /// The reasons for which peers declared the node's data directory dead.
+    /// The reasons that peers gave for permanently rejecting the node's data directory.
     pub(crate) fn dead_reasons(&self, node: u32) -> Vec<String> {
         self.node(node).process().dead.lock().clone()
     }

@@ -32,7 +32,7 @@ pub(crate) struct FakeClient {
 }
 
 impl FakeClient {
-    /// Dials node `to` as node `node`, with incarnation 1.
+    /// Dials node `to` as node `node`, with data directory id 1.
     pub(crate) async fn new(cluster: &TestCluster, to: u32, node: u32) -> Self {
         let channel = channel(&cluster.stranger(), &info_of(to).peer_addr).await;
         let mut client = PeerClient::new(channel.expect("the node listens"));
@@ -80,7 +80,7 @@ impl FakeClient {
         self.answer().await
     }
 
-    /// A ping for the given boot. Its log is durable up to `segment` and was recovered up to the segment before.
+    /// A ping from one run of a node whose log is durable up to `segment` and was recovered up to the one before.
     pub(crate) fn ping(&self, boot_counter: u64, boot_id: u64, segment: u64) -> v1::Envelope {
         let recovered = (segment.saturating_sub(1), BEGIN);
         self.ping_envelope(about(self.node, (boot_counter, boot_id), (segment, BEGIN), recovered))
@@ -94,7 +94,7 @@ impl FakeClient {
 /// An arbitrary offset in a segment.
 const BEGIN: u64 = 8192;
 
-/// A ping with a node's boot, durable log position and recovered log end. Positions are segment and offset.
+/// A ping with a node's boot count and id, durable log position and recovered log end, each as segment and offset.
 pub(crate) fn about(
     node: u32,
     (boot_counter, boot_id): (u64, u64),

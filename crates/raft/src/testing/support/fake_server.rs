@@ -19,12 +19,12 @@ use crate::testing::support::node::{CLUSTER, info_of};
 use crate::testing::support::server::serve_fake;
 use crate::transport::server::FrameStream;
 
-/// The fake peer's node id, which is also the machine number of all non-members.
+/// The fake peer's node id. It also numbers the simulated machine on which all processes outside the cluster run.
 pub(crate) const FAKE_NODE: NodeId = NodeId(200);
 
 type Answer = Box<dyn FnMut(v1::Ping) -> Option<Body> + Send>;
 
-/// The accepting end of a node's link, with incarnation 1.
+/// The accepting end of a node's link, with data directory id 1.
 pub(crate) struct FakeServer {
     answer: Mutex<Answer>,
     calls: AtomicU64,

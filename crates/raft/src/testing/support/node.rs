@@ -36,7 +36,7 @@ pub(crate) fn replica_of(node: u32) -> ReplicaId {
 }
 
 pub(crate) fn host_of(node: u32) -> IpAddr {
-    IpAddr::from([10, 0, 0, u8::try_from(node).expect("a small cluster")])
+    IpAddr::from([10, 0, 0, u8::try_from(node).expect("the node number fits into a byte")])
 }
 
 fn addr_of(node: u32) -> SocketAddr {
@@ -67,7 +67,7 @@ pub(crate) enum Rows {
 
 pub(crate) struct TestNode {
     number: u32,
-    /// The machine number. Equal to `number`, unless this is a copy of another node.
+    /// The number of the simulated machine. Equal to `number`, unless this is a copy of another node.
     machine: u32,
     incarnation: u64,
     random: Random,
@@ -89,7 +89,7 @@ pub(crate) struct TestNode {
 pub(crate) struct Process {
     pub(crate) host: Arc<Host>,
     pub(crate) disk: Arc<DiskSwitch>,
-    /// The reasons for which peers declared the data directory dead.
+    /// The reasons that peers gave for permanently rejecting the data directory.
     pub(crate) dead: Arc<Mutex<Vec<String>>>,
     engine: Arc<ProcessEngine>,
 }
@@ -171,7 +171,7 @@ impl TestNode {
         self.boots = boots;
     }
 
-    /// Empties the data directory, which gives it a new incarnation.
+    /// Empties the data directory, which gives it a new id.
     pub(crate) fn wipe(&mut self) {
         let random = Random::seeded(self.random.u64());
         self.replace_data_dir(SimDisk::new(random), 0);
@@ -202,7 +202,7 @@ impl TestNode {
         everyone: &[NodeInfo],
         weaken: Weakened,
     ) {
-        assert!(self.process.is_none(), "one process at a time");
+        assert!(self.process.is_none(), "the node is already running");
         self.boots += 1;
         let random = Random::seeded(self.random.u64());
         let env = Env {
@@ -279,7 +279,7 @@ impl TestNode {
         self.process = Some(Process { host, disk, dead, engine });
     }
 
-    /// Opens the node's replica. `initial_members` lists the initial members when bootstrapping.
+    /// Opens the node's replica. `found` lists the initial members when bootstrapping.
     pub(crate) async fn open(&self, found: BTreeMap<ReplicaId, NodeId>) -> Result<(), HostError> {
         self.open_replica(replica_of(self.number), found).await
     }
@@ -296,7 +296,7 @@ impl TestNode {
         Box::pin(host.open_group(spec, machine)).await.map(drop)
     }
 
-    /// Purges the log up to the applied entry, as L7 does, then opens the replica. Returns that entry.
+    /// Purges the log up to the applied entry, like a log reset (L7), then opens the replica. Returns that entry.
     pub(crate) async fn open_purged(&self) -> Result<EntryId, HostError> {
         let host = &self.process().host;
         let state = GroupState::load(host.engine().as_ref(), GROUP)?;
@@ -330,7 +330,7 @@ impl TestNode {
     }
 
     pub(crate) fn lose_unsynced_rows(&mut self) {
-        assert!(self.process.is_none(), "the rows are in use");
+        assert!(self.process.is_none(), "the node must be stopped first");
         self.rows = Arc::new(holding(&self.durable.lock()));
     }
 }

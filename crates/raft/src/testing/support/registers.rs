@@ -17,9 +17,9 @@ use crate::machine::{ApplyContext, FileSpec, Import, Machine};
 
 const PREFIX: Prefix = Prefix(1);
 
-/// The register that expires.
+/// The register that expires. Its value is its expiry time on the group's replicated clock.
 pub(crate) const EXPIRY: &str = "ends";
-/// While this register exists, [`EXPIRY`] stays due, like more keys than an entry can expire.
+/// While this register exists, [`EXPIRY`] stays overdue, which simulates a backlog of expired keys.
 pub(crate) const BACKLOG: &str = "backlog";
 
 pub(crate) struct Registers(pub(crate) Arc<dyn Engine>);
@@ -118,7 +118,7 @@ impl Machine for Registers {
     }
 }
 
-/// Buffers an import in memory until the switch.
+/// Buffers a snapshot's rows in memory until they replace the state.
 struct Incoming {
     engine: Arc<dyn Engine>,
     rows: Vec<Row>,

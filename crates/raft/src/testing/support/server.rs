@@ -62,7 +62,7 @@ impl Peer for Links {
     ) -> Result<Response<v1::SnapshotReply>, Status> {
         match self {
             Self::Host(host) => host.accept_snapshot(request.into_inner()).await.map(Response::new),
-            Self::FakeServer(_) => Err(Status::unimplemented("only links")),
+            Self::FakeServer(_) => Err(Status::unimplemented("the fake peer serves only links")),
         }
     }
 
@@ -70,63 +70,63 @@ impl Peer for Links {
         &self,
         _request: Request<v1::AdoptRequest>,
     ) -> Result<Response<v1::AdoptReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn describe(
         &self,
         _request: Request<v1::DescribeRequest>,
     ) -> Result<Response<v1::DescribeReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn found(
         &self,
         _request: Request<v1::FoundRequest>,
     ) -> Result<Response<v1::FoundReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn push(
         &self,
         _request: Request<v1::PushRequest>,
     ) -> Result<Response<v1::PushReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn heartbeat(
         &self,
         _request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn command(
         &self,
         _request: Request<v1::CommandRequest>,
     ) -> Result<Response<v1::CommandReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn survey(
         &self,
         _request: Request<v1::SurveyRequest>,
     ) -> Result<Response<v1::SurveyReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn begin_era(
         &self,
         _request: Request<v1::BeginEraRequest>,
     ) -> Result<Response<v1::SurveyReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 
     async fn appoint(
         &self,
         _request: Request<v1::AppointRequest>,
     ) -> Result<Response<v1::AppointReply>, Status> {
-        Err(Status::unimplemented("only links and snapshots"))
+        Err(Status::unimplemented("not served in tests"))
     }
 }
 

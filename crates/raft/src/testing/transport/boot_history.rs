@@ -1,7 +1,7 @@
 //! Tests of nodes whose boot history contradicts what their peers remember (N1).
 //!
 //! A rolled-back or copied data directory lacks votes and entries that its node has acknowledged. Only the peers can
-//! detect that. They reject the node and tell it that its directory is dead.
+//! detect that. They reject the node and tell it that its directory is dead (permanently unusable).
 
 use annulus_peers::Timing;
 use annulus_proto::v1;
@@ -63,15 +63,15 @@ async fn node_3_with_old_image(seed: u64, weaken: Weakened) -> (TestCluster, Sim
 /// The outcome for a node that returned with a rolled-back directory.
 #[derive(Debug, PartialEq, Eq)]
 struct Observed {
-    /// The reasons for which peers declared its directory dead.
+    /// The reasons that peers gave for permanently rejecting the node's data directory.
     dead: Vec<String>,
-    /// A peer accepts its links.
+    /// Whether a peer accepts the node's connections.
     is_accepted: bool,
-    /// The leader counts its acknowledgements.
+    /// Whether the leader counts the node's acknowledgements.
     is_counted: bool,
 }
 
-/// Node 3 restarts with its first directory, whose boot count is set to `boots`.
+/// Node 3 restarts with an old copy of its data directory, whose boot count is set to `boots`.
 async fn roll_back_node_3(boots: u64, weaken: Weakened) -> Observed {
     let (mut cluster, image) = node_3_with_old_image(81, weaken).await;
     cluster.replace_data_dir(3, image, boots);
@@ -101,22 +101,22 @@ async fn is_refused_for(boots: u64, why: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn directory_with_lower_boot_count_is_dead() {
+async fn data_directory_with_a_lower_boot_count_is_rejected_permanently() {
     is_refused_for(1, "this is boot 2 of the data directory, but boot 3 was already seen").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn directory_reusing_boot_count_of_another_process_is_dead() {
+async fn data_directory_that_reuses_a_boot_count_is_rejected_permanently() {
     is_refused_for(2, "another process already reported boot 3").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn directory_with_older_log_is_dead_despite_boot_count() {
+async fn data_directory_with_an_older_log_is_rejected_despite_a_higher_boot_count() {
     is_refused_for(3, "boot 4 of the data directory recovered a log that ends at segment 1").await;
 }
 
-/// Node 3 restarts with a copy from the middle of its last boot, with the same segments but fewer entries. Returns
-/// whether it is accepted, and its fatal rejections.
+/// Node 3 restarts with a copy of its data directory from the middle of its last run, with the same segments but fewer
+/// entries. Returns whether it is accepted, and the reasons for any permanent rejection.
 async fn roll_back_node_3_within_boot(weaken: Weakened) -> (bool, Vec<String>) {
     let mut cluster = TestCluster::new(3, 87, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -144,7 +144,7 @@ async fn roll_back_node_3_within_boot(weaken: Weakened) -> (bool, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn directory_rolled_back_within_last_boot_is_dead() {
+async fn data_directory_rolled_back_to_the_middle_of_its_last_run_is_rejected() {
     let scenario = roll_back_node_3_within_boot(Weakened::default());
     let (is_accepted, dead) = Box::pin(scenario).await;
     assert!(!is_accepted);
@@ -158,8 +158,8 @@ async fn directory_rolled_back_within_last_boot_is_dead() {
     );
 }
 
-/// Starts a copy of node 3's directory next to node 3, with the same boot count. Returns whether the copy is accepted,
-/// and its fatal rejections.
+/// Starts a copy of node 3's data directory next to node 3, with the same boot count. Returns whether the copy is
+/// accepted, and the reasons for any permanent rejection.
 async fn a_copy_is_started_beside_it(weaken: Weakened) -> (bool, Vec<String>) {
     let mut cluster = TestCluster::new(3, 82, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -181,7 +181,7 @@ async fn a_copy_is_started_beside_it(weaken: Weakened) -> (bool, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copy_running_next_to_original_is_rejected() {
+async fn copy_of_a_data_directory_is_rejected_while_the_original_runs() {
     let (is_accepted, dead) = Box::pin(a_copy_is_started_beside_it(Weakened::default())).await;
     assert!(!is_accepted);
     assert!(
@@ -197,8 +197,8 @@ async fn copy_running_next_to_original_is_rejected() {
     );
 }
 
-/// Copies node 3's directory while it runs, and starts the copy after further writes. Returns whether the copy is
-/// accepted, and its fatal rejections.
+/// Copies node 3's data directory while it runs, and starts the copy after further writes. Returns whether the copy is
+/// accepted, and the reasons for any permanent rejection.
 async fn a_copy_of_a_running_node_is_started(weaken: Weakened) -> (bool, Vec<String>) {
     let mut cluster = TestCluster::new(3, 88, weaken).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
@@ -218,7 +218,7 @@ async fn a_copy_of_a_running_node_is_started(weaken: Weakened) -> (bool, Vec<Str
 }
 
 #[tokio::test(start_paused = true)]
-async fn outdated_copy_of_running_node_is_dead() {
+async fn outdated_copy_of_a_running_node_is_rejected_permanently() {
     let (is_accepted, dead) =
         Box::pin(a_copy_of_a_running_node_is_started(Weakened::default())).await;
     assert!(!is_accepted);
@@ -233,7 +233,7 @@ async fn outdated_copy_of_running_node_is_dead() {
     );
 }
 
-/// Node 3 restarts with an empty directory under its old id. Returns whether it is accepted, and its fatal rejections.
+/// Node 3 restarts with an empty data directory. Returns whether it is accepted, and any permanent rejections.
 async fn node_3_is_wiped(weaken: Weakened) -> (bool, Vec<String>) {
     let mut cluster = TestCluster::new(3, 83, weaken).await;
     cluster.stop(3, Crash::Kill).await;
@@ -245,14 +245,14 @@ async fn node_3_is_wiped(weaken: Weakened) -> (bool, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_directory_under_old_id_is_rejected_but_not_dead() {
+async fn wiped_node_is_rejected_but_not_permanently() {
     let observed = Box::pin(node_3_is_wiped(Weakened::default())).await;
-    assert_eq!(observed, (false, Vec::new()), "only the manager decides which incarnation counts");
+    assert_eq!(observed, (false, Vec::new()), "only the manager picks the valid directory");
     let observed = Box::pin(node_3_is_wiped(without_boot_history())).await;
     assert_eq!(observed, (true, Vec::new()), "without the rule an empty voter is accepted");
 }
 
-/// Makes node 3's peers admit the incarnation that runs on `machine`, as the manager would.
+/// Makes node 3's peers admit the data directory on `machine`, as the manager would.
 async fn admit(cluster: &TestCluster, machine: u32) {
     let incarnation = cluster.host(machine).options().own.incarnation;
     for peer in [1, 2] {
@@ -266,7 +266,7 @@ async fn admit(cluster: &TestCluster, machine: u32) {
 struct Replaced {
     /// Whether the new directory was accepted before and after its admission.
     accepted: [bool; 2],
-    /// Whether the old directory is accepted when it returns, and its fatal rejections.
+    /// Whether the old directory is accepted when it returns, and the reasons for any permanent rejection.
     previous: (bool, Vec<String>),
 }
 
@@ -293,14 +293,14 @@ async fn replace_node_3_directory(weaken: Weakened) -> Replaced {
     cluster.restart(4, Rows::Kept).await.expect("the log is intact");
     until_accepted_or_rejected(&cluster, 4).await;
     let previous = (is_accepted(&cluster, 4), cluster.dead_reasons(4));
-    // The new incarnation keeps working.
+    // The node with the new data directory keeps working.
     until_linked(&cluster).await;
     assert_eq!(cluster.dead_reasons(3), Vec::<String>::new());
     Replaced { accepted: [before, after], previous }
 }
 
 #[tokio::test(start_paused = true)]
-async fn admitting_new_incarnation_accepts_it_and_rejects_the_old_one() {
+async fn peers_accept_a_newly_admitted_data_directory_and_reject_the_old_one() {
     let observed = Box::pin(replace_node_3_directory(Weakened::default())).await;
     assert_eq!(observed.accepted, [false, true], "{observed:?}");
     let (is_accepted, dead) = &observed.previous;
@@ -313,7 +313,7 @@ async fn admitting_new_incarnation_accepts_it_and_rejects_the_old_one() {
     assert_eq!(observed, both, "without the rule two directories act as one node");
 }
 
-/// The manager admits another incarnation of node 3 while its links are up. Returns whether they stay up.
+/// The manager admits another data directory for node 3 while its links are up. Returns whether they stay up.
 async fn replace_linked_incarnation(weaken: Weakened) -> bool {
     let cluster = TestCluster::new(3, 90, weaken).await;
     admit(&cluster, 3).await;
@@ -328,7 +328,7 @@ async fn replace_linked_incarnation(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn links_close_when_their_incarnation_is_replaced() {
+async fn links_to_a_node_close_when_the_manager_admits_another_data_directory() {
     assert!(!Box::pin(replace_linked_incarnation(Weakened::default())).await);
     assert!(
         Box::pin(replace_linked_incarnation(without_boot_history())).await,
@@ -360,7 +360,7 @@ async fn its_peers_start_again(loses: bool) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn boot_history_survives_peer_restart() {
+async fn peers_still_detect_a_rollback_after_they_restart() {
     assert!(!Box::pin(its_peers_start_again(false)).await);
     assert!(Box::pin(its_peers_start_again(true)).await, "the peers have no boot history");
 }
@@ -371,7 +371,7 @@ fn request() -> v1::Envelope {
     v1::Envelope { group: GROUP.0, from: 99, to: replica_of(2).0, call: 2, body }
 }
 
-/// Returns node 2's replies after a link switches to another incarnation, and to another node id.
+/// Returns node 2's replies after the sender on a link changes its data directory id, and its node id.
 async fn the_sender_changes(weaken: Weakened) -> [Option<Body>; 2] {
     let cluster = TestCluster::new(3, 85, weaken).await;
     let mut answers = [None, None];
@@ -392,7 +392,7 @@ async fn the_sender_changes(weaken: Weakened) -> [Option<Body>; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frame_from_another_sender_closes_link() {
+async fn link_closes_if_its_sender_changes() {
     let answers = Box::pin(the_sender_changes(Weakened::default())).await;
     assert_eq!(answers, [None, None]);
     let weaken = Weakened::by(Weaken::TrustEveryFrame);
@@ -405,7 +405,7 @@ async fn a_refused_ping_is_answered() {
     let cluster = TestCluster::new(3, 86, Weakened::default()).await;
     let mut first = FakeClient::new(&cluster, 2, 99).await;
     for segment in [5, 6, 5] {
-        // The last ping reports an older segment within the same boot, which is merely late.
+        // The last ping reports an older log segment from the same process. That means a late ping, not a rollback.
         let greeted = first.ask(first.ping(4, 1, segment)).await;
         assert!(matches!(greeted, Some(Body::Pong(_))), "{greeted:?}");
     }
@@ -435,6 +435,6 @@ async fn a_refused_ping_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_ping_gets_reply_and_closes_link() {
+async fn node_replies_to_a_rejected_ping_and_closes_the_link() {
     Box::pin(a_refused_ping_is_answered()).await;
 }

@@ -6,7 +6,7 @@ use crate::weaken::Weakened;
 const WRITES: u64 = 100;
 
 #[tokio::test(start_paused = true)]
-async fn consecutive_entries_cost_one_frame_per_follower() {
+async fn consecutive_log_entries_cost_one_message_each_per_follower() {
     let cluster = Box::pin(TestCluster::new(3, 97, Weakened::default())).await;
     cluster.propose(1, "x", 0, TIMEOUT).await.expect("the cluster works");
     let frames = || cluster.host(1).write_stats().frames;

@@ -33,7 +33,7 @@ async fn a_peer_says_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn link_is_redialed_if_first_reply_never_arrives() {
+async fn link_is_redialed_if_the_first_ping_gets_no_reply() {
     Box::pin(a_peer_says_nothing()).await;
 }
 
@@ -70,7 +70,7 @@ async fn roll_back_running_peer(weaken: Weakened) -> (bool, Option<Body>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn process_rolled_back_with_its_memory_is_rejected() {
+async fn peer_restored_from_a_vm_snapshot_is_rejected() {
     let (is_accepted, answer) = Box::pin(roll_back_running_peer(Weakened::default())).await;
     assert!(!is_accepted);
     let Some(Body::Refused(refused)) = answer else { panic!("{answer:?}") };
@@ -80,8 +80,8 @@ async fn process_rolled_back_with_its_memory_is_rejected() {
     assert!(is_accepted && is_pong(&answer), "{answer:?}");
 }
 
-/// A peer that node 1 knows at boot 5 rejects node 1 as dead, describing itself as `description`. Returns the fatal
-/// rejections that node 1 accepts.
+/// A peer, last seen by node 1 with boot count 5, permanently rejects node 1 and describes itself as `description`.
+/// Returns the rejections that node 1 accepts.
 async fn a_peer_refuses(description: Option<v1::Ping>) -> Vec<String> {
     let cluster = TestCluster::new(3, 103, Weakened::default()).await;
     let mut caller = FakeClient::new(&cluster, 1, FAKE_NODE.0).await;
@@ -106,6 +106,6 @@ async fn rejections_from_valid_and_invalid_peers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejection_by_an_invalid_peer_is_ignored() {
+async fn node_ignores_a_rejection_from_a_peer_that_fails_validation_itself() {
     Box::pin(rejections_from_valid_and_invalid_peers()).await;
 }

@@ -33,14 +33,14 @@ async fn answer(cluster: &TestCluster, envelope: v1::Envelope) -> Option<Body> {
     caller.ask(envelope).await
 }
 
-/// An append from a leader with a higher vote than any in the cluster.
+/// An append request from a leader with a higher term than any in the cluster.
 fn usurper(group: u64, from: u64, to: u64) -> v1::Envelope {
     let vote = Some(v1::Vote { term: 1000, leader: replica_of(3).0, committed: true });
     let body = Some(Body::Append(v1::AppendRequest { vote, ..Default::default() }));
     v1::Envelope { group, from, to, call: 2, body }
 }
 
-/// Whether node 2's replica has accepted the usurper's vote.
+/// Whether node 2's replica has adopted the term of the request from [`usurper`].
 fn is_moved(cluster: &TestCluster) -> bool {
     cluster.log_state(2).vote.is_some_and(|vote| vote.term == 1000)
 }
@@ -59,7 +59,7 @@ async fn accepts_frame_for_previous_replica(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frame_for_previous_replica_is_undeliverable() {
+async fn message_for_a_previous_replica_on_the_node_is_not_delivered() {
     assert!(!Box::pin(accepts_frame_for_previous_replica(Weakened::default())).await);
     assert!(Box::pin(accepts_frame_for_previous_replica(trusting())).await);
 }
@@ -76,7 +76,7 @@ async fn accepts_member_from_wrong_node(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_sending_from_wrong_node_is_rejected() {
+async fn message_from_a_member_on_the_wrong_node_is_rejected() {
     assert!(!Box::pin(accepts_member_from_wrong_node(Weakened::default())).await);
     assert!(Box::pin(accepts_member_from_wrong_node(trusting())).await);
 }
@@ -96,7 +96,7 @@ async fn accepts_frame_before_ping(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_before_first_ping_are_rejected() {
+async fn messages_sent_before_the_first_ping_are_rejected() {
     assert!(!Box::pin(accepts_frame_before_ping(Weakened::default())).await);
     assert!(Box::pin(accepts_frame_before_ping(trusting())).await);
 }
@@ -114,7 +114,7 @@ async fn another_cluster_is_answered(weaken: Weakened) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frame_from_another_cluster_closes_link() {
+async fn message_from_another_cluster_closes_the_link() {
     assert!(!Box::pin(another_cluster_is_answered(Weakened::default())).await);
     assert!(Box::pin(another_cluster_is_answered(trusting())).await);
 }
@@ -131,7 +131,7 @@ async fn greeting(weaken: Weakened, lease_ms: Option<u64>) -> Option<Body> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_with_different_lease_setting_is_rejected() {
+async fn node_with_a_different_lease_duration_is_rejected() {
     let own = lease_ms(Timing::default().lease);
     for same in [None, Some(own)] {
         let heard = Box::pin(greeting(Weakened::default(), same)).await;
@@ -146,7 +146,7 @@ async fn node_with_different_lease_setting_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn link_reports_peer_abilities_and_requires_same_lease() {
+async fn link_reports_the_peers_capabilities_and_requires_the_same_lease_duration() {
     let cluster = Box::pin(TestCluster::new(1, 77, Weakened::default())).await;
     let lease = Arc::new(AtomicU64::new(lease_ms(Timing::default().lease)));
     let reported = Arc::clone(&lease);
@@ -169,7 +169,7 @@ async fn link_reports_peer_abilities_and_requires_same_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frame_never_creates_replica() {
+async fn message_from_a_peer_never_creates_a_replica() {
     // This holds even with validation disabled, because no code path creates a replica from a frame.
     let cluster = Box::pin(TestCluster::new(3, 73, trusting())).await;
     let stored = cluster.host(2).stored_replicas();

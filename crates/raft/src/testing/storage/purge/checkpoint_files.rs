@@ -8,7 +8,7 @@ use annulus_runtime::Disk as _;
 use super::*;
 use crate::testing::storage::snapshot::{node_3_is_left_behind, until_node_3_catches_up};
 
-/// Enough to exceed the budget.
+/// The number of large writes that exceeds the log's size budget.
 const BATCH: u64 = 20;
 
 /// Returns the cluster and its leader.
@@ -37,7 +37,7 @@ async fn crash(cluster: &mut TestCluster, nodes: u32, end: Crash, rows: Rows) ->
     leader
 }
 
-/// For each number, sets a register of its own and overwrites a large one.
+/// For each number, writes a new register and overwrites one large, shared register.
 async fn fill(cluster: &TestCluster, leader: u32, numbers: Range<u64>) {
     for number in numbers {
         for name in ["x".repeat(50_000), number.to_string()] {
@@ -70,7 +70,7 @@ async fn single_node_with_purged_log(seed: u64) -> TestCluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn purged_cluster_survives_empty_or_stale_engines() {
+async fn cluster_with_purged_logs_recovers_from_empty_or_stale_engines() {
     let (mut cluster, mut leader) = Box::pin(start(3, 130, Weakened::default())).await;
     for (rows, numbers) in [(Rows::Lost, 0..50), (Rows::SyncedOnly, 50..100)] {
         fill(&cluster, leader, numbers.clone()).await;
@@ -86,7 +86,7 @@ async fn purged_cluster_survives_empty_or_stale_engines() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_node_survives_crash_at_every_step_of_checkpoint_and_purge() {
+async fn single_node_survives_a_crash_at_every_step_of_checkpointing_and_purging() {
     for steps in 0.. {
         let mut cluster = TestCluster::new(1, 200 + steps, Weakened::default()).await;
         cluster.distrust_engine(1);
@@ -116,7 +116,7 @@ async fn single_node_survives_crash_at_every_step_of_checkpoint_and_purge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_reuses_intact_files_and_rewrites_corrupt_ones() {
+async fn restart_reuses_intact_checkpoint_files_and_rewrites_corrupt_ones() {
     let mut cluster = Box::pin(single_node_with_purged_log(131)).await;
     cluster.set_log_budget(1, 100 * BUDGET);
     for exports in [0, 1] {
@@ -128,7 +128,7 @@ async fn restart_reuses_intact_files_and_rewrites_corrupt_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scrubbing_replaces_corrupt_and_missing_files() {
+async fn corrupt_or_missing_checkpoint_files_are_rewritten_after_verification() {
     let mut cluster = Box::pin(single_node_with_purged_log(132)).await;
     cluster.set_log_budget(1, 100 * BUDGET);
     for is_missing in [false, true] {
@@ -146,7 +146,7 @@ async fn scrubbing_replaces_corrupt_and_missing_files() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_is_not_purged_without_space_for_checkpoint() {
+async fn log_is_not_purged_while_there_is_no_space_for_a_checkpoint() {
     let (cluster, _) = Box::pin(start(1, 133, Weakened::default())).await;
     cluster.disk(1).set_space(100 << 20, 1 << 30);
     fill(&cluster, 1, 0..BATCH).await;
@@ -157,7 +157,7 @@ async fn log_is_not_purged_without_space_for_checkpoint() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_export_does_not_replace_newer_installed_snapshot() {
+async fn slow_checkpoint_does_not_replace_a_newer_installed_snapshot() {
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(134)).await;
     let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
     cluster.distrust_engine(3);
@@ -195,7 +195,7 @@ async fn lose_engine_after_log_reset(weaken: Weakened) -> Result<(), HostError> 
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_is_reset_only_after_checkpoint() {
+async fn log_is_reset_only_after_a_checkpoint_is_written() {
     Box::pin(lose_engine_after_log_reset(Weakened::default())).await.unwrap();
     let lost =
         Box::pin(lose_engine_after_log_reset(Weakened::by(Weaken::ResetBeforeDurable))).await;

@@ -1,4 +1,4 @@
-//! Tests that an undeliverable snapshot is not exported over and over.
+//! Tests that the files of an undeliverable snapshot are not written over and over.
 
 use super::*;
 use crate::replica::disk_space::DiskSpace;
@@ -15,19 +15,19 @@ async fn node_3_returns(seed: u64) -> (TestCluster, u32) {
     (cluster, leader)
 }
 
-/// Adds 60 kB to the snapshot, which the machine's estimate omits.
+/// Adds 60 kB to the snapshot that the state machine's size estimate does not include.
 fn inflate(cluster: &TestCluster, leader: u32) {
     registers::corrupt(cluster.host(leader).engine().as_ref(), &"a".repeat(60_000), 1);
 }
 
-/// Waits ten seconds and returns the leader's export count.
+/// Waits ten seconds and returns how many snapshots the leader has started to write.
 async fn exports(cluster: &TestCluster, leader: u32) -> u64 {
     pass(ms(10_000)).await;
     cluster.host(leader).snapshots.started()
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_exported_for_full_receiver() {
+async fn no_snapshot_is_written_for_a_receiver_with_a_full_disk() {
     let (cluster, leader) = Box::pin(node_3_returns(120)).await;
     // The leader must learn that a snapshot is needed while node 3 still takes entries.
     let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
@@ -41,7 +41,7 @@ async fn nothing_is_exported_for_full_receiver() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn low_size_estimate_costs_one_export() {
+async fn snapshot_with_an_underestimated_size_is_written_only_once_in_vain() {
     let (cluster, leader) = Box::pin(node_3_returns(121)).await;
     inflate(&cluster, leader);
     cluster.disk(3).set_space(100_000, DISK_BYTES);
@@ -51,7 +51,7 @@ async fn low_size_estimate_costs_one_export() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sender_without_space_exports_nothing() {
+async fn sender_without_disk_space_writes_no_snapshot() {
     let (cluster, leader) = Box::pin(node_3_returns(122)).await;
     cluster.disk(leader).set_space(DISK_BYTES / 8 + 1, DISK_BYTES);
     assert_eq!(exports(&cluster, leader).await, 0);
@@ -60,7 +60,7 @@ async fn sender_without_space_exports_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn export_that_runs_out_of_space_stops_and_backs_off() {
+async fn sender_that_runs_out_of_space_while_writing_a_snapshot_stops_and_backs_off() {
     let (cluster, leader) = Box::pin(node_3_returns(123)).await;
     inflate(&cluster, leader);
     cluster.disk(leader).set_space(DISK_BYTES / 8 + 30_000, DISK_BYTES);
@@ -70,7 +70,7 @@ async fn export_that_runs_out_of_space_stops_and_backs_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_transfers_back_off() {
+async fn failed_snapshot_transfers_are_retried_with_backoff() {
     let (cluster, leader) = Box::pin(node_3_returns(124)).await;
     let store = &cluster.host(leader).snapshots;
     for _ in 0..200 {
@@ -82,7 +82,7 @@ async fn failed_transfers_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn probe_changes_nothing_even_if_its_flag_is_ignored() {
+async fn snapshot_probe_changes_nothing_even_if_it_is_taken_for_a_real_snapshot() {
     let cluster = Box::pin(cluster_with_a_write(125, Weakened::default())).await;
     let before = cluster.log_state(2).vote;
     for (probe, expected) in [(true, "accepted"), (false, "it ends early")] {
