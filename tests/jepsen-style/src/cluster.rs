@@ -36,7 +36,7 @@ pub struct Layout {
     /// Initial number of nodes.
     pub nodes: u16,
     pub engine: String,
-    /// Groups per node, or 0 for the default.
+    /// Raft groups per node, or 0 for the default.
     pub lanes: u32,
     pub flags: Vec<String>,
     pub variables: Vec<(String, String)>,
@@ -153,7 +153,6 @@ impl Cluster {
         step
     }
 
-    /// The node ids, starting at 1.
     #[must_use]
     pub fn nodes(&self) -> std::ops::RangeInclusive<u16> {
         1..=self.nodes
@@ -184,7 +183,6 @@ impl Cluster {
         }
     }
 
-    /// The client address of a node.
     #[must_use]
     pub fn endpoint(&self, node: u16) -> String {
         let (block, at) = self.block(node);
@@ -202,7 +200,6 @@ impl Cluster {
         format!("127.0.0.1:{}", block.peer(at))
     }
 
-    /// The client addresses of all nodes.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes().map(|node| self.endpoint(node)).collect()
@@ -353,14 +350,14 @@ impl Cluster {
     pub fn stash_data_dir(&mut self, node: u16, name: &str) -> Result<()> {
         ensure!(self.slot(node)?.is_none(), "node {node} is still running");
         let renamed = RealDisk.rename(&self.data_dir(node), &self.stash_path(node, name));
-        renamed.with_context(|| format!("stashing the data directory of node {node}"))
+        renamed.with_context(|| format!("cannot stash the data directory of node {node}"))
     }
 
     /// Restores the data directory that was saved as `name`. The node must be stopped and have no data directory.
     pub fn restore_data_dir(&mut self, node: u16, name: &str) -> Result<()> {
         ensure!(self.slot(node)?.is_none(), "node {node} is still running");
         let renamed = RealDisk.rename(&self.stash_path(node, name), &self.data_dir(node));
-        renamed.with_context(|| format!("restoring the data directory of node {node}"))
+        renamed.with_context(|| format!("cannot restore the data directory of node {node}"))
     }
 
     /// Pauses a running node with SIGSTOP.
@@ -386,7 +383,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits up to [`READY`] until every shard exists on a leader with a valid lease.
+    /// Waits up to [`READY`] until every shard has been created and its group has a leader with a valid lease.
     pub async fn wait_ready(&self) -> Result<()> {
         let client = self.client().await?;
         wait_until("every group has a leader and every shard exists", READY, || async {

@@ -296,7 +296,7 @@ async fn run_workload(args: &Arguments<'_>, reports: &Path) -> Result<()> {
         workload: Kind::parse(workload)
             .context("--workload: expected register, set, counter, bank or modes")?,
         shape,
-        nemeses: nemeses.context("--nemesis: unknown name, see --help")?,
+        nemeses: nemeses.context("--nemesis: unknown fault; see --help for the names")?,
         length: Duration::from_secs(args.number("--seconds", 60)?),
         seed: args.number("--seed", 1)?,
     };

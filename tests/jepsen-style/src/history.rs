@@ -51,7 +51,7 @@ pub enum Value {
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Ok(Value),
-    /// Definitely not applied, now or later: every attempt reported so.
+    /// Definitely not applied, now or later, because every attempt was rejected.
     Failed,
     /// The operation may or may not take effect.
     Unknown,
@@ -77,7 +77,7 @@ pub struct Operation {
     pub process: u64,
     pub key: String,
     pub call: Call,
-    /// Taken before the request is sent.
+    /// When the client invoked the operation, recorded before the request is sent.
     pub invoked_us: u64,
     /// When the client learned the outcome, or `None` while the operation is in flight.
     pub completed_us: Option<u64>,
@@ -133,10 +133,10 @@ impl History {
         let mut last_us = None;
         for (index, line) in input.lines().enumerate() {
             let number = index + 1;
-            let line = line.with_context(|| format!("reading line {number} of the history"))?;
+            let line = line.with_context(|| format!("cannot read line {number} of the history"))?;
             history
                 .replay(&line, &mut last_us)
-                .with_context(|| format!("line {number} of the history"))?;
+                .with_context(|| format!("line {number} of the history is invalid"))?;
         }
         Ok(history)
     }
@@ -144,7 +144,7 @@ impl History {
     fn replay(&mut self, line: &str, last_us: &mut Option<u64>) -> Result<()> {
         let event: Event = serde_json::from_str(line).context("malformed event")?;
         let (Event::Invoke { at_us, .. } | Event::Complete { at_us, .. }) = &event;
-        ensure!(last_us.is_none_or(|last| last < *at_us), "timestamp does not increase");
+        ensure!(last_us.is_none_or(|last| last < *at_us), "timestamps must increase");
         *last_us = Some(*at_us);
         match event {
             Event::Invoke { operation, process, key, call, at_us } => {
@@ -163,7 +163,7 @@ impl History {
                     bail!("operation {operation} was never invoked");
                 };
                 ensure!(open.completed_us.is_none(), "operation {operation} completes twice");
-                ensure!(outcome.fits(open.call), "the response does not fit the call");
+                ensure!(outcome.fits(open.call), "the response has the wrong type for the call");
                 open.completed_us = Some(at_us);
                 open.outcome = outcome;
             }
@@ -267,8 +267,8 @@ impl Recorder {
         Ok(History::new(inner.operations.clone()))
     }
 
-    /// Ignores poisoning. A panic cannot leave the record inconsistent, because every change is a single push or
-    /// follows the assertions.
+    /// Ignores lock poisoning. A panic cannot leave the history inconsistent, because every update is a single push or
+    /// is made only after its assertions have passed.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn clones_share_one_strictly_ordered_history() {
+    fn cloned_recorders_share_one_strictly_ordered_history() {
         let recorder = Recorder::new(Clock::real());
         record_some(&recorder);
         let history = recorder.history().unwrap();
@@ -357,7 +357,7 @@ mod tests {
             stamps.push(operation.invoked_us);
             stamps.extend(operation.completed_us);
         }
-        assert_eq!(stamps.len(), 11, "six operations, five of them completed");
+        assert_eq!(stamps.len(), 11, "expected six invocations and five completions");
         stamps.sort_unstable();
         assert!(
             stamps.is_sorted_by(|earlier, later| earlier < later),
@@ -404,7 +404,7 @@ mod tests {
             (vec![invoke(1, 5)], "missing"),
             (vec![invoke(0, 5), complete(1, response, 6)], "never invoked"),
             (vec![invoke(0, 5), complete(0, response, 5)], "time"),
-            (vec![invoke(0, 5), complete(0, Outcome::Ok(Value::Done), 6)], "fit"),
+            (vec![invoke(0, 5), complete(0, Outcome::Ok(Value::Done), 6)], "wrong type"),
             (
                 vec![invoke(0, 5), complete(0, response, 6), complete(0, Outcome::Unknown, 7)],
                 "completes twice",
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn sink_failure_is_reported_at_the_end() {
+    fn failure_to_write_the_history_file_is_reported_at_the_end() {
         let recorder = Recorder::with_sink(Clock::real(), Box::new(Full));
         record_some(&recorder);
         for _ in 0..2 {
@@ -428,7 +428,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "completed twice")]
-    fn completing_twice_panics() {
+    fn completing_an_operation_twice_panics() {
         let recorder = Recorder::new(Clock::real());
         let id = recorder.invoke(1, "k", Call::Read);
         recorder.complete(id, Outcome::Unknown);
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is not a valid outcome")]
-    fn mismatched_response_panics() {
+    fn response_of_the_wrong_type_panics() {
         let recorder = Recorder::new(Clock::real());
         let id = recorder.invoke(1, "k", Call::Read);
         recorder.complete(id, Outcome::Ok(Value::Done));

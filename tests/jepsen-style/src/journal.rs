@@ -42,10 +42,10 @@ impl From<Outcome> for Completion<()> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<C, A> {
-    /// The client. Each client has at most one operation in flight.
+    /// The client's id. Each client has at most one operation in flight.
     pub process: u64,
     pub call: C,
-    /// Taken before the request is sent.
+    /// When the client invoked the operation, recorded before the request is sent.
     pub invoked_us: u64,
     /// When the client learned the outcome, or `None` while the operation is in flight.
     pub completed_us: Option<u64>,
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn sink_failure_is_reported_at_the_end() {
+    fn failure_to_write_the_journal_file_is_reported_at_the_end() {
         let journal = Journal::new(Clock::real(), Box::new(Shared(None)));
         record_some(&journal);
         assert_eq!(journal.entries().unwrap_err().kind(), io::ErrorKind::StorageFull);

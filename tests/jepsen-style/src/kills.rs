@@ -64,7 +64,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         wait_for_acks(&writers, 300).await?;
         let killed_at = env.clock.monotonic_us();
         cluster.kill(victim)?;
-        // The gap is over once every shard that the victim led has acknowledged a write.
+        // The outage is over once every shard that the killed node led has acknowledged a write.
         wait_until("every shard of the killed node accepts writes again", READY, || async {
             let acks = writers.acks.lock();
             led.iter().all(|shard| acks.iter().any(|(s, at)| s == shard && *at > killed_at))
@@ -73,7 +73,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
         stop_writers(&writers, client_tasks).await?;
         let gap = longest_gap(&writers, &led, killed_at);
         println!(
-            "kill {} of leader node {victim} ({} shards): gap {} ms",
+            "kill {}: node {victim} led {} shards; writes were unavailable for {} ms",
             round + 1,
             led.len(),
             gap / 1000
@@ -103,7 +103,7 @@ async fn leaders_and_all(env: &Env, cluster: &mut Cluster, kills: u64, seed: u64
     let found = read_back(&client, keys).await?;
     let outcomes = writers.outcomes.lock();
     println!(
-        "keys: {} acknowledged, {} unknown, {} definitely not applied; {} found",
+        "writes: {} acknowledged, {} unknown, {} definitely not applied; {} keys found",
         outcomes.acknowledged.len(),
         outcomes.unknown.len(),
         outcomes.rejected.len(),

@@ -142,7 +142,7 @@ fn print_figures(
     println!("latency us: p50 {}, p99 {}, p999 {}, max {}", at(500), at(990), at(999), at(1000));
     println!("node CPU us per operation: {:.1}", spent(|cost| cost.cpu_us) / operations);
     println!("fdatasyncs per put: {:.3}", spent(|cost| cost.syncs) / (puts.max(1) as f64));
-    println!("log bytes per put: {:.0}", spent(|cost| cost.wal_bytes) / (puts.max(1) as f64));
+    println!("WAL bytes per put: {:.0}", spent(|cost| cost.wal_bytes) / (puts.max(1) as f64));
     println!("elections during the load (sum of term changes): {:.0}", spent(|cost| cost.terms));
     println!("errors: {}", totals.errors.load(Ordering::Relaxed));
 }
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sum_covers_all_labels_of_exactly_one_metric() {
+    fn metric_is_summed_over_its_labels_and_other_metrics_are_ignored() {
         let text = "# HELP a x\na{g=\"1\"} 3\na{g=\"2\"} 4\na_b 9\na 1\n";
         assert_eq!((sum(text, "a"), sum(text, "a_b"), sum(text, "c")), (8, 9, 0));
     }

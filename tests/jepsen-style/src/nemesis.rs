@@ -86,7 +86,6 @@ impl Nemesis {
         Some(all)
     }
 
-    /// The command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, known)| *known == self).map_or("?", |(name, _)| name)
@@ -112,9 +111,9 @@ pub struct StepContext<'a> {
     pub cluster: &'a mut Cluster,
     /// The running workload, used to check that clients make progress.
     pub run: &'a Run,
-    /// Chooses victims and fault durations.
+    /// Chooses the target nodes and the fault durations.
     pub random: &'a Random,
-    /// Timeout for the client progress that a step waits for.
+    /// How long a step waits for client operations to succeed.
     pub progress_timeout: Duration,
 }
 
@@ -172,7 +171,11 @@ pub async fn run_step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result
         Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
     };
-    context.cluster.wait_ready().await.with_context(|| format!("after {}", nemesis.name()))?;
+    context
+        .cluster
+        .wait_ready()
+        .await
+        .with_context(|| format!("the cluster did not recover after {}", nemesis.name()))?;
     Ok(step)
 }
 
@@ -193,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_lists_of_names() {
+    fn nemesis_list_is_parsed_from_comma_separated_names() {
         let all = Nemesis::parse_list("kill,partition,pause").unwrap();
         let expected =
             [Nemesis::Kill, Nemesis::Halves, Nemesis::Isolate, Nemesis::OneWay, Nemesis::Pause];

@@ -102,7 +102,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn parses_proc_net_tcp() {
+    fn sockets_are_parsed_from_proc_net_tcp() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
             0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 111 1 0 100 0 0 10 0\n   \
             1: 0100007F:C350 0100007F:1CE9 01 00000000:00000000 00:00000000 00000000     0        0 222 1 0 20 4 30 10 -1\n";

@@ -23,7 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-/// Short compared with a startup or an election, and long compared with checking a condition.
+/// How often [`wait_until`] checks its condition. Much shorter than a startup or an election.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A child process that is killed on drop.
@@ -63,8 +63,8 @@ impl Process {
             .create(true)
             .append(true)
             .open(&log)
-            .with_context(|| format!("opening {}", log.display()))?;
-        let errors = output.try_clone().context("duplicating the log file handle")?;
+            .with_context(|| format!("cannot open {}", log.display()))?;
+        let errors = output.try_clone().context("cannot duplicate the log file handle")?;
         let child = Command::new(program)
             .args(args)
             .envs(variables)
@@ -72,7 +72,7 @@ impl Process {
             .stdout(output)
             .stderr(errors)
             .spawn()
-            .with_context(|| format!("starting {name}: {}", program.display()))?;
+            .with_context(|| format!("cannot start {name} from {}", program.display()))?;
         Ok(Self { name: name.to_owned(), child, status: None, log })
     }
 
@@ -104,7 +104,7 @@ impl Process {
             return Ok(status);
         }
         self.send(Signal::KILL)?;
-        let status = self.child.wait().with_context(|| format!("waiting for {}", self.name))?;
+        let status = self.child.wait().with_context(|| format!("cannot reap {}", self.name))?;
         self.status = Some(status);
         Ok(status)
     }
@@ -159,10 +159,10 @@ impl Process {
         }
     }
 
-    /// Call only directly after [`Self::reap`] returned `None`. If the child has exited since, this has no effect.
+    /// Signals the child, if it is still alive. Call it only right after [`Self::reap`] returned `None`.
     fn send(&self, signal: Signal) -> Result<()> {
         kill_process(Pid::from_child(&self.child), signal)
-            .with_context(|| format!("signalling {} (process {})", self.name, self.id()))
+            .with_context(|| format!("cannot signal {} (process {})", self.name, self.id()))
     }
 
     fn reap(&mut self) -> Result<Option<ExitStatus>> {
@@ -170,7 +170,7 @@ impl Process {
             self.status = self
                 .child
                 .try_wait()
-                .with_context(|| format!("checking the status of {}", self.name))?;
+                .with_context(|| format!("cannot check the status of {}", self.name))?;
         }
         Ok(self.status)
     }
@@ -203,7 +203,7 @@ impl WorkDir {
         let dir = tempfile::Builder::new()
             .prefix(&format!("annulus-{name}-"))
             .tempdir_in(parent)
-            .with_context(|| format!("creating a directory in {}", parent.display()))?;
+            .with_context(|| format!("cannot create a directory in {}", parent.display()))?;
         Ok(Self { dir, is_kept: false })
     }
 
@@ -222,7 +222,7 @@ impl Drop for WorkDir {
     fn drop(&mut self) {
         if self.is_kept || std::thread::panicking() {
             self.dir.disable_cleanup(true);
-            eprintln!("kept: {}", self.path().display());
+            eprintln!("kept the working directory {}", self.path().display());
         }
     }
 }
@@ -254,7 +254,7 @@ const PORTS_PER_NODE: u16 = 10;
 /// Stays below the ephemeral port range, because an outgoing connection could otherwise take a node's port while the
 /// node is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
-/// More nodes than one machine can run.
+/// Maximum number of nodes in a port block, which is more than one machine can run.
 const MAX_NODES: u16 = 50;
 
 /// A block of loopback ports for the nodes of one cluster, all free at the time of reservation. Node *k* (starting at
@@ -302,7 +302,7 @@ impl PortBlock {
     #[must_use]
     pub fn client(&self, node: u16) -> u16 {
         let nodes = self.nodes();
-        assert!((1..=nodes).contains(&node), "node {node} of {nodes}");
+        assert!((1..=nodes).contains(&node), "no node {node} in a port block of {nodes} nodes");
         self.base + (node - 1) * PORTS_PER_NODE
     }
 
@@ -323,8 +323,8 @@ impl PortBlock {
     }
 }
 
-/// Binds the reservation ports of a block if all of its ports are free. It binds those first, so that an overlap with
-/// another block is detected without touching a port that a node is about to bind.
+/// Reserves a port range by binding every tenth port, then checks that the others are free. In this order, an overlap
+/// with another reservation is detected without touching a port that a node is about to bind.
 fn claim(base: u16, length: u16) -> Option<Vec<TcpListener>> {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let is_unused = |port: &u16| port % PORTS_PER_NODE == PORTS_PER_NODE - 1;

@@ -41,8 +41,8 @@ use tokio::sync::{Semaphore, watch};
 
 /// Buffer size for one direction of a connection.
 pub const BUFFER_BYTES: usize = 64 * 1024;
-/// Maximum number of new connections to one node that wait behind a hold. Further ones are closed immediately, to save
-/// file descriptors.
+/// Maximum number of new connections to one node that stay open, unforwarded, during a partition. Further ones are
+/// closed immediately, to save file descriptors.
 pub const MAX_WAITING: usize = 64;
 
 /// Identifies the calling node from the source address and the listener's address. May block for a few milliseconds.
@@ -51,19 +51,19 @@ pub type Identify = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<u16> + Send + S
 /// A directed link between two nodes: `(from, to)`.
 pub type DirectedLink = (u16, u16);
 
-/// The effect of a cut on established connections.
+/// How a partition affects established connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Traffic in the cut direction is held until the heal.
+    /// Traffic in the blocked direction is held back until the partition heals.
     Hold,
-    /// Connections of the pair are closed.
+    /// Connections between the two nodes are closed.
     Reset,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Cuts {
     held: BTreeSet<DirectedLink>,
-    /// Contains both directions of each pair.
+    /// The links whose connections are reset. Each is listed in both directions.
     reset: BTreeSet<DirectedLink>,
 }
 
@@ -139,7 +139,7 @@ impl Proxy {
         Ok(addr)
     }
 
-    /// Adds `links` to the active cuts. A reset applies to both directions of each pair. No byte passes once this
+    /// Blocks `links`, in addition to those already blocked. A reset affects both directions. No byte passes once this
     /// returns, but closing the connections takes a moment ([`Proxy::connections`]).
     pub fn cut(&self, links: &[DirectedLink], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
@@ -148,7 +148,7 @@ impl Proxy {
         });
     }
 
-    /// Removes all cuts.
+    /// Ends all partitions.
     pub fn heal(&self) {
         self.shared.cuts.send_replace(Cuts::default());
     }
@@ -270,7 +270,7 @@ where
                 if !now.passes(link) {
                     return Poll::Ready(Ok(None));
                 }
-                // Write while holding the borrow, so that `Proxy::cut` waits for this non-blocking write.
+                // Write while holding the read lock, so that `Proxy::cut` waits for this non-blocking write.
                 Pin::new(&mut to).poll_write(cx, &buffer[sent..length]).map_ok(Some)
             });
             match wrote.await? {

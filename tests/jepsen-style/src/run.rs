@@ -27,11 +27,11 @@ pub struct Options {
     pub program: PathBuf,
     pub workload: Kind,
     pub shape: Shape,
-    /// Applied in rotation, each at least once.
+    /// The faults to inject in rotation, each at least once.
     pub nemeses: Vec<Nemesis>,
     /// Minimum duration of the workload.
     pub length: Duration,
-    /// Seeds the choice of keys, operations and victims. Timing is not reproducible.
+    /// Random seed for keys, operations and fault targets. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -67,8 +67,8 @@ pub async fn run(options: &Options, reports: &Path) -> Result<Report> {
 
 #[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
 pub(crate) fn history_file(dir: &Path) -> Result<File> {
-    std::fs::create_dir_all(dir).context("creating the report directory")?;
-    File::create(dir.join("history.jsonl")).context("creating the history file")
+    std::fs::create_dir_all(dir).context("cannot create the report directory")?;
+    File::create(dir.join("history.jsonl")).context("cannot create the history file")
 }
 
 async fn run_and_check(
@@ -101,7 +101,7 @@ async fn drive(
         shape,
         run: Arc::clone(run),
     };
-    workload.open(own.clone()).await.context("setting up the workload")?;
+    workload.open(own.clone()).await.context("cannot set up the workload")?;
     let mut client_tasks = ClientTasks::new(&env.tasks);
     for process in 0..shape.clients {
         let client = cluster.client().await?;
@@ -113,7 +113,7 @@ async fn drive(
     client_tasks.join().await?;
     // Use a new client, which knows about any nodes that were added during the run.
     let last = ClientContext { client: cluster.client().await?, ..own };
-    workload.close(last).await.context("reading the final state")?;
+    workload.close(last).await.context("cannot read the final state")?;
     Ok(steps)
 }
 
@@ -137,7 +137,7 @@ async fn run_nemeses(
         };
         turn += 1;
         let step = Box::pin(run_step(nemesis, &mut context)).await;
-        match step.with_context(|| format!("nemesis {}", nemesis.name()))? {
+        match step.with_context(|| format!("the {} nemesis failed", nemesis.name()))? {
             Step::Installed(_) if nemesis == Nemesis::None => {
                 missing.remove(&nemesis);
             }
@@ -151,7 +151,7 @@ async fn run_nemeses(
     let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();
     ensure!(
         missing.is_empty(),
-        "nemeses that were never installed: {}; steps: {}",
+        "these faults were requested but never injected: {}; steps: {}",
         missing.join(", "),
         steps.join("; ")
     );

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 const SOURCE: &str = include_str!("../preload/disk.c");
 /// Size of an undo record's header: three 8-byte integers.
 const HEADER: usize = 24;
-/// The unit in which writes reach the disk, in any order.
+/// Unsynced writes reach the disk in pages of this many bytes, in any order.
 const PAGE: usize = 4_096;
 
 /// The compiled preload library and the directory with its undo logs.
@@ -83,7 +83,7 @@ impl Unsynced {
                 let writes = parse_undo_log(&all);
                 let kept = Kept::draw(writes.len(), random);
                 lost += undo_writes(path, &writes, kept, random)
-                    .with_context(|| format!("undoing writes to {}", path.display()))?;
+                    .with_context(|| format!("cannot undo writes to {}", path.display()))?;
             }
             RealDisk.remove_file(&record.path())?;
         }
@@ -135,9 +135,9 @@ fn parse_undo_log(mut all: &[u8]) -> Vec<UndoRecord<'_>> {
 #[derive(Clone, Copy, Debug)]
 enum Kept {
     Nothing,
-    /// The oldest *n* writes.
+    /// The oldest *n* writes survive.
     Oldest(usize),
-    /// Random pages.
+    /// A random subset of the written pages survives.
     Pages,
 }
 
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_reach_the_disk_in_any_order() {
+    fn power_cut_may_keep_any_subset_of_the_unsynced_pages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let (old_bytes, new_bytes) = ([b'a'; 3 * PAGE], [b'b'; 5 * PAGE]);

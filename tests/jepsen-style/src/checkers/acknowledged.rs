@@ -16,7 +16,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Maximum number of findings that [`Findings`] displays.
 const MAX_SHOWN: usize = 20;
 
 /// The outcome of a write, as the client knows it.
@@ -49,7 +48,7 @@ pub enum Finding {
     NeverSent { key: String, value: String },
     /// An element appears more than once.
     Repeated { key: String, value: String },
-    /// Element `value` appears after `by`, although it was acknowledged before `by` was sent.
+    /// Element `value` appears after element `by`, although `value` was acknowledged before `by` was sent.
     Overtaken { key: String, value: String, by: String },
     /// The workload sent the same write twice, which is a bug in the workload.
     Ambiguous { key: String, value: String },
@@ -58,7 +57,9 @@ pub enum Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost { key, value } => write!(f, "{key:?}: acknowledged {value:?} is lost"),
+            Self::Lost { key, value } => {
+                write!(f, "{key:?}: acknowledged {value:?} is lost")
+            }
             Self::Altered { key, sent, found } => {
                 write!(f, "{key:?}: wrote {sent:?} but found {found:?}")
             }
@@ -70,7 +71,7 @@ impl fmt::Display for Finding {
             }
             Self::Repeated { key, value } => write!(f, "{key:?}: {value:?} appears twice"),
             Self::Overtaken { key, value, by } => {
-                write!(f, "{key:?}: acknowledged {value:?} appears after the later {by:?}")
+                write!(f, "{key:?}: {value:?} appears after {by:?}, which was sent later")
             }
             Self::Ambiguous { key, value } => {
                 write!(f, "{key:?}: the workload sent {value:?} twice, so the check is invalid")
@@ -229,13 +230,13 @@ mod tests {
     }
 
     #[test]
-    fn unknown_write_may_be_present_or_absent() {
+    fn write_with_an_unknown_outcome_may_be_present_or_missing() {
         assert_eq!(after_kills(&[("a", "1")]), NO_FINDINGS);
         assert_eq!(after_kills(&[("a", "1"), ("b", "2")]), NO_FINDINGS);
     }
 
     #[test]
-    fn detects_lost_altered_and_unexpected_keys() {
+    fn lost_altered_and_unexpected_keys_are_reported() {
         let (key, value) = ("a".to_owned(), "1".to_owned());
         assert_eq!(after_kills(&[]), [Finding::Lost { key, value }]);
         let altered = |key: &str, sent: &str| Finding::Altered {
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn key_with_two_outcomes_fails_the_check() {
+    fn key_recorded_with_two_outcomes_fails_the_check() {
         let one = map(&[("a", "1")]);
         let verdict = check(&one, &one, &BTreeMap::new(), &one);
         let ambiguous = Finding::Ambiguous { key: "a".to_owned(), value: "1".to_owned() };
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn sequence_holds_acknowledged_elements_once_and_in_order() {
+    fn sequence_must_hold_each_acknowledged_element_once_and_in_order() {
         let sent = [("1", Acknowledged), ("2", Unknown), ("3", Acknowledged), ("4", Rejected)];
         for good in [vec!["1", "3"], vec!["1", "2", "3"], vec!["1", "3", "2"]] {
             assert_eq!(sequence(&sent, &good), [""; 0], "{good:?}");
@@ -291,8 +292,8 @@ mod tests {
             (vec!["1"], "acknowledged \"3\" is lost"),
             (vec!["1", "3", "3"], "\"3\" appears twice"),
             (vec!["1", "2", "3", "2"], "\"2\" appears twice"),
-            (vec!["3", "1"], "acknowledged \"1\" appears after the later \"3\""),
-            (vec!["2", "1", "3"], "acknowledged \"1\" appears after the later \"2\""),
+            (vec!["3", "1"], "\"1\" appears after \"3\", which was sent later"),
+            (vec!["2", "1", "3"], "\"1\" appears after \"2\", which was sent later"),
             (vec!["1", "3", "4"], "\"4\" is present but was reported as not applied"),
             (vec!["1", "3", "5"], "\"5\" is present but was never sent"),
         ] {
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_missing_and_unexpected_sequences() {
+    fn missing_and_unexpected_sequences_are_reported() {
         let append = Append { element: "1".to_owned(), outcome: Acknowledged };
         let sent = BTreeMap::from([("s".to_owned(), vec![append])]);
         let found = BTreeMap::from([("t".to_owned(), vec!["2".to_owned()])]);
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn long_report_is_truncated_with_a_count() {
+    fn long_report_is_truncated_and_counts_the_omitted_findings() {
         let found: BTreeMap<String, String> =
             (0..25).map(|number| (format!("{number:02}"), "x".to_owned())).collect();
         let none = BTreeMap::new();

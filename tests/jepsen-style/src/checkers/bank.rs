@@ -164,14 +164,14 @@ impl Checker<'_> {
             let highest = count.checked_sub(1).map_or(0, |last| completed[last].1);
             if revisions.iter().any(|revision| *revision < highest) {
                 self.violations.push(format!(
-                    "a linearizable read invoked at {} us saw revisions {revisions:?}, but {highest} was seen before",
+                    "linearizable read at {} us saw revisions {revisions:?}, but a client had seen {highest}",
                     entry.invoked_us
                 ));
             }
         }
     }
 
-    /// Checks that the transfers explain the final balances.
+    /// Checks that each final balance is within the range that the acknowledged and indeterminate transfers allow.
     fn check_final_balances(&mut self, entries: &[Entry<Call, Response>]) {
         let total = self.total();
         let sum: i64 = self.expected.last.iter().sum();
@@ -197,7 +197,7 @@ impl Checker<'_> {
             }
             if !(min..=max).contains(last) {
                 self.violations.push(format!(
-                    "account {account} ends at {last}, but its transfers allow only {min} to {max}"
+                    "account {account} finishes with {last}, but its transfers allow only {min} to {max}"
                 ));
             }
         }
@@ -261,12 +261,12 @@ mod tests {
     }
 
     #[test]
-    fn accepts_valid_histories() {
+    fn valid_histories_are_accepted() {
         assert_eq!(run_checker(vec![], FINAL), Ok(1));
         assert_eq!(
             run_checker(vec![], [50, 150]),
             Ok(1),
-            "the unknown transfer may have been applied"
+            "the transfer with an unknown outcome may have been applied"
         );
         let more = vec![
             read(false, [1, 1], [None, None], 30),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_wrong_totals_and_invalid_accounts() {
+    fn wrong_totals_and_negative_or_missing_balances_are_violations() {
         let torn = [Some(70), Some(100)];
         assert_bad(vec![read(false, [4, 4], torn, 30)], FINAL, "total is 170, expected 200");
         assert_bad(vec![read(true, [4, 4], torn, 30)], FINAL, "total is 170, expected 200");
@@ -291,11 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn detects_diverged_replicas_and_stale_reads() {
+    fn diverged_replicas_and_stale_reads_are_violations() {
         let other = [Some(90), Some(110)];
         assert_bad(vec![read(false, [3, 3], other, 30)], FINAL, "another read of that revision");
         let old = [Some(100), Some(100)];
-        assert_bad(vec![read(true, [3, 3], old, 30)], FINAL, "4 was seen before");
+        assert_bad(vec![read(true, [3, 3], old, 30)], FINAL, "a client had seen 4");
     }
 
     #[test]
@@ -304,7 +304,9 @@ mod tests {
         one.truncate(1);
         let expected = |last: [i64; 2]| AccountBalances { opening: 100, last: last.to_vec() };
         assert_eq!(check(&one, &expected([100, 100])), Ok(1));
-        for (last, fragment) in [([100, 100], "account 0 ends at 100"), ([40, 160], "ends at 40")] {
+        for (last, fragment) in
+            [([100, 100], "account 0 finishes with 100"), ([40, 160], "finishes with 40")]
+        {
             let Err(found) = run_checker(vec![], last) else {
                 panic!("expected a violation for {last:?}")
             };

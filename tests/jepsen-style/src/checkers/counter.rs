@@ -121,10 +121,10 @@ fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnM
             report(format!("{:?} at {} us did not return a number", entry.call, entry.invoked_us));
             continue;
         };
-        let shown = format!("{value} was seen between {} and {ended_us} us", entry.invoked_us);
+        let shown = format!("{value} was returned between {} and {ended_us} us", entry.invoked_us);
         let min = acknowledged.before(entry.invoked_us) + own;
         if value < min {
-            report(format!("{shown}, but {min} was acknowledged before"));
+            report(format!("{shown}, but earlier acknowledged increments require at least {min}"));
         }
         let max = invoked.before(ended_us);
         if value > max {
@@ -135,7 +135,7 @@ fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnM
             report(format!("{shown}, but earlier results imply at least {min_observed}"));
         }
         if own > 0 && !sums.insert(value) {
-            report(format!("{shown} as the sum of two additions"));
+            report(format!("{shown}, but another increment returned the same value"));
         }
     }
     let acked = acknowledged.before(u64::MAX);
@@ -143,8 +143,8 @@ fn check_key(entries: &[&Entry<Call, Response>], last: i64, report: &mut dyn FnM
         adds().filter(|add| add.end == Completion::Unknown).map(|add| add.call.amount()).collect();
     if !is_sum_of_some(last - acked, &unknown) {
         report(format!(
-            "ends at {last}; {acked} was acknowledged, and no subset of the unknown increments {unknown:?} explains \
-                the difference"
+            "the final value is {last}, but acknowledged increments sum to {acked}, and no subset of the \
+                indeterminate increments {unknown:?} explains the difference"
         ));
     }
 }
@@ -212,12 +212,12 @@ mod tests {
     }
 
     #[test]
-    fn accepts_valid_histories() {
+    fn valid_histories_are_accepted() {
         assert_eq!(run_checker(&history(), 3), [""; 0]);
         assert_eq!(
             run_checker(&history(), 8),
             [""; 0],
-            "the unknown increment may have been applied"
+            "the increment with an unknown outcome may have been applied"
         );
         let mut entries = history();
         entries.extend([
@@ -233,26 +233,26 @@ mod tests {
     }
 
     #[test]
-    fn detects_values_outside_each_bound() {
-        assert_bad(vec![read(0, 11, 12)], 3, "3 was acknowledged before");
+    fn values_that_the_increments_cannot_explain_are_violations() {
+        assert_bad(vec![read(0, 11, 12)], 3, "acknowledged increments require at least 3");
         assert_bad(vec![read(15, 40, 50)], 3, "only 8 had been added");
         assert_bad(vec![read(8, 40, 50), read(3, 51, 60)], 8, "imply at least 8");
-        assert_bad(vec![add(2, Completion::Ok(Some(3)), 2, 12)], 5, "the sum of two additions");
+        assert_bad(vec![add(2, Completion::Ok(Some(3)), 2, 12)], 5, "returned the same value");
         assert_bad(vec![add(1, Completion::Ok(None), 40, 50)], 4, "did not return a number");
     }
 
     #[test]
     fn final_value_reveals_lost_and_duplicate_increments() {
-        assert_bad(vec![], 0, "ends at 0");
-        assert_bad(vec![], 6, "ends at 6");
-        assert_bad(vec![], 10, "ends at 10");
-        assert_bad(vec![], 13, "ends at 13");
+        assert_bad(vec![], 0, "the final value is 0");
+        assert_bad(vec![], 6, "the final value is 6");
+        assert_bad(vec![], 10, "the final value is 10");
+        assert_bad(vec![], 13, "the final value is 13");
         let unread = check(&history(), &BTreeMap::new()).unwrap_err().to_string();
         assert!(unread.contains("final value was not read"), "{unread}");
     }
 
     #[test]
-    fn finds_subset_sums() {
+    fn subset_sum_check_accepts_only_reachable_sums() {
         for (sum, expected) in [(0, true), (2, true), (7, true), (9, true), (14, true)] {
             assert_eq!(is_sum_of_some(sum, &[2, 5, 7]), expected, "{sum}");
         }

@@ -1,20 +1,20 @@
-//! Linearizability checker for one register per key.
+//! Linearizability checker that treats each key as a register.
 //!
 //! A history is linearizable if every operation can be assigned a point between its invocation and its response so that
-//! all responses are correct in that order. Keys are independent and are checked separately. Every key starts absent.
-//! `linearizable/search.rs` contains the search and justifies its pruning.
+//! all responses are correct in that order. Keys are independent and are checked separately. Every key starts without a
+//! value. `linearizable/search.rs` contains the search and justifies its pruning.
 //!
-//! Outcomes are interpreted as follows (W4):
-//! - Ok: the operation took effect between invocation and response.
+//! Outcomes are interpreted as in Jepsen (W4):
+//! - Ok (*completed*): the operation took effect between invocation and response.
 //! - Failed: the operation never takes effect. Observing its value is a violation.
-//! - Unknown or never completed: a mutation may take effect at any time after its invocation, or never. A read is
-//!   ignored.
+//! - Unknown or still pending (*indeterminate*): a mutation may take effect at any time after its invocation, or never.
+//!   A read is ignored.
 //!
-//! If a linearization exists, the search finds it quickly. Proving that none exists means visiting every configuration,
-//! which is infeasible for long histories. However, violations are usually local, and *weakening* an operation
-//! (dropping a read, or treating a write as unknown) never makes a valid history invalid. So when the search fails, the
-//! checker looks near the point where it got stuck for a small set of operations that cannot be linearized even with
-//! all others weakened. That set is both the proof and the counterexample.
+//! If a linearization exists, the search finds it quickly. Proving that none exists takes an exhaustive search, which
+//! is infeasible for long histories. However, violations are usually local, and discarding a response (dropping a read,
+//! or making a write indeterminate) keeps a linearizable history linearizable. So when the search fails, the checker
+//! looks near the point where it got stuck for a small set of operations that cannot be linearized even with all other
+//! responses discarded. That set is both the proof and the counterexample.
 //!
 //! If neither search reaches a result within the step limit, the verdict is [`Verdict::Indeterminate`]. Callers must
 //! treat it as an error.
@@ -37,12 +37,12 @@ use crate::history::{Call, History, Operation, Outcome, Value};
 /// a few seconds and uses up to a few hundred megabytes.
 pub const STEP_LIMIT: u64 = 10_000_000;
 
-/// Base step budget of the first search, which also gets [`STEPS_PER_OPERATION`] per operation. A valid history rarely
-/// needs a tenth of that, and an invalid one is refuted faster by a small counterexample.
+/// Base step limit of the first pass over a key's history; [`STEPS_PER_OPERATION`] is added per operation. A
+/// linearizable history rarely needs a tenth of that, and any other is refuted faster by a small counterexample.
 const STEPS_FIRST: u64 = 200_000;
 const STEPS_PER_OPERATION: u64 = 64;
 
-/// Step budget for each candidate counterexample. A candidate that needs more is too large to be useful.
+/// Step limit for checking one candidate counterexample. A candidate that needs more is too large to be useful.
 const STEPS_PER_SET: u64 = 300_000;
 
 const MAX_RELATED: usize = 8;
@@ -53,7 +53,7 @@ pub enum Verdict {
     Linearizable,
     /// At least one key is not linearizable.
     Violation(Box<Counterexample>),
-    /// No violation was found, but these keys could not be decided within the step limit.
+    /// No violation was found, but the search hit its step limit on these keys.
     Indeterminate {
         keys: Vec<String>,
     },
@@ -66,7 +66,7 @@ impl Verdict {
             Self::Linearizable => Ok(()),
             Self::Violation(counterexample) => bail!("not linearizable: {counterexample}"),
             Self::Indeterminate { keys } => {
-                bail!("linearizability is undecided for {} keys: {}", keys.len(), keys.join(", "))
+                bail!("the checker hit its step limit on {} keys: {}", keys.len(), keys.join(", "))
             }
         }
     }
@@ -91,7 +91,7 @@ impl fmt::Display for Counterexample {
         let Self { key, operations, related, total } = self;
         write!(
             f,
-            "key {key:?}: no order explains these {} of {total} operations",
+            "key {key:?}: these {} of {total} operations cannot be linearized",
             operations.len()
         )?;
         for operation in operations {
@@ -161,7 +161,7 @@ fn check_key(operations: &[&Operation], step_limit: u64) -> KeyVerdict {
     };
     match last {
         Feasibility::Possible => KeyVerdict::Linearizable,
-        // The history is invalid, but no smaller counterexample was found within the limit.
+        // The history is not linearizable, but no small counterexample was found. Report all completed operations.
         Feasibility::Impossible => KeyVerdict::Violation(
             candidates.definite().map(|index| candidates.ops[index].0).collect(),
         ),
@@ -202,7 +202,7 @@ fn as_search_op(operation: &Operation) -> Option<SearchOp> {
     Some(SearchOp { step, invoked_us, returned_us })
 }
 
-/// Discards an operation's response. A write becomes optional, and a read-only operation is dropped.
+/// Discards an operation's response: a write becomes indeterminate, and a read-only operation is dropped.
 fn weakened(op: SearchOp) -> Option<SearchOp> {
     op.step.writes().map(|_| SearchOp { returned_us: None, ..op })
 }
@@ -215,13 +215,13 @@ struct CounterexampleSearch {
 }
 
 impl CounterexampleSearch {
-    /// Finds a minimal set of operations that cannot be linearized even with all others weakened.
+    /// Finds a minimal set of completed operations that cannot be linearized even with all other responses discarded.
     ///
-    /// Candidates grow outwards from the operations that completed near `stuck_us`. The first attempt excludes
-    /// mismatched compare-and-swaps, because they make every write relevant and the search slow.
+    /// Operations are added in order of their distance from `stuck_us`, where the search got stuck. The first attempt
+    /// omits compare-and-swaps that reported a mismatch: any write could explain those, which slows the search.
     ///
-    /// Every superset of an invalid set is invalid, so the last operation of the shortest invalid prefix is required.
-    /// The loop pins that operation and repeats, until the pinned operations are invalid on their own.
+    /// A superset of a non-linearizable set is non-linearizable too, so the last operation of the shortest such prefix
+    /// is required. The loop keeps that operation and repeats, until the kept operations alone cannot be linearized.
     fn core(&self, stuck_us: u64) -> Option<BTreeSet<usize>> {
         let mut nearest: Vec<usize> = self.definite().collect();
         nearest.sort_by_key(|&index| {
@@ -248,7 +248,7 @@ impl CounterexampleSearch {
         (0..self.ops.len()).filter(move |&index| self.ops[index].1.returned_us.is_some())
     }
 
-    /// Returns the length of the shortest prefix of `sequence` that is invalid together with `fixed`. Uses an
+    /// Returns the length of the shortest prefix of `sequence` that cannot be linearized together with `fixed`. Uses an
     /// exponential search, so the cost depends on the result rather than on the length of `sequence`.
     fn shortest_invalid_prefix(&self, sequence: &[usize], fixed: &[usize]) -> Option<usize> {
         let (mut good, mut bad): (usize, usize) = (0, 0);
@@ -270,7 +270,7 @@ impl CounterexampleSearch {
         Some(bad)
     }
 
-    /// Returns whether the given operations provably cannot be linearized when all others are weakened.
+    /// Returns whether the given operations provably cannot be linearized, even with all other responses discarded.
     fn is_invalid(&self, indices: &[usize], more: &[usize]) -> bool {
         let mut is_kept = vec![false; self.ops.len()];
         for &index in indices.iter().chain(more) {

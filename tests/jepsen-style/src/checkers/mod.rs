@@ -20,7 +20,6 @@ pub mod set;
 
 use std::fmt;
 
-/// Maximum number of violations that [`Violations`] displays.
 const MAX_SHOWN: usize = 20;
 
 /// Descriptions of all violations of a failed check. Never empty.

@@ -21,11 +21,10 @@ use serde::Serialize;
 use super::Violations;
 use crate::journal::{Completion, Entry};
 
-/// The consistency mode of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Any state of any replica.
+    /// Served by any replica, however stale.
     Any,
     /// At most `limit_ms` stale.
     Bounded { limit_ms: u64 },
@@ -105,11 +104,11 @@ pub fn check(entries: &[Entry<Call, Response>]) -> Result<Counts, Violations> {
 struct Checker<'a> {
     /// All writes invoked so far.
     writes: BTreeMap<(&'a str, u64), WriteInfo<'a>>,
-    /// Each key's acknowledged writes, sorted by time and therefore by sequence number.
+    /// The acknowledgement time and sequence number of each key's writes, in ascending order.
     acknowledged: BTreeMap<&'a str, Vec<(u64, u64)>>,
-    /// Keyed by session.
+    /// For each session, the lowest sequence number that it may read from each key.
     lower_bounds: BTreeMap<u64, LowerBounds<'a>>,
-    /// For each read in flight, the session's lower bound when the read was invoked.
+    /// For each read in flight, the lowest sequence number that its session allowed when the read was invoked.
     lower_bound_at_invoke: BTreeMap<usize, u64>,
     counts: Counts,
     violations: Vec<String>,
@@ -117,7 +116,7 @@ struct Checker<'a> {
 
 struct WriteInfo<'a> {
     is_failed: bool,
-    /// The writing session's lower bounds in this shard, which readers of the write inherit.
+    /// The minimum sequence numbers that a session must see in this shard's keys once it has read this write.
     inherited_bounds: LowerBounds<'a>,
 }
 
@@ -161,14 +160,14 @@ impl<'a> Checker<'a> {
             Response::HistoryLost => {
                 let process = entry.process;
                 self.violations.push(format!(
-                    "{key}: process {process} got HistoryLost at {ended_us} us, {mode:?}"
+                    "{key}: process {process} got HistoryLost at {ended_us} us in read mode {mode:?}"
                 ));
                 return;
             }
             Response::Written => return,
         };
         let shown = format!(
-            "{key}: process {} saw {saw} between {} and {ended_us} us, {mode:?}",
+            "{key}: process {} read {saw} between {} and {ended_us} us in mode {mode:?}",
             entry.process, entry.invoked_us
         );
         match self.writes.get(&(key, saw)) {
@@ -190,7 +189,7 @@ impl<'a> Checker<'a> {
                 let min = count.checked_sub(1).map_or(0, |last| acknowledged[last].1);
                 if saw < min {
                     self.violations
-                        .push(format!("{shown}: {min} was acknowledged more than the bound ago"));
+                        .push(format!("{shown}: write {min} is older than the staleness bound"));
                 }
             }
             Mode::Session => {

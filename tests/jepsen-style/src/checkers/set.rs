@@ -104,7 +104,7 @@ mod tests {
         Entry { process: 1, call, invoked_us, completed_us: Some(completed_us), end }
     }
 
-    /// 1 and 2 are concurrent, 3 has an unknown outcome, 4 failed, and 5 follows all of them.
+    /// Adds of the elements 1 to 5: 1 and 2 are concurrent, 3 has an unknown outcome, 4 failed, and 5 is last.
     fn sent() -> Vec<Entry<Add, ()>> {
         vec![
             add(1, Completion::Ok(()), 0, 10),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn accepts_valid_contents() {
+    fn valid_final_contents_are_accepted() {
         for good in [vec![1, 2, 5], vec![2, 1, 5], vec![1, 2, 3, 5], vec![1, 2, 5, 3]] {
             assert_eq!(run_checker(&good, true), [""; 0], "{good:?}");
         }
@@ -140,22 +140,22 @@ mod tests {
     }
 
     #[test]
-    fn detects_each_kind_of_violation() {
+    fn lost_duplicate_unexpected_and_reordered_elements_are_reported() {
         for (bad, expected) in [
             (vec![1, 5], "acknowledged \"2\" is lost"),
             (vec![1, 2, 2, 5], "\"2\" appears twice"),
             (vec![1, 2, 3, 3, 5], "\"3\" appears twice"),
             (vec![1, 2, 4, 5], "\"4\" is present but was reported as not applied"),
             (vec![1, 2, 5, 9], "\"9\" is present but was never sent"),
-            (vec![1, 5, 2], "acknowledged \"2\" appears after the later \"5\""),
-            (vec![1, 3, 2, 5], "acknowledged \"2\" appears after the later \"3\""),
+            (vec![1, 5, 2], "\"2\" appears after \"5\", which was sent later"),
+            (vec![1, 3, 2, 5], "\"2\" appears after \"3\", which was sent later"),
         ] {
             assert_eq!(run_checker(&bad, true), [expected], "{bad:?}");
         }
     }
 
     #[test]
-    fn detects_missing_and_unexpected_collections() {
+    fn missing_and_unexpected_collections_are_reported() {
         let Err(Findings(findings)) = check(&sent(), &[]) else { panic!("expected lost elements") };
         assert_eq!(findings.len(), 3);
         let other = Found { collection: "other".to_owned(), elements: vec![1], is_ordered: true };

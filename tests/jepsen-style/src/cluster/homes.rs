@@ -1,4 +1,4 @@
-//! Waits for leadership to settle: for a few seconds after a start, groups transfer it back to their home nodes.
+//! Waits for leadership to settle. Shortly after a start, each group transfers it to its home (preferred leader).
 
 use annulus_client::{Client, StatusReply};
 use anyhow::Result;
@@ -7,9 +7,9 @@ use super::{Cluster, READY};
 use crate::process::wait_until;
 
 impl Cluster {
-    /// Waits up to [`READY`] until every group is led by its home node.
+    /// Waits up to [`READY`] until every group is led by its home (preferred leader).
     pub async fn wait_homes(&self, watcher: &Client) -> Result<()> {
-        wait_until("every group is led by its home", READY, || async {
+        wait_until("every group is led by its home node", READY, || async {
             watcher.status(false).await.is_ok_and(|status| is_settled(&status))
         })
         .await

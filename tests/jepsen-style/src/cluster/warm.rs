@@ -1,4 +1,4 @@
-//! A warmed-up client, so that measurements exclude connection and writer setup.
+//! A warmed-up client, so that measurements exclude opening connections and writers (client sessions).
 
 use annulus_client::Client;
 use anyhow::{Context, Result, ensure};
@@ -7,8 +7,8 @@ use futures_util::future::try_join_all;
 use super::{Cluster, READY};
 
 impl Cluster {
-    /// Like [`Cluster::client`], but the client is already connected to every leader and has an open writer in every
-    /// shard. Warming up puts one key, `warm-N`, into each shard.
+    /// Like [`Cluster::client`], but the client is already connected to every leader and has an open writer (client
+    /// session) in every shard. Warming up puts one key, `warm-N`, into each shard.
     pub async fn warm_client(&self) -> Result<Client> {
         let client = self.client().await?;
         let table = client.routes().await?;
@@ -18,7 +18,7 @@ impl Cluster {
             let put = client.put(key, "").deadline(READY);
             async move { put.await }
         });
-        try_join_all(writes).await.context("writing to every shard")?;
+        try_join_all(writes).await.context("cannot write a warm-up key to every shard")?;
         Ok(client)
     }
 }

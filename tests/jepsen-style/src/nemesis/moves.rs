@@ -15,13 +15,12 @@ use anyhow::Result;
 use super::{Step, StepContext};
 use crate::process::wait_until;
 
-/// Time allowed for the manager to accept a change, including a possible election.
+/// Time allowed for the manager to accept a command, even if it must first elect a leader.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time allowed for all moves of a step: dozens of replica replacements, each taking a few heartbeats.
+/// Time allowed for the rebalancing after one fault: dozens of replica replacements, each taking a few heartbeats.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum cluster size, because every node is a process on this machine.
 const MAX_NODES: u16 = 7;
-/// Replicas per group in harness clusters.
 const REPLICAS: usize = 3;
 /// The default node weight, in hundredths.
 const WEIGHT: u32 = 100;

@@ -16,12 +16,12 @@ use super::{Nemesis, Step, StepContext};
 use crate::process::wait_until;
 use crate::proxy::{Cut, DirectedLink};
 
-/// Time allowed for peers to reconnect after a heal. It normally takes a second or two.
+/// Time allowed for peers to reconnect after a partition heals. It normally takes a second or two.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for reset connections to close. It normally takes milliseconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The links that a step cuts, and how.
+/// The links that a partition cuts, and whether their traffic is held or their connections are reset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
     links: Vec<DirectedLink>,
@@ -89,7 +89,7 @@ fn random_plan(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
     }
     let cut = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
     let links = out.iter().copied().chain(back).collect();
-    Plan { links, cut, description: format!("nodes {cut_off:?} from {rest:?} ({cut:?})") }
+    Plan { links, cut, description: format!("nodes {cut_off:?} cut off from {rest:?} ({cut:?})") }
 }
 
 #[cfg(test)]
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_are_cut_in_both_directions() {
+    fn partition_into_halves_blocks_both_directions() {
         for plan in plans(Nemesis::Halves, 5) {
             let links: BTreeSet<DirectedLink> = plan.links.iter().copied().collect();
             assert_eq!((links.len(), plan.links.len()), (12, 12), "2 times 3 pairs");
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn isolated_node_is_cut_from_all_others() {
+    fn isolated_node_is_cut_off_from_all_others() {
         let mut victims = BTreeSet::new();
         for plan in plans(Nemesis::Isolate, 3) {
             let victim =
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn one_way_cuts_one_direction_only() {
+    fn one_way_partition_blocks_only_one_direction() {
         let (mut outgoing, mut incoming) = (0, 0);
         for plan in plans(Nemesis::OneWay, 3) {
             assert_eq!((plan.links.len(), plan.cut), (2, Cut::Hold));

@@ -39,7 +39,7 @@ fn state_of(id: u32) -> Option<char> {
 }
 
 #[tokio::test]
-async fn kill9_is_immediate_and_the_log_survives_restarts() {
+async fn sigkill_ends_the_process_and_a_restart_appends_to_its_log() {
     let dir = WorkDir::new("process").unwrap();
     let mut process = idle("echo to stdout; echo to stderr >&2;", &dir).await;
     assert!(process.is_running());
@@ -111,11 +111,11 @@ fn spawn_error_names_the_missing_program() {
     let error = Process::spawn("node-1", Path::new("/no/such/program"), [""; 0], dir.path())
         .unwrap_err()
         .to_string();
-    assert_eq!(error, "starting node-1: /no/such/program");
+    assert_eq!(error, "cannot start node-1 from /no/such/program");
 }
 
 #[test]
-fn work_dir_is_removed_unless_kept_or_panicking() {
+fn work_dir_is_removed_unless_it_is_kept_or_the_thread_panics() {
     let parent = WorkDir::new("parent").unwrap();
     let gone = WorkDir::new_in(parent.path(), "gone").unwrap().path().to_owned();
     assert!(!gone.exists());
@@ -147,7 +147,7 @@ async fn wait_until_polls_and_names_the_condition_on_timeout() {
         polls += 1;
         ready(polls == 3)
     };
-    wait_until("the third poll", TIMEOUT, third_time).await.unwrap();
+    wait_until("the condition is polled a third time", TIMEOUT, third_time).await.unwrap();
     assert_eq!(polls, 3);
 
     let limit = Duration::from_millis(20);
@@ -179,7 +179,7 @@ fn port_blocks_are_free_and_disjoint() {
 }
 
 #[test]
-#[should_panic(expected = "node 3 of 2")]
-fn port_of_a_node_outside_the_block_panics() {
+#[should_panic(expected = "no node 3 in a port block of 2 nodes")]
+fn requesting_the_port_of_a_node_outside_the_block_panics() {
     let _port = PortBlock::reserve(2).unwrap().client(3);
 }

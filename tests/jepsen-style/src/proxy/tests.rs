@@ -15,7 +15,7 @@ fn any_port() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
-/// A proxy in front of node 2, whose role the test plays.
+/// A proxy in front of node 2. The test itself acts as node 2.
 struct Front {
     proxy: Proxy,
     addr: SocketAddr,
@@ -81,7 +81,7 @@ async fn expect_end(stream: &mut (impl AsyncRead + Unpin)) {
 }
 
 #[tokio::test]
-async fn forwards_data_and_eof_in_both_directions() {
+async fn proxy_forwards_data_and_eof_in_both_directions() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     send(&mut caller, "question").await;
@@ -101,7 +101,7 @@ async fn forwards_data_and_eof_in_both_directions() {
 }
 
 #[tokio::test]
-async fn held_traffic_is_delivered_after_the_heal() {
+async fn held_traffic_is_delivered_when_the_partition_heals() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     let (mut third, mut third_callee) = front.pair(3).await;
@@ -118,7 +118,7 @@ async fn held_traffic_is_delivered_after_the_heal() {
 }
 
 #[tokio::test]
-async fn one_way_cut_leaves_the_other_direction_open() {
+async fn one_way_partition_leaves_the_other_direction_open() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     front.proxy.cut(&[(2, 1)], Cut::Hold);
@@ -135,7 +135,7 @@ async fn one_way_cut_leaves_the_other_direction_open() {
 }
 
 #[tokio::test]
-async fn hold_applies_backpressure_to_the_sender() {
+async fn holding_traffic_applies_backpressure_to_the_sender() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     front.proxy.cut(&[(1, 2)], Cut::Hold);
@@ -159,7 +159,7 @@ async fn hold_applies_backpressure_to_the_sender() {
 }
 
 #[tokio::test]
-async fn reset_closes_and_refuses_connections() {
+async fn reset_partition_closes_existing_connections_and_refuses_new_ones() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;
     let (mut third, mut third_callee) = front.pair(3).await;
@@ -182,7 +182,7 @@ async fn reset_closes_and_refuses_connections() {
 }
 
 #[tokio::test]
-async fn connection_opened_during_a_hold_is_never_forwarded() {
+async fn connection_opened_while_traffic_is_held_is_never_forwarded() {
     let front = Front::new().await;
     // Cutting one direction is enough, because a new connection needs both.
     front.proxy.cut(&[(2, 1)], Cut::Hold);
@@ -197,7 +197,7 @@ async fn connection_opened_during_a_hold_is_never_forwarded() {
 }
 
 #[tokio::test]
-async fn unidentified_caller_is_not_forwarded() {
+async fn connection_from_an_unidentified_node_is_not_forwarded() {
     let front = Front::new().await;
     let mut unidentified = front.connect(None).await;
     expect_end(&mut unidentified).await;

@@ -41,7 +41,7 @@ const LOAD: Shape = Shape {
     pace: Some(Duration::from_millis(10)),
     seed: 0,
 };
-/// Number of increments sent by the client whose calls are forwarded.
+/// Number of increments to send through nodes that must forward them to the leader.
 const FORWARDED_INCREMENTS: i64 = 1_000;
 /// Number of successful operations to wait for between two steps.
 const OPS_PER_STEP: u64 = 500;
@@ -54,7 +54,7 @@ pub struct Options {
     pub old: PathBuf,
     /// The directory with the Containerfile and the compose files.
     pub deploy: PathBuf,
-    /// Seeds the choice of keys and operations.
+    /// Random seed for keys and operations.
     pub seed: u64,
 }
 
@@ -89,7 +89,7 @@ async fn run_program(program: &str, arguments: &[&str], image: &str) -> Result<(
     let output = ended.with_context(|| format!("failed to start {program}"))?;
     ensure!(
         output.status.success(),
-        "{program} {}: {}: {}",
+        "`{program} {}` failed with {}: {}",
         arguments.join(" "),
         output.status,
         String::from_utf8_lossy(&output.stderr).trim()
@@ -223,7 +223,7 @@ pub async fn run(options: &Options) -> Result<()> {
     compose.run("annulus:new", true, &["down", "-v"]).await
 }
 
-/// Runs steps 3 to 6, during which no operation of the load may fail.
+/// Adds, disconnects, upgrades and removes nodes. No client operation may fail meanwhile.
 async fn drive(
     compose: &Compose,
     client: &Client,

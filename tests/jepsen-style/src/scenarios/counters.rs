@@ -25,7 +25,7 @@ pub(super) struct Counter {
     sent: AtomicU64,
     /// The values that increments returned.
     sums: Mutex<BTreeSet<i64>>,
-    /// The terms of the leaders that responded.
+    /// The Raft terms of the leaders that acknowledged the increments.
     terms: Mutex<BTreeSet<u64>>,
 }
 
@@ -77,7 +77,7 @@ impl Counters {
         match is_new {
             Some(true) => drop(self.done.fetch_add(1, Ordering::Relaxed)),
             Some(false) => self.fail(format!("{}: {counted:?} was returned twice", counter.key)),
-            None => self.fail(format!("{}: {counted:?}", counter.key)),
+            None => self.fail(format!("{}: no new value in {counted:?}", counter.key)),
         }
     }
 
@@ -100,7 +100,7 @@ impl Counters {
         self.counters.iter().map(|counter| counter.group).collect()
     }
 
-    /// Number of leader changes that increments observed in those groups.
+    /// Number of leader changes that the increments observed in the counters' groups.
     pub(super) fn leader_changes(&self) -> usize {
         let led = self.counters.iter().flat_map(|counter| {
             let (group, terms) = (counter.group, counter.terms.lock().clone());

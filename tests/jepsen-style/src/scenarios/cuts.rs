@@ -34,7 +34,7 @@ const MAX_INCREMENTS_PER_CUT: u64 = 1_000;
 pub struct Options {
     pub program: PathBuf,
     pub increments: u64,
-    /// Seeds the choice of counters and cuts. Timing is not reproducible.
+    /// Random seed for the counters to increment and the points at which connections break. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -101,12 +101,12 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
     ensure_enough_cuts(done, to_node, to_client)
 }
 
-/// Fails if too few cuts fell inside messages for the run to be meaningful.
+/// Fails if too few connections broke mid-message for the run to be meaningful.
 fn ensure_enough_cuts(increments: u64, to_node: u64, to_client: u64) -> Result<()> {
     let min = increments.div_ceil(MAX_INCREMENTS_PER_CUT).max(1);
     ensure!(
         to_node.min(to_client) >= min,
-        "too few mid-message cuts: {to_node} in requests and {to_client} in responses, need {min} of each"
+        "too few connections broke mid-message: {to_node} in requests and {to_client} in responses, need {min} of each"
     );
     Ok(())
 }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_needs_enough_cuts_in_both_directions() {
+    fn run_fails_unless_enough_connections_break_mid_request_and_mid_response() {
         ensure_enough_cuts(10_000, 10, 10).unwrap();
         for (increments, to_node, to_client) in [(0, 0, 0), (1, 1, 0), (1, 0, 1), (10_000, 10, 9)] {
             assert!(ensure_enough_cuts(increments, to_node, to_client).is_err());

@@ -36,7 +36,7 @@ impl Direction {
     }
 }
 
-/// Counts cuts across all connections.
+/// Counts the connections that were cut.
 #[derive(Debug, Default)]
 pub struct Cuts {
     all: AtomicU64,
@@ -49,7 +49,7 @@ impl Cuts {
         self.all.load(Ordering::Relaxed)
     }
 
-    /// Number of cuts inside a message of a shared stream.
+    /// Number of connections cut in the middle of a message on a gRPC stream that several calls share.
     #[must_use]
     pub fn inside(&self, direction: Direction) -> u64 {
         self.inside[direction as usize].load(Ordering::Relaxed)
@@ -102,13 +102,13 @@ struct ByteLimit {
     direction: Direction,
     /// Bytes that may still pass in `direction`.
     left: usize,
-    /// Tracks message boundaries in that direction.
+    /// Tracks gRPC message boundaries in `direction`.
     messages: Messages,
     cuts: Arc<Cuts>,
 }
 
 impl ByteLimit {
-    /// Accounts for bytes that have passed. Returns `true` and counts a cut if the limit is reached.
+    /// Counts bytes against the limit. Returns `true` if the limit is reached and the connection must be cut.
     fn advance(&mut self, bytes: &[u8]) -> bool {
         self.messages.take(bytes);
         self.left -= bytes.len();
@@ -142,10 +142,10 @@ mod tests {
     use super::*;
     use crate::scenarios::http2::tests::conversation;
 
-    /// Returns the offsets in the conversation at which a cut falls inside the last message of stream 1.
+    /// Returns the offsets in `bytes` that lie inside the last message of HTTP/2 stream 1.
     fn inside(bytes: &[u8]) -> std::ops::Range<usize> {
         let offset = |text: &[u8]| bytes.windows(text.len()).position(|window| window == text);
-        // Three bytes of the message's prefix are in an earlier frame.
+        // Three bytes of the message's gRPC length prefix are in an earlier frame.
         let begin = offset(b"alone").unwrap() - 5 - 9 - 2;
         begin..offset(b"halved").unwrap() + 6
     }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cut_delivers_earlier_bytes_and_counts_only_inside_shared_messages() {
+    async fn cut_delivers_earlier_bytes_and_is_counted_only_mid_message_on_a_shared_stream() {
         let (bytes, _) = conversation();
         let inside = inside(&bytes);
         for offset in 1..=bytes.len() {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_cuts_account_for_the_http2_preface() {
+    async fn message_boundaries_in_requests_account_for_the_http2_preface() {
         let (frames, _) = conversation();
         let inside = inside(&frames);
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();

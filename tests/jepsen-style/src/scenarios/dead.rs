@@ -1,17 +1,17 @@
 //! Checks that a dead node is replaced automatically and causes no disruption if it comes back.
 //!
 //! One of four nodes is killed under load. After `down_after_ms`, every group gets three live members on the remaining
-//! nodes. The node then returns twice: with an empty data directory, which is a new incarnation and gets its share of
-//! replicas, and with its old data directory. The scenario runs both orders.
+//! nodes. The node then returns twice, in either order: with its old data directory, and with an empty one, which has a
+//! new incarnation (data directory id) and gets its share of replicas.
 //!
 //! # Pass criteria
 //!
 //! - No operation of the load fails or returns a wrong result.
-//! - After each step the cluster settles: every group has three live members and is led by its home, replicas are
-//!   balanced, no move is in progress, and no node holds an orphan replica, open or closed.
-//! - The old directory changes no leader or term of any group, including the manager's. Once a new incarnation is
-//!   admitted (N1), a process on the old directory exits every time it is started. Until then the old directory is
-//!   still the admitted incarnation, and its replicas, which have been replaced, are eventually destroyed (H4).
+//! - After each step the cluster settles: every group has three live members and its preferred leader, replicas are
+//!   balanced, no move is in progress, and no node holds an orphan (unassigned) replica, open or closed.
+//! - The old directory changes no leader or term of any group, including the manager's. Once the cluster has admitted
+//!   the new directory (N1), a process on the old one exits every time it is started. Until then the old directory may
+//!   rejoin, and its replicas, which have been replaced, are eventually destroyed (H4).
 //!
 //! Moves are paused while the old directory starts, because they would change leaders legitimately.
 
@@ -32,14 +32,13 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
 const NODES: u16 = 4;
-/// Groups per node. Few enough that each return causes only a handful of moves.
+/// Raft groups per node. Few, so that a rejoining node causes only a handful of replica moves.
 const LANES: u32 = 2;
-/// Replicas per group.
 const MEMBERS: usize = 3;
 const DOWN_AFTER_MS: u64 = 10_000;
-/// Time allowed for all moves after a step.
+/// Time allowed for rebalancing after a node dies or rejoins.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(240);
-/// Polling interval while a node returns. Each poll queries the whole cluster.
+/// Polling interval while a node rejoins. Each poll queries the whole cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Names of the stashed data directories.
 const OLD: &str = "old";
@@ -53,7 +52,7 @@ const LOAD: Shape = Shape {
     seed: 0,
 };
 
-/// The order in which the two data directories return.
+/// Whether the dead node first comes back with an empty data directory or with its old one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     WipedFirst,
@@ -149,17 +148,17 @@ async fn wiped_first(
     cluster.stash_data_dir(node, PREVIOUS)?;
     cluster.restore_data_dir(node, OLD)?;
     let Rejoin::Refused(status) = start_on_old_dir(cluster, client, node).await? else {
-        anyhow::bail!("node {node} rejoined with the data directory of a previous incarnation");
+        anyhow::bail!("node {node} rejoined with an old data directory that had been superseded");
     };
     println!("the old data directory was rejected, and its process exited: {status}");
     cluster.start_node(node)?;
     let second_exit = wait_for_exit(cluster, node).await?;
     ensure!(
         !second_exit.success(),
-        "a node with a rejected data directory exited with {second_exit} on its next start"
+        "a node with a rejected data directory should fail on its next start too, but exited with {second_exit}"
     );
 
-    // The node is permanently gone again.
+    // The node stays down from here on, so let the manager rebalance again.
     client.admin().pause_rebalance(false, false).await?;
     let others: Vec<u32> =
         all_nodes.iter().copied().filter(|other| *other != u32::from(node)).collect();
@@ -213,7 +212,7 @@ async fn start_on_old_dir(cluster: &mut Cluster, client: &Client, node: u16) -> 
     let after = leaders(client).await?;
     ensure!(
         before == after,
-        "the old data directory changed leaders or terms from {before:?} to {after:?}"
+        "starting a node on its old data directory changed leaders or terms from {before:?} to {after:?}"
     );
     println!(
         "leaders and terms of all {} groups, including the manager's, are unchanged",
@@ -228,7 +227,7 @@ async fn wait_for_rejoin(cluster: &mut Cluster, client: &Client, node: u16) -> R
     loop {
         ticker.tick().await;
         if let Some(status) = cluster.exit_status(node)? {
-            ensure!(!status.success(), "node {node} exited unexpectedly with {status}");
+            ensure!(!status.success(), "node {node} should rejoin or fail, but got {status}");
             return Ok(Rejoin::Refused(status));
         }
         let status = client.status(false).await;
@@ -286,7 +285,7 @@ fn has_live_members(status: &StatusReply, nodes: &[u32]) -> bool {
         })
 }
 
-/// Returns whether the cluster has settled on `nodes`, as defined in the module documentation.
+/// Returns whether `nodes` host a healthy, balanced cluster with no moves in progress and no orphan replicas.
 fn is_settled(status: &StatusReply, nodes: &[u32]) -> bool {
     let (Some(table), Some(overview)) = (&status.table, &status.overview) else { return false };
     let known = overview.nodes.iter().filter(|known| nodes.contains(&known.node));

@@ -37,7 +37,6 @@ const DEADLINE: Duration = Duration::from_secs(8);
 const OLD: &[u8] = b"old";
 const NEW: &[u8] = b"new";
 
-/// Read results by outcome.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Tally {
     new: u64,
@@ -65,7 +64,7 @@ fn is_expected_rejection(kind: &ErrorKind) -> bool {
 }
 
 struct Clients {
-    /// Can reach every node.
+    /// A client that can reach every node.
     any: Client,
     /// Sends reads to specific nodes. `written` records the bytes that it sends.
     reader: Client,
@@ -123,7 +122,7 @@ async fn rounds(env: &Env, cluster: &mut Cluster, times: u64, seed: u64) -> Resu
         "{times} leaders deposed, by node: {deposed:?}; the longest round took {longest_ms} ms"
     );
     println!(
-        "{} reads queued in their sockets: {} returned the new value, {} a stale one; errors: {:?}",
+        "{} reads were queued at paused leaders: {} returned the new value, {} a stale one; errors: {:?}",
         tally.total(),
         tally.new,
         tally.older,
@@ -186,7 +185,7 @@ async fn prepare(clients: &Clients, key: &str) -> Result<NodeId> {
     for _ in 0..MAX_SETUP_ATTEMPTS {
         let leader = clients.any.put(key.to_owned(), OLD).deadline(READY).await?.receipt.node;
         let read = clients.reader.get(key.to_owned()).from_node(leader).deadline(READY);
-        // A rejection means that leadership was just transferred, perhaps back to the home node.
+        // A rejection means that leadership was just transferred, perhaps back to the preferred leader.
         let Ok(found) = read.await else { continue };
         ensure!(found.value.as_deref() == Some(OLD), "{key} does not hold the value just written");
         return Ok(leader);
@@ -206,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejections_are_counted_by_kind() {
+    fn rejected_reads_are_counted_by_error_kind() {
         let mut tally = Tally::default();
         for kind in
             [ErrorKind::NoQuorum, ErrorKind::NotLeader { leader: None }, ErrorKind::NoQuorum]
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn only_leadership_errors_are_expected_rejections() {
+    fn deposed_leader_may_reject_reads_only_with_leadership_errors() {
         assert!(is_expected_rejection(&ErrorKind::NotLeader { leader: Some(NodeId(2)) }));
         assert!(is_expected_rejection(&ErrorKind::NoQuorum));
         assert!(is_expected_rejection(&ErrorKind::NotReady {

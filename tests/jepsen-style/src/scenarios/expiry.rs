@@ -24,7 +24,7 @@ const MAX_P99: Duration = Duration::from_millis(250);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_TABLE_BYTES: u64 = 8 << 20;
-/// Baseline latency is measured for this long before the deadline.
+/// Baseline latency is measured for this long before the keys expire.
 const BASELINE: Duration = Duration::from_secs(3);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 const VALUE_BYTES: u64 = 104;
@@ -36,9 +36,9 @@ pub struct Options {
     pub program: PathBuf,
     /// Number of keys that expire.
     pub keys: u64,
-    /// Time from the first write to the common deadline.
+    /// Time from the first write until all keys expire.
     pub ttl: Duration,
-    /// Unrelated operations per second.
+    /// Rate of the background reads and writes, per second.
     pub rate: u64,
 }
 
@@ -68,7 +68,7 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
     // Include the operations that are still in flight.
     load.served(&[]).await?;
     let wait = load.begin_span();
-    println!("expired in {took:.1?}: p99 {:.1?}, longest {wait}", wait.p99);
+    println!("keys expired in {took:.1?}; latency meanwhile: p99 {:.1?}, max {wait}", wait.p99);
     load.finish().await?;
 
     let (idle, max_bytes) = (Instant::now(), MIN_TABLE_BYTES.max(options.keys * VALUE_BYTES / 4));
@@ -82,7 +82,7 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         table_bytes(cluster) >> 20,
         idle.elapsed()
     );
-    ensure!(wait.p99 < MAX_P99, "p99 was {:.1?}, limit {MAX_P99:?}", wait.p99);
+    ensure!(wait.p99 < MAX_P99, "p99 latency was {:.1?}, limit {MAX_P99:?}", wait.p99);
     reclaimed
 }
 
@@ -91,8 +91,7 @@ async fn fill(client: &Client, keys: u64, deadline: Instant) -> Result<()> {
     let random = &Random::seeded(1);
     let write = |tag: u64| async move {
         let ttl = deadline.checked_duration_since(Instant::now()).filter(|ttl| *ttl > BASELINE);
-        let ttl =
-            ttl.context("the keys were not written before their deadline; increase --seconds")?;
+        let ttl = ttl.context("writing the keys took longer than their TTL; increase --seconds")?;
         let mut batch = client.batch().deadline(READY);
         for key in tag * BATCH_KEYS..keys.min((tag + 1) * BATCH_KEYS) {
             let value: Bytes =
@@ -106,10 +105,10 @@ async fn fill(client: &Client, keys: u64, deadline: Instant) -> Result<()> {
     tags.map(write).buffer_unordered(BATCHES_IN_FLIGHT).try_collect().await
 }
 
-/// Whether all three nodes have expired `keys` keys.
+/// Returns whether all three nodes have expired `keys` keys, estimated as shard revisions minus live keys.
 ///
-/// Each expiry and each batch takes a revision. A put of the open loop takes a revision and adds a key, so it cancels
-/// out. Opened writers take revisions too, which makes the count high by a few hundred.
+/// Each expiry and each batch write increments a revision. A background put adds one revision and one key, so it
+/// cancels out. Opening a writer (client session) also increments one, so the estimate is high by a few hundred.
 async fn has_expired(client: &Client, keys: u64) -> bool {
     let Ok(status) = client.status(false).await else { return false };
     let done = status.nodes.iter().filter(|node| {

@@ -1,4 +1,4 @@
-//! Measures the longest wait of any key when its leader is killed or paused.
+//! Measures the worst request latency while a leader is killed or paused.
 //!
 //! An open-loop load runs through one shared client (`open_loop.rs`). A leader node gets SIGKILL or SIGSTOP, and is
 //! restarted or resumed once the other nodes serve all of its shards. SIGSTOP is the harder case, because connections
@@ -29,7 +29,7 @@ pub struct Options {
     pub times: u64,
     /// Operations per second.
     pub rate: u64,
-    /// Seeds the choice of victims and keys. Timing is not reproducible.
+    /// Random seed for keys and fault targets. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -40,7 +40,7 @@ enum Fault {
 }
 
 impl Fault {
-    /// The maximum wait allowed for an operation.
+    /// The maximum latency allowed for an operation during this fault.
     fn bound(self) -> Duration {
         Duration::from_millis(match self {
             Self::Killed => 800,
@@ -107,13 +107,13 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     check_limits(&waits)
 }
 
-/// The longest waits during one fault.
+/// The worst request latencies during one fault.
 struct Waits {
     node: u16,
     shards: usize,
-    /// From the fault until the other nodes served all shards.
+    /// Worst latency from the fault until the other nodes served all shards.
     without: Wait,
-    /// From then until the node led its groups again.
+    /// Worst latency from the end of the failover until the node led its groups again.
     back: Wait,
 }
 
@@ -128,7 +128,7 @@ impl fmt::Display for Waits {
         let Self { node, shards, without, back } = self;
         write!(
             f,
-            "node {node} led {shards} shards; longest wait {without}, during its recovery {back}"
+            "node {node} led {shards} shards; max latency {without} during failover, {back} during its recovery"
         )
     }
 }
@@ -154,14 +154,14 @@ async fn run_fault(
     Ok(Waits { node, shards: led.len(), without, back: load.begin_span() })
 }
 
-/// Checks the sorted longest waits of each kind of fault against its limit.
+/// Checks the worst latency of each fault against the limit for its kind. The latencies must be sorted.
 fn check_limits(waits: &[(Fault, Vec<Duration>)]) -> Result<()> {
     let mut above = Vec::new();
     for (fault, own) in waits {
         let (Some(median), Some(longest)) = (own.get(own.len() / 2), own.last()) else { continue };
         let bound = fault.bound();
         println!(
-            "{fault} {} times: longest wait of any key {} ms, median across faults {} ms; limit {} ms",
+            "{fault} {} times: max latency {} ms, median of the per-fault maxima {} ms; limit {} ms",
             own.len(),
             longest.as_millis(),
             median.as_millis(),
@@ -172,7 +172,7 @@ fn check_limits(waits: &[(Fault, Vec<Duration>)]) -> Result<()> {
             above.push(format!("{fault}: {count} of {} faults", own.len()));
         }
     }
-    ensure!(above.is_empty(), "a key waited longer than the limit: {}", above.join(", "));
+    ensure!(above.is_empty(), "request latency exceeded the limit: {}", above.join(", "));
     Ok(())
 }
 
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wait_above_the_limit_fails_the_run() {
+    fn one_latency_above_the_limit_fails_the_run() {
         let ms = Duration::from_millis;
         let waits = |killed, stopped| {
             [(Fault::Killed, vec![ms(1), ms(killed)]), (Fault::Stopped, vec![ms(1), ms(stopped)])]

@@ -35,7 +35,7 @@ struct Class {
 }
 
 const CLASSES: &[Class] = &[
-    // Must come before the log: a corrupt segment index would expose corruption left in the log by an earlier round.
+    // Keep this before the WAL: a corrupt index makes the node scan the segment and hit bits flipped in earlier rounds.
     Class { name: "segment indexes", prefix: "log/", suffix: ".outline" },
     Class { name: "log", prefix: "log/", suffix: ".wal" },
     Class { name: "tables", prefix: "engine-fjall/keyspaces/1/tables/", suffix: "" },
@@ -108,7 +108,8 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
         tally.starts += 1;
         let began_us = env.clock.monotonic_us();
         let healed = Box::pin(heal(&env, cluster, &client, node, tally)).await;
-        healed.with_context(|| format!("start {start}: {} of node {node}", class.name))?;
+        healed
+            .with_context(|| format!("round {start}: node {node}: {} not repaired", class.name))?;
         let took_ms = (env.clock.monotonic_us() - began_us) / 1_000;
         tally.slowest_ms = tally.slowest_ms.max(took_ms);
     }
@@ -116,7 +117,7 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
         let untouched = tallies.iter().find(|(_, tally)| tally.flips == 0);
         ensure!(
             untouched.is_none(),
-            "found no file of class {:?}",
+            "found no {:?} file to corrupt",
             untouched.map(|(name, _)| name)
         );
     }
@@ -136,7 +137,7 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
 /// Waits until every node's log records the keys as committed. Until then a follower may lack the last ones.
 async fn settle(cluster: &Cluster, client: &Client) -> Result<()> {
     let marks = client.routes().await?.key_in_each_shard("settled");
-    // The commit index is persisted with later entries, so write every marker twice.
+    // The commit index is persisted only with later log entries, so write every marker key twice.
     for mark in marks.iter().chain(&marks) {
         client.put(mark.clone(), "").deadline(REPAIR_TIMEOUT).await?;
         for node in cluster.nodes() {
@@ -226,7 +227,7 @@ async fn rejected_reads(client: &Client, node: NodeId) -> Result<u64> {
             Ok(found) => match found.value {
                 Some(read) if read == value(index) => Ok(0),
                 Some(_) => bail!("{} has a wrong value", key(index)),
-                None => bail!("{} was reported as absent", key(index)),
+                None => bail!("{} was written, but a read did not find it", key(index)),
             },
             Err(error) if matches!(error.kind, ErrorKind::Internal { .. }) => {
                 bail!("{}: {error}", key(index))

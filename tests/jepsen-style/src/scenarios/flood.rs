@@ -22,10 +22,10 @@ use crate::process::wait_until;
 const OFFSETS: u64 = 16 << 20;
 /// Maximum number of keys to read back.
 const MAX_CHECKED_KEYS: u64 = 100_000;
-/// Deadline of one put. It is long because nodes are killed during the flood.
+/// Deadline of one put. It is long because nodes are killed while the puts run.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// The size of a flood. Puts and keys are rounded up to a multiple of `callers`.
+/// The amount of data to write. Puts and keys are rounded up to a multiple of `callers`.
 #[derive(Clone, Copy, Debug)]
 pub struct Volume {
     pub puts: u64,
@@ -65,7 +65,7 @@ impl Work {
         for nth in (0..self.share(self.volume.puts)).take_while(|_| self.failure.get().is_none()) {
             let (key, value) = self.put_of(caller, nth);
             if let Err(error) = self.client.put(key.clone(), value).deadline(DEADLINE).await {
-                self.failure.get_or_init(|| format!("putting {key}: {error}"));
+                self.failure.get_or_init(|| format!("put of {key} failed: {error}"));
             }
             self.done.fetch_add(1, Ordering::Relaxed);
         }
@@ -115,7 +115,6 @@ impl Flood {
         Ok(Self(work))
     }
 
-    /// Number of puts completed so far.
     pub(super) fn done(&self) -> u64 {
         self.0.done.load(Ordering::Relaxed)
     }

@@ -48,7 +48,7 @@ use crate::process::wait_until;
 use crate::workloads::number_of;
 
 const NODES: u16 = 3;
-/// Few groups, so that a round of moves takes one minute instead of five.
+/// Raft groups per node. Few, so that a rebalance takes one minute instead of five.
 const LANES: u32 = 2;
 /// Number of keys that each client writes.
 const KEYS_EACH: usize = 4;
@@ -57,7 +57,7 @@ const PACE: Duration = Duration::from_millis(5);
 /// On average, one in this many operations is a write.
 const WRITES_ONE_IN: u64 = 10;
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
-/// Shorter than any fault, and short enough that an election causes failures.
+/// Deadline of one read. It is shorter than any fault, so reads fail during an election.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
 const BOUND: Duration = Duration::from_secs(1);
 const BOUND_US: u64 = 1_000_000;
@@ -102,9 +102,9 @@ pub struct Options {
     pub reads: u64,
     /// Number of clients. Each is a session that runs a closed loop.
     pub clients: u64,
-    /// Applied in rotation.
+    /// The faults to inject in rotation.
     pub faults: Vec<Fault>,
-    /// Seeds the choice of keys and victims. Timing is not reproducible.
+    /// Random seed for keys and fault targets. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -112,10 +112,10 @@ struct Shared {
     clock: Clock,
     stop: AtomicBool,
     phase: Mutex<Phase>,
-    /// `KEYS_EACH` consecutive slots for each client.
+    /// The keys in use. Each client writes `KEYS_EACH` consecutive ones.
     keys: Vec<Mutex<Arc<Key>>>,
     writes: AtomicU64,
-    /// Number of writes with an unknown outcome. Each one retires its key.
+    /// Number of writes with an unknown outcome. The key of such a write is never used again.
     unknown_writes: AtomicU64,
     tally: Mutex<Tally>,
 }
@@ -189,7 +189,7 @@ impl Shared {
         random.below(self.keys.len() as u64) as usize
     }
 
-    /// Replaces the key in a slot after a write with an unknown outcome.
+    /// Replaces the key at `index` with a new one, after a write with an unknown outcome.
     fn renew(&self, index: usize) {
         let suffix = self.unknown_writes.fetch_add(1, Ordering::Relaxed) + 1;
         *self.keys[index].lock() = Arc::new(Key::new(format!("fresh-{index}-{suffix}")));
@@ -321,7 +321,7 @@ impl Bounds {
         all_us.get(usize::try_from(index).unwrap_or(usize::MAX)).copied().unwrap_or(u64::MAX)
     }
 
-    /// Total number of samples. A failed read counts as a follower that did not respond.
+    /// Total number of samples, including failed reads and replies without a staleness bound.
     fn samples(&self) -> u64 {
         self.known_us.len() as u64 + self.unknown + self.failed
     }

@@ -62,7 +62,6 @@ struct Message {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of `prefix` received so far.
     received: usize,
-    /// Body bytes still to come.
     rest: usize,
     /// Number of completed messages.
     completed: u64,
@@ -137,7 +136,7 @@ impl Messages {
         bodies
     }
 
-    /// Returns whether any stream is in the middle of a message other than its first.
+    /// Returns whether any stream is in the middle of its second or a later message, which proves that calls share it.
     pub(super) fn is_mid_shared_message(&self) -> bool {
         self.streams.values().any(|message| message.received > 0 && message.completed > 0)
     }
@@ -175,7 +174,7 @@ pub(super) mod tests {
         bytes.extend(frame(DATA, 1, &halved[..3]));
         let alone = bytes.len() + head;
         bytes.extend(frame(DATA, 3, &message(b"alone")));
-        // Two bytes of the prefix are in this frame.
+        // The last two bytes of the gRPC length prefix are in this frame.
         let second = bytes.len() + HEAD_BYTES + 2;
         bytes.extend(frame(DATA, 1, &halved[3..]));
         bytes.extend(frame(HEADERS, 1, &decoy));
@@ -183,7 +182,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn finds_messages_regardless_of_chunking() {
+    fn message_boundaries_are_found_however_the_bytes_are_chunked() {
         let (bytes, bodies) = conversation();
         assert_eq!(Messages::default().take(&bytes), bodies);
         for cut in 0..bytes.len() {
@@ -191,10 +190,10 @@ pub(super) mod tests {
             let mut messages = Messages::default();
             let mut found = messages.take(before);
             found.extend(messages.take(remaining).into_iter().map(|offset| cut + offset));
-            assert_eq!(found, bodies, "cut at {cut}");
+            assert_eq!(found, bodies, "with the bytes split at offset {cut}");
         }
         let mut messages = Messages::default();
         let found: usize = bytes.iter().map(|byte| messages.take(&[*byte]).len()).sum();
-        assert_eq!(found, 3, "byte by byte");
+        assert_eq!(found, 3, "with the bytes fed one at a time");
     }
 }

@@ -33,9 +33,9 @@ const SAMPLES: usize = 50;
 const WARMUP_SAMPLES: usize = 3;
 /// Samples per second.
 const WINDOW: usize = 5;
-/// Maximum difference between the growth of a bound and the elapsed time.
+/// Maximum difference between the growth of a staleness bound and the elapsed time.
 const MAX_DRIFT_US: u64 = 50_000;
-/// Maximum amount by which a bound may be below the time since the pause. A signal takes a moment to take effect.
+/// Tolerance for a staleness bound below the time since the peers were paused, because SIGSTOP is not instant.
 const MAX_SHORTFALL_US: u64 = 100_000;
 /// Longer than a leader lease, which lasts at most 450 ms.
 const LEASE_EXPIRY: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
         .endpoints([cluster.endpoint(1)])
         .network(Arc::new(Wire::without(cut)))
         .connect();
-    let inside = connecting.await.context("connecting to node 1")?;
+    let inside = connecting.await.context("cannot connect to node 1")?;
     wait_until("node 1 holds every key", READY, || async {
         sample_all(env, &inside).await.is_ok()
     })
@@ -108,7 +108,7 @@ async fn sample(env: &Env, inside: &Client, index: u64) -> Result<Sample> {
     let read = inside.get(key(index)).consistency(Consistency::Any).from_node(ISOLATED_NODE);
     let found = read.deadline(DEADLINE).await;
     let answered_us = env.clock.monotonic_us();
-    let found = found.with_context(|| format!("`any` read of {}", key(index)))?;
+    let found = found.with_context(|| format!("the `any` read of {} failed", key(index)))?;
     ensure!(
         found.value.as_deref() == Some(b"before".as_slice()),
         "{} is missing or has a wrong value",
@@ -176,7 +176,7 @@ async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
     Ok(longest_us)
 }
 
-/// Returns the largest difference between the bound's growth and the elapsed time in any one-second window.
+/// Returns the largest difference between the staleness bound's growth and the elapsed time in any one-second window.
 fn drift_us(samples: &[Sample]) -> u64 {
     let drift = |first: Sample, last: Sample| {
         let grown = i128::from(last.bound_us) - i128::from(first.bound_us);
@@ -187,8 +187,8 @@ fn drift_us(samples: &[Sample]) -> u64 {
     seconds.map(|(first, last)| drift(*first, *last)).max().unwrap_or(0)
 }
 
-/// Returns the largest amount by which a bound is below the time since `paused_us`, in microseconds. A replica cannot
-/// be fresher than the last message from its peers.
+/// Returns the most by which a staleness bound understates the time since `paused_us`, in microseconds. A replica
+/// cannot be fresher than the last message from its peers.
 fn shortfall_us(samples: &[Sample], paused_us: u64) -> u64 {
     let shortfall = |sample: &Sample| {
         // The response was created no earlier than the request was sent.
@@ -247,7 +247,7 @@ async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) 
         ensure!(found.value.as_deref() == Some(b"after".as_slice()), "{} is stale", key(index));
     }
     println!(
-        "ready with fresh bounds {healed_ms} ms after the other nodes resumed; all keys are intact"
+        "node 1 reported low staleness again {healed_ms} ms after the other nodes resumed; all keys are intact"
     );
     Ok(())
 }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_bounds_that_stall_run_fast_or_drop() {
+    fn staleness_bound_that_stalls_grows_too_fast_or_drops_is_detected() {
         let with_time = samples((0_u64..20).map(|turn| 70_000 + turn * 200_000));
         assert_eq!(drift_us(&with_time), 0);
         let stopped = samples((0_u64..20).map(|turn| 70_000 + turn.min(10) * 200_000));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn detects_bounds_below_the_time_since_the_pause() {
+    fn staleness_bound_below_the_time_spent_isolated_is_detected() {
         let paused_us = 10_000;
         let accurate = samples((0_u64..20).map(|turn| turn * 200_000));
         assert_eq!(shortfall_us(&accurate, paused_us), 0);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lost_reply_breaks_the_connection_after_earlier_bytes() {
+    async fn dropping_a_reply_delivers_the_bytes_before_it_and_resets_the_connection() {
         let (bytes, [first, ..]) = conversation();
         let losses = Arc::new(Losses::default());
         losses.arm();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_lost_until_armed() {
+    async fn no_reply_is_dropped_until_dropping_is_enabled() {
         let (bytes, _) = conversation();
         let losses = Arc::new(Losses::default());
         let (near, mut far) = tokio::io::duplex(1024);

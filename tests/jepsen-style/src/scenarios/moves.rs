@@ -7,7 +7,7 @@
 //!   measured here, and at most 2% are retried.
 //! - Keys: all are read back after each step. None is lost, no increment is applied twice (`model`), and the key
 //!   counts of the shard leaders match the writes.
-//! - Placement: after each step, homes and replicas match the quotas exactly (`placement`), and no node holds an orphan
+//! - Placement: after each step, each node has exactly its quota of leaders and replicas (`placement`), and no orphan
 //!   replica, open or closed.
 //! - Traffic: at most 1.25 times the bytes that the new replicas report needing are sent (`traffic`). The live bytes of
 //!   the moved groups are printed for comparison.
@@ -41,7 +41,7 @@ use self::load::Load;
 use self::traffic::Traffic;
 use crate::cluster::Cluster;
 
-/// Time allowed for all moves of one step.
+/// Time allowed for rebalancing after one node joins or leaves.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of retries, as a percentage of all requests.
 const MAX_RETRY_PERCENT: u64 = 2;
@@ -55,13 +55,13 @@ pub struct Options {
     pub value_bytes: usize,
     /// Number of clients. Each runs a closed loop over its own keys.
     pub clients: u64,
-    /// Seeds the clients' operations. Timing is not reproducible.
+    /// Random seed for the clients' operations. Timing is not reproducible.
     pub seed: u64,
-    /// The kinds of process to kill, with one run for each. If empty, the cluster is resized instead.
+    /// Which nodes to kill during replica moves, with one run per kind. If empty, the cluster is resized instead.
     pub kills: Vec<Kill>,
-    /// Number of kills of each kind. With 7 or more, every move state is hit at least once.
+    /// Number of kills of each kind. With 7 or more, a kill hits every state of a replica move at least once.
     pub times: u64,
-    /// Groups per initial node.
+    /// Raft groups per initial node.
     pub lanes: u32,
 }
 
@@ -213,10 +213,10 @@ async fn check_results(
         violated.push(format!("more than {MAX_RETRY_PERCENT}% of the requests were retried"));
     }
     if !bytes.are_in_bounds() {
-        violated.push("more than 1.25 times the needed bytes were sent".to_owned());
+        violated.push("replica moves sent over 1.25 times the bytes needed".to_owned());
     }
     if load.probe_gaps().0 == 0 {
-        violated.push("no leader changed, so no write gap was measured".to_owned());
+        violated.push("no leader changed, so write downtime could not be measured".to_owned());
     }
     verdict(&violated)
 }

@@ -13,7 +13,7 @@
 //!   least one replica replacement and one leader change. Otherwise the run proves nothing.
 //!
 //! After a broken connection, a client avoids that node for a second. To keep up the load, each client has several
-//! handles, each with its own connections and writers and one increment in flight.
+//! library instances, each with its own connections and writers (client sessions) and one increment in flight.
 //!
 //! The client library never reuses an operation id for a different mutation, so `annulus/tests/once.rs` covers that
 //! case.
@@ -36,7 +36,7 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
 const NODES: u16 = 4;
-/// Groups per node. One keeps the drain short.
+/// Raft groups per node. A single group keeps the drain short.
 const LANES: u32 = 1;
 const HANDLES: u64 = 8;
 /// One in this many replies is dropped.
@@ -55,13 +55,13 @@ pub struct Options {
     pub program: PathBuf,
     /// Minimum number of increments.
     pub increments: u64,
-    /// Number of clients, each with eight handles.
+    /// Number of clients. Each runs eight instances of the client library, with separate connections.
     pub clients: u64,
-    /// Seeds the choice of counters, lost replies and victims. Timing is not reproducible.
+    /// Random seed for counters, dropped replies and fault targets. Timing is not reproducible.
     pub seed: u64,
 }
 
-/// Shared by all handles.
+/// State shared by all client tasks.
 #[derive(Debug)]
 struct Work {
     increments: u64,
@@ -135,7 +135,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     println!(
         "every counter equals its number of increments, and all increments returned distinct values"
     );
-    ensure!(lost * MIN_LOSS_ONE_IN >= replies, "only {lost} of {replies} replies were lost");
+    ensure!(lost * MIN_LOSS_ONE_IN >= replies, "too few replies were lost: {lost} of {replies}");
     ensure!(
         replacements > 0 && changes > 0,
         "expected replica replacements and leader changes, got {replacements} and {changes}"
@@ -143,7 +143,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Starts all handles.
+/// Starts the client tasks that send the increments.
 async fn start(
     env: &Env,
     cluster: &Cluster,

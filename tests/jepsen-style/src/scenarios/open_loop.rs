@@ -33,7 +33,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum number of failures to include in the error.
 const MAX_SHOWN: usize = 5;
 
-/// The longest wait of a span, and the 99th percentile of its waits.
+/// The maximum and p99 latency of one measurement interval.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wait {
     pub(super) length: Duration,
@@ -60,13 +60,13 @@ struct State {
     /// The scheduled start of each operation in flight, by number.
     open: BTreeMap<u64, u64>,
     outcomes: WriteOutcomes,
-    /// Numbers of the acknowledged writes.
+    /// Sequence numbers of the acknowledged writes.
     written: Vec<u64>,
     failures: Vec<String>,
     span_began_us: u64,
     longest: Wait,
     waits: Vec<Duration>,
-    /// Shards that have served an operation scheduled in this span.
+    /// Shards that have served an operation scheduled in the current measurement interval.
     served: BTreeSet<ShardId>,
 }
 
@@ -102,7 +102,7 @@ impl State {
 
     fn failed(&mut self, due: &Due, now_us: u64, what: &str, error: &Error) {
         let length = self.end(due, now_us);
-        self.failures.push(format!("{what} after {} ms: {error}", length.as_millis()));
+        self.failures.push(format!("{what} failed after {} ms: {error}", length.as_millis()));
     }
 
     fn end(&mut self, due: &Due, now_us: u64) -> Duration {
@@ -112,7 +112,7 @@ impl State {
 
     /// Returns whether all operations scheduled before `at_us` have completed.
     fn all_completed_before(&self, at_us: u64) -> bool {
-        // Numbers increase with time, so the first entry is the oldest.
+        // Operations are numbered in schedule order, so the first one in the map is the oldest.
         self.open.values().next().is_none_or(|due_us| *due_us >= at_us)
     }
 }
@@ -158,7 +158,7 @@ impl Shared {
                 state.written.push(due.number);
                 state.record_response(&due, now_us, "a write", &written.receipt, written.attempts);
             }
-            Err(error) => state.failed(&due, now_us, &format!("putting {key}"), error),
+            Err(error) => state.failed(&due, now_us, &format!("put of {key}"), error),
         }
         state.outcomes.record(key, value, &sent);
     }
@@ -178,7 +178,7 @@ impl Shared {
                 }
                 state.record_response(&due, now_us, "a read", &found.receipt, found.attempts);
             }
-            Err(error) => state.failed(&due, now_us, &format!("getting {key}"), &error),
+            Err(error) => state.failed(&due, now_us, &format!("get of {key}"), &error),
         }
     }
 }
@@ -222,14 +222,14 @@ impl OpenLoop {
         Self { shared, client_tasks }
     }
 
-    /// Starts a new span and returns the waits of the previous one.
+    /// Starts a new measurement interval and returns the latencies of the previous one.
     pub(super) fn begin_span(&self) -> Wait {
         let mut state = self.shared.state.lock();
         state.begin_span(self.shared.env.clock.monotonic_us())
     }
 
-    /// Waits until each of `shards` has served an operation scheduled in this span, and then until all operations
-    /// scheduled before that point have completed.
+    /// Waits until each of `shards` has served an operation scheduled in the current measurement interval, and then
+    /// until all operations scheduled before that point have completed.
     pub(super) async fn served(&self, shards: &[u64]) -> Result<()> {
         wait_until("every shard of the node is serving again", DEADLINE * 2, || async {
             let state = self.shared.state.lock();

@@ -19,9 +19,9 @@ use crate::unsynced::Unsynced;
 /// Small WAL sizes, so that a few hundred writes trigger a purge.
 const SEGMENT_MIB: u64 = 1;
 const BUDGET_MIB: u64 = 8;
-/// Segments allowed beyond the budget: the active one, one kept for reuse, and those written since the last purge.
+/// WAL segments allowed beyond the size limit: the active one, a recycled one, and those written since the last purge.
 const SPARE_SEGMENTS: u64 = 8;
-/// Long, because all nodes may be down for a while.
+/// Deadline of one operation. It is long, because all nodes may be down for a while.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Number of successful operations between two crashes.
 const OPS_BETWEEN_CRASHES: u64 = 400;
@@ -34,7 +34,7 @@ pub struct Options {
     pub kills: u64,
     /// Number of simulated power cuts.
     pub cuts: u64,
-    /// Seeds the order of the crashes and the choice of lost writes.
+    /// Random seed for the order of the crashes and for which unsynced writes are lost.
     pub seed: u64,
 }
 

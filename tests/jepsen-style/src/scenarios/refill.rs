@@ -28,7 +28,7 @@ const MAX_SLOWDOWN: u32 = 2;
 const ROW_BYTES: u64 = 80;
 /// Duration of the baseline measurements before and after the catch-up.
 const SPAN: Duration = Duration::from_secs(5);
-/// The nodes count as idle if together they write at most this much in a second.
+/// The nodes count as idle if together they write at most this many MiB per second.
 const MAX_IDLE_WRITE_MIB: u64 = 20;
 /// Polling interval during the catch-up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -84,7 +84,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         sent >> 20
     );
     println!(
-        "p99 before {before:.1?}, during {:.1?}, after {after:.1?}; longest {during}",
+        "p99 latency before the catch-up {before:.1?}, during {:.1?}, after {after:.1?}; max {during}",
         during.p99
     );
     println!("MiB resident by node: idle {idle:?}, peak during the catch-up {peaks:?}");
@@ -102,7 +102,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     ensure!(is_memory_bounded, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
     ensure!(
         during.p99 <= before.min(after) * MAX_SLOWDOWN,
-        "p99 is more than {MAX_SLOWDOWN} times the baseline"
+        "p99 latency during the catch-up is more than {MAX_SLOWDOWN} times the baseline"
     );
     Ok(())
 }

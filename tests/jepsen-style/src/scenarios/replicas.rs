@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn closed_replica_is_held_but_not_open() {
+    fn closed_replica_is_listed_as_held_but_not_as_open() {
         let mut status = StatusReply::default();
         for node in [1, 2] {
             status.nodes.push(Default::default());
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn assigned_replicas_include_the_manager_group() {
+    fn assigned_replicas_include_that_of_the_manager_group() {
         let mut status = StatusReply::default();
         let table = status.table.insert(Default::default());
         table.groups.push(Default::default());

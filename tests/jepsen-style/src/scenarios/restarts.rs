@@ -30,7 +30,7 @@ const MAX_STARTUP_MIB: u64 = 250;
 /// Memory limit of a running node: 1.5 times the default of the `memory` setting.
 const MAX_RUNNING_MIB: u64 = 768;
 const BUDGET_MIB: u64 = 512;
-/// Segments allowed beyond the budget: the active one, and one kept for reuse.
+/// WAL segments allowed beyond the size limit: the active one, and one kept for reuse.
 const SPARE_SEGMENTS: u64 = 2;
 const KEY: &str = "restarted";
 
@@ -39,7 +39,7 @@ pub struct Options {
     pub program: PathBuf,
     pub engine: String,
     pub volume: Volume,
-    /// Number of kills during the flood.
+    /// Number of times that a node is killed while the puts run.
     pub kills: u64,
     pub segment_mib: u64,
 }
@@ -120,7 +120,7 @@ async fn restart(
     let log_mib = cluster.metric(node, "annulus_wal_bytes").await? >> 20;
     ensure!(
         !is_sled || log_mib <= 2 * BUDGET_MIB,
-        "node {node} has {log_mib} MiB of log, budget {BUDGET_MIB}"
+        "node {node} has {log_mib} MiB of WAL, limit {BUDGET_MIB} MiB"
     );
     let before = cluster.gauges(node)?;
     ensure!(
@@ -153,7 +153,7 @@ async fn restart(
     Ok(RestartCost { first_read, put, peak_mib })
 }
 
-/// Connects a client that cannot reach any advertised address, and reaches only this node under another host name.
+/// Connects a client that can reach only `node`, via `localhost`. Connections to all advertised addresses are refused.
 async fn outsider(cluster: &Cluster, node: u16) -> Result<Client> {
     let alias = cluster.endpoint(node).replace("127.0.0.1", "localhost");
     let network = Arc::new(Wire::without(cluster.endpoints()));

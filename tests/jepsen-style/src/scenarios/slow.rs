@@ -31,16 +31,16 @@ const CLIENTS_PER_ROLE: u64 = 4;
 const KEYS: u64 = 6;
 /// Long enough for several apply delays and an election.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// A read that sees a write this long before its acknowledgement did not merely win a network race.
+/// A follower counts as ahead of its leader if it serves a write at least this long before the acknowledgement.
 const AHEAD_US: u64 = 10_000;
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub program: PathBuf,
     pub length: Duration,
-    /// Maximum delay before a leader applies a batch of entries.
+    /// Maximum delay before a leader applies a batch of log entries.
     pub max_apply_delay_ms: u64,
-    /// Seeds the choice of keys and nodes. Timing is not reproducible.
+    /// Random seed for keys and nodes. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_follower_reads_well_before_the_acknowledgement() {
+    fn follower_counts_as_ahead_only_if_it_serves_a_write_well_before_its_ack() {
         let read = |process, until_us, value| {
             let seen = Value::Read(Some(value));
             operation(process, Call::Read, (until_us - 10, until_us), seen)

@@ -42,17 +42,17 @@ pub struct Shape {
     pub deadline: Duration,
     /// Interval between the starts of a client's operations, or `None` to run them back to back.
     pub pace: Option<Duration>,
-    /// Seeds the choice of keys and operations.
+    /// Random seed for keys and operations.
     pub seed: u64,
 }
 
-/// The model of one key. Writes are numbered from 1.
+/// The values that one key may hold. Its writes have sequence numbers, starting at 1.
 #[derive(Clone, Debug, Default)]
 struct KeyModel {
     sent: u64,
-    /// The last number that was acknowledged or read, or 0 if there is none.
+    /// The last sequence number that was acknowledged or read, or 0 if there is none.
     settled: u64,
-    /// Later numbers whose outcome is unknown.
+    /// Sequence numbers of later writes whose outcome is unknown.
     unknown: BTreeSet<u64>,
 }
 
@@ -62,7 +62,7 @@ impl KeyModel {
         self.unknown.retain(|later| *later > number);
     }
 
-    /// Records the result of a read, where `None` is an absent key. Returns whether the result is allowed.
+    /// Records the result of a read (`None` if it found no key). Returns whether the recorded writes allow that result.
     fn found(&mut self, found: Option<u64>) -> bool {
         match found {
             None | Some(0) => found.is_none() && self.settled == 0,
@@ -102,7 +102,7 @@ impl Shared {
                 self.keys.lock().entry(key).or_default().settle(number);
             }
             Err(error) => {
-                self.fail(format!("putting {number} at {key}: {error}"));
+                self.fail(format!("put of {number} to {key} failed: {error}"));
                 if error.may_have_applied != MayHaveApplied::No {
                     self.keys.lock().entry(key).or_default().unknown.insert(number);
                 }
@@ -116,7 +116,7 @@ impl Shared {
                 self.succeeded.fetch_add(1, Ordering::Relaxed);
                 self.check(&key, found.value.as_deref());
             }
-            Err(error) => self.fail(format!("getting {key}: {error}")),
+            Err(error) => self.fail(format!("get of {key} failed: {error}")),
         }
     }
 
@@ -134,7 +134,7 @@ impl Shared {
             std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
         });
         let mut keys = self.keys.lock();
-        // Do not insert unwritten keys, because they would then be read back.
+        // Do not add a never-written key to the model, because the final check reads back every key in it.
         let mut fresh = KeyModel::default();
         let known = keys.get_mut(key).unwrap_or(&mut fresh);
         if !known.found(found) {
@@ -166,7 +166,7 @@ async fn work(client: Client, number: u64, shape: Shape, shared: Arc<Shared>) {
 #[derive(Debug)]
 pub struct Steady {
     shared: Arc<Shared>,
-    /// `None` once stopped.
+    /// `None` once the load has stopped.
     client_tasks: Option<ClientTasks>,
 }
 
@@ -261,10 +261,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_may_return_the_settled_or_a_later_unknown_write() {
+    fn read_may_return_the_last_confirmed_or_a_later_indeterminate_write() {
         let mut fresh = KeyModel::default();
         assert!(fresh.found(None) && !fresh.found(Some(0)) && !fresh.found(Some(1)));
-        // 2 was rejected and 4 was acknowledged. 3, 5, 6 and 8 have unknown outcomes.
+        // Write 2 was rejected and write 4 was acknowledged. Writes 3, 5, 6 and 8 have unknown outcomes.
         let mut known = KeyModel { sent: 8, settled: 1, unknown: BTreeSet::from([3]) };
         known.settle(4);
         known.unknown.extend([5, 6, 8]);
@@ -272,12 +272,12 @@ mod tests {
         assert_eq!((0..10).filter(may_find).collect::<Vec<u64>>(), [4, 5, 6, 8]);
         assert!(
             !known.clone().found(None),
-            "an absent key means that an acknowledged write was lost"
+            "a missing key means that an acknowledged write was lost"
         );
     }
 
     #[test]
-    fn older_values_may_not_reappear_after_a_read() {
+    fn older_value_must_not_reappear_after_a_newer_one_was_read() {
         let mut known = KeyModel { sent: 6, settled: 1, unknown: BTreeSet::from([3, 4, 6]) };
         assert!(known.found(Some(1)) && known.found(Some(4)));
         for outdated in [None, Some(1), Some(3)] {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_reads_are_recorded() {
+    fn read_that_returns_a_wrong_value_is_recorded() {
         let shared = Shared::default();
         shared.keys.lock().entry("a".to_owned()).or_default().settle(7);
         shared.check("a", Some(b"7"));

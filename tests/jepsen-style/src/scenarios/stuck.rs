@@ -50,14 +50,14 @@ async fn terms(client: &Client) -> Result<Vec<(u64, u64)>> {
     Ok(terms)
 }
 
-/// Reads for the duration of a hang and returns the number of reads, all of which must succeed.
+/// Reads keys for as long as the disks hang, and returns the number of reads. All of them must succeed.
 async fn read_during_hang(env: &Env, client: &Client) -> Result<u64> {
     let end_us = env.clock.monotonic_us() + u64::try_from(HANG.as_micros())?;
     let mut reads = 0;
     while env.clock.monotonic_us() < end_us {
         let key = format!("read/{}", reads % READ_KEYS);
         let found = client.get(key.clone()).deadline(READ_DEADLINE).await;
-        let found = found.with_context(|| format!("reading {key} while disks hang"))?;
+        let found = found.with_context(|| format!("cannot read {key} while the disks hang"))?;
         ensure!(found.value.as_deref() == Some(b"there"), "{key} has lost its value");
         reads += 1;
     }
@@ -110,7 +110,7 @@ async fn faults(cluster: &mut Cluster, unsynced: &Unsynced, times: u64, seed: u6
         })
         .await?;
         let status = status.context("the node exited without a status")?;
-        ensure!(status.code() == Some(1), "node {node} exited with {status}");
+        ensure!(status.code() == Some(1), "node {node} should exit with code 1, got {status}");
     }
     let ended_ms = (env.clock.monotonic_us() - failed_us) / 1_000;
     unsynced.set_fault("fail", false)?;

@@ -58,7 +58,7 @@ pub struct Options {
     pub new: PathBuf,
     /// Number of clients of the steady load, and also of incrementing library clients.
     pub clients: u64,
-    /// Seeds the choice of keys and leaders. Timing is not reproducible.
+    /// Random seed for keys and leadership transfers. Timing is not reproducible.
     pub seed: u64,
 }
 
@@ -85,7 +85,12 @@ impl Kvctl {
             .await?;
         if !output.status.success() {
             let output_text = String::from_utf8_lossy(&output.stderr);
-            bail!("kvctl {}: {}: {}", arguments.join(" "), output.status, output_text.trim());
+            bail!(
+                "kvctl {} failed, {}: {}",
+                arguments.join(" "),
+                output.status,
+                output_text.trim()
+            );
         }
         Ok(serde_json::from_slice(&output.stdout)?)
     }
@@ -249,19 +254,19 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
 
     wait_for_progress(&steady, &counting).await?;
     let new = Kvctl::new(&options.new, cluster);
-    // The first release has neither this metric nor the next version.
+    // A binary without the state machine version metric (the first release) cannot run the next version either.
     let can_roll_back = !versions(cluster, 1).await?.is_empty();
     for node in cluster.nodes() {
         let arguments = ["node", "can-stop", &node.to_string(), "--wait"];
         let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &arguments)).await;
-        can_stop.with_context(|| format!("node {node} cannot be stopped"))??;
+        can_stop.with_context(|| format!("node {node} did not become safe to stop"))??;
         cluster.stop(node).await?;
         run_new(cluster, node, options)?;
         wait_healthy(&new).await?;
         transfers.targets.lock().clear();
         wait_for_progress(&steady, &counting).await?;
         println!(
-            "node {node} runs the new binary; leadership transfers since: {}",
+            "node {node} runs the new binary; {} leadership transfers since its restart",
             wait_for_transfers(&transfers).await?
         );
         if node < NODES && !can_roll_back {
@@ -375,9 +380,9 @@ async fn wait_healthy(kvctl: &Kvctl) -> Result<()> {
     .await
 }
 
-/// Waits until every node has received a leadership. Returns the number of transfers since the list was cleared.
+/// Waits until leadership has been transferred to every node. Returns the number of transfers recorded.
 async fn wait_for_transfers(transfers: &Transfers) -> Result<usize> {
-    wait_until("every node has received a leadership", READY, || {
+    wait_until("leadership has been transferred to every node", READY, || {
         let targets: BTreeSet<u32> = transfers.targets.lock().iter().copied().collect();
         std::future::ready(targets.len() == usize::from(NODES))
     })

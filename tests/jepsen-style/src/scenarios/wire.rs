@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blocked_address_is_refused() {
+    async fn connection_to_a_blocked_address_is_refused() {
         let open = Wire::default();
         let listener = open.listen(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let addr = listener.local_addr().to_string();

@@ -26,7 +26,6 @@ pub struct Bank {
 }
 
 impl Bank {
-    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { journal: Journal::new(clock, sink), last: Arc::default() }
@@ -40,7 +39,7 @@ impl Workload for Bank {
             for key in keys(&ctx) {
                 opening = opening.put(key, OPENING.to_string());
             }
-            opening.await.context("opening the accounts")?;
+            opening.await.context("cannot create the accounts")?;
             Ok(())
         })
     }

@@ -24,7 +24,6 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { journal: Journal::new(clock, sink), last: Arc::default() }

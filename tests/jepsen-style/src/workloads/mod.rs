@@ -52,13 +52,11 @@ impl Kind {
         ("modes", Self::Modes),
     ];
 
-    /// Looks up a workload by its command-line name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::NAMES.iter().find(|(known, _)| *known == name).map(|(_, kind)| *kind)
     }
 
-    /// The command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, known)| *known == self).map_or("?", |(name, _)| name)
@@ -82,7 +80,6 @@ impl Kind {
     }
 }
 
-/// The size of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Number of clients, each a closed loop.
@@ -219,7 +216,7 @@ fn text_of(found: &Found) -> Result<Option<&str>> {
     value.map(|value| std::str::from_utf8(value).context("a value is not valid UTF-8")).transpose()
 }
 
-/// Represents a non-numeric value in a workload that writes only numbers. No write uses this value.
+/// Stands for a non-numeric value that a read returned. No write uses this number, so checkers report it.
 pub(crate) const NO_NUMBER: u64 = u64::MAX;
 
 /// Returns the number that a read saw, [`NO_NUMBER`] for a non-numeric value, or `None` if the key is absent.

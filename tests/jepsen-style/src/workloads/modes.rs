@@ -21,17 +21,16 @@ use crate::journal::{Completion, Journal};
 
 /// Number of distinct routing keys.
 const TAGS: u64 = 4;
-/// The staleness bounds to request.
+/// The staleness bounds that `bounded` reads request.
 const LIMITS_MS: [u64; 3] = [200, 500, 1000];
 
 pub struct Modes {
     journal: Journal<Call, Response>,
-    /// For each key slot, the number of times that its key was replaced.
+    /// For each key index, how often the key was replaced after a write with an unknown outcome.
     replacements: Arc<Vec<AtomicU64>>,
 }
 
 impl Modes {
-    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(shape: Shape, clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         let replacements = (0..shape.keys).map(|_| AtomicU64::new(0)).collect();
@@ -63,9 +62,9 @@ struct Worker {
     session: Session,
     journal: Journal<Call, Response>,
     replacements: Arc<Vec<AtomicU64>>,
-    /// The key slots that this client writes.
+    /// Indices of the keys that this client writes.
     own: Vec<u64>,
-    /// The last sequence number written to each slot.
+    /// The last sequence number written to each key.
     written: Vec<u64>,
 }
 

@@ -19,7 +19,7 @@ use crate::checkers::linearizable::{self, STEP_LIMIT};
 use crate::history::{Call, Outcome, Recorder, Value};
 use crate::journal::Completion;
 
-/// Short deadline for a read pinned to one node, which may be down.
+/// Deadline for a read sent to one specific node. It is short, because that node may be down.
 const PINNED_READ_DEADLINE: Duration = Duration::from_secs(1);
 
 pub struct Register {
@@ -28,7 +28,6 @@ pub struct Register {
 }
 
 impl Register {
-    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { recorder: Recorder::with_sink(clock, sink), at_followers: Arc::default() }
@@ -171,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn non_numeric_value_is_not_treated_as_absent() {
+    fn non_numeric_value_is_not_mistaken_for_a_missing_key() {
         for (seen, is_good) in [(None, true), (Some(NO_NUMBER), false)] {
             let recorder = Recorder::new(Clock::real());
             let read = recorder.invoke(1, "register-0", Call::Read);

@@ -1,9 +1,9 @@
 //! Set workload: clients add elements by putting separate keys, and by appending to shared lists with compare-and-swap.
 //! All elements are read back and checked at the end.
 //!
-//! Lists form a few *rows*. When a list grows too long, clients move on to the next list of its row, which keeps
-//! appends cheap. An append that loses a race is definitely not applied and its element is never retried, so that
-//! element must be absent.
+//! Lists form a few series, called *rows*. When a list grows too long, clients move on to the next list of its series,
+//! which keeps appends cheap. An append that loses a race is definitely not applied and its element is never retried,
+//! so that element must not appear.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -22,20 +22,19 @@ use crate::journal::{Completion, Journal};
 const KEYS: &str = "keys";
 /// Size at which clients move on to the next list.
 const LIST_BYTES: usize = 4096;
-/// Number of rows of lists. Few, so that appends conflict.
+/// Number of lists that are appended to at the same time. Few, so that appends conflict.
 const ROWS: u64 = 4;
 /// Number of keys read back per call.
 const READ_BATCH_KEYS: usize = 200;
 
 pub struct Set {
     journal: Journal<Add, ()>,
-    /// The highest list number in any row.
+    /// The highest sequence number of any list created so far.
     newest: Arc<AtomicU64>,
     found: Arc<Mutex<Vec<Found>>>,
 }
 
 impl Set {
-    /// Creates the workload, which writes its history to `sink`.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
         Self { journal: Journal::new(clock, sink), newest: Arc::default(), found: Arc::default() }
@@ -96,7 +95,7 @@ async fn read_keys(ctx: &ClientContext) -> Result<Found> {
                 let element: Option<u64> = number_of(response);
                 let element =
                     element.with_context(|| format!("{key} does not hold a valid element"))?;
-                ensure!(*key == key_of(element), "{key} holds {element}");
+                ensure!(*key == key_of(element), "{key} holds the wrong element {element}");
                 elements.push(element);
             }
         }
@@ -117,7 +116,7 @@ struct Worker {
     ctx: ClientContext,
     journal: Journal<Add, ()>,
     newest: Arc<AtomicU64>,
-    /// The current list number in each row.
+    /// For each series of lists, the number of the list to append to.
     lists: Vec<u64>,
 }
 
@@ -147,7 +146,7 @@ impl Worker {
         end
     }
 
-    /// Appends an element to a random row. Returns `None`, without trying, if the current list is full or unreadable.
+    /// Appends an element to a random list. Returns `None`, without trying, if that list is full or unreadable.
     async fn append(&mut self) -> Option<Completion<()>> {
         let row = self.ctx.random.below(ROWS);
         let number = self.lists.get_mut(usize::try_from(row).ok()?)?;

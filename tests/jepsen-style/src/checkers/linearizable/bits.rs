@@ -16,7 +16,7 @@ impl Bits {
     }
 }
 
-/// Both sets must have the same number of words.
+/// Compares two bit sets, which must have the same length.
 pub(super) fn is_subset(subset: &[u64], superset: &[u64]) -> bool {
     subset.iter().zip(superset).all(|(subset, superset)| subset & !superset == 0)
 }

@@ -1,32 +1,32 @@
-//! Searches for an order of operations on one register that respects real time and explains every response.
+//! Searches for a linearization of one register's history: an order that respects real time and every response.
 //!
-//! This is Wing and Gong's depth-first search with Lowe's memoization: a configuration (the set of placed operations
-//! plus the register value) that has failed is never explored again. Calls and returns form a linked list sorted by
-//! time, and placing an operation unlinks its two entries. Operations called before the first remaining return are
-//! *enabled*, because no unplaced operation completed before them.
+//! This is Wing and Gong's depth-first search with Lowe's memoization: a configuration (the set of linearized
+//! operations plus the register value) that has failed is never explored again. Invocations and responses form a linked
+//! list sorted by time, and linearizing an operation unlinks both of its events. Only an *enabled* operation, one
+//! invoked before the first remaining response, can be linearized next.
 //!
-//! *Definite* operations must be placed. *Optional* operations (mutations with an unknown outcome) may be placed at any
-//! point after their invocation, or never, so they have no return and are not in the list. A plain search is infeasible
-//! with many optional operations or concurrent writes. The following reductions are safe, because any linearization
-//! that breaks one of them can be transformed into one that does not:
+//! *Completed* operations ([`Definite`]) must be linearized. *Indeterminate* ones ([`Optional`]: mutations with an
+//! unknown outcome) stay pending forever and are not in the list. They may be linearized at any point after their
+//! invocation, or never. A plain search is infeasible with many of them or with many concurrent writes. The following
+//! reductions are safe, because any linearization that breaks one can be transformed into one that does not:
 //!
-//! - *Eager reads.* An enabled read-only operation that matches the register is placed immediately, since it does not
-//!   affect other operations.
-//! - *No orphans.* An orphan is a value that must still be observed but can no longer be written. Only the current
-//!   register value may be an orphan, so overwriting it is an immediate dead end.
-//! - *Idle writes.* An idle write has a value that no unplaced operation observes. It is placed just before another
-//!   write, or when the value it overwrites is not needed either. This applies only once all mismatched
-//!   compare-and-swaps are placed, because an idle write may be the cause of a mismatch.
-//! - *Only useful optional operations.* An optional operation is tried only if its value is needed, or if an enabled
-//!   compare-and-swap reported a mismatch while the register still holds its expected value. Among identical optional
-//!   operations only the earliest is tried: they are interchangeable, and an enabled operation stays enabled.
-//! - *Dominated configurations.* A configuration is skipped if it has already failed with a subset of the optional
-//!   operations used, because unused optional operations can only help.
-//! - *Unobserved values.* All values that no operation expects collapse into [`UNOBSERVED`], so that more
-//!   configurations coincide.
+//! - *Eager reads.* An enabled read-only operation that matches the register is linearized immediately, since it does
+//!   not affect other operations.
+//! - *Orphan values.* An orphan is a value that a remaining completed operation read but no remaining operation writes.
+//!   Only the register's current value may be an orphan, so overwriting it is an immediate dead end.
+//! - *Idle writes.* A write whose value no remaining operation reads is linearized just before another write, or when
+//!   the value that it overwrites is not read either. This applies only once all compare-and-swaps (CAS) that reported
+//!   a mismatch are linearized, because such a write may be the cause of a mismatch.
+//! - *Useful indeterminate operations.* An indeterminate operation is tried only if a remaining operation reads its
+//!   value, or if it could explain the mismatch of an enabled CAS. Among identical ones only the earliest is tried:
+//!   they are interchangeable, and an enabled operation stays enabled.
+//! - *Dominated configurations.* A configuration is skipped if it has already failed with a subset of the same
+//!   indeterminate operations linearized, because having more of them left can only help.
+//! - *Unobserved values.* All values that no operation reads share the id [`UNOBSERVED`], so that more configurations
+//!   coincide.
 //!
-//! At the step limit the search returns [`Feasibility::GaveUp`]. Steps count both visited entries and memoized words,
-//! so the limit bounds time and memory.
+//! At the step limit the search returns [`Feasibility::GaveUp`]. Steps count both visited events and memoized 64-bit
+//! words, so the limit bounds time and memory.
 
 use std::collections::HashMap;
 
@@ -36,15 +36,15 @@ use super::value_counts::ValueCounts;
 /// An operation's precondition and effect on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Step<V> {
-    /// Writes the value.
+    /// An unconditional write or delete.
     Set(V),
-    /// Observed the value.
+    /// A read that returned this value.
     Expect(V),
-    /// Observed `from` and wrote `to`.
+    /// A compare-and-swap that replaces `from` with `to`.
     Swap { from: V, to: V },
-    /// Observed a different value: a mismatched compare-and-swap.
+    /// A compare-and-swap that expected this value and reported a mismatch.
     Differ(V),
-    /// Can never be placed, because the response does not match the call.
+    /// An operation that cannot be linearized, because its response has the wrong type for its call.
     Never,
 }
 
@@ -91,7 +91,7 @@ impl<V: Copy + PartialEq> Step<V> {
 pub(super) struct SearchOp {
     pub(super) step: Step<Option<u64>>,
     pub(super) invoked_us: u64,
-    /// `None` for an optional operation.
+    /// The completion time, or `None` if the operation is indeterminate.
     pub(super) returned_us: Option<u64>,
 }
 
@@ -103,7 +103,7 @@ pub(super) enum Feasibility {
     GaveUp,
 }
 
-/// `stuck_us` is the latest return that the search could not get past. A counterexample is likely to be near it.
+/// `stuck_us` is the time of the latest response that blocked the search. A counterexample is likely to be near it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SearchResult {
     pub(super) feasibility: Feasibility,
@@ -117,13 +117,13 @@ pub(super) fn search(ops: &[SearchOp], step_limit: u64) -> SearchResult {
     SearchResult { feasibility, stuck_us: search.stuck_us }
 }
 
-/// The id of the absent key. The search maps all values to small ids.
+/// The value id of a key that does not exist. The search maps all register values to small ids.
 const ABSENT: usize = 0;
-/// The shared id of all values that no operation expects.
+/// The id shared by all values that no read returned and no compare-and-swap expected.
 const UNOBSERVED: usize = 1;
 const FIRST_VALUE: usize = 2;
 
-/// The sentinel of the circular list. It acts as a return that is never unlinked.
+/// The sentinel node of the circular event list. It counts as a response, so every scan stops there.
 const HEAD: usize = 0;
 
 struct Definite {
@@ -137,7 +137,7 @@ struct Definite {
 struct Optional {
     step: Step<usize>,
     invoked_us: u64,
-    /// The previous optional operation with the same step.
+    /// Index of the previous indeterminate operation with the same precondition and effect.
     twin: Option<usize>,
 }
 
@@ -145,21 +145,21 @@ struct Optional {
 struct Entry {
     previous: usize,
     next: usize,
-    /// Index of the definite operation.
+    /// Index of the completed operation that this event belongs to.
     definite: usize,
     is_return: bool,
     at_us: u64,
 }
 
-/// The next candidate to try. The cursor walks the list up to the first return, then the optional operations.
+/// The next candidate to linearize. Enabled completed operations are tried first, then indeterminate ones.
 #[derive(Clone, Copy)]
 enum Cursor {
     Entry(usize),
     Optional {
         index: usize,
-        /// Time of the first return. Operations invoked later are not enabled.
+        /// Time of the earliest remaining response. Operations invoked later cannot be linearized yet.
         horizon_us: u64,
-        /// Whether an enabled compare-and-swap reported a mismatch while the register holds its expected value.
+        /// Whether a compare-and-swap that reported a mismatch cannot be linearized until the register changes.
         is_blocked: bool,
     },
 }
@@ -173,11 +173,11 @@ enum Placed {
 struct Frame {
     placed: Placed,
     state_before: usize,
-    /// The choice that led to this frame, or `None` for a forced placement.
+    /// Where to resume after backtracking, or `None` if the operation was linearized without branching.
     choice: Option<Cursor>,
 }
 
-/// The kinds of operations that are placed without branching.
+/// The kinds of operations that are linearized greedily, without branching.
 #[derive(Clone, Copy)]
 enum Sweep {
     Reads,
@@ -186,18 +186,18 @@ enum Sweep {
 
 struct Search {
     definite: Vec<Definite>,
-    /// Sorted by invocation time.
+    /// The indeterminate operations, sorted by invocation time.
     optional: Vec<Optional>,
     entries: Vec<Entry>,
     value_counts: ValueCounts,
-    /// Number of mismatched compare-and-swaps not yet placed.
+    /// Number of compare-and-swaps that reported a mismatch and are not linearized yet.
     mismatches_left: usize,
     state: usize,
     placed: Bits,
     placed_count: usize,
     placed_optional: Bits,
     frames: Vec<Frame>,
-    /// For each visited configuration of definite operations, the sets of optional operations used to reach it.
+    /// Maps (linearized completed operations, register value) to the sets of indeterminate operations tried with it.
     visited: HashMap<Box<[u64]>, Vec<Box<[u64]>>>,
     steps: u64,
     step_limit: u64,
@@ -282,7 +282,7 @@ impl Search {
         Feasibility::Possible
     }
 
-    /// Returns the completion time of the first operation that observed an orphan other than the register's value.
+    /// Returns the completion time of the first operation that read a value which is neither current nor ever written.
     fn first_orphaned(&self) -> Option<u64> {
         let observes_orphan = |op: &&Definite| {
             let expected = op.step.expects();
@@ -295,7 +295,7 @@ impl Search {
         Cursor::Entry(self.entries[HEAD].next)
     }
 
-    /// Places the next possible operation at or after `cursor`. Returns `false` if there is none.
+    /// Linearizes the first viable candidate at or after `cursor`. Returns `false` if there is none.
     fn advance(&mut self, mut cursor: Cursor) -> bool {
         loop {
             self.steps += 1;
@@ -331,7 +331,7 @@ impl Search {
         }
     }
 
-    /// Returns the cursor after `cursor`, whose operation must be unplaced.
+    /// Returns the candidate after `cursor`. The operation at `cursor` must not be linearized.
     fn past(&self, cursor: Cursor) -> Cursor {
         match cursor {
             Cursor::Entry(entry) => Cursor::Entry(self.entries[entry].next),
@@ -341,7 +341,7 @@ impl Search {
         }
     }
 
-    /// Backtracks over the last choice and the placements that it forced. Returns the next candidate, or `None` if the
+    /// Undoes the last branching choice and everything linearized since. Returns the next candidate, or `None` if the
     /// search is exhausted.
     fn backtrack(&mut self) -> Option<Cursor> {
         loop {
@@ -352,8 +352,8 @@ impl Search {
         }
     }
 
-    /// Places one operation and all placements that it forces. Returns `false` and changes nothing if the operation
-    /// does not apply, or leads to a dead end or an already visited configuration.
+    /// Linearizes `candidate` and the operations that follow without branching. Returns `false` and changes nothing if
+    /// its precondition fails, or if it leads to a dead end or an already visited configuration.
     fn choose(&mut self, cursor: Cursor, candidate: Placed, step: Step<usize>) -> bool {
         let Some(after) = step.after(self.state) else { return false };
         let depth = self.frames.len();
@@ -378,7 +378,7 @@ impl Search {
         false
     }
 
-    /// Places all operations that need no branching.
+    /// Linearizes the operations that need no branching: matching reads, and writes whose value is never read.
     fn settle(&mut self) {
         self.sweep(Sweep::Reads, None, None);
         if self.mismatches_left == 0 && !self.value_counts.is_needed(self.state) {
@@ -387,8 +387,8 @@ impl Search {
         }
     }
 
-    /// Places every enabled operation of the given kind, except the one at entry `excluded`. The first new frame
-    /// records `choice`; if nothing is placed, `choice` is returned.
+    /// Linearizes every enabled operation of the given kind, except the one whose invocation is `excluded`. The first
+    /// new stack frame records the backtracking point `choice`, which is returned if nothing was linearized.
     fn sweep(
         &mut self,
         kind: Sweep,
@@ -414,7 +414,7 @@ impl Search {
             entry = match after {
                 Some(after) => {
                     self.place(Placed::Definite(definite), step, after, choice.take());
-                    // `next` may have been this operation's return, now unlinked, so continue from `previous`.
+                    // `next` may have been this operation's response, now unlinked, so continue from `previous`.
                     self.entries[previous].next
                 }
                 None => next,
@@ -442,7 +442,7 @@ impl Search {
         }
     }
 
-    /// Reverts the last [`Self::place`].
+    /// Undoes the linearization of the most recent operation ([`Self::place`]).
     fn undo(&mut self) -> Option<Frame> {
         let frame = self.frames.pop()?;
         self.state = frame.state_before;
@@ -477,8 +477,8 @@ impl Search {
         self.entries[next].previous = entry;
     }
 
-    /// Returns whether an enabled compare-and-swap reported a mismatch although the register holds its expected value.
-    /// After [`Self::settle`], that is true of every enabled mismatch that remains.
+    /// Returns whether a compare-and-swap that reported a mismatch is next in line but needs the register to change
+    /// first. Assumes that [`Self::settle`] has already linearized those that the current value explains.
     fn is_blocked(&self) -> bool {
         let mut entry = self.entries[HEAD].next;
         while !self.entries[entry].is_return {
@@ -498,9 +498,9 @@ impl Search {
             && (is_blocked || step.writes().is_some_and(|value| self.value_counts.is_needed(value)))
     }
 
-    /// Memoizes the configuration. Returns `false` if a visited configuration dominates it.
+    /// Memoizes the configuration. Returns `false` if it was already reached with a subset of its indeterminate writes.
     ///
-    /// The key omits the bits before the first unplaced definite operation, because they are all set.
+    /// To stay short, the cache key omits the longest prefix of completed operations that are all linearized.
     fn memoize(&mut self) -> bool {
         let first_left = self.entries[self.entries[HEAD].next].definite;
         let mut key = vec![first_left as u64, self.state as u64];
@@ -531,7 +531,7 @@ fn is_mismatch<V>(step: Step<V>) -> bool {
     matches!(step, Step::Differ(_))
 }
 
-/// Assigns an id to each value that some operation expects.
+/// Assigns an id to each value that a read returned or a compare-and-swap expected.
 fn value_ids(ops: &[SearchOp]) -> HashMap<u64, usize> {
     let mut ids = HashMap::new();
     for op in ops {
@@ -547,7 +547,7 @@ fn value_ids(ops: &[SearchOp]) -> HashMap<u64, usize> {
     ids
 }
 
-/// Builds the list of calls and returns. Calls sort before returns with the same timestamp, because microsecond
+/// Builds the linked list of invocations and responses. At equal timestamps invocations sort first, because microsecond
 /// resolution cannot prove that one operation completed before the other began.
 fn link(spans: &[(u64, u64)], definite: &mut [Definite]) -> Vec<Entry> {
     let mut events = Vec::with_capacity(2 * spans.len());

@@ -67,7 +67,7 @@ fn assert_bad(operations: Vec<Operation>, expected: &[usize]) -> Counterexample 
 }
 
 #[test]
-fn accepts_sequential_history() {
+fn sequential_history_is_linearizable() {
     assert_good(vec![]);
     assert_good(vec![
         read(ABSENT, 0, 1),
@@ -96,7 +96,7 @@ fn all_readers_must_agree_on_the_order_of_concurrent_writes() {
 }
 
 #[test]
-fn detects_stale_read() {
+fn stale_read_is_a_violation() {
     let history = vec![
         write(1, DONE, 0, 1),
         read(saw(1), 2, 3),
@@ -114,13 +114,13 @@ fn detects_stale_read() {
 }
 
 #[test]
-fn detects_lost_write() {
+fn lost_write_is_a_violation() {
     assert_bad(vec![write(1, DONE, 0, 1), read(ABSENT, 2, 3)], &[0, 1]);
     assert_bad(vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(1), 4, 5)], &[0, 1, 2]);
 }
 
 #[test]
-fn detects_value_that_was_not_yet_written() {
+fn reading_a_value_before_it_is_written_is_a_violation() {
     assert_bad(vec![write(1, DONE, 0, 1), read(saw(9), 2, 3), read(saw(1), 4, 5)], &[1]);
     let future = assert_bad(vec![read(saw(5), 0, 1), write(5, DONE, 2, 3)], &[0]);
     assert_eq!(
@@ -144,7 +144,7 @@ fn failed_write_has_no_effect() {
 }
 
 #[test]
-fn unknown_write_may_apply_late_or_never() {
+fn indeterminate_write_may_take_effect_late_or_never() {
     let unknown = || vec![write(1, DONE, 0, 1), write(2, Outcome::Unknown, 2, 3)];
     let with = |reads: &[Operation]| {
         let mut all = unknown();
@@ -163,7 +163,7 @@ fn unknown_write_may_apply_late_or_never() {
 }
 
 #[test]
-fn unknown_deletes_and_swaps_may_take_effect() {
+fn indeterminate_delete_or_cas_may_or_may_not_take_effect() {
     for final_read in [saw(1), ABSENT] {
         assert_good(vec![
             write(1, DONE, 0, 1),
@@ -191,7 +191,7 @@ fn unknown_deletes_and_swaps_may_take_effect() {
 }
 
 #[test]
-fn reads_without_response_are_ignored() {
+fn reads_without_a_response_are_ignored() {
     assert_good(vec![
         write(1, DONE, 0, 1),
         read(Outcome::Failed, 2, 3),
@@ -201,7 +201,7 @@ fn reads_without_response_are_ignored() {
 }
 
 #[test]
-fn checks_compare_and_swap() {
+fn cas_must_succeed_exactly_when_the_expected_value_matches() {
     assert_good(vec![
         write(1, DONE, 0, 1),
         cas(1, 2, SWAPPED, 2, 3),
@@ -219,7 +219,7 @@ fn checks_compare_and_swap() {
 }
 
 #[test]
-fn unknown_write_can_explain_a_cas_mismatch() {
+fn indeterminate_write_can_explain_a_cas_mismatch() {
     let mismatch = cas(1, 2, MISMATCH, 10, 11);
     let first = write(1, DONE, 0, 1);
     assert_good(vec![first.clone(), write(9, Outcome::Unknown, 2, 3), mismatch.clone()]);
@@ -228,7 +228,7 @@ fn unknown_write_can_explain_a_cas_mismatch() {
 }
 
 #[test]
-fn checks_deletes() {
+fn read_after_a_completed_delete_must_find_no_value() {
     assert_good(vec![write(1, DONE, 0, 1), delete(DONE, 2, 3), read(ABSENT, 4, 5)]);
     assert_bad(vec![write(1, DONE, 0, 1), delete(DONE, 2, 3), read(saw(1), 4, 5)], &[0, 1, 2]);
 }
@@ -259,7 +259,7 @@ fn response_of_the_wrong_type_is_a_violation() {
 }
 
 #[test]
-fn exceeding_the_step_limit_is_indeterminate() {
+fn search_that_exceeds_its_step_limit_gives_no_verdict() {
     let good = vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(2), 4, 5)];
     let bad = vec![write(1, DONE, 0, 1), write(2, DONE, 2, 3), read(saw(1), 4, 5)];
     for history in [good, bad] {
@@ -273,7 +273,7 @@ fn exceeding_the_step_limit_is_indeterminate() {
 }
 
 #[test]
-fn counterexample_is_formatted_readably() {
+fn counterexample_lists_its_operations_and_the_related_writes() {
     let counterexample = assert_bad(
         vec![
             write(1, DONE, 0, 1),
@@ -284,7 +284,7 @@ fn counterexample_is_formatted_readably() {
         &[2],
     );
     let mut expected = String::new();
-    writeln!(expected, "key \"k\": no order explains these 1 of 4 operations").unwrap();
+    writeln!(expected, "key \"k\": these 1 of 4 operations cannot be linearized").unwrap();
     writeln!(expected, "  {:>12} - {:>12} us  process 4    read: 7", 4, 5).unwrap();
     writeln!(expected, "related writes of the observed values:").unwrap();
     write!(expected, "  {:>12} - {:>12} us  process 2    write 7: failed, not applied", 2, 3)
@@ -361,7 +361,7 @@ fn random_operation(rng: &mut fastrand::Rng, values: u64) -> Operation {
 }
 
 #[test]
-fn random_small_histories_match_brute_force() {
+fn checker_agrees_with_brute_force_on_small_random_histories() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..6_000 {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -385,12 +385,12 @@ fn random_small_histories_match_brute_force() {
                 assert!(!has_order(&counterexample.operations), "seed {seed}: {counterexample}");
                 bad += 1;
             }
-            Verdict::Indeterminate { .. } => panic!("seed {seed}: undecided"),
+            Verdict::Indeterminate { .. } => panic!("seed {seed}: the search hit its step limit"),
         }
     }
     assert!(
         good > 1_000 && bad > 1_000,
-        "both verdicts must be well covered: {good} good, {bad} bad"
+        "expected over 1000 histories of each kind, got {good} linearizable and {bad} non-linearizable"
     );
 }
 
@@ -404,9 +404,8 @@ enum Client {
     Answered(usize, Outcome),
 }
 
-/// Generates a history that is linearizable by construction: each operation takes effect at one point between its
-/// invocation and its response. A share of `lost_per_mille` gets no response. Half of those may still take effect
-/// later.
+/// Generates a history that is linearizable by construction: each operation takes effect between its invocation and its
+/// response. `lost_per_mille` in 1000 operations get no response, and half of those may take effect later.
 fn simulate(
     rng: &mut fastrand::Rng,
     keys: u64,
@@ -490,12 +489,12 @@ fn make_stale(operations: &mut [Operation]) {
         .filter(|op| op.completed_us.is_some_and(|end| end < invoked_us))
         .nth(30)
         .unwrap();
-    let Call::Write(value) = overwritten.call else { unreachable!("filtered above") };
+    let Call::Write(value) = overwritten.call else { unreachable!("the filter keeps only writes") };
     operations[stale].outcome = saw(value);
 }
 
 #[test]
-fn long_histories_are_decided() {
+fn long_histories_are_checked_within_the_step_limit() {
     for (keys, count, lost_per_mille) in [(100_u64, 100_000, 2_u32), (1, 10_000, 2), (1, 4_000, 50)]
     {
         let mut rng = fastrand::Rng::with_seed(keys + u64::from(lost_per_mille));

@@ -1,20 +1,20 @@
-//! Per-value counts of the operations that the search has not placed yet.
+//! Counts, for each register value, the operations that read or write it and are not linearized yet.
 //!
 //! The counts tell in constant time whether a remaining operation needs a value, and whether that value can still be
-//! written. The search removes an operation when it places it, and adds it back when it backtracks. Incorrect counts
-//! would produce wrong verdicts in either direction.
+//! written. The search removes an operation when it linearizes it, and adds it back when it backtracks. Incorrect
+//! counts would produce wrong verdicts in either direction.
 
 use super::search::Step;
 
-/// For each value, the number of unplaced operations that read or write it.
+/// The vectors are indexed by value id.
 pub(super) struct ValueCounts {
-    /// Definite operations that must observe the value.
+    /// Number of completed reads and successful compare-and-swaps that saw the value.
     observers: Vec<usize>,
-    /// Definite and optional operations that write the value.
+    /// Number of operations, completed or indeterminate, that write the value.
     producers: Vec<usize>,
-    /// Optional compare-and-swaps that expect the value.
+    /// Number of indeterminate compare-and-swaps that expect the value.
     optional_observers: Vec<usize>,
-    /// Number of values that have observers but no producers.
+    /// Number of values that a remaining completed operation read but that no remaining operation writes.
     orphans: usize,
 }
 
@@ -36,17 +36,17 @@ impl ValueCounts {
         self.observers[value] > 0 || self.optional_observers[value] > 0
     }
 
-    /// Returns whether no value but the current one, `state`, is an orphan. Otherwise no linearization is possible.
+    /// Returns whether each value that must still be read is the current one, `state`, or can still be written.
     pub(super) fn allows(&self, state: usize) -> bool {
         self.orphans == usize::from(self.is_orphan(state))
     }
 
-    /// Counts an operation as unplaced.
+    /// Counts an operation that is not linearized yet.
     pub(super) fn add(&mut self, step: Step<usize>, is_definite: bool) {
         self.change(step, is_definite, |count| *count += 1);
     }
 
-    /// Counts an operation as placed.
+    /// Stops counting an operation, because it has been linearized.
     pub(super) fn remove(&mut self, step: Step<usize>, is_definite: bool) {
         self.change(step, is_definite, |count| *count -= 1);
     }
@@ -76,12 +76,12 @@ impl ValueCounts {
         }
     }
 
-    /// Marks the values that an observer needs, directly or through a chain of optional compare-and-swaps.
+    /// Marks the values that a completed operation read, or that lead to one through indeterminate compare-and-swaps.
     pub(super) fn useful(&self, optional: &[Step<usize>]) -> Vec<bool> {
         let mut useful: Vec<bool> = self.observers.iter().map(|&count| count > 0).collect();
         loop {
             let mut grew = false;
-            // Chains run forward in time, so one backward pass is usually enough.
+            // A chain of compare-and-swaps runs forward in time, so one backward pass is usually enough.
             for &step in optional.iter().rev() {
                 if let Step::Swap { from, to } = step
                     && useful[to]

@@ -30,7 +30,7 @@ fn read(process: u64, key: &str, mode: Mode, saw: u64) -> impl Fn(u64) -> One {
     move |at| entry(process, call.clone(), Completion::Ok(Response::Saw(saw)), at)
 }
 
-/// Checks the operations as a sequential history, preceded by one read of an absent key in each mode.
+/// Checks the operations as a sequential history, preceded by one read of a nonexistent key in each mode.
 fn run_checker(operations: &[&dyn Fn(u64) -> One]) -> Vec<String> {
     let mut entries: Vec<One> = [Mode::Any, BOUNDED, Mode::Session]
         .into_iter()
@@ -56,7 +56,7 @@ fn assert_bad(operations: &[&dyn Fn(u64) -> One], fragment: &str) {
 }
 
 #[test]
-fn any_read_may_be_stale_but_never_invents_a_value() {
+fn read_in_any_mode_may_be_stale_but_must_return_a_written_value() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let saw = |value| read(2, X, Mode::Any, value);
     assert_good(&[&one, &two, &saw(2), &saw(1), &saw(0)]);
@@ -69,19 +69,19 @@ fn any_read_may_be_stale_but_never_invents_a_value() {
 }
 
 #[test]
-fn bounded_read_sees_all_writes_older_than_the_bound() {
+fn bounded_read_must_see_all_writes_older_than_its_staleness_bound() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let saw = |value| read(2, X, BOUNDED, value);
     assert_good(&[&one, &two, &saw(2)]);
-    assert_bad(&[&one, &two, &saw(1)], "2 was acknowledged more than the bound ago");
-    assert_bad(&[&one, &saw(0)], "1 was acknowledged more than the bound ago");
+    assert_bad(&[&one, &two, &saw(1)], "write 2 is older than the staleness bound");
+    assert_bad(&[&one, &saw(0)], "write 1 is older than the staleness bound");
     // The write was acknowledged 5 ms before the read began.
     let wide = read(2, X, Mode::Bounded { limit_ms: 6 }, 1);
     assert_good(&[&one, &two, &wide]);
 }
 
 #[test]
-fn session_reads_its_own_writes() {
+fn session_must_read_its_own_writes() {
     let (one, two) = (wrote(1, X, 1), wrote(1, X, 2));
     let own = |value| read(1, X, Mode::Session, value);
     assert_good(&[&one, &two, &own(2)]);
@@ -100,12 +100,12 @@ fn session_reads_are_monotonic() {
     let (newer, older) = (saw(Mode::Session, 2), saw(Mode::Session, 1));
     assert_good(&[&one, &two, &older, &newer]);
     assert_bad(&[&one, &two, &newer, &older], "the session had already seen 2");
-    // A read in any mode raises the session's lower bound.
+    // Session reads must also not go back behind a value that was read in another mode.
     assert_bad(&[&one, &two, &saw(Mode::Any, 2), &older], "the session had already seen 2");
 }
 
 #[test]
-fn session_writes_are_monotonic() {
+fn writes_of_a_session_must_become_visible_in_order() {
     let (first, second) = (wrote(1, X, 1), wrote(1, Y, 1));
     let saw_second = read(2, Y, Mode::Session, 1);
     let then = |value| read(2, X, Mode::Session, value);
@@ -118,7 +118,7 @@ fn session_writes_are_monotonic() {
 }
 
 #[test]
-fn session_writes_follow_reads() {
+fn reader_of_a_write_must_also_see_what_its_writer_had_read() {
     let cause = wrote(3, X, 1);
     let saw_cause = read(1, X, Mode::Session, 1);
     let effect = wrote(1, Y, 1);
@@ -134,7 +134,7 @@ fn session_writes_follow_reads() {
 }
 
 #[test]
-fn empty_or_ambiguous_history_fails_the_check() {
+fn history_that_is_empty_or_repeats_a_write_fails_the_check() {
     let Err(Violations(violations)) = check(&[]) else { panic!("an empty history should fail") };
     assert_eq!(violations.len(), 3, "{violations:?}");
     let twice = [wrote(1, X, 1), wrote(1, X, 1)];
@@ -142,7 +142,7 @@ fn empty_or_ambiguous_history_fails_the_check() {
 }
 
 #[test]
-fn history_lost_is_a_violation() {
+fn history_lost_error_is_a_violation() {
     let call = Call::Read { key: X.to_owned(), mode: Mode::Session };
     let lost = move |at| entry(2, call.clone(), Completion::Ok(Response::HistoryLost), at);
     assert_bad(&[&wrote(1, X, 1), &lost], "got HistoryLost");

@@ -16,13 +16,13 @@ use super::{Fault, Options, Shared};
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 
-/// How long a fault's phase continues after the cluster is ready again.
+/// Reads still count towards a fault for this long after the cluster is ready again.
 const COOLDOWN: Duration = Duration::from_secs(2);
 /// Number of successful reads to wait for while a killed node is down.
 const READS_WHILE_DOWN: u64 = 2_000;
-/// Each calm period lasts for one in this many of the required reads.
+/// Each pause between faults lasts until the clients have made 1/N of the run's required reads.
 const CALM_ONE_IN: u64 = 20;
-/// Time allowed for a round of moves.
+/// Time allowed for one rebalance.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
 /// Minimum number of rounds through all faults, so that a node is added, drained and undrained.
 const MIN_ROUNDS: u64 = 3;

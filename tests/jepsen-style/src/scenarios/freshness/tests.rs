@@ -26,7 +26,7 @@ fn response(value: Option<&'static str>, bound_us: Option<u64>) -> Result<Found,
 }
 
 #[test]
-fn stale_invented_and_unbounded_reads_are_violations() {
+fn stale_read_unwritten_value_and_unconfirmed_staleness_bound_are_violations() {
     let key = Key::new("k".to_owned());
     while key.next() < 5 {}
     let checked = |kind, value, bound_us| check_read(&key, kind, 3, &response(value, bound_us));
@@ -50,7 +50,7 @@ fn stale_invented_and_unbounded_reads_are_violations() {
 }
 
 #[test]
-fn key_with_an_unknown_write_is_replaced() {
+fn key_is_replaced_after_a_write_with_an_unknown_outcome() {
     let shared = Shared::new(Clock::real(), 2).unwrap();
     let names = || (0..2 * KEYS_EACH).map(|index| shared.key(index).name.clone());
     let before: Vec<String> = names().collect();
@@ -62,7 +62,7 @@ fn key_with_an_unknown_write_is_replaced() {
 }
 
 #[test]
-fn samples_without_a_bound_count_as_infinite() {
+fn sample_without_a_staleness_bound_counts_as_infinitely_stale() {
     let bounds = |known: u64, unknown, failed| Bounds {
         known_us: (0..known).map(|at| at * 1_000).collect(),
         unknown,
@@ -79,14 +79,14 @@ fn samples_without_a_bound_count_as_infinite() {
 }
 
 #[test]
-fn parses_fault_names() {
+fn fault_list_is_parsed_from_comma_separated_names() {
     assert_eq!(Fault::list("kill,moves"), Some(vec![Fault::Kill, Fault::Moves]));
     assert_eq!(Fault::list("none"), Some(Vec::new()));
     assert_eq!(Fault::list("kill,flood"), None);
 }
 
 #[test]
-fn settled_requires_balanced_replicas_and_empty_drained_nodes() {
+fn cluster_is_settled_only_if_replicas_are_balanced_and_drained_nodes_are_empty() {
     let overview = |seats: &[(u32, bool)]| {
         let mut overview = OverviewReply::default();
         for (seats, draining) in seats {

@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use annulus_client::Role;
 use parking_lot::Mutex;
 
-/// A key and the writes of its single writer.
+/// A key that only one client writes, and the sequence numbers written to it.
 #[derive(Debug)]
 pub(super) struct Key {
     pub(super) name: String,
     sent: AtomicU64,
-    /// Number and time of acknowledged writes, in ascending order. Entries that readers no longer need are dropped.
+    /// Sequence number and time of each acknowledged write, oldest first. Those that no read needs are dropped.
     acknowledged: Mutex<VecDeque<(u64, u64)>>,
 }
 
@@ -28,12 +28,12 @@ impl Key {
         Self { name, sent: AtomicU64::new(0), acknowledged: Mutex::default() }
     }
 
-    /// Returns the next number to write. Must be called before the request is sent.
+    /// Returns the next sequence number to write. Must be called before the request is sent.
     pub(super) fn next(&self) -> u64 {
         self.sent.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// The highest number that a read may return.
+    /// The last sequence number sent, which is the highest that a read may return.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::SeqCst)
     }
@@ -42,8 +42,8 @@ impl Key {
         self.acknowledged.lock().push_back((number, at_us));
     }
 
-    /// Returns the last number acknowledged before `since_us`, which is the lowest that a fresh read may return. If
-    /// calls arrive slightly out of order, the one with the earlier time gets a smaller bound.
+    /// Returns the last sequence number acknowledged before `since_us`, the lowest that a fresh read may return. Older
+    /// records are dropped, so a later call with an earlier time may get a result that is too low, but never too high.
     pub(super) fn lower_bound(&self, since_us: u64) -> u64 {
         let mut acknowledged = self.acknowledged.lock();
         while acknowledged.get(1).is_some_and(|(_, at_us)| *at_us < since_us) {
@@ -54,7 +54,6 @@ impl Key {
     }
 }
 
-/// The consistency mode of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Session,
@@ -81,7 +80,7 @@ impl Phase {
         ("moves", Self::Moves),
     ];
 
-    /// Returns the phase of a read that began in `self` and ended in `end`. No read outlasts a whole fault.
+    /// Returns the phase in which to count a read that began in `self` and ended in `end`, preferring a fault phase.
     pub(super) fn until(self, end: Self) -> Self {
         match self {
             Self::Healthy | Self::Calm => end,
@@ -94,7 +93,7 @@ impl Phase {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Count {
     pub(super) succeeded: u64,
-    /// The part of `succeeded` that followers served.
+    /// Number of successful reads that followers served.
     pub(super) by_followers: u64,
     pub(super) rejected: u64,
 }
@@ -161,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floor_is_the_last_write_acknowledged_before_the_given_time() {
+    fn lower_bound_is_the_last_write_acknowledged_before_the_given_time() {
         let key = Key::new("k".to_owned());
         assert_eq!((key.lower_bound(u64::MAX), key.sent()), (0, 0));
         for (number, at_us) in [(1, 100), (2, 200), (4, 400)] {
@@ -173,7 +172,7 @@ mod tests {
             .map(|since_us| key.lower_bound(since_us))
             .into();
         assert_eq!(lower_bounds, [0, 0, 1, 1, 2, 2, 4, 4]);
-        assert!(key.lower_bound(300) <= 2, "dropping old entries must never raise a floor");
+        assert!(key.lower_bound(300) <= 2, "dropping old records must never raise the lower bound");
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub(super) struct Ack {
     pub(super) at_us: u64,
 }
 
-/// Collects the write gaps of many keys.
+/// Collects, for many keys, the periods without an acknowledged write around leader changes.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
     /// The latest acknowledgement of each key.
@@ -25,7 +25,7 @@ pub(super) struct Gaps {
 }
 
 impl Gaps {
-    /// Call this when the load starts, so that the preceding pause does not count as a gap.
+    /// Call this when the load starts, so that the idle time before does not count as write downtime.
     pub(super) fn begin(&mut self) {
         self.last.clear();
     }
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_spans_from_the_last_write_of_a_term_to_the_first_of_the_next() {
+    fn write_gap_runs_from_the_last_write_of_a_term_to_the_first_of_the_next() {
         let mut gaps = Gaps::default();
         for (key, ack) in [
             (7, ack(1, 3, 100)),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_in_the_load_is_not_a_gap() {
+    fn pause_in_the_load_does_not_count_as_a_write_gap() {
         let mut gaps = Gaps::default();
         gaps.acknowledged(7, ack(1, 3, 100));
         gaps.begin();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn key_counts_as_served_after_a_later_write_to_a_live_node() {
+    fn key_is_available_again_once_a_live_node_acknowledges_a_later_write() {
         let mut gaps = Gaps::default();
         gaps.acknowledged(7, Ack { sent_us: 90, ..ack(1, 3, 120) });
         assert!(!gaps.is_served_since(7, 100, 2), "the write was sent too early");

@@ -28,7 +28,7 @@ use crate::process::wait_until;
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The node that is drained and undrained.
 const TOGGLED: u32 = 4;
-/// The target states, in the order of the rotation.
+/// The states of a replica move in which to kill a node, used in rotation.
 const STATES: [MoveState; 7] = [
     MoveState::Create,
     MoveState::Seed,
@@ -42,7 +42,7 @@ const STATES: [MoveState; 7] = [
 /// Number of kills per state, in the order of [`STATES`].
 pub(super) type KillCounts = [u64; STATES.len()];
 
-/// Returns the name of a state without the common prefix.
+/// Returns the name of a move state without its `MOVE_STATE_` prefix.
 fn name_of(state: MoveState) -> &'static str {
     state.as_str_name().trim_start_matches("MOVE_STATE_")
 }
@@ -148,7 +148,7 @@ impl KillRun<'_> {
     async fn kill_once(&mut self, number: u64, state: MoveState) -> Result<()> {
         let (step, victim) = self.wait_for_state(state).await?;
         self.cluster.kill(victim)?;
-        // Taken after the process has exited, so it cannot respond to any later request.
+        // Read the clock after the process has exited, so that it cannot have served any later request.
         let killed_at = self.env.clock.monotonic_us();
         let load = &self.load;
         wait_until("every group accepts writes without the killed node", READY, || async {
@@ -170,7 +170,7 @@ impl KillRun<'_> {
         Ok(())
     }
 
-    /// Waits for a replica replacement in `state`, and returns it with the victim.
+    /// Waits until a replica replacement is in `state`. Returns that move and the node to kill.
     async fn wait_for_state(&mut self, state: MoveState) -> Result<(Move, u16)> {
         let span_us = u64::try_from(MOVES_TIMEOUT.as_micros())?;
         let deadline_us = self.env.clock.monotonic_us() + span_us;
@@ -211,7 +211,7 @@ impl KillRun<'_> {
         }
     }
 
-    /// Toggles the drain once the previous round of moves has finished.
+    /// Drains or undrains the node once the previous rebalance has finished, so that replicas keep moving.
     async fn keep_moving(&mut self) -> Result<()> {
         if placement::is_even(&self.client, &self.target_nodes()).await {
             self.draining = !self.draining;
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_has_a_row_per_kind_and_a_column_per_state() {
+    fn kill_report_has_a_row_per_kind_of_node_and_a_column_per_move_state() {
         let text = table(&[(Kill::Leaving, [2, 2, 2, 1, 1, 1, 1]), (Kill::Joining, [0; 7])]);
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_kinds_and_rejects_malformed_lists() {
+    fn kill_targets_are_parsed_and_malformed_lists_are_rejected() {
         assert_eq!(Kill::parse("none"), Some(Vec::new()));
         assert_eq!(Kill::parse("all").map(|kinds| kinds.len()), Some(4));
         let two = vec![Kill::GroupLeader, Kill::Leaving];

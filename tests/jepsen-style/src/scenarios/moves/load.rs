@@ -48,7 +48,7 @@ const READ_BATCH_KEYS: usize = 1_000;
 /// Maximum number of failed requests to print, for each kind of failure.
 const MAX_PRINTED_FAILURES: u64 = 10;
 
-/// The model of one client's keys.
+/// The values that one client's keys are expected to hold.
 #[derive(Debug)]
 struct KeySet {
     client: u64,
@@ -59,7 +59,7 @@ struct KeySet {
 }
 
 impl KeySet {
-    /// Returns the index of a key that is unique across all clients.
+    /// Converts the client's own key index into a number that is unique across all clients.
     fn number(&self, slot: usize) -> u64 {
         slot as u64 * self.clients + self.client
     }
@@ -72,7 +72,7 @@ impl KeySet {
         format!("counter-{:08}", self.number(slot))
     }
 
-    /// Checks a value read from a register.
+    /// Checks the value read from a key that is written by puts.
     fn check(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
         let Some(value) = found else { return self.registers[slot].check(None) };
         match number_of(self.number(slot), value, self.value_bytes) {
@@ -99,9 +99,9 @@ struct Shared {
     /// The initial routing table. Shards never change groups.
     table: Arc<RoutingTable>,
     groups: BTreeMap<u64, u64>,
-    /// Write gaps by shard.
+    /// Write downtime around leader changes, by shard.
     gaps: Mutex<Gaps>,
-    /// Write gaps of the probes, by group.
+    /// Write downtime of the continuously written probe keys, by group.
     probed: Mutex<Gaps>,
     /// The highest request latency.
     longest_us: AtomicU64,
@@ -251,7 +251,7 @@ impl Worker {
                 let value = value_of(key_set.number(slot), number, key_set.value_bytes);
                 (number, key_set.register(slot), value)
             };
-            self.client.put(key, value).deadline(READY).await.context("preloading registers")?;
+            self.client.put(key, value).deadline(READY).await.context("cannot preload the keys")?;
             self.key_set.lock().registers[slot].acknowledged(number);
             Ok(())
         })
@@ -259,7 +259,7 @@ impl Worker {
         for slot in 0..counters {
             let key = self.key_set.lock().counter(slot);
             let counted = self.client.incr(key, 1).deadline(READY).await;
-            let sum = counted.context("preloading counters")?.sum();
+            let sum = counted.context("cannot preload the counters")?.sum();
             let verdict = sum.map(|sum| self.key_set.lock().counters[slot].acknowledged(sum));
             ensure!(
                 verdict == Some(Verdict::Correct),
@@ -309,9 +309,9 @@ impl Worker {
 pub(super) struct Stats {
     pub(super) calls: u64,
     pub(super) retries: u64,
-    /// Failed and definitely not applied.
+    /// Number of requests that failed and were definitely not applied.
     pub(super) rejected: u64,
-    /// Failed with an unknown outcome.
+    /// Number of requests that failed with an unknown outcome.
     pub(super) unknown: u64,
     /// The highest request latency.
     pub(super) longest: Duration,
@@ -337,8 +337,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Connects the clients and writes every key once. Runs with kills have no probes, because their gaps would measure
-    /// failover rather than moves.
+    /// Connects the clients and writes every key once. Runs that kill nodes get no probe keys, because those would
+    /// measure the downtime of failovers rather than of replica moves.
     pub(super) async fn begin(env: &Env, cluster: &Cluster, options: &Options) -> Result<Self> {
         let table = cluster.client().await?.routes().await?;
         let shared = Arc::new(Shared {
@@ -476,7 +476,7 @@ impl Load {
         })
     }
 
-    /// Returns the number of write gaps of shards, and their median and maximum in microseconds.
+    /// Returns the count, median and maximum of the shards' write downtimes around leader changes, in microseconds.
     pub(super) fn gaps(&self) -> (usize, u64, u64) {
         self.shared.gaps.lock().stats()
     }
@@ -526,7 +526,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_have_disjoint_keys_and_values_are_checked() {
+    fn clients_use_disjoint_keys_and_check_the_values_they_read() {
         let key_set = |client| KeySet {
             client,
             clients: 3,

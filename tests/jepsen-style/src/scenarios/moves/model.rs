@@ -33,9 +33,9 @@ pub(super) enum Verdict {
 /// The model of a key that holds sequence-numbered values.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Register {
-    /// The last number that was acknowledged or read, or 0 if there is none.
+    /// The last sequence number that was acknowledged or read, or 0 if there is none.
     acknowledged: u64,
-    /// The last number assigned to a write.
+    /// The last sequence number assigned to a write.
     last: u64,
     /// Writes sent after `acknowledged` whose outcome is unknown.
     unknown: Vec<u64>,
@@ -57,8 +57,8 @@ impl Register {
         self.unknown.push(number);
     }
 
-    /// Checks the number that a read returned, or `None` for an absent key. An unknown write that is observed counts as
-    /// acknowledged from then on.
+    /// Checks the sequence number that a read returned (`None` if it found no key). Once a write with an unknown
+    /// outcome has been read, it counts as acknowledged.
     pub(super) fn check(&mut self, found: Option<u64>) -> Verdict {
         match found {
             None if self.acknowledged == 0 => Verdict::Correct,
@@ -96,7 +96,7 @@ impl Counter {
         self.max += 1;
     }
 
-    /// Checks the value that a read returned, or `None` for an absent key. The observed value becomes the new minimum.
+    /// Checks the value that a read returned (`None` if it found no key). That value becomes the new minimum.
     pub(super) fn check(&mut self, found: Option<i64>) -> Verdict {
         let found = found.unwrap_or(0);
         if found < self.min {
@@ -135,7 +135,7 @@ pub(super) struct Anomalies {
     pub(super) lost: u64,
     pub(super) duplicated: u64,
     pub(super) wrong: u64,
-    /// Descriptions of the first few.
+    /// Descriptions of the first few incorrect reads.
     pub(super) examples: Vec<String>,
 }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn register_holds_the_last_acknowledged_or_a_later_unknown_write() {
+    fn register_must_hold_the_last_acknowledged_or_a_later_indeterminate_write() {
         let mut register = Register::default();
         assert_eq!(register.check(None), Verdict::Correct);
         let first = register.begin();
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(
             register.check(Some(first)),
             Verdict::Lost,
-            "the unknown write was already observed"
+            "the indeterminate write was already observed"
         );
         assert_eq!(register.check(Some(unknown)), Verdict::Correct);
         let next = register.begin();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn observing_an_unknown_write_rules_out_only_earlier_ones() {
+    fn reading_an_indeterminate_write_rules_out_only_earlier_writes() {
         let mut register = Register::default();
         for _ in 0..3 {
             let number = register.begin();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn counter_detects_lost_and_duplicate_increments() {
+    fn counter_model_detects_lost_and_duplicate_increments() {
         let mut counter = Counter::default();
         assert_eq!(counter.acknowledged(1), Verdict::Correct);
         assert_eq!(counter.check(Some(1)), Verdict::Correct);
@@ -216,16 +216,16 @@ mod tests {
         assert_eq!(
             counter.check(Some(1)),
             Verdict::Lost,
-            "the unknown increment was already observed"
+            "the indeterminate increment was already observed"
         );
-        assert_eq!(counter.acknowledged(3), Verdict::Correct, "the unknown increment was applied");
+        assert_eq!(counter.acknowledged(3), Verdict::Correct, "the pending increment was applied");
         assert_eq!(counter.check(Some(2)), Verdict::Lost);
         assert_eq!(counter.acknowledged(5), Verdict::Duplicated);
         assert_eq!(counter.acknowledged(5), Verdict::Lost);
     }
 
     #[test]
-    fn value_encodes_its_write_and_reveals_corruption() {
+    fn value_identifies_the_write_that_produced_it_unless_corrupted() {
         for bytes in [16, 24, 100] {
             let value = value_of(7, 9, bytes);
             assert_eq!(value.len(), bytes);

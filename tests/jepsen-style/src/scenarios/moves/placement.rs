@@ -1,5 +1,5 @@
-//! Checks the placement of replicas and homes against the quotas for equally weighted nodes without zones, and checks
-//! that no node holds an orphan replica (`replicas`).
+//! Checks that each node has its quota of replicas and homes (preferred leaderships), assuming equal weights and no
+//! zones. Also checks that no node holds an orphan (unassigned) replica.
 //!
 //! Quotas are deliberately reimplemented here from their definition: starting from each node's minimum, every unit goes
 //! to the node with the fewest, lowest id first, up to a maximum. The routing table is compared with the quotas, and
@@ -19,10 +19,9 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 use crate::scenarios::replicas;
 
-/// Replicas per group.
 const REPLICATION: usize = 3;
 
-/// Number of homes and replicas per node. Nodes with none are omitted.
+/// Number of homes (preferred leaderships) and replicas per node. Nodes with none are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Shares {
     homes: BTreeMap<u32, usize>,
@@ -81,15 +80,15 @@ fn unsettled(status: &StatusReply, overview: &OverviewReply, nodes: &[u32]) -> O
     let Some(table) = &status.table else { return Some("there is no routing table".to_owned()) };
     if table.version != overview.table_version {
         let (held, newest) = (table.version, overview.table_version);
-        return Some(format!("the node has routing table {held}, but the newest is {newest}"));
+        return Some(format!("the node's routing table is at version {held}, not {newest}"));
     }
     let learners = table.groups.iter().flat_map(|group| &group.members).filter(|it| it.learner);
     let learners = learners.count();
     if learners > 0 {
-        return Some(format!("{learners} learners without a move"));
+        return Some(format!("{learners} learners remain although no move is in progress"));
     }
     let (found, wanted) = (Shares::found(status), Shares::wanted(table.groups.len(), nodes));
-    (found != wanted).then(|| format!("found {found:?}, the quotas are {wanted:?}"))
+    (found != wanted).then(|| format!("the placement is {found:?}, but the quotas are {wanted:?}"))
 }
 
 /// Fetches the cluster status and the manager's overview, if both are available.
@@ -100,7 +99,7 @@ async fn fetch_state(client: &Client) -> Option<(StatusReply, OverviewReply)> {
     Some((status, overview))
 }
 
-/// Returns whether no move is in progress, and homes and replicas match the quotas of `nodes` exactly.
+/// Returns whether no move is in progress, and each of `nodes` has exactly its quota of preferred leaders and replicas.
 pub(super) async fn is_even(client: &Client, nodes: &[u32]) -> bool {
     match fetch_state(client).await {
         Some((status, overview)) => unsettled(&status, &overview, nodes).is_none(),
@@ -132,7 +131,7 @@ pub(super) async fn wait_no_orphans(cluster: &Cluster, nodes: &[u32]) -> Result<
     for node in nodes {
         let endpoint = cluster.endpoint(u16::try_from(*node)?);
         let local = Client::builder().endpoints([endpoint]).deadline(READY).connect().await;
-        locals.push((*node, local.with_context(|| format!("connecting to node {node}"))?));
+        locals.push((*node, local.with_context(|| format!("cannot connect to node {node}"))?));
     }
     let last = Mutex::new("no node responds".to_owned());
     let waited = wait_until(
@@ -148,7 +147,8 @@ pub(super) async fn wait_no_orphans(cluster: &Cluster, nodes: &[u32]) -> Result<
                     let over: Vec<_> = held.difference(&assigned).collect();
                     let missing: Vec<_> = assigned.difference(&open).collect();
                     *last.lock() = format!(
-                        "node {node} holds the orphans {over:?}, and {missing:?} are missing or closed (group, replica)"
+                        "node {node} holds the unassigned replicas {over:?}, and {missing:?} are missing or closed \
+                            (group, replica)"
                     );
                     return false;
                 }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_without_a_share_are_omitted() {
+    fn nodes_with_a_quota_of_zero_are_omitted() {
         assert_eq!(shares(1, &[1, 2, 3, 4]), (vec![1], vec![1, 1, 1]));
         assert_eq!(shares(3, &[7]), (vec![3], vec![3]));
     }

@@ -18,7 +18,7 @@ use anyhow::{Context, Result};
 use crate::cluster::Cluster;
 use crate::load::{metrics, sum};
 
-/// Maximum bytes sent, as a percentage of the bytes needed.
+/// Limit on the bytes that replica moves send, as a percentage of the bytes that the new replicas need.
 const MAX_SENT_PERCENT: u64 = 125;
 
 /// Byte counters, summed over nodes.
@@ -112,7 +112,7 @@ impl GroupSizes {
         sizes
     }
 
-    /// Sums a group's live bytes once for each of its replicas that exists only in `after`.
+    /// Estimates the bytes copied between `self` and `after`: a group's live bytes, once for each of its new replicas.
     fn copied_by(&self, after: &Self) -> u64 {
         let copied = after.replicas.iter().map(|(group, replicas)| {
             let before = self.replicas.get(group);
@@ -123,13 +123,13 @@ impl GroupSizes {
     }
 }
 
-/// Tracks move traffic across the steps of a run.
+/// Tracks the bytes sent for replica moves while nodes join and leave.
 pub(super) struct Traffic {
     /// Counter values at the start of the run.
     before: Bytes,
     /// Final counter values of the nodes that have left.
     departed: Bytes,
-    /// The groups before the current step.
+    /// Group sizes and members before the current join or drain.
     sizes: GroupSizes,
     live_bytes: u64,
 }
@@ -141,7 +141,7 @@ impl Traffic {
         Ok(Self { before, departed: Bytes::default(), sizes, live_bytes: 0 })
     }
 
-    /// Call this after each step, once all moves have finished.
+    /// Call this after each join or drain, once all replica moves have finished.
     pub(super) async fn finish_step(&mut self, cluster: &Cluster) -> Result<()> {
         let after = fetch_sizes(cluster).await?;
         self.live_bytes += self.sizes.copied_by(&after);
@@ -175,7 +175,7 @@ async fn read(cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
     for node in nodes {
         let addr = cluster.http(u16::try_from(*node)?);
         let page =
-            metrics(&addr).await.with_context(|| format!("reading the counters of node {node}"))?;
+            metrics(&addr).await.with_context(|| format!("cannot read metrics of node {node}"))?;
         let of = |name: &str| sum(&page, &format!("annulus_move_{name}_bytes_total"));
         all = all
             + Bytes {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn each_new_replica_counts_the_previous_size_of_its_group() {
+    fn copy_estimate_adds_the_earlier_group_size_for_each_new_replica() {
         let before = sizes([(1, 100, [11, 12, 13]), (2, 1_000, [21, 22, 23])]);
         let after = sizes([(1, 150, [12, 13, 14]), (2, 1_000, [21, 22, 23])]);
         assert_eq!(before.copied_by(&after), 100);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_is_a_quarter_more_than_needed() {
+    fn bytes_sent_may_exceed_the_bytes_needed_by_at_most_a_quarter() {
         let needed = Bytes { state_needed: 900, log_needed: 100, ..Bytes::default() };
         let at_limit = Bytes { state_sent: 1_200, log_sent: 50, ..needed };
         assert!(at_limit.are_in_bounds());

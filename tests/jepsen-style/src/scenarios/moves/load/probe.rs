@@ -39,7 +39,7 @@ impl Probe {
             let mut register = Register::default();
             let number = register.begin();
             let put = client.put(key.clone(), number.to_string()).deadline(READY).await;
-            put.context("the first write of a probe")?;
+            put.context("the first write to a probe key failed")?;
             register.acknowledged(number);
             let (register, shared) = (Arc::new(Mutex::new(register)), Arc::clone(shared));
             probes.push(Self { client, key, group, register, shared });
