@@ -91,13 +91,13 @@ async fn set_down_after(client: &Client, down_after_ms: u64) {
 /// The members of each data group, as (node, replica).
 fn members_by_group(status: &StatusReply) -> BTreeMap<u64, Vec<(u32, u64)>> {
     let groups = status.table.iter().flat_map(|table| &table.groups);
-    let members_by_group = groups.map(|group| {
-        let mut members_by_group: Vec<(u32, u64)> =
+    let by_group = groups.map(|group| {
+        let mut members: Vec<(u32, u64)> =
             group.members.iter().map(|member| (member.node, member.replica)).collect();
-        members_by_group.sort_unstable();
-        (group.id, members_by_group)
+        members.sort_unstable();
+        (group.id, members)
     });
-    members_by_group.collect()
+    by_group.collect()
 }
 
 async fn current_members(client: &Client) -> BTreeMap<u64, Vec<(u32, u64)>> {
@@ -467,7 +467,11 @@ async fn new_manager_takes_settings_from_the_export_and_placement_from_the_nodes
     store(&foreign.encode_to_vec());
     let refused = adopt(&cluster, &["--yes", "--force", "--from", name]).await;
     assert_eq!(refused.status.code(), Some(2), "{}", text(&refused.stderr));
-    assert!(text(&refused.stderr).contains("from: was exported from cluster"), "{}", text(&refused.stderr));
+    assert!(
+        text(&refused.stderr).contains("from: was exported from cluster"),
+        "{}",
+        text(&refused.stderr)
+    );
     store(&exported.encode_to_vec());
 
     // After the manager's state is exported, a node joins and gets replicas, and a setting changes.

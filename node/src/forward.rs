@@ -91,7 +91,7 @@ impl Forwarder {
             // The client adopts the cluster id of its first reply, so use only verified peer addresses.
             let own = host.options().own.info.id;
             let is_verified = |id: &NodeId| {
-                host.abilities(*id).is_some_and(|it| it.features & PEER_FORWARDING != 0)
+                host.capabilities(*id).is_some_and(|it| it.features & PEER_FORWARDING != 0)
             };
             let others =
                 table.nodes.iter().map(|node| node.id).filter(|id| *id != own && is_verified(id));

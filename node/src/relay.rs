@@ -51,8 +51,8 @@ pub(crate) fn address(info: &NodeInfo, features: u64) -> &str {
 /// Returns the [`address`] of `node`, or `None` if the node is unreachable. The caller must apply a timeout.
 pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<String> {
     let info = host.address_book().find(node)?;
-    if let Some(abilities) = host.abilities(node) {
-        return Some(address(&info, abilities.features).to_owned());
+    if let Some(capabilities) = host.capabilities(node) {
+        return Some(address(&info, capabilities.features).to_owned());
     }
     // Nodes that share no group are not connected, so ask the node which features it supports.
     let channel = annulus_peers::channel(env, &info.peer_addr).await.ok()?;

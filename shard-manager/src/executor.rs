@@ -438,14 +438,14 @@ impl<'a> Round<'a> {
         let due = |at_ms: u64| is_older(at_ms, retry_ms);
         // Keep a successful reply for longer than a slow round takes, or it would expire before any round reads it.
         let is_old = |at_ms: u64| is_older(at_ms, retry_ms.max(CONFIRMATION_TTL_MS));
-        let (mark_due, status) = match self.observations.command_status(&request.key()) {
+        let (should_send, status) = match self.observations.command_status(&request.key()) {
             CommandStatus::New => (true, CallStatus::Waiting),
             CommandStatus::Busy => (false, CallStatus::Waiting),
             CommandStatus::Done(at_ms, _) if is_old(at_ms) => (true, CallStatus::Waiting),
             CommandStatus::Done(_, reply) => (false, CallStatus::Done(reply)),
             CommandStatus::Failed { at_ms, .. } => (due(at_ms), CallStatus::Failed),
         };
-        if mark_due {
+        if should_send {
             self.actions.push(Action::NodeCommand(request));
         }
         status

@@ -298,8 +298,8 @@ mod tests {
         assert_eq!(results[3].as_ref().unwrap().decisions[0].at_ms, 7);
         let state = machine.state().unwrap();
         assert!(state.settings.unwrap().paused);
-        let mark_due = ManagerMachine::open(&engine).unwrap();
-        assert_eq!(mark_due.state(), Some(state));
+        let reopened = ManagerMachine::open(&engine).unwrap();
+        assert_eq!(reopened.state(), Some(state));
     }
 
     #[test]
@@ -365,8 +365,8 @@ mod tests {
             into.apply(batch).unwrap();
             import.switched();
             assert_eq!(importing.state(), exporting.state());
-            let mark_due = ManagerMachine::open(&into).unwrap();
-            assert_eq!(mark_due.state(), exporting.state());
+            let reopened = ManagerMachine::open(&into).unwrap();
+            assert_eq!(reopened.state(), exporting.state());
         }
     }
 }

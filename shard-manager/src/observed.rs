@@ -265,8 +265,8 @@ impl ObservedState {
 
     pub fn sent(&mut self, key: CommandKey, now_ms: u64) {
         self.commands.retain(|_, run| {
-            let record_response = run.response.as_ref().map(|(at_ms, _)| *at_ms);
-            record_response.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) < RESULT_TTL_MS)
+            let responded_ms = run.response.as_ref().map(|(at_ms, _)| *at_ms);
+            responded_ms.is_none_or(|at_ms| now_ms.saturating_sub(at_ms) < RESULT_TTL_MS)
         });
         if key.kind == CommandKind::Transfer {
             self.transfers.insert(key.group, now_ms);

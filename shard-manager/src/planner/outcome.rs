@@ -112,7 +112,7 @@ fn beyond(
     } else {
         "groups without a majority cannot be moved"
     };
-    let mut describe = Vec::new();
+    let mut lines = Vec::new();
     for (node, share) in shares {
         let replicas = after.iter().filter(|group| group.members.contains(node)).count() as u64;
         let groups = after.iter().filter(|group| group.home == *node).count() as u64;
@@ -120,13 +120,13 @@ fn beyond(
             [("home groups", groups, share.groups), ("replicas", replicas, share.replicas)]
         {
             if has > quota {
-                describe.push(format!(
+                lines.push(format!(
                     "node {node} ends up with {has} {unit}, above its quota of {quota}: {why}"
                 ));
             }
         }
     }
-    describe
+    lines
 }
 
 impl Step {

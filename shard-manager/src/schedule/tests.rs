@@ -183,8 +183,8 @@ fn failed_move_is_retried_but_a_cancelled_one_is_not() {
             put(&mut state, end, NOW + 1).unwrap();
         }
         assert!(schedule.next(&state, &none(), NOW + INITIAL_BACKOFF_MS).is_empty());
-        let mark_due = schedule.next(&state, &none(), NOW + 1 + INITIAL_BACKOFF_MS);
-        assert_eq!(mark_due.is_empty(), by_operator);
+        let replanned = schedule.next(&state, &none(), NOW + 1 + INITIAL_BACKOFF_MS);
+        assert_eq!(replanned.is_empty(), by_operator);
     }
 }
 

@@ -135,7 +135,7 @@ impl Host {
     /// The versions and features that `node` supports; `None` while the link to it is down. Also works for this node.
     /// Check this before using an optional peer feature.
     #[must_use]
-    pub fn abilities(&self, node: NodeId) -> Option<Capabilities> {
+    pub fn capabilities(&self, node: NodeId) -> Option<Capabilities> {
         self.links.capabilities(node)
     }
 

@@ -119,7 +119,7 @@ async fn replica_that_lacks_the_new_version_halts_at_the_upgrade_and_says_why() 
     until("node 3 reports version 1", || {
         cluster
             .host(1)
-            .abilities(NodeId(3))
+            .capabilities(NodeId(3))
             .is_some_and(|capabilities| capabilities.machine_version == 1)
     })
     .await;
@@ -144,10 +144,10 @@ async fn seeded(machine_version: u16) -> Result<u64, Error> {
     }
     cluster.group(1).upgrade_version(2, || Ok(())).await.expect("all members support version 2");
     cluster.stop(4, Crash::Kill).await;
-    until("the link is down", || cluster.host(1).abilities(NodeId(4)).is_none()).await;
+    until("the link is down", || cluster.host(1).capabilities(NodeId(4)).is_none()).await;
     cluster.set_machine_version(4, machine_version);
     cluster.start(4).await;
-    until("the link is up again", || cluster.host(1).abilities(NodeId(4)).is_some()).await;
+    until("the link is up again", || cluster.host(1).capabilities(NodeId(4)).is_some()).await;
     let new_replica = ReplicaId(99);
     cluster.open_replica(4, new_replica).await.expect("a new replica opens");
     let sent = cluster.group(1).seed((new_replica, NodeId(4)), TIMEOUT).await;

@@ -158,11 +158,11 @@ impl Model {
     /// Maps each `Write` to a writer that was opened before this log entry, or drops it if there is none.
     fn resolve_writers(&self, acts: Vec<Action>) -> Vec<Action> {
         let known = self.opened.len();
-        let resolve_writers = acts.into_iter().filter_map(|act| match act {
+        let resolved = acts.into_iter().filter_map(|act| match act {
             Action::Write(which) => (known > 0).then(|| Action::Write(which % known)),
             act => Some(act),
         });
-        resolve_writers.collect()
+        resolved.collect()
     }
 
     fn op_of(&self, act: &Action) -> (ShardId, Op) {

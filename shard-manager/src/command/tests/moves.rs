@@ -110,8 +110,8 @@ fn operator_can_cancel_a_move_until_it_starts_to_change_the_voters() {
                 assert_eq!((state.moves[0].state(), generation), (Undo, 2));
                 assert!(state.moves[0].cancel);
                 put(&mut state, advance(id, Undo, Cancelled), NOW).unwrap();
-                let mark_due = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
-                assert!(invalid(mark_due).1.contains("ended"));
+                let second = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
+                assert!(invalid(second).1.contains("ended"));
             }
         }
     }

@@ -16,7 +16,7 @@ const NODES: u32 = 6;
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Round { max_actions: usize, with_heartbeats: bool },
-    Deliver { at: usize, record_response: bool },
+    Deliver { at: usize, with_reply: bool },
     Lose(usize),
     Repeat(usize),
     Manager,
@@ -35,7 +35,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         8 => (prop_oneof![4 => Just(99usize), 1 => 0usize..4], any::<bool>())
             .prop_map(|(max_actions, with_heartbeats)| Event::Round { max_actions, with_heartbeats }),
         10 => (any::<usize>(), prop_oneof![4 => Just(true), 1 => Just(false)])
-            .prop_map(|(at, record_response)| Event::Deliver { at, record_response }),
+            .prop_map(|(at, with_reply)| Event::Deliver { at, with_reply }),
         1 => any::<usize>().prop_map(Event::Lose),
         2 => any::<usize>().prop_map(Event::Repeat),
         1 => Just(Event::Manager),
@@ -94,7 +94,7 @@ fn apply_event(world: &mut World, event: Event, wiped: &mut Option<u32>) {
             }
             world.round(max_actions);
         }
-        Event::Deliver { at, record_response } => world.deliver(at, record_response),
+        Event::Deliver { at, with_reply } => world.deliver(at, with_reply),
         Event::Lose(at) => world.lose(at),
         Event::Repeat(at) => world.repeat(at),
         Event::Manager => world.change_manager(),

@@ -189,8 +189,8 @@ impl Stage {
         let plan = plan(&self.nodes, &self.groups, &self.rules);
         let printed = self.describe(&plan);
         self.groups = plan.apply(&self.groups);
-        let mark_due = crate::planner::plan(&self.nodes, &self.groups, &self.rules);
-        assert!(mark_due.is_empty(), "a second plan is not empty: {:?}", mark_due.steps);
+        let second = crate::planner::plan(&self.nodes, &self.groups, &self.rules);
+        assert!(second.is_empty(), "a second plan is not empty: {:?}", second.steps);
         printed
     }
 

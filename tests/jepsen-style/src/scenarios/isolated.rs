@@ -180,8 +180,8 @@ async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
 fn drift_us(samples: &[Sample]) -> u64 {
     let drift = |first: Sample, last: Sample| {
         let grown = i128::from(last.bound_us) - i128::from(first.bound_us);
-        let sleep_for = i128::from(last.at_us) - i128::from(first.at_us);
-        u64::try_from((grown - sleep_for).unsigned_abs()).unwrap_or(u64::MAX)
+        let elapsed = i128::from(last.at_us) - i128::from(first.at_us);
+        u64::try_from((grown - elapsed).unsigned_abs()).unwrap_or(u64::MAX)
     };
     let seconds = samples.iter().zip(samples.iter().skip(WINDOW));
     seconds.map(|(first, last)| drift(*first, *last)).max().unwrap_or(0)

@@ -159,10 +159,13 @@ async fn link_reports_the_peers_capabilities_and_requires_the_same_lease_duratio
     let server = server.await;
     let host = cluster.host(1);
     until("the link is up", || host.is_linked(FAKE_NODE)).await;
-    assert_eq!(host.abilities(FAKE_NODE), Some(Capabilities { machine_version: 9, features: 5 }));
+    assert_eq!(
+        host.capabilities(FAKE_NODE),
+        Some(Capabilities { machine_version: 9, features: 5 })
+    );
     lease.store(1, Ordering::SeqCst);
     until("the link is lost", || !host.is_linked(FAKE_NODE)).await;
-    assert_eq!(host.abilities(FAKE_NODE), None);
+    assert_eq!(host.capabilities(FAKE_NODE), None);
     let calls = server.calls();
     until("the node redials", || server.calls() > calls + 3).await;
     assert!(!host.is_linked(FAKE_NODE));
