@@ -338,7 +338,7 @@ fn unreadable_file_is_named_in_the_error() {
         (dir.path().join("missing.toml"), "cannot be read"),
         (no_toml, "is not valid TOML"),
         (no_text, "is not UTF-8; save the file as UTF-8"),
-        (too_long, "limit 1048576"),
+        (too_long, "limit of 1048576"),
     ] {
         // The missing node id is not reported, because the file may contain it.
         let env = [("ANNULUS_WEIGHT".to_owned(), "heavy".to_owned())];
