@@ -3,7 +3,7 @@
 //! A module is named after its row in the table of calls (`annulus_proto::calls`). It has:
 //!
 //! - `validate`, which checks the request and says what the node must do for it and how to build the reply;
-//! - for a call that goes through the log, an [`Operation`] with its encoding and its effect on the shard.
+//! - for a call that goes through the log, an `Operation` with its encoding and its effect on the shard.
 //!
 //! An encoded operation starts with a kind byte, and each module documents the rest. Integers are big-endian.
 //!
