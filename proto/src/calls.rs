@@ -48,7 +48,7 @@ macro_rules! for_each_call {
     };
 }
 
-/// What a call does to its shard.
+/// The effect of a call on its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Effect {

@@ -174,7 +174,7 @@ impl Op {
 /// Builds the reply from an outcome and its receipt. Returns `None` if the operation cannot have that outcome.
 pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Answer> + Send>;
 
-/// What a node must do for a valid call.
+/// The work that a valid call requires.
 pub(crate) enum Work {
     Read(Bytes),
     Propose {

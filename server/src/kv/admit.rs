@@ -21,7 +21,7 @@ use crate::deadline::working_limit;
 use crate::operation::{self, BuildAnswer, Work};
 use crate::writers::OpId;
 
-/// What a node knows about a call apart from its arguments.
+/// The header and deadline of a call.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     /// The request header, shared by the calls in one section of a pipeline message.

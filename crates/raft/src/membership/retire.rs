@@ -109,7 +109,7 @@ fn check_proof(
     Ok(())
 }
 
-/// What a replica's own log and state show about its membership.
+/// A replica's membership history, according to its own log and state.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MembershipHistory {
     /// The index of the newest membership that includes the replica.
