@@ -13,6 +13,7 @@ use annulus_types::Consistency;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::incr::Incr;
+use crate::commands::{backup, export, import, restore, upgrade};
 use crate::output::Format;
 
 mod admin;
@@ -175,6 +176,18 @@ Example: transfer money between two accounts, unless either has changed since yo
   kvctl batch -f move.jsonl
   make-changes | kvctl batch -f -")]
     Batch(Batch),
+    /// Load keys from a directory, a .jsonl or .csv file, or an etcd or Consul dump
+    #[command(after_help = import::HELP)]
+    Import(import::Import),
+    /// Save keys to a directory, or to a .jsonl or .csv file
+    #[command(after_help = export::HELP)]
+    Export(export::Export),
+    /// Take or verify a consistent backup of the whole cluster
+    #[command(after_help = backup::HELP)]
+    Backup(backup::Backup),
+    /// Restore a backup into an empty cluster
+    #[command(after_help = restore::HELP)]
+    Restore(restore::Restore),
     /// Resolve a write whose outcome is unknown
     #[command(after_help = "Example:\n  kvctl op status ID")]
     Op(Op),
@@ -229,6 +242,9 @@ Examples:
   kvctl settings set rebalance manual
   kvctl settings set down_after_ms 60000")]
     Settings(Settings),
+    /// Show or finish an upgrade to a new release
+    #[command(after_help = upgrade::HELP)]
+    Upgrade(upgrade::Upgrade),
     /// Export the state of the cluster manager
     #[command(after_help = "Example:\n  kvctl manager export manager.state")]
     Manager(Manager),
@@ -434,6 +450,7 @@ impl Action {
         };
         let key_read = Properties { check_hint: "read the key", ..read_only };
         let key_write = Properties { mutates: true, ..key_read };
+        let bulk = |check_hint| Properties { is_bounded: false, check_hint, ..read_only };
         let admin = |consent, check_hint| Properties {
             mutates: matches!(consent, Some(&Consent { dry_run: false, .. })),
             check_hint,
@@ -448,6 +465,12 @@ impl Action {
             },
             Self::Get(_) => Properties { has_value: true, ..key_read },
             Self::Delete(_) => key_write,
+            Self::Import(_) => {
+                Properties { mutates: true, ..bulk("run the command again to resume") }
+            }
+            Self::Restore(_) => Properties { mutates: true, ..bulk("run it again with --force") },
+            Self::Export(_) | Self::Backup(_) => bulk("check `kvctl status`"),
+            Self::Upgrade(_) => read_only,
             Self::Incr(_) => Properties { has_value: true, ..key_write },
             Self::Batch(args) => Properties {
                 check_hint: "read the keys",

@@ -7,6 +7,7 @@
 //! to [`Action`], and fill in the two matches that no longer compile: [`Action::properties`] and [`dispatch`].
 
 pub mod admin;
+pub mod backup;
 pub mod batch;
 pub mod bench;
 pub mod can_stop;
@@ -15,13 +16,17 @@ pub mod completions;
 pub mod consent;
 pub mod data;
 pub mod explain;
+pub mod export;
+pub mod import;
 pub mod incr;
 pub mod input;
 pub mod op;
 pub mod plan;
+pub mod restore;
 pub mod ring;
 pub mod session;
 pub mod status;
+pub mod upgrade;
 pub mod verify;
 
 use std::sync::OnceLock;
@@ -49,6 +54,11 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Delete(args) => data::delete(context, args).await,
         Action::Incr(args) => incr::incr(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,
+        Action::Import(args) => import::import(context, args).await,
+        Action::Export(args) => export::export(context, args).await,
+        Action::Backup(args) => backup::backup(context, args).await,
+        Action::Restore(args) => restore::restore(context, args).await,
+        Action::Upgrade(args) => upgrade::upgrade(context, args).await,
         Action::Op(args) => match &args.command {
             OpCommand::Status(args) => op::status(context, args).await,
         },
@@ -133,9 +143,13 @@ impl Context {
 
     /// Connects to the cluster. Nothing has been sent yet, so every error reports that nothing was applied.
     pub async fn connect(&self) -> Result<Client, Error> {
+        self.connect_with(self.budget()).await
+    }
+
+    async fn connect_with(&self, deadline: Duration) -> Result<Client, Error> {
         let client = Client::builder()
             .endpoints(self.endpoints.clone())
-            .deadline(self.budget())
+            .deadline(deadline)
             .connect()
             .await
             .map_err(nothing_applied)?;
@@ -144,11 +158,16 @@ impl Context {
         Ok(client)
     }
 
+    /// Connects for a bulk command, in which `--timeout` bounds each request.
+    pub async fn connect_for_bulk(&self) -> Result<Client, Error> {
+        self.connect_with(self.limit).await
+    }
+
     /// Closes the client's writers (deduplication sessions), except one with an unknown outcome, which `op status`
     /// needs. Writers that cannot be closed in time expire. Failures here do not affect the command's result.
-    pub async fn close(&self) {
+    pub async fn close(&self, limit: Duration) {
         if let Some(client) = self.client.get() {
-            let _ = tokio::time::timeout(self.budget(), client.close()).await;
+            let _ = tokio::time::timeout(limit, client.close()).await;
         }
     }
 

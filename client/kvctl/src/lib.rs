@@ -85,7 +85,8 @@ async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
         Ok(done) => done,
         Err(_) => Err(context.timeout_error()),
     };
-    Box::pin(context.close()).await;
+    Box::pin(context.close(if properties.is_bounded { context.budget() } else { context.limit }))
+        .await;
     if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
 }
 

@@ -1,0 +1,16 @@
+//! `backup`.
+
+use annulus_client::Error;
+use clap::Args;
+
+use crate::commands::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "";
+
+#[derive(Debug, Args)]
+pub struct Backup {}
+
+pub async fn backup(_: &Context, _: &Backup) -> Result<Answer, Error> {
+    Err(Error::bad_request("command", "not available yet"))
+}

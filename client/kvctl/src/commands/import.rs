@@ -1,0 +1,16 @@
+//! `import`.
+
+use annulus_client::Error;
+use clap::Args;
+
+use crate::commands::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "";
+
+#[derive(Debug, Args)]
+pub struct Import {}
+
+pub async fn import(_: &Context, _: &Import) -> Result<Answer, Error> {
+    Err(Error::bad_request("command", "not available yet"))
+}

@@ -1,0 +1,16 @@
+//! `restore`.
+
+use annulus_client::Error;
+use clap::Args;
+
+use crate::commands::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "";
+
+#[derive(Debug, Args)]
+pub struct Restore {}
+
+pub async fn restore(_: &Context, _: &Restore) -> Result<Answer, Error> {
+    Err(Error::bad_request("command", "not available yet"))
+}

@@ -1,0 +1,16 @@
+//! `upgrade`.
+
+use annulus_client::Error;
+use clap::Args;
+
+use crate::commands::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "";
+
+#[derive(Debug, Args)]
+pub struct Upgrade {}
+
+pub async fn upgrade(_: &Context, _: &Upgrade) -> Result<Answer, Error> {
+    Err(Error::bad_request("command", "not available yet"))
+}
