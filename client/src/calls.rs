@@ -46,6 +46,7 @@ mod forwarded;
 mod incr;
 mod multi;
 mod read;
+mod scan_slices;
 mod status;
 mod write;
 mod writer;
@@ -57,6 +58,7 @@ pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
 pub use write::{Cas, Delete, Put, Written};
 
+pub(crate) use scan_slices::{ScanSlices, SlicesRead};
 pub(crate) use status::StatusQuery;
 pub(crate) use writer::{CloseWriter, OpenWriter};
 
@@ -134,6 +136,7 @@ impl<'a, C: Call> Prepared<'a, C> {
                 Answer::BatchWritten(v1::BatchReply { receipt, versions: versions.collect() })
             }
             Message::Get(_)
+            | Message::ScanSlices(_)
             | Message::OpenWriter(_)
             | Message::CloseWriter(_)
             | Message::OpStatus(_) => return None,

@@ -336,6 +336,19 @@ impl Client {
         Ok(output)
     }
 
+    /// The number of shards, from the cached routing table if there is one.
+    pub(crate) async fn shard_count(&self, deadline: Option<Duration>) -> Result<u32, Error> {
+        let inner = &*self.inner;
+        inner
+            .ensure_routes(deadline.unwrap_or(inner.deadline))
+            .await
+            .map_err(Failure::into_error)?;
+        let shards = inner.cache.lock().table().map_or(0, |table| table.shards.len() as u32);
+        let is_valid = shards.is_power_of_two() && shards <= annulus_types::token::MICRO_SLICES;
+        let missing = || annulus_types::Error::not_ready("the routing table has no shards yet");
+        Ok(is_valid.then_some(shards).ok_or_else(missing)?)
+    }
+
     /// Returns a handle to the same client that belongs to a session.
     pub(crate) fn with_session(&self, session: SessionState) -> Self {
         Self { inner: Arc::clone(&self.inner), session: Some(session) }

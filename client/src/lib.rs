@@ -103,6 +103,7 @@ mod op_id;
 mod pipeline;
 mod retry;
 mod routes;
+mod scan;
 mod session;
 mod stats;
 mod wire;
@@ -119,13 +120,14 @@ pub use annulus_proto::v1::{
     Move, MoveKind, MoveState, NodeChange, NodeOverview, NodeState, OverviewReply, SettingsChange,
 };
 pub use annulus_types::{
-    ClusterId, Consistency, ErrorKind, MayHaveApplied, Mode, NodeId, Receipt, Revision, Role,
-    RoutingTable, ServedBy, ShardId, Token,
+    ClusterId, Consistency, ErrorKind, KeyRange, MayHaveApplied, Mode, NodeId, Receipt, Revision,
+    Role, RoutingTable, ServedBy, ShardId, Token,
 };
 pub use calls::*;
 pub use client::{Builder, Client};
 pub use error::Error;
 pub use op_id::{OpIdText, ParseOpIdError};
 pub use routes::ring_walk;
+pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
 pub use stats::Stats;

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_peers::PEER_FORWARDING;
+use annulus_proto::convert::range_of;
+use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::Host;
@@ -22,6 +24,10 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::relay;
+
+/// The most that a scan of one shard holds in memory. A scan of all shards takes [`WIDE_SCAN_PERMITS`] times as much.
+const SCAN_PERMIT_BYTES: usize = 4 * 1024 * 1024;
+const WIDE_SCAN_PERMITS: u32 = 4;
 
 /// Returns a placeholder address built from the node id, because advertised client addresses may not be unique.
 fn name_of(node: NodeId) -> String {
@@ -65,6 +71,8 @@ pub(crate) struct Forwarder {
     client: OnceCell<Client>,
     /// Limits the size of the calls in flight. One permit is 1 KiB.
     permits: Semaphore,
+    /// Limits the memory of the scans and counts in progress. One permit is [`SCAN_PERMIT_BYTES`].
+    scan_permits: Semaphore,
 }
 
 impl Forwarder {
@@ -79,6 +87,9 @@ impl Forwarder {
             tables: Arc::clone(tables),
             client: OnceCell::new(),
             permits,
+            scan_permits: Semaphore::new(
+                (max_bytes / SCAN_PERMIT_BYTES).max(WIDE_SCAN_PERMITS as usize),
+            ),
         }
     }
 
@@ -106,6 +117,30 @@ impl Forwarder {
         };
         self.client.get_or_try_init(connect).await
     }
+
+    /// Runs a scan or count within `limit`, once memory for it is available.
+    async fn read_range<'a, T, F: Future<Output = Result<T, annulus_client::Error>>>(
+        &'a self,
+        range: Option<v1::KeyRange>,
+        limit: Duration,
+        read: impl FnOnce(&'a Client, Duration) -> F,
+    ) -> Result<T, Error> {
+        let permits = if range_of(range)?.token().is_some() { 1 } else { WIDE_SCAN_PERMITS };
+        let run = async {
+            let _permits = self.scan_permits.acquire_many(permits).await;
+            // Requests time out first, so that the caller learns why a shard did not reply.
+            read(self.client(limit).await?, limit * 3 / 4).await
+        };
+        let stage =
+            "reading the range; use a smaller range or limit, or a longer deadline".to_owned();
+        let late = |_| Error::refused(ErrorKind::DeadlineExceeded { stage });
+        tokio::time::timeout(limit, run).await.map_err(late)?.map_err(without_op)
+    }
+}
+
+fn without_op(error: annulus_client::Error) -> Error {
+    let annulus_client::Error { kind, may_have_applied, retry_after_ms, .. } = error;
+    Error { kind, may_have_applied, retry_after_ms }
 }
 
 impl Forward for Forwarder {
@@ -117,11 +152,25 @@ impl Forward for Forwarder {
                 return Err(Error { retry_after_ms: 20, ..full });
             };
             let forwarded = async { self.client(limit).await?.forward(call, limit).await };
-            forwarded.await.map_err(|error| Error {
-                kind: error.kind,
-                may_have_applied: error.may_have_applied,
-                retry_after_ms: error.retry_after_ms,
-            })
+            forwarded.await.map_err(without_op)
         })
+    }
+
+    fn scan(
+        &self,
+        request: v1::ScanRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::ScanReply, Error>> {
+        let range = request.range.clone();
+        Box::pin(self.read_range(range, limit, |client, each| client.forward_scan(request, each)))
+    }
+
+    fn count(
+        &self,
+        request: v1::CountRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::CountReply, Error>> {
+        let range = request.range.clone();
+        Box::pin(self.read_range(range, limit, |client, each| client.forward_count(request, each)))
     }
 }

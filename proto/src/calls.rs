@@ -25,6 +25,8 @@ macro_rules! for_each_call {
         $($callback)::+! { $($argument)?
             get(GetRequest) -> GetReply, Get -> Found
                 { Read, Consistency, 1, key }
+            scan_slices(ScanSlicesRequest) -> ScanSlicesReply, ScanSlices -> Scanned
+                { Read, Consistency, 1, token }
             put(PutRequest) -> WriteReply, Put -> Written
                 { Mutation, Leader, 1, key }
             delete(DeleteRequest) -> WriteReply, Delete -> Written
@@ -44,6 +46,10 @@ macro_rules! for_each_call {
             ;
             multi_get(MultiGetRequest) -> MultiGetReply
                 { Read, Consistency, 1, keys }
+            scan(ScanRequest) -> ScanReply
+                { Read, Consistency, 1, range }
+            count(CountRequest) -> CountReply
+                { Read, Consistency, 1, range }
         }
     };
 }
@@ -155,6 +161,12 @@ impl KeyField for Bytes {
 impl KeyField for Vec<Bytes> {
     fn keys(&self) -> &[Bytes] {
         self
+    }
+}
+
+impl KeyField for Option<v1::KeyRange> {
+    fn keys(&self) -> &[Bytes] {
+        &[]
     }
 }
 
@@ -270,6 +282,7 @@ impl Answer {
         match self {
             Self::Written(reply) => reply.receipt.as_ref(),
             Self::Found(reply) => reply.receipt.as_ref(),
+            Self::Scanned(reply) => reply.receipt.as_ref(),
             Self::Counted(reply) => reply.receipt.as_ref(),
             Self::BatchWritten(reply) => reply.receipt.as_ref(),
             Self::WriterOpened(reply) => reply.receipt.as_ref(),

@@ -2,7 +2,7 @@
 //!
 //! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`metrics`).
 //! 2. `admit` checks it with its `Context`, and its module in [`crate::operation`] validates it.
-//! 3. `write` proposes it to its group, or `multi` and `read` read its keys.
+//! 3. `write` proposes it to its group, or `multi` and `read` read its keys, or `scan` reads its range.
 //! 4. If another node must execute it and the caller cannot route, `forward` sends it there.
 //!
 //! # Invariants
@@ -22,6 +22,7 @@ mod multi;
 mod pipeline;
 mod read;
 mod readers;
+mod scan;
 mod unary;
 mod write;
 
@@ -95,6 +96,8 @@ impl ServingCell {
 pub struct KvService {
     serving: Arc<ServingCell>,
     readers: Arc<Readers>,
+    /// Separate from `readers`, because a scan over deleted keys can take long and must not delay gets.
+    scanners: Arc<Readers>,
     metrics: Arc<RequestMetrics>,
 }
 
@@ -108,7 +111,13 @@ impl KvService {
         registry: &Registry,
     ) -> prometheus::Result<Self> {
         let readers = Arc::new(Readers::new(blocking, reply_bytes));
-        Ok(Self { serving, readers, metrics: Arc::new(RequestMetrics::register(registry)?) })
+        let scanners = Arc::new(Readers::for_scans(blocking));
+        Ok(Self {
+            serving,
+            readers,
+            scanners,
+            metrics: Arc::new(RequestMetrics::register(registry)?),
+        })
     }
 
     async fn unary<R: Pipelined>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
@@ -176,6 +185,20 @@ impl Kv for KvService {
         request: Request<v1::MultiGetRequest>,
     ) -> Result<Response<v1::MultiGetReply>, Status> {
         self.serve_multi_get(request).await
+    }
+
+    async fn scan(
+        &self,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<Response<v1::ScanReply>, Status> {
+        self.serve_range(request, |forward, request, limit| forward.scan(request, limit)).await
+    }
+
+    async fn count(
+        &self,
+        request: Request<v1::CountRequest>,
+    ) -> Result<Response<v1::CountReply>, Status> {
+        self.serve_range(request, |forward, request, limit| forward.count(request, limit)).await
     }
 
     async fn pipeline(

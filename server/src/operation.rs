@@ -26,6 +26,7 @@ pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
 mod put;
+pub(crate) mod scan_slices;
 
 use annulus_proto::calls::Pipelined;
 use annulus_proto::v1;
@@ -177,6 +178,7 @@ pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Ans
 /// The work that a valid call requires.
 pub(crate) enum Work {
     Read(Bytes),
+    Scan(Box<scan_slices::SliceScan>),
     Propose {
         op: Op,
         /// The shard that the caller expects, if it names one.

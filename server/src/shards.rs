@@ -21,6 +21,7 @@ mod apply;
 mod gc;
 mod head_cache;
 mod records;
+mod scan;
 mod snapshot;
 
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ use parking_lot::{Mutex, RwLock};
 
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
+pub(crate) use self::scan::Scanned;
 use crate::expiry::ExpiryIndex;
 use crate::stored::{ShardHead, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};

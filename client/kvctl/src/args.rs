@@ -13,7 +13,7 @@ use annulus_types::Consistency;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::incr::Incr;
-use crate::commands::{backup, export, import, restore, upgrade};
+use crate::commands::{backup, export, import, restore, scan, upgrade};
 use crate::output::Format;
 
 mod admin;
@@ -36,6 +36,7 @@ Examples:
   kvctl get user:1
   kvctl get user:1 --consistency any --receipt
   NAME=$(kvctl get user:1 -o value)
+  kvctl scan --prefix user:
   kvctl incr visits
   kvctl status
   kvctl shards --node 2 -o json
@@ -90,7 +91,7 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub output: Option<Format>,
-    /// Time limit for the whole command, such as 500ms, 5s or 1m
+    /// Time limit, such as 500ms, 5s or 1m. It applies to the whole command, or to each request of a bulk or waiting command
     #[arg(
         long,
         global = true,
@@ -144,6 +145,12 @@ Examples:
   kvctl delete user:1 --if-version 12")]
     #[command(visible_aliases = ["del", "rm"])]
     Delete(Delete),
+    /// List keys and their values, by prefix or range
+    #[command(visible_alias = "ls", after_help = scan::SCAN_HELP)]
+    Scan(scan::Scan),
+    /// Count keys, by prefix or range
+    #[command(after_help = scan::COUNT_HELP)]
+    Count(scan::Selection),
     /// Add to an integer value; exits with 1 if it is not an integer or the result is out of bounds
     #[command(after_help = "\
 The value must be a signed 64-bit integer in decimal. A missing key counts as 0.
@@ -463,6 +470,9 @@ impl Action {
                 input: args.reads_input().then_some(Input::Value),
                 ..key_write
             },
+            Self::Scan(_) | Self::Count(_) => {
+                Properties { has_value: true, is_bounded: false, ..read_only }
+            }
             Self::Get(_) => Properties { has_value: true, ..key_read },
             Self::Delete(_) => key_write,
             Self::Import(_) => {
@@ -507,7 +517,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if duration.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(duration) }
 }
 
-fn parse_consistency(text: &str) -> Result<Consistency, String> {
+pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
     match text {
         "linearizable" => Ok(Consistency::Linearizable),
         "session" => Ok(Consistency::Session),

@@ -24,6 +24,7 @@ pub mod op;
 pub mod plan;
 pub mod restore;
 pub mod ring;
+pub mod scan;
 pub mod session;
 pub mod status;
 pub mod upgrade;
@@ -50,6 +51,8 @@ const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
     match action {
         Action::Put(args) => data::put(context, args).await,
+        Action::Scan(args) => scan::scan(context, args).await,
+        Action::Count(args) => scan::count(context, args).await,
         Action::Get(args) => data::get(context, args).await,
         Action::Delete(args) => data::delete(context, args).await,
         Action::Incr(args) => incr::incr(context, args).await,

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - `--timeout` bounds the whole command, including closing the client, and starts once the input has been read. For
-//!   `bench` and `--wait` it bounds each request instead.
+//!   bulk commands, such as `scan` and `bench`, and for `--wait` it bounds each request instead.
 //! - This crate never exits the process. `main` does, with the code that [`run`] returns.
 
 mod args;
@@ -62,7 +62,7 @@ async fn answer(args: &[OsString], terminal: bool) -> Answer {
 
 async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
     if format == Format::Value && !cli.action.properties().has_value {
-        let why = "only get, put, incr and version support -o value; use table, json or jsonl";
+        let why = "only get, put, incr, scan, count and version support -o value; use table, json or jsonl";
         return Err(Error::bad_request("output", why));
     }
     // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take

@@ -78,6 +78,14 @@ pub(crate) fn ordered(range: Range<Bytes>) -> Range<Bytes> {
     if range.is_empty() { range.start.clone()..range.start } else { range }
 }
 
+/// Reverses an iterator if `reverse` is set.
+pub(crate) fn directed<I: DoubleEndedIterator>(
+    mut items: I,
+    reverse: bool,
+) -> impl Iterator<Item = I::Item> {
+    std::iter::from_fn(move || if reverse { items.next_back() } else { items.next() })
+}
+
 pub(crate) fn intersect(range: Range<Bytes>, within: &Range<Bytes>) -> Range<Bytes> {
     ordered(range.start.max(within.start.clone())..range.end.min(within.end.clone()))
 }

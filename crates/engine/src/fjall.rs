@@ -31,6 +31,7 @@ mod control;
 mod garbage;
 mod journal;
 mod numbers;
+mod reader;
 mod reclaim;
 mod throttle;
 mod view;
@@ -55,6 +56,7 @@ use parking_lot::RwLock;
 use self::buffer::{Buffer, Overlay, merged};
 use self::control::WriterControl;
 use self::numbers::BatchNumbers;
+use self::reader::FjallReader;
 use self::reclaim::{Activity, Reclaimer};
 use self::throttle::Throttle;
 use self::view::FjallView;
@@ -65,7 +67,8 @@ use crate::common::{
 };
 use crate::row_cache::RowCache;
 use crate::{
-    Batch, DEFAULT_MEMORY_BYTES, Engine, EngineError, EngineStats, OnFailure, Row, View, key,
+    Batch, DEFAULT_MEMORY_BYTES, Engine, EngineError, EngineStats, OnFailure, Reader, Row, View,
+    key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.
@@ -344,6 +347,10 @@ impl Engine for FjallEngine {
         }
     }
 
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        Box::new(FjallReader::new(&self.shared, ranges))
+    }
+
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         Ok(Arc::new(FjallView::new(&self.shared, ordered(range))))
     }
@@ -440,7 +447,7 @@ fn stored(
     shared: &Shared,
     tree: &Snapshot,
     range: Range<Bytes>,
-) -> impl Iterator<Item = Result<Row, EngineError>> {
+) -> impl DoubleEndedIterator<Item = Result<Row, EngineError>> {
     let rows = (!range.is_empty()).then(|| tree.range(&shared.keyspace, range));
     rows.into_iter().flatten().map(|row| {
         let (key, value) = row.into_inner().map_err(|error| read_failed(shared, error))?;

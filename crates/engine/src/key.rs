@@ -15,7 +15,7 @@
 
 use std::ops::Range;
 
-use annulus_types::{GroupId, NamespaceId, ShardId, Token};
+use annulus_types::{GroupId, KeyRange, NamespaceId, ShardId, Token};
 use bytes::{BufMut, Bytes, BytesMut};
 
 const DATA: u8 = 1;
@@ -43,6 +43,14 @@ pub fn data(prefix: Prefix, namespace: NamespaceId, token: Token, key: &[u8]) ->
     out.put_u16(token.micro_slice());
     out.put_slice(key);
     out.freeze()
+}
+
+/// The data keys of one micro-slice whose user keys are in `range`.
+#[must_use]
+pub fn slice(prefix: Prefix, namespace: NamespaceId, slice: u16, range: &KeyRange) -> Range<Bytes> {
+    let bound = |key: &[u8]| data(prefix, namespace, Token::of_micro_slice(slice), key);
+    let end = range.end().map_or_else(|| successor_range(bound(b"").into()).end, |end| bound(end));
+    bound(range.start())..end
 }
 
 /// Length of the part of a data key before the user's key.

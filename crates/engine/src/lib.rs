@@ -79,6 +79,18 @@ pub trait View: Send + Sync + Debug {
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError>;
 }
 
+/// An iterator over the rows of a range.
+pub type Rows<'a> = Box<dyn Iterator<Item = Result<Row, EngineError>> + 'a>;
+
+/// Reads from one state between two batches (R3). All keys and ranges must lie within the ranges that were passed to
+/// [`Engine::reader`].
+pub trait Reader {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+
+    /// Iterates in ascending key order, or descending if `reverse`. Bypasses the row cache.
+    fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_>;
+}
+
 /// Cheap, approximate statistics for `status` and `/metrics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
@@ -133,6 +145,9 @@ pub trait Engine: Send + Sync + Debug {
 
     /// Returns up to `limit` rows of `range` in key order, all from the same state. See [`View::rows`].
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError>;
+
+    /// Opens `ranges` for a short read. Unlike a view, a reader may block writers until it is dropped.
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_>;
 
     /// Takes a snapshot view of `range` between two batches. A node holds at most two at once (E2). The engine is
     /// responsible for bounding their memory.

@@ -13,10 +13,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 
-use crate::common::{intersect, last_changes, ordered, read_within};
-use crate::{Batch, Engine, EngineError, EngineStats, Row, View};
+use crate::common::{directed, intersect, last_changes, ordered, read_within};
+use crate::{Batch, Engine, EngineError, EngineStats, Reader, Row, Rows, View};
 
 #[derive(Default)]
 pub struct MemoryEngine {
@@ -106,6 +106,10 @@ impl Engine for MemoryEngine {
         Ok(page(&self.state.read().rows, ordered(range), limit))
     }
 
+    fn reader(&self, _ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        Box::new(self.state.read())
+    }
+
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         let range = ordered(range);
         let rows = page(&self.state.read().rows, range.clone(), usize::MAX);
@@ -126,6 +130,17 @@ impl Engine for MemoryEngine {
 
     fn stats(&self) -> EngineStats {
         EngineStats { bytes: self.state.read().bytes as u64 }
+    }
+}
+
+impl Reader for RwLockReadGuard<'_, State> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        Ok(self.rows.get(key).cloned())
+    }
+
+    fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        let rows = directed(self.rows.range::<Bytes, _>(ordered(range)), reverse);
+        Box::new(rows.map(|(key, value)| Ok((key.clone(), value.clone()))))
     }
 }
 

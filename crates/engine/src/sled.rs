@@ -41,14 +41,14 @@ use std::time::Duration;
 use ::sled::{Config, Db, IVec, Tree};
 use annulus_runtime::{Disk, Open, RealDisk};
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use self::undo_log::{UndoLog, ViewMemory};
 use crate::common::{
-    APPLY, LastChanges, OPEN, READ, catch_open_panic, intersect, is_environment_error,
+    APPLY, LastChanges, OPEN, READ, catch_open_panic, directed, intersect, is_environment_error,
     last_changes, read_within,
 };
-use crate::{Batch, Engine, EngineError, EngineStats, Row, View};
+use crate::{Batch, Engine, EngineError, EngineStats, Reader, Row, Rows, View};
 
 /// How often sled's thread flushes, syncs and cleans. Without it sled never frees space.
 const FLUSH_INTERVAL_MS: u64 = 500;
@@ -238,6 +238,10 @@ impl Engine for SledEngine {
         self.shared.page(visible(range), limit).map_err(|error| EngineError::failed(READ, error))
     }
 
+    fn reader(&self, _ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        Box::new(SledReader { shared: &self.shared, _guard: self.shared.lock.read() })
+    }
+
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         let shared = Arc::clone(&self.shared);
         let number = shared.next_view.fetch_add(1, Ordering::Relaxed);
@@ -285,6 +289,22 @@ impl Engine for SledEngine {
     fn stats(&self) -> EngineStats {
         // If the directory cannot be listed, the next batch reports the error.
         EngineStats { bytes: self.shared.database.size_on_disk().unwrap_or(0) }
+    }
+}
+
+struct SledReader<'a> {
+    shared: &'a Shared,
+    _guard: RwLockReadGuard<'a, u64>,
+}
+
+impl Reader for SledReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.shared.value_of(key).map_err(|error| EngineError::failed(READ, error))
+    }
+
+    fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        let rows = directed(self.shared.tree.range(visible(range)), reverse);
+        Box::new(rows.map(|row| row.map(owned).map_err(|error| EngineError::failed(READ, error))))
     }
 }
 

@@ -7,6 +7,7 @@
 pub mod error;
 pub mod ids;
 pub mod limits;
+pub mod range;
 pub mod receipt;
 pub mod routes;
 pub mod session;
@@ -16,6 +17,7 @@ pub use error::{Error, ErrorKind, MayHaveApplied};
 pub use ids::{
     ClusterId, Epoch, GroupId, NamespaceId, NodeId, ReplicaId, Revision, ShardId, TableVersion,
 };
+pub use range::KeyRange;
 pub use receipt::{Consistency, Mode, Receipt, Role, ServedBy};
 pub use routes::{GroupRoute, MemberRole, MemberRoute, NodeInfo, RoutingTable, ShardRoute};
 pub use session::{BadSessionToken, SessionError, SessionToken};

@@ -37,6 +37,12 @@ pub const WRITER_IDLE: Duration = Duration::from_secs(10 * 60);
 pub const MAX_EXPIRIES_PER_ENTRY: usize = 1_000;
 /// The maximum TTL of a key: 100 years. The minimum is one millisecond.
 pub const MAX_TTL_MS: u64 = 36_525 * 24 * 60 * 60 * 1_000;
+/// The maximum number of micro-slices that one request of a scan merges.
+pub const SCAN_SLICES: u16 = 8;
+/// The size of a scan entry besides its key and value.
+pub const SCAN_ENTRY_OVERHEAD_BYTES: usize = 32;
+/// The maximum size of the entries that one request of a scan returns: enough for the largest entry.
+pub const SCAN_REPLY_BYTES: usize = KEY_BYTES + VALUE_BYTES + SCAN_ENTRY_OVERHEAD_BYTES;
 /// The maximum number of keys in a multi-get.
 pub const MULTI_GET_KEYS: usize = 1_000;
 /// A multi-get returns no further values once their total size reaches this limit.

@@ -59,6 +59,12 @@ impl Token {
         (u64::from(self.0) >> (32 - shards.ilog2())) as u32
     }
 
+    /// Returns the first token of a micro-slice.
+    #[must_use]
+    pub fn of_micro_slice(micro_slice: u16) -> Self {
+        Self(u32::from(micro_slice) << 22)
+    }
+
     /// Returns the token's upper ten bits (0 to 1,023), called its micro-slice.
     #[must_use]
     pub fn micro_slice(self) -> u16 {

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::deadline::working_limit;
+use crate::operation::scan_slices::SliceScan;
 use crate::operation::{self, BuildAnswer, Work};
 use crate::writers::OpId;
 
@@ -51,6 +52,7 @@ pub(super) fn deadline_for(now: Instant, timeout: Option<Duration>) -> Instant {
 /// A call that has passed validation.
 pub(super) enum Admitted {
     Read(Bytes),
+    Scan(Box<SliceScan>),
     Write(Write),
 }
 
@@ -95,6 +97,7 @@ pub(super) fn admit(
     let token = spec.effect.uses_log().then(|| call.token());
     Ok(match operation::validate(call, context.header.namespace)? {
         Work::Read(key) => Admitted::Read(key),
+        Work::Scan(scan) => Admitted::Scan(scan),
         Work::Propose { op, shard, answer } => {
             // Clients decide whether to retry from `spec.effect`, so a wrong value could apply a mutation twice.
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());

@@ -27,6 +27,20 @@ const MAX_CONCURRENT_FORWARDS: usize = 8;
 pub trait Forward: Send + Sync {
     /// Forwards a call and waits at most `limit` for the reply.
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// Collects one page of a scan from all shards, within `limit`.
+    fn scan(
+        &self,
+        request: v1::ScanRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::ScanReply, Error>>;
+
+    /// Counts keys in all shards, within `limit`.
+    fn count(
+        &self,
+        request: v1::CountRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::CountReply, Error>>;
 }
 
 /// Whether another node may be able to serve a call that this node rejected with `error`.
@@ -51,8 +65,10 @@ pub(super) async fn forward(
 ) -> Result<Answer, Error> {
     charge.add(0)?;
     let answer = serving.forward.forward(call, limit).await?;
-    if let Answer::Found(found) = &answer {
-        charge.add(found.value.len())?;
+    match &answer {
+        Answer::Found(found) => charge.add(found.value.len())?,
+        Answer::Scanned(read) => charge.add(read.size())?,
+        _ => {}
     }
     Ok(answer)
 }

@@ -99,7 +99,7 @@ impl Pipeline {
             failure: None,
             outbox: Arc::default(),
             writes: Slab::new(),
-            reads: Reads::new(Arc::clone(&service.readers), budget),
+            reads: Reads::new(service.clone(), budget),
             open_calls: 0,
             open_bytes: 0,
             answers: VecDeque::new(),
@@ -157,6 +157,10 @@ impl Pipeline {
                         Admitted::Read(key) => {
                             reads.extend([(open, key)]);
                             read_deadline = read_deadline.max(context.deadline);
+                            Ok(())
+                        }
+                        Admitted::Scan(scan) => {
+                            self.reads.start_scan(open, context.clone(), *scan);
                             Ok(())
                         }
                         Admitted::Write(write) => self.add_write(context, now, open, write, batch),
@@ -317,6 +321,7 @@ impl Stream for Pipeline {
 fn approximate_size(answer: &Answer) -> usize {
     let variable = match answer {
         Answer::Found(found) => found.value.len(),
+        Answer::Scanned(read) => read.size(),
         Answer::BatchWritten(written) => 9 * written.versions.len(),
         // An error may carry a routing table.
         Answer::Error(error) => prost::Message::encoded_len(error),

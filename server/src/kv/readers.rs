@@ -24,6 +24,8 @@ use super::budget::overloaded;
 
 /// The maximum number of threads for reads: enough to saturate a disk, and far below the runtime's limit.
 const MAX_RUNNING: usize = 64;
+/// The number of threads for scans, which need more CPU time than disk time.
+const MAX_RUNNING_SCANS: usize = 4;
 /// The maximum number of running and queued reads.
 const MAX_ADMITTED: usize = 4_096;
 /// A read takes one concurrency slot for each multiple of this size that it may return.
@@ -45,6 +47,10 @@ impl Readers {
             (reply_bytes / VALUE_BYTES).clamp(MIN_SLOTS, MAX_RUNNING),
             MAX_ADMITTED,
         )
+    }
+
+    pub(super) fn for_scans(blocking: Blocking) -> Self {
+        Self::bounded(blocking, MAX_RUNNING_SCANS, MAX_ADMITTED)
     }
 
     pub(super) fn bounded(blocking: Blocking, running: usize, admitted: usize) -> Self {

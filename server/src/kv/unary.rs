@@ -1,17 +1,20 @@
 //! Serves unary RPCs, and forwards them to the right node if the caller has no routing table.
 
+use std::time::Duration;
+
 use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::{standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::Error;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::admit::{self, Admitted, Context};
 use super::budget::{Charge, ReplyBudget, Unsent};
-use super::forward::{forward, forward_missing, should_forward};
+use super::forward::{Forward, forward, forward_missing, should_forward};
 use super::metrics::Timer;
 use super::multi::reply_within;
 use super::write::Routed;
@@ -44,7 +47,7 @@ impl KvService {
                 (local, _) => local,
             }
         };
-        // Only the value of a get counts against the memory budget, so a mutation is never rerun for lack of memory.
+        // Only the result of a read counts against the memory budget, so a mutation is never rerun for lack of memory.
         let result = charge.run(rpc.deadline, attempt).await.flatten();
         self.finish(&rpc, result, charge)
     }
@@ -73,6 +76,25 @@ impl KvService {
         self.finish(&rpc, result.map(|items| reply_within(items, request.max_reply_bytes)), charge)
     }
 
+    /// Serves a read across all shards, which `run` executes through the node's own client.
+    pub(super) async fn serve_range<R: KvRequest + Clone, T: prost::Message>(
+        &self,
+        request: Request<R>,
+        run: impl Fn(&dyn Forward, R, Duration) -> BoxFuture<'_, Result<T, Error>>,
+    ) -> Result<Response<T>, Status> {
+        let (rpc, request) = self.start(request);
+        let charge = rpc.budget.charge();
+        let attempt = || async {
+            let context = Context::new(request.header(), rpc.deadline)?;
+            admit::check(&context, op_of(&request).as_ref(), &request)?;
+            let serving = self.serving.get(&context.header)?;
+            let reply = run(&*serving.forward, request.clone(), context.remaining()).await?;
+            charge.add(reply.encoded_len()).map(|()| reply)
+        };
+        let result = charge.run(rpc.deadline, attempt).await.flatten();
+        self.finish(&rpc, result, charge)
+    }
+
     async fn execute(
         &self,
         context: &Context,
@@ -84,6 +106,9 @@ impl KvService {
         match admitted {
             Admitted::Read(key) => {
                 self.read_one(serving, context, key, charge).await.map(Answer::Found)
+            }
+            Admitted::Scan(scan) => {
+                self.read_slices(context, *scan, charge).await.map(Answer::Scanned)
             }
             Admitted::Write(write) => {
                 let Routed { group, body, pending } = serving.route(write)?;

@@ -9,7 +9,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use annulus_engine::{Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Row, View};
+use annulus_engine::{
+    Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, View,
+};
 use annulus_runtime::Random;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -141,6 +143,10 @@ impl Engine for EngineHandle {
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.rows.rows(range, limit)
+    }
+
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        self.rows.reader(ranges)
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {

@@ -7,7 +7,7 @@ use annulus_proto::calls::Pipelined;
 use annulus_proto::v1::kv_server::{Kv, KvServer};
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::{
-    GetReply, MultiGetReply, MultiGetRequest, PipelineAnswer, PipelineReply, PipelineRequest,
+    self, GetReply, MultiGetReply, MultiGetRequest, PipelineAnswer, PipelineReply, PipelineRequest,
 };
 use annulus_types::limits::CLIENT_WINDOW_BYTES;
 use anyhow::{Context as _, Result};
@@ -59,6 +59,14 @@ impl Kv for Echo {
             Ok(PipelineReply { answers: calls.map(|call| answer(call.id)).collect() })
         });
         Ok(Response::new(replies.boxed()))
+    }
+
+    async fn scan(&self, _: Request<v1::ScanRequest>) -> Reply<v1::ScanReply> {
+        Err(Status::unimplemented("Scan"))
+    }
+
+    async fn count(&self, _: Request<v1::CountRequest>) -> Reply<v1::CountReply> {
+        Err(Status::unimplemented("Count"))
     }
 
     async fn multi_get(&self, _: Request<MultiGetRequest>) -> Reply<MultiGetReply> {

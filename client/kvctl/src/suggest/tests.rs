@@ -54,8 +54,8 @@ fn typo_gets_the_nearest_command_or_option_as_a_suggestion() {
 #[test]
 fn redis_and_etcd_commands_get_their_kvctl_equivalent_as_a_suggestion() {
     for (line, part) in [
-        ("kvctl keys *", "cannot list"),
-        ("kvctl get --prefix foo", "kvctl get A B C"),
+        ("kvctl keys *", "kvctl scan"),
+        ("kvctl get --prefix foo", "kvctl scan --prefix P"),
         ("kvctl set foo bar EX 10", "--ttl 10s"),
         ("kvctl put greeting hello world", "quote a value"),
         ("kvctl put greeting", "standard input"),

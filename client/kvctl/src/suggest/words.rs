@@ -5,10 +5,8 @@ type Suggestions = &'static [(&'static [&'static str], &'static str)];
 
 /// Suggestions for unknown commands.
 pub(super) const COMMANDS: Suggestions = &[
-    (
-        &["keys", "scan", "ls", "list", "range", "count", "dbsize", "randomkey"],
-        "this version cannot list or count keys by name; `kvctl shards` shows the key count per shard",
-    ),
+    (&["keys", "list", "range", "randomkey"], "`kvctl scan --prefix P --keys-only` lists keys"),
+    (&["dbsize"], "`kvctl count` counts all keys"),
     (
         &["watch", "subscribe", "psubscribe", "publish", "monitor", "observe"],
         "this version cannot watch keys; `kvctl get K` reads the current value",
@@ -52,13 +50,10 @@ pub(super) const COMMANDS: Suggestions = &[
         "`kvctl status` shows the cluster's health, and `kvctl nodes` lists its nodes",
     ),
     (
-        &["snapshot", "save", "bgsave", "backup", "restore", "dump", "export", "import"],
-        "this version has no backups; `kvctl verify` compares the replicas",
+        &["snapshot", "save", "bgsave", "dump"],
+        "`kvctl backup DIR` takes a backup, and `kvctl export keys.jsonl` writes keys to a file",
     ),
-    (
-        &["flushall", "flushdb", "clear"],
-        "no command deletes all keys; `kvctl delete K` deletes one",
-    ),
+    (&["flushall", "flushdb", "clear"], "`kvctl delete --all` deletes all keys"),
     (&["auth", "user", "role", "acl"], "this version has no authentication"),
     (
         &["config"],
@@ -87,7 +82,7 @@ pub(super) const OPTIONS: Suggestions = &[
             "--order",
             "--sort-by",
         ],
-        "this version cannot list keys; `kvctl get A B C` reads keys by name",
+        "`kvctl scan --prefix P` lists keys, and `kvctl count --prefix P` counts them",
     ),
     (&["--rev"], "only the latest version of a key is stored"),
     (&["--prev-kv"], "read the previous value first with `kvctl get K`"),

@@ -349,6 +349,18 @@ impl Kv for Node {
         }
     }
 
+    async fn scan(&self, _: Request<v1::ScanRequest>) -> Answer<v1::ScanReply> {
+        Err(Status::unimplemented("Scan"))
+    }
+
+    async fn count(&self, _: Request<v1::CountRequest>) -> Answer<v1::CountReply> {
+        Err(Status::unimplemented("Count"))
+    }
+
+    async fn scan_slices(&self, _: Request<v1::ScanSlicesRequest>) -> Answer<v1::ScanSlicesReply> {
+        Err(Status::unimplemented("ScanSlices"))
+    }
+
     async fn multi_get(&self, request: Request<v1::MultiGetRequest>) -> Answer<v1::MultiGetReply> {
         let v1::MultiGetRequest { header, keys, .. } = request.into_inner();
         let view = self.view(header.as_ref()).map_err(|error| status_of(&error))?;

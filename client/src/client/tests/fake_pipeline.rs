@@ -50,6 +50,7 @@ async fn answered(
     let done = match call.call.expect("the call is set") {
         Message::Put(message) => served!(put, message, Written),
         Message::Get(message) => served!(get, message, Found),
+        Message::ScanSlices(message) => served!(scan_slices, message, Scanned),
         Message::Delete(message) => served!(delete, message, Written),
         Message::Cas(message) => served!(cas, message, Written),
         Message::Incr(message) => served!(incr, message, Counted),

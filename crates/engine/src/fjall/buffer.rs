@@ -124,26 +124,36 @@ pub(super) fn merged<E>(
     changes: impl Iterator<Item = (Bytes, Option<Bytes>)>,
     limit: usize,
 ) -> Result<Vec<Row>, E> {
+    merge(tree, changes, false).take(limit).collect()
+}
+
+/// Like [`merged`], but lazy. Both inputs are in descending order if `reverse` is set.
+pub(super) fn merge<E>(
+    tree: impl Iterator<Item = Result<Row, E>>,
+    changes: impl Iterator<Item = (Bytes, Option<Bytes>)>,
+    reverse: bool,
+) -> impl Iterator<Item = Result<Row, E>> {
     let (mut tree, mut changes) = (tree.peekable(), changes.peekable());
-    let mut rows = Vec::new();
-    while rows.len() < limit {
-        let order = match (tree.peek(), changes.peek()) {
-            (None, None) => break,
-            (None, Some(_)) => Ordering::Greater,
-            (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
-            (Some(Ok((key, _))), Some((changed, _))) => key.cmp(changed),
-        };
-        match order {
-            Ordering::Less => rows.extend(tree.next().transpose()?),
-            Ordering::Equal => drop(tree.next()),
-            Ordering::Greater => {
-                if let Some((key, Some(value))) = changes.next() {
-                    rows.push((key, value));
+    std::iter::from_fn(move || {
+        loop {
+            let order = match (tree.peek(), changes.peek()) {
+                (None, None) => return None,
+                (None, Some(_)) => Ordering::Greater,
+                (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
+                (Some(Ok((key, _))), Some((changed, _))) if reverse => changed.cmp(key),
+                (Some(Ok((key, _))), Some((changed, _))) => key.cmp(changed),
+            };
+            match order {
+                Ordering::Less => return tree.next(),
+                Ordering::Equal => drop(tree.next()),
+                Ordering::Greater => {
+                    if let Some((key, Some(value))) = changes.next() {
+                        return Some(Ok((key, value)));
+                    }
                 }
             }
         }
-    }
-    Ok(rows)
+    })
 }
 
 #[cfg(test)]

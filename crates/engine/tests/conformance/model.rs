@@ -116,6 +116,16 @@ impl Run {
                 let range = range(start, end);
                 let rows = self.fixture.engine.rows(range.clone(), *limit).expect("rows");
                 assert_eq!(rows, expected(&self.model, &range, *limit));
+                let reader = self.fixture.engine.reader(std::slice::from_ref(&range));
+                let mut all = expected(&self.model, &range, usize::MAX);
+                for reverse in [false, true] {
+                    let rows: Result<Vec<Row>, _> = reader.rows(range.clone(), reverse).collect();
+                    assert_eq!(rows.expect("reader"), all, "reverse: {reverse}");
+                    all.reverse();
+                }
+                for (key, value) in all {
+                    assert_eq!(reader.get(&key).expect("reader"), Some(value));
+                }
             }
             Step::TakeView(start, end) if self.views.len() < MAX_VIEWS => {
                 let range = range(start, end);

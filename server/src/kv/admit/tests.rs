@@ -16,7 +16,7 @@ fn write(request: impl Pipelined) -> Result<Write, Error> {
     let id = call.header().and_then(|header| header.op);
     match admit(&Context::new(call.header(), Instant::now())?, id.as_ref(), call)? {
         Admitted::Write(write) => Ok(write),
-        Admitted::Read(_) => panic!("not a write"),
+        Admitted::Read(_) | Admitted::Scan(_) => panic!("not a write"),
     }
 }
 

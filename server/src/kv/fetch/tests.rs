@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use annulus_engine::{Batch, Engine, EngineStats, MemoryEngine, Row, View};
+use annulus_engine::{Batch, Engine, EngineStats, MemoryEngine, Reader, Row, View};
 use annulus_raft::{ApplyContext, EntryId, Machine as _, Operation};
 use annulus_runtime::Blocking;
 use annulus_types::{Epoch, ErrorKind, GroupId, ReplicaId, ShardId, Token};
@@ -39,6 +39,9 @@ impl Engine for PartlyCached {
     }
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.0.rows(range, limit)
+    }
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        self.0.reader(ranges)
     }
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         self.0.view(range)

@@ -5,7 +5,7 @@
 //! queued again.
 //!
 //! A job that has to wait becomes a task. The stream is not polled while its client is not reading, and an unpolled job
-//! would keep its disk reader from every other client.
+//! would keep its disk reader from every other client. Each scan is a task too.
 
 use std::collections::VecDeque;
 use std::panic::resume_unwind;
@@ -19,13 +19,14 @@ use futures_util::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::kv::Serving;
 use crate::kv::admit::Context;
 use crate::kv::budget::{ReplyBudget, Reservation};
 use crate::kv::multi::{Part, ShardResult, plan, read_part};
 use crate::kv::read::ReadScope;
 use crate::kv::readers::Readers;
+use crate::kv::{KvService, Serving};
 use crate::operation::get;
+use crate::operation::scan_slices::SliceScan;
 
 const MAX_RUNNING: usize = 32;
 const MAX_JOB_BYTES: usize = 1024 * 1024;
@@ -44,15 +45,23 @@ struct Batch<T> {
 type JobOutput<T> = (Arc<Batch<T>>, Vec<ShardResult>, Option<Reservation>);
 
 pub(super) struct Reads<T> {
-    readers: Arc<Readers>,
+    service: KvService,
     budget: ReplyBudget,
+    scans: JoinSet<(Results<T>, Option<Reservation>)>,
+    waiting_scans: VecDeque<(T, Context, SliceScan)>,
     waiting: VecDeque<(Arc<Batch<T>>, Part)>,
     running: JoinSet<JobOutput<T>>,
 }
 
 impl<T: Copy + Send + Sync + 'static> Reads<T> {
-    pub(super) fn new(readers: Arc<Readers>, budget: ReplyBudget) -> Self {
-        Self { readers, budget, waiting: VecDeque::new(), running: JoinSet::new() }
+    pub(super) fn new(service: KvService, budget: ReplyBudget) -> Self {
+        let (scans, waiting_scans) = (JoinSet::new(), VecDeque::new());
+        let (running, waiting) = (JoinSet::new(), VecDeque::new());
+        Self { service, budget, scans, waiting_scans, waiting, running }
+    }
+
+    pub(super) fn start_scan(&mut self, call: T, context: Context, scan: SliceScan) {
+        self.waiting_scans.push_back((call, context, scan));
     }
 
     /// Queues reads that share a header and deadline. Returns the ones that are rejected immediately.
@@ -71,13 +80,37 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         rejected.collect()
     }
 
-    /// Polls for the results of the next job and their memory reservation. `Ready(None)` if no reads are in progress.
+    /// Polls for the results of the next job and their memory reservation. `Ready(None)` if no gets are in progress.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
+        if let Poll::Ready(Some(output)) = self.poll_scan(cx) {
+            return Poll::Ready(Some(output));
+        }
         let output = ready!(self.poll_job(cx));
         Poll::Ready(output.map(|(batch, shards, held)| (self.results(&batch, shards), held)))
+    }
+
+    fn poll_scan(
+        &mut self,
+        cx: &mut task::Context<'_>,
+    ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
+        while self.scans.len() < MAX_RUNNING
+            && let Some((call, context, scan)) = self.waiting_scans.pop_front()
+        {
+            let (service, budget) = (self.service.clone(), self.budget.clone());
+            self.scans.spawn(async move {
+                let charge = budget.charge();
+                let attempt = || service.read_slices(&context, scan.clone(), &charge);
+                let read = charge.run(context.deadline, attempt).await.flatten();
+                (vec![(call, read.map(Answer::Scanned))], charge.finish())
+            });
+        }
+        Poll::Ready(match ready!(self.scans.poll_join_next(cx)) {
+            Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
+            joined => joined.and_then(Result::ok),
+        })
     }
 
     fn poll_job(&mut self, cx: &mut task::Context<'_>) -> Poll<Option<JobOutput<T>>> {
@@ -95,7 +128,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                 return if self.running.is_empty() { Poll::Ready(None) } else { Poll::Pending };
             };
             let mut job =
-                Box::pin(read(Arc::clone(&self.readers), self.budget.clone(), batch, part));
+                Box::pin(read(Arc::clone(&self.service.readers), self.budget.clone(), batch, part));
             if let Some(output) = job.as_mut().now_or_never() {
                 return Poll::Ready(Some(output));
             }

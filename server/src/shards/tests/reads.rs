@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use annulus_engine::{EngineStats, View};
+use annulus_engine::{EngineStats, Reader, View};
 
 use super::*;
 
@@ -96,6 +96,9 @@ impl Engine for RacingEngine {
     }
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.engine.rows(range, limit)
+    }
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        self.engine.reader(ranges)
     }
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
         self.engine.view(range)

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use annulus_engine::{Batch, Engine, EngineError, EngineStats, MemoryEngine, Row, View};
+use annulus_engine::{Batch, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, View};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -68,6 +68,10 @@ impl Engine for ProcessEngine {
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.live_engine("read rows")?.rows(range, limit)
+    }
+
+    fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
+        self.rows.reader(ranges)
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {

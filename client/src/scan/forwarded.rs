@@ -1,0 +1,63 @@
+//! Runs scans and counts for callers without a routing table. Used by nodes.
+
+use std::time::Duration;
+
+use annulus_proto::convert::{range_of, shared_header_of};
+use annulus_proto::v1;
+
+use super::{Count, Scan, Source};
+use crate::client::Client;
+use crate::error::Error;
+use crate::session::Session;
+
+impl Client {
+    /// Reads one page for another caller. `deadline` applies to each request. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_scan(
+        &self,
+        request: v1::ScanRequest,
+        deadline: Duration,
+    ) -> Result<v1::ScanReply, Error> {
+        let v1::ScanRequest { reverse, unordered, keys_only, delimiter, page_token, .. } = request;
+        let source = self.source_for(request.header, request.range, deadline)?;
+        let limit = if request.limit == 0 { u64::MAX } else { request.limit.into() };
+        let scan = Scan { source, reverse, unordered, keys_only, delimiter, limit, page_token };
+        let (entries, token, receipts) = scan.start().await?.next_page().await?;
+        let receipts = receipts.iter().map(Into::into).collect();
+        Ok(v1::ScanReply { entries, next_page_token: token.unwrap_or_default(), receipts })
+    }
+
+    /// Counts keys for another caller. `deadline` applies to each request. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_count(
+        &self,
+        request: v1::CountRequest,
+        deadline: Duration,
+    ) -> Result<v1::CountReply, Error> {
+        let source = self.source_for(request.header, request.range, deadline)?;
+        let counted = Count { source }.await?;
+        let receipts = counted.receipts.iter().map(Into::into).collect();
+        Ok(v1::CountReply { count: counted.count, receipts })
+    }
+
+    fn source_for(
+        &self,
+        header: Option<v1::RequestHeader>,
+        range: Option<v1::KeyRange>,
+        deadline: Duration,
+    ) -> Result<Source, Error> {
+        let header = shared_header_of(header.as_ref())?;
+        let client = match header.session {
+            Some(token) => Session::from_token(self, &token.encode())?.client,
+            None => self.clone(),
+        };
+        let (consistency, strict) = (header.consistency, header.strict);
+        Ok(Source {
+            client,
+            range: range_of(range)?,
+            consistency,
+            strict,
+            deadline: Some(deadline),
+        })
+    }
+}

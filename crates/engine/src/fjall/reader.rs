@@ -1,0 +1,47 @@
+//! Short reads of several ranges from one state: a tree snapshot plus a copy of the buffered changes in those ranges.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use ::fjall::Snapshot;
+use bytes::Bytes;
+
+use super::buffer::merge;
+use super::writer::Shared;
+use super::{stored, value_of};
+use crate::common::{LastChanges, directed, ordered};
+use crate::{EngineError, Reader, Rows};
+
+pub(super) struct FjallReader<'a> {
+    shared: &'a Shared,
+    tree: Arc<Snapshot>,
+    changes: LastChanges,
+}
+
+impl<'a> FjallReader<'a> {
+    pub(super) fn new(shared: &'a Shared, ranges: &[Range<Bytes>]) -> Self {
+        let latest = shared.latest.read();
+        let overlay = |range: &Range<Bytes>| {
+            latest.buffer.overlay(&ordered(range.clone()), usize::MAX).changes
+        };
+        let changes = ranges.iter().flat_map(overlay).collect();
+        Self { shared, tree: Arc::clone(&latest.tree), changes }
+    }
+}
+
+impl Reader for FjallReader<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        match self.changes.get(key) {
+            Some(value) => Ok(value.clone()),
+            None => value_of(self.shared, &self.tree, key),
+        }
+    }
+
+    fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        let range = ordered(range);
+        let changes = self.changes.range::<Bytes, _>(range.clone());
+        let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
+        let stored = stored(self.shared, &self.tree, range);
+        Box::new(merge(directed(stored, reverse), directed(changes, reverse), reverse))
+    }
+}

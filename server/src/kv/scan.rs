@@ -1,0 +1,60 @@
+//! Executes `ScanSlices`, the part of a scan that reads one shard.
+//!
+//! A read of no keys first proves that the replica is fresh enough for the request's mode. A replica's state only moves
+//! forward, so the proof also covers the rows that are read afterwards. The receipt describes that later state (R3),
+//! and its staleness bound includes the time of the scan (R4).
+
+use std::sync::Arc;
+
+use annulus_proto::v1;
+use annulus_types::{Consistency, Error, Receipt};
+use tokio::sync::Mutex;
+
+use super::admit::Context;
+use super::budget::Charge;
+use super::fetch::ShardKeys;
+use super::read::{GroupRead, MissingResult, ReadScope};
+use super::{KvService, freshness};
+use crate::operation::scan_slices::SliceScan;
+use crate::shards::Scanned;
+use crate::weaken::Weakened;
+
+impl KvService {
+    pub(super) async fn read_slices(
+        &self,
+        context: &Context,
+        scan: SliceScan,
+        charge: &Charge<'_>,
+    ) -> Result<v1::ScanSlicesReply, Error> {
+        let serving = self.serving.get(&context.header)?;
+        let (shard, group) = serving.locate(scan.token)?;
+        let started = serving.env.clock.boot();
+        let room = &Mutex::new(0);
+        let scope = ReadScope { readers: &self.readers, serving, context, room, charge };
+        let no_keys = Arc::new(ShardKeys::new(Arc::clone(&shard), Vec::new(), &context.header));
+        let proven = GroupRead { scope, group: Arc::clone(&group) }.run(&[no_keys]).await.pop();
+        let proven =
+            proven.ok_or_else(|| serving.internal_error("scan failed", &MissingResult))??;
+
+        let shards = Arc::clone(&serving.shards);
+        let job = move || shards.scan(&shard, &scan);
+        let scanned = self.scanners.run(context.deadline, 0, job).await?.map_err(|error| {
+            group.distrust(&error.to_string());
+            serving.internal_error("scan failed", &error)
+        })?;
+        let Scanned { head, shard_time_ms, reply } =
+            scanned.ok_or_else(|| serving.stale_route())?;
+        charge.add(reply.size())?;
+
+        let staleness_bound_us =
+            proven.receipt.staleness_bound_us.map(|age_us| age_us + group.age_us(started));
+        if let Consistency::Bounded(limit) = context.header.consistency {
+            let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+            freshness::bounded(limit_us, staleness_bound_us, Weakened::default())?;
+        }
+        let (epoch, revision) = (head.epoch, head.revision);
+        let receipt =
+            Receipt { epoch, revision, staleness_bound_us, shard_time_ms, ..proven.receipt };
+        Ok(v1::ScanSlicesReply { receipt: Some((&receipt).into()), ..reply })
+    }
+}
