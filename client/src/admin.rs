@@ -184,6 +184,25 @@ impl Admin {
         self.call(Access::Read, message, rpc!(explain)).await
     }
 
+    /// Returns the cluster's state machine version, the versions that its nodes support, and the groups that lag behind.
+    ///
+    /// # Errors
+    /// `Unimplemented` if all reachable nodes run a release without this call.
+    pub async fn upgrade_status(&self) -> Result<v1::UpgradeStatus, Error> {
+        let message = v1::GetUpgradeRequest::default();
+        self.call(Access::Read, message, rpc!(get_upgrade)).await
+    }
+
+    /// Irreversibly upgrades the cluster to the newest state machine version, after which older releases cannot run in
+    /// it. Returns before the groups have followed. Always safe to retry.
+    ///
+    /// # Errors
+    /// `BadRequest` if a node runs an older release or does not respond.
+    pub async fn finish_upgrade(&self) -> Result<v1::UpgradeStatus, Error> {
+        let message = v1::FinishUpgradeRequest::default();
+        self.call(Access::Write, message, rpc!(finish_upgrade)).await
+    }
+
     /// Checks that a group's voters hold the same data, by comparing digests taken at one log entry.
     ///
     /// Each voter reads all of the group's data and changes nothing. If a voter does not respond, the call takes the

@@ -41,6 +41,7 @@ macro_rules! awaitable {
     )*};
 }
 
+mod advance;
 mod batch;
 mod forwarded;
 mod incr;
@@ -135,8 +136,12 @@ impl<'a, C: Call> Prepared<'a, C> {
                     batch.kinds.iter().map(|kind| if *kind == put { version } else { 0 });
                 Answer::BatchWritten(v1::BatchReply { receipt, versions: versions.collect() })
             }
+            Message::Purge(_) => {
+                Answer::Purged(v1::PurgeReply { receipt, deleted: status.value?.try_into().ok()? })
+            }
             Message::Get(_)
             | Message::ScanSlices(_)
+            | Message::Advance(_)
             | Message::OpenWriter(_)
             | Message::CloseWriter(_)
             | Message::OpStatus(_) => return None,

@@ -296,7 +296,7 @@ impl Client {
             return Err(Error::bad_request("endpoints", "at least one endpoint is required"));
         };
         let limits = Limits::new(INIT_DEADLINE, INIT_DEADLINE).patient();
-        let request = v1::InitRequest { shards, lanes, replication };
+        let request = v1::InitRequest { shards, lanes, replication, max_machine_version: 0 };
         let asked =
             inner.channels.call(Destination::unchecked(&addr), 0, limits, |channel, limit| {
                 send_init(channel, request, limit)

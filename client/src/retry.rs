@@ -106,6 +106,11 @@ impl Failure {
         }
     }
 
+    /// Whether the node does not have the call, and therefore did not execute it.
+    pub(crate) fn is_unimplemented(&self) -> bool {
+        matches!(self, Self::NoReply(error) | Self::Reported(error) if error.kind == ErrorKind::Unimplemented)
+    }
+
     /// Reclassifies the failure for a read-only request, whose outcome is never unknown.
     pub(crate) fn for_read(self) -> Self {
         match self {

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_peers::MAX_MACHINE_VERSION;
 use annulus_proto::convert::{cluster_bytes, cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -117,6 +118,8 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         incarnation: node.data_dir.lock().identity().incarnation,
     };
     let mut nodes = BTreeMap::from([(node.info.id.0, own)]);
+    let newest = u32::from(MAX_MACHINE_VERSION);
+    let mut machine_version = or(request.max_machine_version, newest).min(newest);
     for addr in &node.options.join {
         if *addr == node.info.peer_addr {
             continue;
@@ -129,6 +132,8 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         let Some(info) = reply.info else {
             return Err(Error::not_ready("a node in the join list did not report its id"));
         };
+        // Older releases report 0, so a cluster that includes one starts at version 1.
+        machine_version = machine_version.min(reply.machine_version);
         let id = info.id;
         let planned = v1::PlannedNode { info: Some(info), incarnation: reply.incarnation };
         let duplicate = nodes
@@ -146,6 +151,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         lanes: or(request.lanes, 4),
         replication: or(request.replication, 3),
         nodes: nodes.into_values().collect(),
+        machine_version,
     };
     // Validate the settings first: a persisted plan with invalid settings could never finish.
     table_of(&plan).map_err(|error| Error::bad_request("settings", error.to_string()))?;

@@ -1,4 +1,6 @@
-//! Generic access to the header of `Admin` requests.
+//! Generic access to the header of `Admin` requests, and the check that precedes `Admin.FinishUpgrade`.
+
+use annulus_types::Error;
 
 use crate::v1;
 
@@ -31,7 +33,9 @@ admin_requests!(
     ChangeSettingsRequest,
     ExplainRequest,
     ExportManagerRequest,
+    FinishUpgradeRequest,
     GetSettingsRequest,
+    GetUpgradeRequest,
     ListMovesRequest,
     MoveLeaderRequest,
     OverviewRequest,
@@ -39,3 +43,27 @@ admin_requests!(
     PlanRebalanceRequest,
     VerifyRequest,
 );
+
+impl v1::UpgradeStatus {
+    /// Checks that every node is known to support the newest version.
+    ///
+    /// # Errors
+    /// `BadRequest`, which names each node that is too old or silent.
+    pub fn check_nodes(&self) -> Result<(), Error> {
+        let obstacle = |&v1::NodeVersion { node, supported_version }: &v1::NodeVersion| {
+            match supported_version {
+                Some(version) if version >= self.newest_version => None,
+                Some(_) => Some(format!("node {node} runs an older release (upgrade it)")),
+                None => Some(format!("node {node} does not respond (start or remove it)")),
+            }
+        };
+        let obstacles: Vec<String> = self.nodes.iter().filter_map(obstacle).collect();
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        let (version, obstacles) = (self.newest_version, obstacles.join(", "));
+        let message =
+            format!("every node must support state machine version {version}, but {obstacles}");
+        Err(Error::bad_request("upgrade", message))
+    }
+}

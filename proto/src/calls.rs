@@ -37,6 +37,10 @@ macro_rules! for_each_call {
                 { Mutation, Leader, 1, key }
             batch(BatchRequest) -> BatchReply, Batch -> BatchWritten
                 { Mutation, Leader, 1, keys, guard_keys }
+            purge(PurgeRequest) -> PurgeReply, Purge -> Purged
+                { Mutation, Leader, 3, keys }
+            advance(AdvanceRequest) -> AdvanceReply, Advance -> Advanced
+                { Control, Leader, 3, token }
             open_writer(OpenWriterRequest) -> OpenWriterReply, OpenWriter -> WriterOpened
                 { Control, Leader, 1, token }
             close_writer(CloseWriterRequest) -> CloseWriterReply, CloseWriter -> WriterClosed
@@ -285,6 +289,8 @@ impl Answer {
             Self::Scanned(reply) => reply.receipt.as_ref(),
             Self::Counted(reply) => reply.receipt.as_ref(),
             Self::BatchWritten(reply) => reply.receipt.as_ref(),
+            Self::Purged(reply) => reply.receipt.as_ref(),
+            Self::Advanced(reply) => reply.receipt.as_ref(),
             Self::WriterOpened(reply) => reply.receipt.as_ref(),
             Self::WriterClosed(reply) => reply.receipt.as_ref(),
             Self::OpStatus(reply) => reply.receipt.as_ref(),

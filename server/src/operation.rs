@@ -13,6 +13,7 @@
 //! - A retried mutation is recognized by its bytes (W3), so every version must encode a request identically.
 //! - An operation without a key carries a token, which identifies the shard even after a split.
 
+mod advance;
 mod batch;
 mod cas;
 mod close_writer;
@@ -25,6 +26,7 @@ mod incr;
 pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
+mod purge;
 mod put;
 pub(crate) mod scan_slices;
 
@@ -32,7 +34,7 @@ use annulus_proto::calls::Pipelined;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::{Error, NamespaceId, ShardId, Token};
+use annulus_types::{Error, NamespaceId, ShardId, Token, token_of};
 use bytes::{Buf as _, Bytes, BytesMut};
 
 pub use self::batch::{Guard, Item};
@@ -60,6 +62,8 @@ pub(crate) enum Scope<'a> {
 pub(crate) trait Operation: Sized {
     /// Whether `apply` needs the key's current value parsed as a number. Otherwise only the key's metadata is loaded.
     const READS_NUMBER: bool = false;
+    /// The first state machine version that has the operation. Its row in the table of calls has the same number.
+    const MIN_VERSION: u16 = 1;
 
     fn scope(&self) -> Scope<'_>;
 
@@ -92,6 +96,10 @@ macro_rules! operations {
         impl Op {
             pub(crate) fn reads_number(&self) -> bool {
                 match self { $(Self::$name(_) => $name::READS_NUMBER),+ }
+            }
+
+            pub(crate) fn min_version(&self) -> u16 {
+                match self { $(Self::$name(_) => $name::MIN_VERSION),+ }
             }
 
             pub(crate) fn scope(&self) -> Scope<'_> {
@@ -127,13 +135,15 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 12 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 14 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
     cas::Cas: KIND | KIND_WITH_TTL,
     incr::Incr: KIND,
     batch::Batch: KIND,
+    purge::Purge: KIND,
+    advance::Advance: KIND,
     open_writer::OpenWriter: KIND,
     close_writer::CloseWriter: KIND,
     op_status::OpStatus: KIND,
@@ -160,6 +170,12 @@ impl Op {
     /// Whether the operation changes keys, and can therefore have an operation id.
     pub(crate) fn is_mutation(&self) -> bool {
         matches!(self.scope(), Scope::Key(..) | Scope::Keys(..))
+    }
+
+    /// The key hashes of a purge, whose keys need not share a routing key. Empty for all other operations.
+    pub(crate) fn scattered_tokens(&self) -> Vec<Token> {
+        let Self::Purge(purge) = self else { return Vec::new() };
+        purge.keys.iter().map(|key| token_of(key)).collect()
     }
 
     /// Upper bound on how many keys with a TTL and writers this operation creates, all of which must expire later.

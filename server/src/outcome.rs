@@ -9,7 +9,7 @@
 //!             4 u8: unknown writer
 //!             5 u8: the operation id is outside the writer's window
 //!             6 u8: the writer table is full
-//!             7 u8: incremented | number i64 | point
+//!             7 u8: incremented or purged | number i64 | point
 //!             8 u8: out of bounds | number i64 | point
 //!             9 u8: the value is not a number | point
 //!             10 u8: status | point | status
@@ -55,7 +55,7 @@ pub enum MutationStatus {
         version: Revision,
         /// The shard's revision after the mutation.
         revision: Revision,
-        /// The sum, if the mutation was an increment.
+        /// The sum of an increment, or the number of keys that a purge deleted.
         number: Option<i64>,
     },
     /// The mutation's condition failed, and nothing changed.
@@ -96,11 +96,11 @@ pub enum Outcome {
     OutsideWindow,
     /// The shard cannot hold more writers (client sessions).
     WritersFull,
-    /// An increment succeeded.
+    /// An increment or a purge succeeded.
     Counted {
-        /// The sum.
+        /// The sum, or the number of purged keys.
         number: i64,
-        /// The shard's state after the increment. Its revision is also the key's new version.
+        /// The shard's state afterwards. For an increment, its revision is also the key's new version.
         at: Point,
     },
     /// The sum would be out of bounds or overflow an `i64`.

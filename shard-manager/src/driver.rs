@@ -37,7 +37,14 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Driver {
     manager: Arc<Manager>,
     /// The initial state of a new or rebuilt manager, if this node received it.
-    first: Option<v1::ManagerState>,
+    first: Option<Bootstrap>,
+}
+
+/// The starting point of a new or rebuilt manager.
+pub struct Bootstrap {
+    pub state: v1::ManagerState,
+    /// The state machine version to start with. All nodes in `state` support it.
+    pub machine_version: u16,
 }
 
 /// The proposals and node commands that one iteration of the loop must carry out.
@@ -57,7 +64,7 @@ impl Driver {
         host: Arc<Host>,
         group: Arc<Group>,
         machine: Arc<ManagerMachine>,
-        first: Option<v1::ManagerState>,
+        first: Option<Bootstrap>,
     ) -> Self {
         Self { manager: Arc::new(Manager::new(env, host, group, machine)), first }
     }
@@ -98,7 +105,12 @@ impl Driver {
 
     async fn bootstrap(&self) {
         let Some(first) = &self.first else { return };
-        match self.manager.propose(Command::Bootstrap(first.clone())).await {
+        let bootstrapped = async {
+            // Upgrade first: once the cluster exists, nothing would retry an upgrade that a crash interrupted.
+            self.manager.group.upgrade_version(first.machine_version, || Ok(())).await?;
+            self.manager.propose(Command::Bootstrap(first.state.clone())).await
+        };
+        match bootstrapped.await {
             Ok(_) => tracing::info!("cluster bootstrapped"),
             Err(error) => tracing::info!(%error, "cluster bootstrap failed; will retry"),
         }

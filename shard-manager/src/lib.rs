@@ -31,9 +31,10 @@ pub mod schedule;
 pub mod state;
 #[cfg(test)]
 mod testing;
+mod upgrade;
 pub mod voters;
 
-pub use driver::Driver;
+pub use driver::{Bootstrap, Driver};
 pub use machine::ManagerMachine;
 pub use manager::Manager;
 pub use plan::{PlanError, table_of};

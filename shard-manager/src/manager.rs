@@ -185,9 +185,7 @@ impl Manager {
                 let (mut leader_state, now) = self.leader_state(term)?;
                 leader_state.observations.record_heartbeat(request, now.mono_ms);
                 reply.admitted = true;
-                let is_known = leader_state.observations.machine_version(&state, now.mono_ms)
-                    >= machine_version;
-                reply.machine_version = if is_known { machine_version.into() } else { 0 };
+                reply.machine_version = machine_version.into();
             }
             Admission::Refused { reason, dead } => {
                 tracing::info!(node = info.id, %reason, dead, "node admission rejected");
@@ -201,37 +199,6 @@ impl Manager {
             }
         }
         Ok(reply)
-    }
-
-    /// The highest state machine version that all admitted nodes support.
-    fn known_version(&self, term: u64) -> Result<u16, Error> {
-        let state = self.state()?;
-        let (leader_state, now) = self.leader_state(term)?;
-        Ok(leader_state.observations.machine_version(&state, now.mono_ms))
-    }
-
-    /// Upgrades the manager's group to the highest state machine version that is configured and that all admitted nodes
-    /// support. The other groups follow (W8). Nodes without that version are rejected from then on.
-    pub(crate) async fn upgrade_version(self: &Arc<Self>, term: u64) {
-        let goal = self.host.options().machine_goal;
-        let Ok(version) = self.known_version(term).map(|known| known.min(goal)) else { return };
-        if version <= self.group.machine_version() {
-            return;
-        }
-        let manager = Arc::clone(self);
-        let is_still_supported = move || {
-            if manager.known_version(term)? >= version {
-                return Ok(());
-            }
-            let reason = "a node no longer reports support for the new version".to_owned();
-            Err(Error::not_ready(reason))
-        };
-        match self.group.upgrade_version(version, is_still_supported).await {
-            Ok(()) => tracing::info!(version, "upgrading the cluster's state machine version"),
-            Err(error) => {
-                tracing::info!(version, %error, "version upgrade of the manager's group failed; will retry")
-            }
-        }
     }
 
     /// The table to send to one node. It omits that node's lost replicas, which must not be recreated under their old

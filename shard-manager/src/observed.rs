@@ -182,20 +182,20 @@ impl ObservedState {
         latest.is_some_and(|latest| Some(latest.incarnation) == known)
     }
 
+    /// The highest state machine version that the node supports, or `None` without a fresh heartbeat.
+    #[must_use]
+    pub fn supported_version(&self, node: &v1::NodeRecord, now_ms: u64) -> Option<u16> {
+        let is_fresh = self.heartbeat_age_ms(node, now_ms)? < REPORT_TTL_MS;
+        self.nodes.get(&id_of(node)).filter(|_| is_fresh).map(|latest| latest.machine_version)
+    }
+
     /// The highest state machine version that all admitted nodes support (W8). A silent node may restart with an older
     /// release, so it counts as supporting only the oldest version.
     #[must_use]
     pub fn machine_version(&self, state: &v1::ManagerState, now_ms: u64) -> u16 {
         let admitted = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
-        let versions = admitted.map(|node| {
-            let latest = self.nodes.get(&id_of(node));
-            let latest = latest.filter(|latest| {
-                latest.incarnation == node.incarnation
-                    && now_ms.saturating_sub(latest.at_ms) < REPORT_TTL_MS
-            });
-            latest.map_or(MIN_MACHINE_VERSION, |latest| latest.machine_version)
-        });
-        versions.min().unwrap_or(MIN_MACHINE_VERSION)
+        let lowest = admitted.map(|node| self.supported_version(node, now_ms)).min();
+        lowest.flatten().unwrap_or(MIN_MACHINE_VERSION)
     }
 
     /// A replica's latest report, if it is fresh.

@@ -45,7 +45,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Manager {
     /// Reads the state linearizably.
-    async fn read(&self) -> Result<(u64, Arc<v1::ManagerState>), Error> {
+    pub(crate) async fn read(&self) -> Result<(u64, Arc<v1::ManagerState>), Error> {
         let term = self.leading()?;
         self.group.read_grant(false, READ_TIMEOUT).await?;
         Ok((term, self.state()?))

@@ -113,6 +113,7 @@ mod tests {
             lanes: 4,
             replication: 3,
             nodes: (1..=nodes).map(node).collect(),
+            machine_version: 0,
         }
     }
 

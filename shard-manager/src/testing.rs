@@ -28,6 +28,7 @@ pub fn plan_of(nodes: u32) -> v1::Plan {
         lanes: 4,
         replication: 3,
         nodes: (1..=nodes).map(node).collect(),
+        machine_version: 0,
     }
 }
 

@@ -480,7 +480,10 @@ impl Action {
             }
             Self::Restore(_) => Properties { mutates: true, ..bulk("run it again with --force") },
             Self::Export(_) | Self::Backup(_) => bulk("check `kvctl status`"),
-            Self::Upgrade(_) => read_only,
+            Self::Upgrade(args) => Properties {
+                is_bounded: args.consent().is_none(),
+                ..admin(args.consent(), "check `kvctl upgrade status`")
+            },
             Self::Incr(_) => Properties { has_value: true, ..key_write },
             Self::Batch(args) => Properties {
                 check_hint: "read the keys",

@@ -172,6 +172,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::ShardHalted { .. } => "check the log of the node that responded",
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
+        ErrorKind::BadRequest { field, .. } if field == "upgrade" => "check `kvctl upgrade status`",
         ErrorKind::BadRequest { .. } => "fix the command (see --help)",
         ErrorKind::WrongCluster { .. } => "use endpoints from a single cluster",
         ErrorKind::UnsupportedVersion => "use a kvctl version that matches the cluster",
@@ -179,7 +180,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
             "check the endpoints, or try again with a longer --timeout"
         }
         ErrorKind::Unauthenticated | ErrorKind::Forbidden => "contact the cluster's administrator",
-        ErrorKind::Unimplemented => "upgrade the cluster",
+        ErrorKind::Unimplemented => "check `kvctl upgrade status`",
         ErrorKind::Internal { .. } => "search the node logs for the id of this error",
     };
     match error.retry_after_ms {

@@ -2,8 +2,9 @@
 //!
 //! Any node can forward a call to the manager's leader, so the loop rotates through the known addresses and follows
 //! redirects. These calls have no operation id, so a change is retried only while no attempt can have been applied
-//! (W3).
+//! (W3). A node of an older release may lack the call, which then goes to the next node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -29,6 +30,7 @@ impl Client {
         let mut retry = Retry::new(access, false);
         let mut turn = 0;
         let mut redirect = None;
+        let mut ruled_out = BTreeSet::new();
         let mut work = access.attempt_limit(span);
         while let Some(left) = deadline.left() {
             let addr = redirect.take().unwrap_or_else(|| inner.source(turn));
@@ -42,6 +44,14 @@ impl Client {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
+            if failure.is_unimplemented() || matches!(failure, Failure::Unreachable(_)) {
+                ruled_out.insert(addr.clone());
+            }
+            if failure.is_unimplemented() && !retry.in_doubt() {
+                let next = inner.sources().into_iter().find(|addr| !ruled_out.contains(addr));
+                redirect = Some(next.ok_or_else(|| Error::refused(ErrorKind::Unimplemented))?);
+                continue;
+            }
             // Allow the next attempt twice as long, because forwarding to the manager over a slow link may need it.
             work = work.max(left.saturating_sub(deadline.left().unwrap_or_default()) * 2);
             redirect = inner.redirect_addr(&failure, &addr);

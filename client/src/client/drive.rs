@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_types::{Error, ErrorKind, TableVersion, Token};
@@ -100,6 +101,7 @@ impl Inner {
                     match self.send_attempt(call, op, &target, limit, attempts).await {
                         Ok(output) => return Ok(output),
                         Err(failure) => {
+                            let failure = refuse_if_too_old(failure, &call.message);
                             let (failure, repaired) =
                                 self.update_routes(&target, state.selector, failure, limit.work);
                             let repaired =
@@ -366,6 +368,15 @@ impl Inner {
             other => other,
         }
     }
+}
+
+/// Turns gRPC's own rejection of a newer call into a final error. It comes from a node of an older release, and the
+/// cluster cannot have the call's state machine version while that node serves it.
+fn refuse_if_too_old(failure: Failure, call: &impl KvRequest) -> Failure {
+    if failure.is_unimplemented() && call.spec().min_machine_version > 1 {
+        return Failure::Reported(Error::refused(ErrorKind::Unimplemented));
+    }
+    failure
 }
 
 /// Whether to try the next replica without a backoff, because this one is too stale or cannot prove its freshness.

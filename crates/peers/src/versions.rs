@@ -14,6 +14,7 @@
 //! | --- | --- |
 //! | 1 | the rules of the first release |
 //! | 2 | the manager does not admit a node that lacks support for the entry's version |
+//! | 3 | the `Purge` and `Advance` operations |
 //!
 //! A node that advertises nothing runs the first release, which has version 1 and no features.
 
@@ -23,9 +24,10 @@ use annulus_proto::v1;
 
 /// The oldest state machine version that this release can apply.
 pub const MIN_MACHINE_VERSION: u16 = 1;
-/// The newest state machine version that this release can apply. Must be below 2^12.
-pub const MAX_MACHINE_VERSION: u16 = 2;
-/// A cluster upgrades to this version automatically once all its nodes support it. Higher versions require an operator.
+/// The newest state machine version that this release can apply. Must be below 2^12. New clusters start with it.
+pub const MAX_MACHINE_VERSION: u16 = 3;
+/// An existing cluster upgrades to this version automatically once all its nodes support it. Higher versions require
+/// `kvctl upgrade finish`.
 pub const DEFAULT_MACHINE_VERSION: u16 = 1;
 /// Peer feature: the peer port serves `Kv`, `Routes` and `Admin` to other nodes.
 pub const PEER_FORWARDING: u64 = 1 << 0;

@@ -15,8 +15,10 @@
 //! An upgrade with an unknown outcome is safe to retry.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, GroupId};
 use openraft::errors::{ClientWriteError, RaftError};
@@ -95,12 +97,22 @@ impl Group {
 }
 
 impl Host {
+    /// The cluster's state machine version, which all groups have or are about to get. It comes from the manager or from
+    /// a local group that has been upgraded, and is `None` until there is either.
+    #[must_use]
+    pub fn cluster_version(&self) -> Option<u16> {
+        let announced = self.announced_version.load(Ordering::Relaxed);
+        let local = self.groups().into_iter().map(|group| group.machine_version());
+        let upgraded = local.filter(|version| *version > MIN_MACHINE_VERSION);
+        upgraded.chain((announced != 0).then_some(announced)).max()
+    }
+
     /// Starts upgrading the storage groups that this node leads to `version`, capped at the highest supported version.
-    /// Call this with the version in every heartbeat reply from the manager, which is 0 until all admitted nodes
-    /// support it. The next call retries failures.
+    /// Call this with the version in every heartbeat reply from the manager. The next call retries failures.
     pub fn upgrade_groups(self: &Arc<Self>, version: u32) {
         let known = self.options.own.capabilities.machine_version;
         let version = u16::try_from(version).map_or(known, |version| version.min(known));
+        self.announced_version.store(version.max(MIN_MACHINE_VERSION), Ordering::Relaxed);
         for group in self.groups() {
             let is_due = group.id() != GroupId::MANAGER
                 && group.machine_version() < version

@@ -130,7 +130,7 @@ pub enum ErrorKind {
     Unauthenticated,
     /// The caller is not authorized.
     Forbidden,
-    /// This version does not implement the operation.
+    /// The node's release or the cluster's state machine version does not implement the operation.
     Unimplemented,
     /// An internal error, which indicates a bug.
     Internal {
@@ -216,7 +216,9 @@ impl fmt::Display for ErrorKind {
             Self::Cancelled => f.write_str("cancelled by the caller"),
             Self::Unauthenticated => f.write_str("the caller is not authenticated"),
             Self::Forbidden => f.write_str("permission denied"),
-            Self::Unimplemented => f.write_str("not implemented in this version"),
+            Self::Unimplemented => f.write_str(
+                "not implemented in this version; once all nodes run a release that has it, run `kvctl upgrade finish`",
+            ),
             Self::Internal { id } => write!(f, "internal error {id}; see the node's log"),
         }
     }

@@ -43,6 +43,10 @@ pub const SCAN_SLICES: u16 = 8;
 pub const SCAN_ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The maximum size of the entries that one request of a scan returns: enough for the largest entry.
 pub const SCAN_REPLY_BYTES: usize = KEY_BYTES + VALUE_BYTES + SCAN_ENTRY_OVERHEAD_BYTES;
+/// The maximum number of keys in a purge.
+pub const PURGE_KEYS: usize = 1_000;
+/// The highest revision that a shard can be advanced to. It leaves 2^52 revisions below the limit of 2^53.
+pub const MAX_ADVANCE_REVISION: u64 = 1 << 52;
 /// The maximum number of keys in a multi-get.
 pub const MULTI_GET_KEYS: usize = 1_000;
 /// A multi-get returns no further values once their total size reaches this limit.

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::ManagerEpoch;
-use annulus_proto::v1;
+use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_raft::{Group, GroupSpec, Host, HostError, Machine};
 use annulus_runtime::OnEnd;
 use annulus_runtime::blocking::in_place;
 use annulus_server::operation::{Create, Op};
 use annulus_shard_manager::state::from_plan;
-use annulus_shard_manager::{Driver, ManagerMachine};
+use annulus_shard_manager::{Bootstrap, Driver, ManagerMachine};
 use annulus_types::token::MICRO_SLICES;
 use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, ReplicaId, RoutingTable, ShardRoute,
@@ -101,20 +100,24 @@ impl Node {
         &self,
         replica: ReplicaId,
         machine: &ManagerMachine,
-    ) -> Option<v1::ManagerState> {
+    ) -> Option<Bootstrap> {
         if machine.state().is_some() {
             return None;
         }
         let is_own = |era, incarnation| ManagerEpoch { era, incarnation }.admits(replica);
         let adopted = self.data_dir.lock().adoption();
         let adopted = adopted.filter(|it| is_own(it.era, it.incarnation)).and_then(|it| it.state);
-        if adopted.is_some() {
-            return adopted;
+        if let Some(state) = adopted {
+            return Some(Bootstrap { state, machine_version: MIN_MACHINE_VERSION });
         }
         let plan = self.data_dir.lock().plan();
         let plan = plan.filter(|plan| is_own(plan.era, plan.incarnation))?;
         match from_plan(&plan) {
-            Ok(first) => Some(first),
+            Ok(state) => {
+                let machine_version =
+                    Capabilities::from_wire(plan.machine_version, 0).machine_version;
+                Some(Bootstrap { state, machine_version })
+            }
             Err(error) => {
                 tracing::error!(%error, "the stored bootstrap plan is invalid");
                 None

@@ -45,6 +45,7 @@ impl Node {
             bytes: self.sizes.of(status.group),
             halted: status.halted.unwrap_or_default(),
             membership_committed: membership.committed,
+            machine_version: group.machine_version().into(),
         }
     }
 

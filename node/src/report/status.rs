@@ -9,6 +9,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
@@ -72,6 +73,21 @@ impl Node {
         };
         let table = table.as_ref().map(v1::RoutingTable::from);
         Ok(v1::StatusReply { table, nodes, manager, manager_leader, overview })
+    }
+
+    /// The versions that the nodes advertise on their peer links, for when the manager cannot report them.
+    pub(crate) fn upgrade_status_from_links(&self) -> Option<v1::UpgradeStatus> {
+        let (host, table) = (self.host()?, self.tables.current()?);
+        let nodes = table.nodes.iter().map(|info| v1::NodeVersion {
+            node: info.id.0,
+            supported_version: host.capabilities(info.id).map(|it| it.machine_version.into()),
+        });
+        Some(v1::UpgradeStatus {
+            version: host.cluster_version().unwrap_or(MIN_MACHINE_VERSION).into(),
+            newest_version: MAX_MACHINE_VERSION.into(),
+            nodes: nodes.collect(),
+            pending_groups: Vec::new(),
+        })
     }
 
     async fn fetch_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {

@@ -21,7 +21,7 @@ use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId};
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::bootstrap::{self, adoption};
 use crate::relay::{forwarded_request, is_forwarded};
@@ -202,6 +202,25 @@ impl Admin for AdminService {
             manager.export().await.map(|state| v1::ExportManagerReply { state })
         };
         explain(ExplainRequest) -> ExplainReply: |manager, parsed| manager.explain(parsed.about).await;
+        finish_upgrade(FinishUpgradeRequest) -> UpgradeStatus: |manager, _| manager.finish_upgrade().await;
+    }
+
+    async fn get_upgrade(
+        &self,
+        request: Request<v1::GetUpgradeRequest>,
+    ) -> Result<Response<v1::UpgradeStatus>, Status> {
+        let from_manager = self.on_manager_leader(
+            request,
+            |manager, _| Box::pin(async move { manager.upgrade_status().await }),
+            |mut admin, parsed| Box::pin(async move { admin.get_upgrade(parsed).await }),
+        );
+        match from_manager.await {
+            // The manager's leader still runs an older release.
+            Err(status) if status.code() == Code::Unimplemented => {
+                self.0.upgrade_status_from_links().map(Response::new).ok_or(status)
+            }
+            reply => reply,
+        }
     }
 
     async fn verify(

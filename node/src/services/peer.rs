@@ -67,6 +67,7 @@ impl Peer for PeerService {
             info: Some((&self.0.info).into()),
             incarnation: identity.incarnation,
             features: annulus_peers::Capabilities::OWN.features,
+            machine_version: annulus_peers::MAX_MACHINE_VERSION.into(),
         }))
     }
 

@@ -60,6 +60,8 @@ pub(super) enum Admitted {
 pub(super) struct Write {
     pub(super) spec: &'static CallSpec,
     pub(super) token: Token,
+    /// Further key hashes that must belong to the same shard.
+    pub(super) scattered: Vec<Token>,
     /// The shard that the caller expects, if it names one.
     pub(super) shard: Option<ShardId>,
     /// Whether the operation needs disk space (N4).
@@ -103,7 +105,8 @@ pub(super) fn admit(
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
             let token = token.expect("the call spec and the operation agree on `is_mutation`");
             let body = id.map_or_else(|| op.encode(), |id| op.encode_with_id(id, token));
-            Admitted::Write(Write { spec, token, shard, grows: op.grows(), body, answer })
+            let (scattered, grows) = (op.scattered_tokens(), op.grows());
+            Admitted::Write(Write { spec, token, scattered, shard, grows, body, answer })
         }
     })
 }

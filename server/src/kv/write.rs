@@ -41,9 +41,20 @@ struct MismatchedOutcome;
 impl Serving {
     /// Finds the group for a write, and checks that the group can take it.
     pub(super) fn route(&self, write: Write) -> Result<Routed, Error> {
-        let Write { spec, token, shard: expected, grows, body, answer } = write;
+        let Write { spec, token, scattered, shard: expected, grows, body, answer } = write;
         let (shard, group) = self.locate(token)?;
-        check_version(spec.min_machine_version, || (group.machine_version(), group.role().0))?;
+        if let Some(index) = scattered.iter().position(|token| !shard.owns(*token)) {
+            let message = format!(
+                "key {index} is not in shard {} like key 0; send one call per shard, or use DeleteRange",
+                shard.id
+            );
+            return Err(Error::bad_request("keys", message));
+        }
+        // Some replicas might not understand a newer operation (W8). Most calls have version 1 and skip the lookup.
+        let required = spec.min_machine_version;
+        if required > 1 && group.machine_version() < required {
+            return Err(version_error(required, group.role().0, self.host.cluster_version()));
+        }
         if grows {
             group.check_growth()?;
         }
@@ -56,16 +67,22 @@ impl Serving {
     }
 }
 
-/// Rejects an operation that some replicas of the group might not understand (W8).
-fn check_version(required: u16, replica: impl FnOnce() -> (u16, Role)) -> Result<(), Error> {
-    // Every group is at state machine version 1 or higher, so most calls skip the lookup.
-    match (required > 1).then(replica) {
-        Some((version, role)) if version < required => Err(match role {
-            Role::Leader => Error::refused(ErrorKind::UnsupportedVersion),
-            // A follower may not have applied the version upgrade yet.
-            _ => Error::refused(ErrorKind::NotLeader { leader: None }),
-        }),
-        _ => Ok(()),
+/// The error for a call that needs a newer state machine version than its group has. The error is final only if the
+/// whole cluster is known to be at an older version.
+fn version_error(required: u16, role: Role, cluster_version: Option<u16>) -> Error {
+    match (role, cluster_version) {
+        (Role::Leader, Some(version)) if version < required => {
+            Error::refused(ErrorKind::Unimplemented)
+        }
+        (Role::Leader, Some(_)) => Error::not_ready(format!(
+            "the group is being upgraded to state machine version {required}"
+        )),
+        (Role::Leader, None) => Error::not_ready(format!(
+            "the call needs state machine version {required}, and the manager has not confirmed that \
+                `kvctl upgrade finish` has been run"
+        )),
+        // A follower may not have applied the version upgrade yet.
+        _ => Error::refused(ErrorKind::NotLeader { leader: None }),
     }
 }
 
@@ -128,10 +145,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn call_is_rejected_until_its_group_runs_the_required_state_machine_version() {
-        let check = |version, role| check_version(3, || (version, role)).map_err(|it| it.kind);
-        assert_eq!(check(2, Role::Leader), Err(ErrorKind::UnsupportedVersion));
-        assert_eq!(check(2, Role::Follower), Err(ErrorKind::NotLeader { leader: None }));
-        assert_eq!(check(3, Role::Leader), Ok(()));
+    fn call_that_needs_a_newer_version_fails_permanently_only_before_the_cluster_is_upgraded() {
+        assert_eq!(version_error(3, Role::Leader, Some(2)).kind, ErrorKind::Unimplemented);
+        assert!(version_error(3, Role::Leader, Some(3)).is_retryable());
+        assert!(version_error(3, Role::Leader, None).is_retryable());
+        assert!(version_error(3, Role::Follower, Some(2)).is_retryable());
     }
 }

@@ -71,6 +71,18 @@ fn pinned() -> Vec<(Op, &'static [u8])> {
             b"\x05\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\x01\x02\x03\x04\
               \x01\0\0\0\0\0\x01k\0\0\0\x09v",
         ),
+        pin(
+            Op::Purge(Purge {
+                namespace: DEFAULT,
+                max_version: Revision(3),
+                keys: vec![key(), value()],
+            }),
+            b"\x0d\0\0\0\0\0\0\0\0\0\0\0\x03\0\x02\0\x01k\0\x01v",
+        ),
+        pin(
+            Op::Advance(Advance { token, min_revision: Revision(3) }),
+            b"\x0e\x01\x02\x03\x04\0\0\0\0\0\0\0\x03",
+        ),
         pin(Op::OpenWriter(OpenWriter { token }), b"\x06\x01\x02\x03\x04"),
         pin(
             Op::CloseWriter(CloseWriter { token, writer }),

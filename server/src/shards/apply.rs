@@ -42,15 +42,15 @@ struct MutationId {
 struct DecodedOp {
     shard: ShardId,
     mutation: Option<MutationId>,
-    /// `None` if the operation cannot be decoded, because of a newer version or a bug. Every replica of this version
-    /// rejects it in the same way (W8).
+    /// `None` if the operation cannot be decoded or is newer than the entry's state machine version. Every replica
+    /// rejects it in the same way, whichever release it runs (W8).
     op: Option<Op>,
     /// The operation's engine keys. Empty if the shard did not exist before this log entry.
     keys: Vec<RowKey>,
 }
 
 impl DecodedOp {
-    fn decode(operation: Operation) -> Self {
+    fn decode(operation: Operation, version: u16) -> Self {
         let Operation { shard, body } = operation;
         let (mutation, op) = match Op::decode(body) {
             Ok(Op::Identified(Identified { id, token, body })) => {
@@ -59,6 +59,7 @@ impl DecodedOp {
             }
             decoded => (None, decoded.ok()),
         };
+        let op = op.filter(|op| op.min_version() <= version);
         Self { shard, mutation, op, keys: Vec::new() }
     }
 }
@@ -85,7 +86,8 @@ impl ShardMachine {
         let mut applied = self.applied.lock();
         let MachineState { states: shards, created, changed: heads, min_expiry_limit } =
             &mut *applied;
-        let mut steps: Vec<DecodedOp> = operations.into_iter().map(DecodedOp::decode).collect();
+        let decode = |operation| DecodedOp::decode(operation, at.version);
+        let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
         let key_states = self.load_keys(shards, &mut steps)?;
         let mut entry = Entry {
             group_time_ms: at.group_time_ms,
@@ -329,11 +331,12 @@ impl ShardState {
     ) -> Outcome {
         // The keys are not loaded yet if the shard was created earlier in this log entry.
         let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
-        let is_ours = |token: Token| {
-            self.head.owns(token)
-                && mutation.as_ref().is_none_or(|mutation| mutation.token == token)
-        };
-        if keys.is_empty() || !keys.iter().all(|key| is_ours(key.token)) {
+        // An operation id names the key hash of all keys, or for a purge that of the first key.
+        let named = if matches!(op, Op::Purge(_)) { 1 } else { keys.len() };
+        let matches_id = mutation
+            .as_ref()
+            .is_none_or(|mutation| keys.iter().take(named).all(|key| key.token == mutation.token));
+        if keys.is_empty() || !matches_id || !keys.iter().all(|key| self.head.owns(key.token)) {
             return Outcome::NotHere;
         }
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);

@@ -5,6 +5,7 @@ mod dedup_model;
 mod expiry;
 mod expiry_model;
 mod incr_and_batch;
+mod purge_and_advance;
 mod reads;
 
 use annulus_engine::MemoryEngine;
@@ -24,6 +25,8 @@ struct Fixture {
     index: u64,
     /// Added to the group's replicated clock, which otherwise advances by 10 ms per log entry.
     later_ms: u64,
+    /// The state machine version of the next log entry.
+    version: u16,
 }
 
 impl Fixture {
@@ -45,7 +48,7 @@ impl Fixture {
     fn over(engine: Arc<dyn Engine>, weakened: Weakened) -> Self {
         let shards = Shards::open_weakened(Arc::clone(&engine), weakened).unwrap();
         let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
-        Self { engine, shards, machine, index: 0, later_ms: 0 }
+        Self { engine, shards, machine, index: 0, later_ms: 0, version: 3 }
     }
 
     /// Simulates a restart on the same engine.
@@ -59,7 +62,7 @@ impl Fixture {
         self.index += 1;
         let id = annulus_raft::EntryId { term: 1, leader: ReplicaId(1), index: self.index };
         let group_time_ms = self.time_ms();
-        ApplyContext { group: GroupId(9), id, version: 1, group_time_ms, wall_ms: 0 }
+        ApplyContext { group: GroupId(9), id, version: self.version, group_time_ms, wall_ms: 0 }
     }
 
     /// The group's replicated clock at the last log entry.

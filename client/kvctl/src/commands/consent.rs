@@ -1,6 +1,6 @@
-//! Confirmation of admin changes.
+//! Confirmation of admin changes and range deletes.
 //!
-//! Invariant: a command changes the cluster through the manager only with `--yes` or after the user confirms at a
+//! Invariant: such a command changes the cluster only with `--yes` or after the user confirms at a
 //! terminal. With neither, it fails with a usage error, so scripts must be explicit. A dry run changes nothing and
 //! needs no confirmation.
 
@@ -40,6 +40,15 @@ pub async fn granted(action: &Action, terminal: bool) -> Result<bool, Error> {
     let (Some(consent), Some(change)) = (action.properties().consent, change(action)?) else {
         return Ok(true);
     };
+    ask(consent, terminal, &change.to_string()).await
+}
+
+/// Like [`granted`], for a command that queries the cluster before it can describe its `change`.
+pub async fn confirm(consent: &Consent, change: &str) -> Result<bool, Error> {
+    ask(consent, std::io::stdout().is_terminal(), change).await
+}
+
+async fn ask(consent: &Consent, terminal: bool, change: &str) -> Result<bool, Error> {
     let can_prompt = terminal && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match decide(consent, can_prompt) {
         Verdict::Proceed => Ok(true),

@@ -1,16 +1,244 @@
-//! `upgrade`.
+//! `upgrade status` and `upgrade finish`: the step to a newer state machine version after a rolling upgrade.
+//!
+//! Both commands also work while some or all nodes run a release that does not have them.
 
-use annulus_client::Error;
-use clap::Args;
+use std::io::Write as _;
+use std::time::Duration;
 
-use crate::commands::Context;
-use crate::output::Answer;
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_proto::v1;
+use clap::{Args, Subcommand};
+use serde::Serialize;
 
-pub const HELP: &str = "";
+use crate::args::Consent;
+use crate::commands::{Context, consent};
+use crate::errors::{exit, exit_code, nothing_applied};
+use crate::output::{Answer, Format, Table, numbers, or_dash, words};
+
+pub const HELP: &str = "\
+After all nodes have been restarted with a new release, the cluster keeps its state machine version, so you can
+still go back to the old release. `finish` switches to the new version, which range deletes and restores need.
+This cannot be undone. New clusters start with the newest version.
+
+Examples:
+  kvctl upgrade status
+  kvctl upgrade finish --dry-run
+  kvctl upgrade finish --yes";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often `finish` asks again before it refuses. A node that has just restarted needs a moment to report its version.
+const GRACE_POLLS: u32 = 10;
 
 #[derive(Debug, Args)]
-pub struct Upgrade {}
+pub struct Upgrade {
+    #[command(subcommand)]
+    command: UpgradeCommand,
+}
 
-pub async fn upgrade(_: &Context, _: &Upgrade) -> Result<Answer, Error> {
-    Err(Error::bad_request("command", "not available yet"))
+#[derive(Debug, Subcommand)]
+enum UpgradeCommand {
+    /// Show the cluster's state machine version, and which nodes support the newest one
+    Status,
+    /// Switch to the newest state machine version and wait for all groups; --timeout applies to each request
+    Finish(Consent),
+}
+
+impl Upgrade {
+    /// The flags of `finish`, or `None` for `status`.
+    #[must_use]
+    pub fn consent(&self) -> Option<&Consent> {
+        match &self.command {
+            UpgradeCommand::Status => None,
+            UpgradeCommand::Finish(consent) => Some(consent),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct UpgradeView {
+    /// Absent if no node is new enough to report the versions.
+    version: Option<u32>,
+    newest_version: Option<u32>,
+    /// Whether all groups have the newest version.
+    finished: bool,
+    /// Whether `upgrade finish` would be accepted.
+    can_finish: bool,
+    nodes: Vec<NodeView>,
+    pending_groups: Vec<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeView {
+    node: u32,
+    supported_version: Option<u32>,
+    /// `ready`, `too_old` or `unknown`.
+    state: &'static str,
+}
+
+impl From<&v1::UpgradeStatus> for UpgradeView {
+    fn from(status: &v1::UpgradeStatus) -> Self {
+        let nodes = status.nodes.iter().map(|&v1::NodeVersion { node, supported_version }| {
+            let state = match supported_version {
+                Some(version) if version >= status.newest_version => "ready",
+                Some(_) => "too_old",
+                None => "unknown",
+            };
+            NodeView { node, supported_version, state }
+        });
+        let is_decided = status.version >= status.newest_version;
+        Self {
+            version: Some(status.version),
+            newest_version: Some(status.newest_version),
+            finished: is_decided && status.pending_groups.is_empty(),
+            can_finish: is_decided || status.check_nodes().is_ok(),
+            nodes: nodes.collect(),
+            pending_groups: status.pending_groups.clone(),
+            dry_run: false,
+        }
+    }
+}
+
+pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error> {
+    let Some(consent) = args.consent() else {
+        let view = match fetch(&context.connect().await?).await? {
+            Fetched::Status(status) => UpgradeView::from(&status),
+            Fetched::OldRelease(view) => view,
+        };
+        return Ok(Answer::one(context.format, &view, text));
+    };
+    let client = context.connect_for_bulk().await?;
+    let mut status = checked_status(&client).await.map_err(nothing_applied)?;
+    if !consent.dry_run {
+        if status.version < status.newest_version {
+            let change = format!(
+                "upgrade to state machine version {}, which rules out a downgrade",
+                status.newest_version
+            );
+            if !consent::confirm(consent, &change).await? {
+                return Ok(consent::declined());
+            }
+            status = client.admin().finish_upgrade().await?;
+        }
+        status = wait_for_groups(context, &client, status).await?;
+    }
+    let view = UpgradeView { dry_run: consent.dry_run, ..UpgradeView::from(&status) };
+    Ok(Answer::one(context.format, &view, text))
+}
+
+enum Fetched {
+    Status(v1::UpgradeStatus),
+    /// No reachable node has the call.
+    OldRelease(UpgradeView),
+}
+
+async fn fetch(client: &Client) -> Result<Fetched, Error> {
+    // With the routing table, the client can try other nodes if its endpoints are too old.
+    let table = client.routes().await?;
+    match client.admin().upgrade_status().await {
+        Err(Error { kind: ErrorKind::Unimplemented, .. }) => {}
+        fetched => return fetched.map(Fetched::Status),
+    }
+    let responding = client.status(false).await?.nodes;
+    let nodes = table.nodes.iter().map(|info| {
+        let node = info.id.0;
+        let responds = responding.iter().flat_map(|it| &it.info).any(|it| it.id == node);
+        let state = if responds { "too_old" } else { "unknown" };
+        NodeView { node, supported_version: None, state }
+    });
+    Ok(Fetched::OldRelease(UpgradeView {
+        version: None,
+        newest_version: None,
+        finished: false,
+        can_finish: false,
+        nodes: nodes.collect(),
+        pending_groups: Vec::new(),
+        dry_run: false,
+    }))
+}
+
+/// Returns the status if the upgrade can be finished, and otherwise an error that names the nodes in the way.
+async fn checked_status(client: &Client) -> Result<v1::UpgradeStatus, Error> {
+    let mut polls = 0;
+    loop {
+        let status = match fetch(client).await? {
+            Fetched::Status(status) => status,
+            Fetched::OldRelease(view) => {
+                let nodes: Vec<_> =
+                    view.nodes.iter().map(|it| format!("node {}", it.node)).collect();
+                let message = format!("no node runs the new release; upgrade {}", nodes.join(", "));
+                return Err(Error::bad_request("upgrade", message));
+            }
+        };
+        match status.check_nodes() {
+            Err(refusal) if status.version < status.newest_version => {
+                if polls == GRACE_POLLS {
+                    return Err(refusal.into());
+                }
+            }
+            _ => return Ok(status),
+        }
+        polls += 1;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits, without a time limit, until every group has the cluster's version.
+async fn wait_for_groups(
+    context: &Context,
+    client: &Client,
+    mut status: v1::UpgradeStatus,
+) -> Result<v1::UpgradeStatus, Error> {
+    let mut shown = String::new();
+    while !status.pending_groups.is_empty() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let progress = match client.admin().upgrade_status().await {
+            Ok(latest) => {
+                status = latest;
+                format!("groups still to upgrade: {}", status.pending_groups.len())
+            }
+            Err(error) if exit_code(&error) == exit::UNAVAILABLE => error.to_string(),
+            Err(error) => return Err(Error::unknown(error.kind)),
+        };
+        if context.format == Format::Table && !status.pending_groups.is_empty() && progress != shown
+        {
+            // A closed stderr is no reason to stop waiting.
+            let _ = writeln!(std::io::stderr(), "waiting: {progress}");
+            shown = progress;
+        }
+    }
+    Ok(status)
+}
+
+fn text(view: &UpgradeView) -> String {
+    let (version, newest) = (or_dash(view.version), or_dash(view.newest_version));
+    let summary = if view.version.is_none() {
+        "No node runs the new release yet.".to_owned()
+    } else if view.finished {
+        format!("The cluster is at state machine version {version}. The upgrade is finished.")
+    } else if view.version >= view.newest_version {
+        let pending = view.pending_groups.len();
+        format!(
+            "The cluster is at state machine version {version}. Groups still to upgrade: {pending}."
+        )
+    } else {
+        let next = match (view.can_finish, view.dry_run) {
+            (true, true) => format!("It would be upgraded to {newest}; nothing was changed."),
+            (true, false) => format!("Run `kvctl upgrade finish` to upgrade it to {newest}."),
+            (false, _) => {
+                format!("All nodes must be ready for {newest} before `kvctl upgrade finish`.")
+            }
+        };
+        format!("The cluster is at state machine version {version}. {next}")
+    };
+    let nodes = Table::of(
+        &view.nodes,
+        [
+            (numbers("node"), |it| it.node.to_string()),
+            (numbers("supports"), |it| or_dash(it.supported_version)),
+            (words("state"), |it| it.state.replace('_', " ")),
+        ],
+    );
+    format!("{summary}\n\n{nodes}")
 }

@@ -424,6 +424,14 @@ impl Kv for Node {
         }
     }
 
+    async fn purge(&self, _: Request<v1::PurgeRequest>) -> Answer<v1::PurgeReply> {
+        Err(Status::unimplemented("the fake node has no Purge"))
+    }
+
+    async fn advance(&self, _: Request<v1::AdvanceRequest>) -> Answer<v1::AdvanceReply> {
+        Err(Status::unimplemented("the fake node has no Advance"))
+    }
+
     async fn open_writer(&self, _: Request<v1::OpenWriterRequest>) -> Answer<v1::OpenWriterReply> {
         let writer = self.serve_writer_call(|shard| Ok(shard.open_writer())).await?;
         let receipt = self.receipt(Mode::Write, writer);

@@ -55,6 +55,8 @@ async fn answered(
         Message::Cas(message) => served!(cas, message, Written),
         Message::Incr(message) => served!(incr, message, Counted),
         Message::Batch(message) => served!(batch, message, BatchWritten),
+        Message::Purge(message) => served!(purge, message, Purged),
+        Message::Advance(message) => served!(advance, message, Advanced),
         Message::OpenWriter(message) => served!(open_writer, message, WriterOpened),
         Message::CloseWriter(message) => served!(close_writer, message, WriterClosed),
         Message::OpStatus(message) => served!(op_status, message, OpStatus),

@@ -17,6 +17,7 @@ mod start;
 mod ticker;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
 
 use annulus_engine::Engine;
 use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
@@ -46,6 +47,8 @@ pub struct Host {
     pub(crate) long_work: Option<Arc<LongWork>>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) registry: Registry,
+    /// The state machine version in the manager's last heartbeat reply, or 0 before the first one.
+    pub(crate) announced_version: AtomicU16,
     pub(crate) disk_space: NodeDiskSpace,
     pub(crate) queue_budget: Arc<QueueBudget>,
     pub(crate) weaken: Weakened,

@@ -71,6 +71,7 @@ impl Host {
             long_work: (env.blocking == Blocking::Aside).then(|| Arc::new(LongWork::new())),
             meter: Arc::default(),
             registry: Registry::default(),
+            announced_version: 0.into(),
             weaken,
         });
         ticker::spawn(&host);

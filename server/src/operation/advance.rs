@@ -1,0 +1,65 @@
+//! Raises a shard's revision to a minimum. A restore does this first, so that the new cluster reuses no version that
+//! clients may remember from the old one. A shard that has already reached the minimum is not changed.
+//!
+//! ```text
+//! kind u8 | token u32 | min revision u64
+//! ```
+
+use annulus_proto::v1;
+use annulus_types::limits::MAX_ADVANCE_REVISION;
+use annulus_types::{Error, NamespaceId, Revision, Token};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use super::{Op, Operation, Scope, Work};
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{RowKey, Txn};
+
+pub(super) const KIND: u8 = 14;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advance {
+    pub token: Token,
+    pub min_revision: Revision,
+}
+
+pub(super) fn validate(request: v1::AdvanceRequest, _: NamespaceId) -> Result<Work, Error> {
+    let v1::AdvanceRequest { token, min_revision, .. } = request;
+    if min_revision > MAX_ADVANCE_REVISION {
+        let message = format!("must be at most {MAX_ADVANCE_REVISION} (2^52), got {min_revision}");
+        return Err(Error::bad_request("min_revision", message));
+    }
+    let op = Op::Advance(Advance { token: Token(token), min_revision: Revision(min_revision) });
+    Ok(Work::propose::<v1::AdvanceRequest>(op, None, |outcome, receipt| {
+        matches!(outcome, Outcome::Done { .. }).then_some(v1::AdvanceReply { receipt })
+    }))
+}
+
+impl Operation for Advance {
+    const MIN_VERSION: u16 = 3;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(self.token)
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_u32(self.token.0);
+        out.put_u64(self.min_revision.0);
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        Ok(Self {
+            token: Token(input.try_get_u32()?),
+            min_revision: Revision(input.try_get_u64()?),
+        })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        txn.head.revision = txn.head.revision.max(self.min_revision);
+        txn.done(Revision(0))
+    }
+}
