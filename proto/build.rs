@@ -11,6 +11,7 @@ const FILES: [&str; 7] = [
     "annulus/v1/kv.proto",
     "annulus/v1/routes.proto",
     "annulus/v1/admin.proto",
+    "annulus/v1/backup.proto",
     "annulus/v1/manager.proto",
     "annulus/v1/peer.proto",
 ];

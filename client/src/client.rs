@@ -6,6 +6,7 @@
 //! and `admin` for administrative calls.
 
 mod admin;
+mod direct;
 mod discovery;
 mod drive;
 mod exactly_once;

@@ -89,12 +89,13 @@
 //! # Caching and background work
 //!
 //! The client does not cache values, and it verifies the checksum of every value that it reads. It refreshes routes and
-//! opens writers only on demand. One background task per connection reads replies, and one per unreachable node probes
-//! that node.
+//! opens writers only on demand. One background task per connection reads replies, one per unreachable node probes that
+//! node, and one per [`Backup`] keeps it alive.
 
 #![deny(missing_docs)]
 
 mod admin;
+mod backup;
 mod calls;
 mod channels;
 mod client;
@@ -123,6 +124,7 @@ pub use annulus_types::{
     ClusterId, Consistency, ErrorKind, KeyRange, MayHaveApplied, Mode, NodeId, Receipt, Revision,
     Role, RoutingTable, ServedBy, ShardId, Token,
 };
+pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
 pub use calls::*;
 pub use client::{Builder, Client};
 pub use error::Error;

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_runtime::{Listener, OnEnd};
+use annulus_server::backup::Dial;
 use annulus_server::kv::{ReplyBudget, Unsent};
-use annulus_server::{KvService, RoutesService};
+use annulus_server::{BackupService, KvService, RoutesService};
 use annulus_types::limits::{CLIENT_WINDOW_BYTES, DECODE_BYTES};
 use http_body_util::BodyExt as _;
 use hyper::Response;
@@ -25,7 +26,7 @@ use tower::util::MapResponseLayer;
 use self::date::Dates;
 use self::incoming::{client_room, incoming};
 use crate::Node;
-use crate::relay::reject_non_nodes;
+use crate::relay::{reject_non_nodes, resolve};
 
 /// The HTTP/2 receive window of a client stream. It fits the largest message.
 const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
@@ -48,6 +49,7 @@ impl Node {
         health: HealthServer<impl Health>,
     ) -> anyhow::Result<()> {
         use annulus_proto::v1::admin_server::AdminServer;
+        use annulus_proto::v1::backup_server::BackupServer;
         use annulus_proto::v1::kv_server::KvServer;
         use annulus_proto::v1::peer_server::PeerServer;
         use annulus_proto::v1::routes_server::RoutesServer;
@@ -64,6 +66,8 @@ impl Node {
         let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
+        let backup = BackupServer::new(BackupService::new(Arc::clone(&self.serving), self.dial()))
+            .accept_compressed(Gzip);
         let reflected = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(annulus_proto::DESCRIPTORS)
@@ -84,6 +88,7 @@ impl Node {
             .add_service(kv.clone())
             .add_service(routes.clone())
             .add_service(admin.clone())
+            .add_service(backup.clone())
             .add_service(health.accept_compressed(Gzip))
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
             // Also serve the older `v1alpha` gRPC reflection, because many tools support only that version.
@@ -102,6 +107,7 @@ impl Node {
             .add_service(InterceptedService::new(kv, reject_non_nodes))
             .add_service(InterceptedService::new(routes, reject_non_nodes))
             .add_service(InterceptedService::new(admin, reject_non_nodes))
+            .add_service(InterceptedService::new(backup, reject_non_nodes))
             .add_service(peers);
         // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
         let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));
@@ -110,6 +116,18 @@ impl Node {
         let page = http::run(Arc::clone(self), registry, http);
         self.env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
+    }
+
+    /// Connects to the address at which another node serves relayed requests.
+    fn dial(self: &Arc<Self>) -> Dial {
+        let own = Arc::clone(self);
+        Box::new(move |node| {
+            let own = Arc::clone(&own);
+            Box::pin(async move {
+                let addr = Box::pin(resolve(&own.env, &*own.opening_host()?, node)).await?;
+                annulus_peers::channel(&own.env, &addr).await.ok()
+            })
+        })
     }
 
     fn stopping(&self) -> impl Future<Output = ()> + Send + 'static {

@@ -1,6 +1,6 @@
 //! The storage layer of a node: shards on top of Raft groups, and the gRPC services for clients.
 //!
-//! - [`kv`] and [`routes`] are the gRPC services, and [`tables`] persists the routing table.
+//! - [`kv`], [`routes`] and [`backup`] are the gRPC services, and [`tables`] persists the routing table.
 //! - [`shards`] is the replicated state machine. It owns the shards of all groups on this node.
 //! - [`operation`] defines the operations in the log, and [`outcome`] their results.
 //! - [`stored`] defines the rows in the engine.
@@ -8,6 +8,7 @@
 //!
 //! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
+pub mod backup;
 pub mod deadline;
 pub mod kv;
 pub mod operation;
@@ -22,6 +23,7 @@ mod expiry;
 mod txn;
 mod weaken;
 
+pub use backup::BackupService;
 pub use kv::KvService;
 pub use routes::RoutesService;
 pub use shards::{ShardMachine, Shards};

@@ -22,7 +22,7 @@ mod gc;
 mod head_cache;
 mod records;
 mod scan;
-mod snapshot;
+pub(crate) mod snapshot;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

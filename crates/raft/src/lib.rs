@@ -15,8 +15,10 @@
 //! - [`group`]: reads, leadership transfer and replica comparison.
 //! - [`host`]: startup, opening replicas, and background tasks such as elections, polls and log purging.
 //! - [`membership`]: changing voters and destroying removed replicas.
+//! - [`cut`]: holding and capturing groups for a backup.
 //! - `upgrade`: state machine version upgrades.
 
+pub mod cut;
 pub mod entry;
 mod error;
 pub mod group;

@@ -55,6 +55,14 @@ pub(crate) enum Weaken {
     LateDigest,
     /// E1: take checkpoints without syncing the engine.
     PurgeWithoutCheckpoint,
+    /// R6: keep proposing during a hold.
+    CutWithoutHold,
+    /// R6: capture a group although its hold has lapsed.
+    CutAfterLapse,
+    /// R6: capture a group without a proof of leadership.
+    CutWithoutGrant,
+    /// R6: capture a group under another leadership than the one that was held.
+    CutUnderAnyLeader,
 }
 
 annulus_runtime::weakened!();

@@ -56,6 +56,18 @@ impl ReplyBudget {
         Charge { budget: self, state: Mutex::default() }
     }
 
+    /// Reserves memory for a reply of at most `bytes` before it is built. Fails with `Overloaded` at the deadline.
+    pub(crate) async fn reserve_reply(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Unsent, Error> {
+        let reserved = timeout_at(deadline, self.reserve(self.cost(bytes))).await;
+        let unsent = Unsent::default();
+        unsent.push(reserved.ok().flatten().ok_or_else(overloaded)?);
+        Ok(unsent)
+    }
+
     /// The semaphore permits for a reply of this size, capped at one connection's share of the budget.
     fn cost(&self, bytes: usize) -> u32 {
         if bytes <= FREE_BYTES {

@@ -77,6 +77,22 @@ pub(super) fn export(
     }
 }
 
+/// Decodes the first row of a shard's snapshot file.
+pub(crate) fn exported_head((name, value): Row) -> Result<ShardHead, EngineError> {
+    if name[..] != [RECORD, HEAD] {
+        return Err(unreadable("shard in a snapshot has no metadata row"));
+    }
+    ShardHead::decode(value).map_err(unreadable)
+}
+
+/// The user's key in the name of a snapshot row; `None` unless it is a data row of the default namespace.
+pub(crate) fn exported_key(name: &Bytes) -> Option<Bytes> {
+    match name[..] {
+        [DATA, 0, 0, 0, 0, _, _, ref key @ ..] => Some(name.slice_ref(key)),
+        _ => None,
+    }
+}
+
 fn tagged(kind: u8, rest: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(1 + rest.len());
     name.put_u8(kind);

@@ -27,6 +27,12 @@ impl Host {
         self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
     }
 
+    /// Whether this node has only its reserve left, or less.
+    #[must_use]
+    pub fn is_short_of_disk(&self) -> bool {
+        self.disk_space.is_at_most(DiskSpace::Reserve)
+    }
+
     /// The current size limit of the log, in bytes.
     pub(crate) fn log_budget(&self) -> u64 {
         let budget = self.options.log_budget;

@@ -11,6 +11,7 @@
 //!
 //! - Leader with a valid lease: the operation is proposed.
 //! - Leader without a valid lease: it waits for the lease, a new leader, or its deadline (`NoQuorum`, not applied).
+//! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
 //! - Rejected because openraft's own lease has expired: it returns to the front of the queue.
 //! - In flight when the deadline passes or the term ends: it fails with `OutcomeUnknown`.
@@ -27,6 +28,7 @@
 //! paced while a backlog of keys expires (`expiry`).
 
 mod expiry;
+mod hold;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,6 +47,7 @@ use tokio::sync::{Notify, watch};
 
 pub(crate) use self::expiry::ExpiryPacer;
 use self::expiry::NotBefore;
+pub(crate) use self::hold::HoldGuard;
 use crate::entry::{EntryBody, OPERATION_OVERHEAD, Operation};
 use crate::proposal::{Answer, Proposal, Proposed, give, refuse};
 use crate::replica::{AppliedAt, ReplicaState};
@@ -105,6 +108,8 @@ struct Queue {
     busy: bool,
     /// The batcher task has exited.
     closed: bool,
+    /// Nothing is dequeued for an entry before this time (R6).
+    held_until_us: u64,
 }
 
 impl Drop for Queue {
@@ -123,6 +128,7 @@ impl Queue {
             next_check_us: u64::MAX,
             busy: false,
             closed: false,
+            held_until_us: 0,
         }
     }
 
@@ -363,7 +369,8 @@ impl Batcher {
         let mut queue = self.queue.lock();
         let mut taken = Vec::new();
         let mut bytes = 0;
-        while let Some(next) = queue.waiting.front() {
+        let is_held = queue.held_until_us > self.env.clock.monotonic_us();
+        while !is_held && let Some(next) = queue.waiting.front() {
             bytes += next.size();
             if !taken.is_empty() && bytes > ENTRY_BYTES {
                 break;
@@ -418,8 +425,12 @@ impl Batcher {
                     pause = until_time_entry(applied, time_ms, wall_ms, self.step_ms())
                         .map(|pause| pause.max(until(not_before.time_entry_us)));
                     let is_due = pause.is_some_and(|pause| pause.is_zero());
-                    if !self.queue.lock().waiting.is_empty() {
-                        pause = Some(until(not_before.operations_us));
+                    {
+                        let queue = self.queue.lock();
+                        if !queue.waiting.is_empty() {
+                            pause = Some(until(not_before.operations_us));
+                        }
+                        pause = pause.map(|pause| pause.max(until(queue.held_until_us)));
                     }
                     if pause.is_some_and(|pause| pause.is_zero()) {
                         self.in_flight.send_replace(true);

@@ -278,6 +278,14 @@ pub(crate) fn invalid(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) 
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
+/// A row boundary in a snapshot file. The default is the start of the file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileCursor {
+    pub offset: u64,
+    /// The CRC-32 of the bytes before `offset`, so that a file that is read in pages is still checked.
+    pub crc: u32,
+}
+
 /// A complete snapshot on disk. Dropping it deletes its directory.
 pub(crate) struct StoredSnapshot {
     snapshot_dir: SnapshotDir,
@@ -305,6 +313,37 @@ impl StoredSnapshot {
     /// Opens one file for reading. Blocks on the disk.
     pub(crate) fn read(&self, entry: FileEntry) -> io::Result<FileReader> {
         FileReader::open(self.snapshot_dir.store().disk().as_ref(), self.snapshot_dir.path(), entry)
+    }
+
+    /// Reads the rows that end in the chunk at `at`, or else one longer row. Also returns the next position, unless the
+    /// file has ended. Blocks on the disk.
+    pub(crate) fn rows(
+        &self,
+        id: u64,
+        at: FileCursor,
+    ) -> io::Result<(Vec<Row>, Option<FileCursor>)> {
+        let entry = self.manifest.files.iter().find(|it| it.id == id && at.offset < it.bytes);
+        let entry = *entry.ok_or_else(|| invalid("position outside of the snapshot file"))?;
+        let mut crc = crc32fast::Hasher::new_with_initial(at.crc);
+        let mut reader = FileReader { at: at.offset, crc: crc.clone(), ..self.read(entry)? };
+        let mut parser = RowReader { begun: at.offset > 0, ..RowReader::default() };
+        let malformed = |Malformed(what)| invalid(what);
+        loop {
+            let chunk = reader.chunk()?;
+            let rows = parser.feed(&chunk).map_err(malformed)?;
+            if reader.is_finished() {
+                return parser.finish().map(|()| (rows, None)).map_err(malformed);
+            }
+            if rows.is_empty() {
+                crc.update(&chunk);
+                continue;
+            }
+            // The incomplete row at the end of the chunk is read again for the next page.
+            let rest = parser.buffer.len();
+            crc.update(&chunk[..chunk.len() - rest]);
+            let next = FileCursor { offset: reader.at - rest as u64, crc: crc.finalize() };
+            return Ok((rows, Some(next)));
+        }
     }
 
     /// Reads all files back and checks them against the manifest.

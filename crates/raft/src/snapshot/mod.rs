@@ -44,7 +44,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use annulus_engine::{Engine, EngineError, View, key};
+use annulus_engine::{Engine, EngineError, Row, View, key};
 use annulus_runtime::blocking::in_place;
 use annulus_types::GroupId;
 use bytes::{Bytes, BytesMut};
@@ -99,10 +99,10 @@ impl fmt::Debug for SnapshotContent {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Purpose {
-    /// For sending to another replica: throttled and not synced.
-    Transfer,
+    /// For sending to another replica or to a backup: throttled and not synced.
+    Transfer(ThrottlePeriod),
     /// For purging the log: unthrottled, as the log grows meanwhile. Synced in chunks, so that the log does not stall.
     Checkpoint,
 }
@@ -121,7 +121,7 @@ pub(crate) struct SnapshotView {
 
 struct Views {
     parts: Vec<Part>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Arc<OwnedSemaphorePermit>,
 }
 
 /// The key ranges that go into one snapshot file, each with a point-in-time view of the engine.
@@ -159,8 +159,20 @@ impl SnapshotView {
         state: &GroupState,
     ) -> Result<Option<Arc<Self>>, EngineError> {
         let Some(permit) = store.try_view_permit() else { return Ok(None) };
+        Self::open(store, engine, machine, group, state, Arc::new(permit)).map(Some)
+    }
+
+    /// Like [`Self::take`], under a permit that the caller has. The permit is kept until the engine views are closed.
+    pub(crate) fn open(
+        store: &Arc<SnapshotStore>,
+        engine: &dyn Engine,
+        machine: &Arc<dyn Machine>,
+        group: GroupId,
+        state: &GroupState,
+        permit: Arc<OwnedSemaphorePermit>,
+    ) -> Result<Arc<Self>, EngineError> {
         let parts = parts(engine, machine)?;
-        Ok(Some(Arc::new(Self {
+        Ok(Arc::new(Self {
             store: Arc::clone(store),
             machine: Arc::clone(machine),
             group,
@@ -168,7 +180,7 @@ impl SnapshotView {
             min_bytes: machine.min_snapshot_bytes(),
             views: Mutex::new(Some(Arc::new(Views { parts, _permit: permit }))),
             stored: OnceCell::new(),
-        })))
+        }))
     }
 
     pub(crate) fn state(&self) -> &GroupState {
@@ -192,7 +204,27 @@ impl SnapshotView {
 
     /// The snapshot files for a transfer, written on first use. Cancel-safe.
     pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
-        self.stored.get_or_try_init(|| self.copy(Purpose::Transfer)).await.map(Arc::clone)
+        let export = || self.export(self.store.throttle.begin());
+        self.stored.get_or_try_init(export).await.map(Arc::clone)
+    }
+
+    /// Writes temporary snapshot files that only the caller owns, and closes the engine views.
+    pub(crate) async fn export(&self, period: ThrottlePeriod) -> io::Result<Arc<StoredSnapshot>> {
+        self.copy(Purpose::Transfer(period)).await
+    }
+
+    /// The first row of each file, by id, or nothing after the export. Blocks on the engine.
+    pub(crate) fn first_rows(&self) -> Result<Vec<(u64, Row)>, EngineError> {
+        let views = self.views.lock().clone();
+        let mut rows = Vec::new();
+        for part in views.iter().flat_map(|views| &views.parts) {
+            if let Some((range, view)) = part.views.first()
+                && let Some(row) = view.rows(range.clone(), 1)?.pop()
+            {
+                rows.push((part.id, self.machine.export(part.id, row)?));
+            }
+        }
+        Ok(rows)
     }
 
     /// Writes snapshot files that may replace log entries: they are synced and read back from the disk.
@@ -214,7 +246,7 @@ impl SnapshotView {
         snapshot_dir.create().await?;
         let mut files = Vec::with_capacity(views.parts.len());
         let period = match purpose {
-            Purpose::Transfer => self.store.throttle.begin(),
+            Purpose::Transfer(period) => period,
             Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
         for part in &views.parts {
@@ -250,7 +282,7 @@ impl SnapshotView {
                 let before = writer.bytes();
                 let copy = move || {
                     let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer)?;
-                    if purpose == Purpose::Checkpoint && rest.is_some() {
+                    if matches!(purpose, Purpose::Checkpoint) && rest.is_some() {
                         writer.sync()?;
                     }
                     Ok((writer, rest))

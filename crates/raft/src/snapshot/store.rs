@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - At most two groups hold engine views for a snapshot, at most two for a digest, and at most two snapshots are being
-//!   received (E2). Each peer node is sent one snapshot at a time.
+//!   received (E2). At most two backups hold views. Each peer node is sent one snapshot at a time.
 //! - A [`SnapshotDir`] is deleted when it is dropped, unless it was renamed to be retained. A process never reuses a
 //!   name, so a new snapshot cannot disturb the transfer of an older one.
 //! - Disk access never blocks a runtime thread: see [`SnapshotStore::run`].
@@ -33,6 +33,8 @@ const MAX_SNAPSHOT_VIEWS: usize = 2;
 const MAX_RECEIVES: usize = 2;
 /// The maximum number of groups that compute a digest at once (E5).
 const MAX_DIGESTS: usize = 2;
+/// The maximum number of backups that hold engine views at once, each of all groups that this node leads.
+const MAX_CUTS: usize = 2;
 /// Writing a snapshot leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
 
@@ -44,6 +46,7 @@ pub(crate) struct SnapshotStore {
     views: Arc<Semaphore>,
     receptions: Arc<Semaphore>,
     digests: Arc<Semaphore>,
+    cuts: Arc<Semaphore>,
     /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
@@ -70,6 +73,7 @@ impl SnapshotStore {
             views: Arc::new(Semaphore::new(MAX_SNAPSHOT_VIEWS)),
             receptions: Arc::new(Semaphore::new(MAX_RECEIVES)),
             digests: Arc::new(Semaphore::new(MAX_DIGESTS)),
+            cuts: Arc::new(Semaphore::new(MAX_CUTS)),
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
             next: AtomicU64::new(0),
@@ -114,13 +118,22 @@ impl SnapshotStore {
 
     /// Fails with `StorageFull` if `bytes` more of snapshot files would take space that the log and the engine need.
     pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<()> {
+        self.check_space("snapshot", bytes, 1).await
+    }
+
+    /// Like [`Self::check_export_space`], but leaves the whole reserve, so that a backup does not stop writes (N4).
+    pub(crate) async fn check_cut_space(&self, bytes: u64) -> io::Result<()> {
+        self.check_space("backup", bytes, 2).await
+    }
+
+    async fn check_space(&self, what: &str, bytes: u64, headrooms: u64) -> io::Result<()> {
         let Space { free, total } = self.space().await?;
-        let needed = bytes.saturating_add(EXPORT_HEADROOM_BYTES.min(total / 8));
+        let needed = bytes.saturating_add(headrooms * EXPORT_HEADROOM_BYTES.min(total / 8));
         if free >= needed {
             return Ok(());
         }
         let message = format!(
-            "the snapshot needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
+            "the {what} needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
             self.dir.display()
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, message))
@@ -154,6 +167,11 @@ impl SnapshotStore {
     /// A permit to hold engine views for a digest; `None` if all are taken.
     pub(crate) fn try_digest_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.digests).try_acquire_owned().ok()
+    }
+
+    /// A permit to hold engine views for a backup; `None` if all are taken.
+    pub(crate) fn try_cut_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.cuts).try_acquire_owned().ok()
     }
 
     /// Reserves a directory name for a snapshot of `group` at entry `index`, without creating it.

@@ -1,0 +1,233 @@
+//! One node's part of a consistent cut across groups (R6).
+//!
+//! A coordinator asks every leader for a [`Hold`], which keeps new operations in the group's queue. Once all leaders
+//! have confirmed, there is an instant *T* at which all groups are held, and the coordinator calls [`Hold::cut`] on
+//! each. The cut is a linearizable read of the whole group: it writes nothing to the log.
+//!
+//! # Invariants
+//!
+//! - The view has every write acknowledged before *T*, because it follows a read grant that was requested after *T*.
+//! - The view has no write requested after *T*. Its last entry belongs to the leadership that was held, which began
+//!   before *T*, so no later leader contributed to it. That leadership has dequeued nothing since the hold began.
+//! - A hold lapses by itself, because the batcher knows its end.
+//! - The views are exported to files, and slow readers get only the files (E2).
+//!
+//! # Failure
+//!
+//! A cut fails if its hold has lapsed or the leadership has changed. Dropping any of these types undoes it: writes
+//! resume, views close and files are deleted. The files are temporary snapshots, so a restart deletes them too.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_engine::Row;
+use annulus_runtime::blocking::in_place;
+use annulus_types::{Error, ErrorKind, GroupId};
+use annulus_wal::Vote;
+use futures_util::future::try_join_all;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::group::Group;
+use crate::host::Host;
+use crate::proposal::batcher::HoldGuard;
+use crate::snapshot::SnapshotView;
+pub use crate::snapshot::files::FileCursor;
+use crate::snapshot::files::StoredSnapshot;
+use crate::snapshot::store::SnapshotStore;
+use crate::storage::state_machine::StateMachine;
+use crate::types::entry_id;
+use crate::weaken::Weaken;
+
+impl Host {
+    /// The storage groups that this node could hold now.
+    ///
+    /// # Errors
+    /// `NotReady` if the node has no room for their views or files.
+    pub async fn prepare_cut(&self) -> Result<Vec<GroupId>, Error> {
+        let mut groups = self.groups();
+        groups.retain(|group| group.id() != GroupId::MANAGER && group.read_grant_possible());
+        if !groups.is_empty() {
+            drop(self.cut_permit()?);
+            let bytes = groups.iter().map(|group| group.machine.min_snapshot_bytes()).sum();
+            let checked = self.snapshots.check_cut_space(bytes).await;
+            checked.map_err(|error| Error::not_ready(error.to_string()))?;
+        }
+        Ok(groups.iter().map(|group| group.id()).collect())
+    }
+
+    /// Pauses the writes of `groups` for at most `limit`. Entries in flight continue.
+    ///
+    /// # Errors
+    /// `NotReady` if this node does not lead one of the groups, or if other cuts are in the way.
+    pub fn hold(&self, groups: &[GroupId], limit: Duration) -> Result<Hold, Error> {
+        let permit = Arc::new(self.cut_permit()?);
+        let hold = |&id: &GroupId| {
+            let group = self.group(id).ok_or_else(|| leader_changed(id))?;
+            let vote = group.replica.lease.view().leading.ok_or_else(|| leader_changed(id))?;
+            let busy = || Error::not_ready(format!("another backup is holding group {id}"));
+            let guard = group.batcher.hold(limit).ok_or_else(busy)?;
+            Ok(HeldGroup { group, vote, guard, permit: Arc::clone(&permit) })
+        };
+        let groups = groups.iter().map(hold).collect::<Result<_, Error>>()?;
+        Ok(Hold { store: Arc::clone(&self.snapshots), groups })
+    }
+
+    fn cut_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
+        let busy = || Error::not_ready("two other backups are being copied; try again later");
+        self.snapshots.try_cut_permit().ok_or_else(busy)
+    }
+}
+
+impl Group {
+    fn read_grant_possible(&self) -> bool {
+        self.check_trusted().is_ok() && self.replica.lease.is_valid(self.env.clock.boot())
+    }
+}
+
+fn leader_changed(group: GroupId) -> Error {
+    Error::not_ready(format!("the leader of group {group} has changed"))
+}
+
+fn lapsed(group: GroupId) -> Error {
+    Error::refused(ErrorKind::DeadlineExceeded { stage: format!("holding group {group}") })
+}
+
+/// The paused groups of one node.
+pub struct Hold {
+    store: Arc<SnapshotStore>,
+    groups: Vec<HeldGroup>,
+}
+
+impl Hold {
+    /// Captures every group and resumes its writes. Call this only after all groups of the cluster are held.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` if the hold has lapsed; `NotReady` if a leadership has changed or a replica has failed.
+    pub async fn cut(self) -> Result<Cut, Error> {
+        let captures = self.groups.into_iter().map(|held| Box::pin(held.cut()));
+        let (views, pauses): (_, Vec<_>) = try_join_all(captures).await?.into_iter().unzip();
+        Ok(Cut { store: self.store, views, pause: pauses.into_iter().max().unwrap_or_default() })
+    }
+}
+
+struct HeldGroup {
+    group: Arc<Group>,
+    /// The leadership that is held.
+    vote: Vote,
+    guard: HoldGuard,
+    permit: Arc<OwnedSemaphorePermit>,
+}
+
+impl HeldGroup {
+    async fn cut(self) -> Result<(Arc<SnapshotView>, Duration), Error> {
+        let group = Arc::clone(&self.group);
+        if !group.weaken.is(Weaken::CutWithoutGrant) {
+            let granted = group.read_grant(false, self.guard.left()).await;
+            granted.map_err(|error| match error.kind {
+                ErrorKind::NoQuorum => lapsed(group.id()),
+                ErrorKind::NotLeader { .. } => leader_changed(group.id()),
+                _ => error,
+            })?;
+        }
+        let captured = group
+            .raft
+            .with_state_machine(move |machine| Box::pin(std::future::ready(self.capture(machine))));
+        captured.await.map_err(|_| group.stopped())?
+    }
+
+    /// Opens the view, and returns it with the length of the pause. Nothing is applied during the call.
+    fn capture(self, machine: &StateMachine) -> Result<(Arc<SnapshotView>, Duration), Error> {
+        let Self { group, vote, guard, permit } = self;
+        if guard.left().is_zero() && !group.weaken.is(Weaken::CutAfterLapse) {
+            return Err(lapsed(group.id()));
+        }
+        let last = machine.state.applied.as_ref().map(entry_id).unwrap_or_default();
+        if (last.term, last.leader) != (vote.term, vote.leader)
+            && !group.weaken.is(Weaken::CutUnderAnyLeader)
+        {
+            return Err(leader_changed(group.id()));
+        }
+        // The next entry can already be replicated, because it is applied only after this call.
+        let since_us = guard.since_us;
+        drop(guard);
+        let StateMachine { store, engine, machine, state, .. } = machine;
+        let open =
+            || SnapshotView::open(store, engine.as_ref(), machine, group.id(), state, permit);
+        let view = in_place(open).map_err(|error| Error::not_ready(error.to_string()))?;
+        let pause_us = group.env.clock.monotonic_us().saturating_sub(since_us);
+        Ok((view, Duration::from_micros(pause_us)))
+    }
+}
+
+/// The views of one node's groups at the instant of a cut.
+pub struct Cut {
+    store: Arc<SnapshotStore>,
+    views: Vec<Arc<SnapshotView>>,
+    pause: Duration,
+}
+
+/// The start of one snapshot file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileStart {
+    pub file: u64,
+    pub first_row: Row,
+    /// The group's replicated clock at the cut.
+    pub group_time_ms: u64,
+}
+
+impl Cut {
+    /// The longest time for which a group paused its writes.
+    #[must_use]
+    pub fn pause(&self) -> Duration {
+        self.pause
+    }
+
+    /// Reads the first row of every file that has one, without waiting for the export.
+    pub async fn starts(&self) -> io::Result<Vec<FileStart>> {
+        let views = self.views.clone();
+        let read = move || {
+            let mut starts = Vec::new();
+            for view in views {
+                let group_time_ms = view.state().group_time_ms;
+                let start = |(file, first_row)| FileStart { file, first_row, group_time_ms };
+                starts.extend(view.first_rows().map_err(io::Error::other)?.into_iter().map(start));
+            }
+            Ok(starts)
+        };
+        self.store.run(read).await
+    }
+
+    /// Writes the views to files and closes them. If cancelled or failed, it leaves nothing on disk.
+    pub async fn export(self) -> io::Result<CutFiles> {
+        // One period for all groups, so that the throttle delays the last view by at most a minute (E2).
+        let period = self.store.throttle.begin();
+        let mut files = BTreeMap::new();
+        for view in &self.views {
+            let stored = view.export(period).await?;
+            files.extend(stored.manifest().files.iter().map(|file| (file.id, Arc::clone(&stored))));
+        }
+        Ok(CutFiles(files))
+    }
+}
+
+impl Drop for Cut {
+    fn drop(&mut self) {
+        // Closing a view may touch the disk.
+        in_place(|| self.views.clear());
+    }
+}
+
+/// The exported files of a cut, by id.
+pub struct CutFiles(BTreeMap<u64, Arc<StoredSnapshot>>);
+
+impl CutFiles {
+    /// Reads about 1 MiB of rows, and returns the next position unless the file has ended. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the file is unknown or corrupt. A wrong checksum is detected with the last rows.
+    pub fn rows(&self, file: u64, at: FileCursor) -> io::Result<(Vec<Row>, Option<FileCursor>)> {
+        self.0.get(&file).ok_or(io::ErrorKind::NotFound)?.rows(file, at)
+    }
+}

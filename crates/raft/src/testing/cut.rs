@@ -1,0 +1,193 @@
+//! Tests of holds and cuts (R6). A coordinator knows only that its instant lies between the hold and the cut, so a cut
+//! must have every write acknowledged until then, and none requested since the hold.
+
+use std::time::Duration;
+
+use annulus_runtime::Disk as _;
+use annulus_types::{Error, ErrorKind, NodeId, ShardId};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::cut::{CutFiles, FileCursor, Hold};
+use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
+use crate::testing::support::node::{Crash, GROUP, Rows};
+use crate::weaken::{Weaken, Weakened};
+
+async fn cluster_with_a_write(seed: u64, weaken: Weakened) -> TestCluster {
+    let cluster = Box::pin(TestCluster::new(3, seed, weaken)).await;
+    cluster.propose(1, "before", 1, TIMEOUT).await.expect("the cluster works");
+    cluster
+}
+
+fn hold(cluster: &TestCluster, limit: Duration) -> Hold {
+    cluster.host(1).hold(&[GROUP], limit).expect("node 1 leads")
+}
+
+async fn export(hold: Hold) -> Result<CutFiles, Error> {
+    Ok(hold.cut().await?.export().await.expect("the disk works"))
+}
+
+/// Cuts, and returns the names of the registers in the first file.
+async fn names(hold: Hold) -> Result<Vec<Bytes>, Error> {
+    let (rows, next) = export(hold).await?.rows(1, FileCursor::default()).expect("the disk works");
+    assert_eq!(next, None);
+    Ok(rows.into_iter().map(|(name, _)| name).collect())
+}
+
+fn snapshot_dirs(cluster: &TestCluster) -> usize {
+    cluster.disk(1).list(cluster.host(1).snapshots.dir()).expect("the directory exists").len()
+}
+
+async fn write_is_requested_during_the_hold(weaken: Weakened) -> Vec<Bytes> {
+    let cluster = cluster_with_a_write(301, weaken).await;
+    let (hold, started) = (hold(&cluster, ms(250)), Instant::now());
+    let cutting = async {
+        pass(ms(100)).await;
+        names(hold).await.expect("the hold is intact")
+    };
+    let (written, names) = tokio::join!(cluster.propose(1, "during", 2, TIMEOUT), cutting);
+    written.expect("the write is only delayed");
+    assert!(started.elapsed() < ms(250), "the cut must end the hold");
+    names
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_excludes_a_write_requested_during_the_hold() {
+    assert_eq!(write_is_requested_during_the_hold(Weakened::default()).await, ["before"]);
+    let weakened = write_is_requested_during_the_hold(Weakened::by(Weaken::CutWithoutHold)).await;
+    assert_eq!(weakened, ["before", "during"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_includes_an_entry_in_flight_that_is_acknowledged_during_the_hold() {
+    let cluster = cluster_with_a_write(302, Weakened::default()).await;
+    let last = cluster.group(1).status().last_index;
+    let stall = |is_stalled| [2, 3].map(|node| cluster.stall_disk(node, is_stalled));
+    stall(true);
+    let holding = async {
+        until("the entry is in flight", || cluster.group(1).status().last_index > last).await;
+        let hold = hold(&cluster, ms(250));
+        stall(false);
+        hold
+    };
+    let (written, hold) = tokio::join!(cluster.propose(1, "in flight", 2, TIMEOUT), holding);
+    written.expect("the entry commits");
+    assert_eq!(names(hold).await.unwrap(), ["before", "in flight"]);
+}
+
+async fn coordinator_is_slow(weaken: Weakened) -> Result<Vec<Bytes>, Error> {
+    let cluster = cluster_with_a_write(303, weaken).await;
+    let (hold, started) = (hold(&cluster, ms(250)), Instant::now());
+    cluster.propose(1, "during", 2, TIMEOUT).await.expect("the hold lapses");
+    assert!((ms(200)..ms(400)).contains(&started.elapsed()), "{:?}", started.elapsed());
+    names(hold).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn hold_lapses_by_itself_and_then_its_cut_fails() {
+    let error = coordinator_is_slow(Weakened::default()).await.unwrap_err();
+    assert!(matches!(error.kind, ErrorKind::DeadlineExceeded { .. }), "{error}");
+    let weakened = coordinator_is_slow(Weakened::by(Weaken::CutAfterLapse)).await;
+    assert_eq!(weakened.unwrap(), ["before", "during"]);
+}
+
+async fn held_leader_is_deposed_unaware(weaken: Weakened) -> Result<Vec<Bytes>, Error> {
+    let cluster = cluster_with_a_write(304, weaken).await;
+    let hold = hold(&cluster, TIMEOUT);
+    cluster.partition(1, 2);
+    cluster.partition(1, 3);
+    let leader = cluster.leader_among(&[2, 3]).await;
+    cluster.propose(leader, "acknowledged", 2, TIMEOUT).await.expect("the new leader works");
+    names(hold).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn deposed_leader_cannot_cut() {
+    held_leader_is_deposed_unaware(Weakened::default()).await.unwrap_err();
+    let weakened = held_leader_is_deposed_unaware(Weakened::by(Weaken::CutWithoutGrant)).await;
+    assert_eq!(weakened.unwrap(), ["before"], "the acknowledged write is missing");
+}
+
+async fn leadership_leaves_and_returns(weaken: Weakened) -> Result<Vec<Bytes>, Error> {
+    let cluster = cluster_with_a_write(305, weaken).await;
+    let hold = hold(&cluster, TIMEOUT);
+    cluster.group(1).transfer(NodeId(2), TIMEOUT).await.expect("node 2 is up to date");
+    cluster.leader_among(&[2]).await;
+    cluster.propose(2, "during", 2, TIMEOUT).await.expect("node 2 is not held");
+    cluster.group(2).transfer(NodeId(1), TIMEOUT).await.expect("node 1 is up to date");
+    cluster.leader_among(&[1]).await;
+    names(hold).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_fails_if_another_node_led_during_the_hold() {
+    let error = leadership_leaves_and_returns(Weakened::default()).await.unwrap_err();
+    assert!(error.to_string().contains("has changed"), "{error}");
+    let weakened = leadership_leaves_and_returns(Weakened::by(Weaken::CutUnderAnyLeader)).await;
+    assert_eq!(weakened.unwrap(), ["before", "during"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn holds_exclude_each_other_and_a_lapsed_one_does_not_end_the_next() {
+    let cluster = cluster_with_a_write(306, Weakened::default()).await;
+    assert!(cluster.host(2).hold(&[GROUP], ms(250)).is_err(), "a follower cannot hold");
+    let first = hold(&cluster, ms(250));
+    assert!(cluster.host(1).hold(&[GROUP], ms(250)).is_err());
+    pass(ms(400)).await;
+    let second = hold(&cluster, TIMEOUT);
+    drop(first);
+    let error = cluster.propose(1, "during", 2, ms(100)).await.unwrap_err();
+    assert_eq!(error, Error::refused(ErrorKind::NoQuorum));
+    drop(second);
+    cluster.propose(1, "later", 3, ms(100)).await.expect("dropping a hold ends it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
+    let cluster = cluster_with_a_write(307, Weakened::default()).await;
+    let first = hold(&cluster, ms(250)).cut().await.unwrap();
+    let _second = hold(&cluster, ms(250)).cut().await.unwrap();
+    assert!(cluster.host(1).prepare_cut().await.is_err());
+    assert!(cluster.host(1).hold(&[GROUP], ms(250)).is_err());
+    let _files = first.export().await.unwrap();
+    assert_eq!(cluster.host(1).prepare_cut().await, Ok(vec![GROUP]));
+    assert_eq!(cluster.host(2).prepare_cut().await, Ok(Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_are_deleted_when_they_are_dropped_and_after_a_restart() {
+    let mut cluster = cluster_with_a_write(308, Weakened::default()).await;
+    let dropped = export(hold(&cluster, ms(250))).await.unwrap();
+    let leftover = export(hold(&cluster, ms(250))).await.unwrap();
+    assert_eq!(snapshot_dirs(&cluster), 2);
+    drop(dropped);
+    assert_eq!(snapshot_dirs(&cluster), 1);
+    cluster.stop(1, Crash::Kill).await;
+    cluster.restart(1, Rows::Kept).await.unwrap();
+    assert_eq!(snapshot_dirs(&cluster), 0);
+    drop(leftover);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_return_every_row_once_and_are_checked_against_the_file_checksum() {
+    let cluster = Box::pin(TestCluster::new(1, 309, Weakened::default())).await;
+    let sizes = [10, 1_200_000, 400_000, 400_000, 400_000, 0, 1_048_576, 7];
+    for (number, size) in sizes.into_iter().enumerate() {
+        let body = Bytes::from(format!("a{number}={}", "1".repeat(size)));
+        cluster.group(1).propose(ShardId(1), body, TIMEOUT).await.unwrap();
+    }
+    let files = export(hold(&cluster, ms(250))).await.unwrap();
+    let (mut found, mut last, mut next) = (Vec::new(), None, Some(FileCursor::default()));
+    while let Some(at) = next {
+        let rows;
+        (rows, next) = files.rows(1, at).unwrap();
+        found.extend(rows.iter().map(|(_, value)| value.len()));
+        last = Some(at);
+    }
+    assert_eq!(found, sizes);
+    let last = last.unwrap();
+    assert!(last.offset > 0);
+    assert!(files.rows(1, FileCursor { crc: !last.crc, ..last }).is_err());
+    assert!(files.rows(1, FileCursor { offset: u64::MAX, ..last }).is_err());
+    assert!(files.rows(9, FileCursor::default()).is_err());
+}

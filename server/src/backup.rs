@@ -1,0 +1,195 @@
+//! The `Backup` service, which takes one consistent cut across all shards (R6) and serves it in pages.
+//!
+//! - `coordinator` takes a cut by holding and then capturing all groups.
+//! - `copies` is one node's part: its holds, and the files that it keeps until they are released or abandoned.
+//! - `pages` turns the rows of those files into replies.
+//! - `peers` reaches the other nodes.
+//!
+//! Every request names the node that it is for, and any other node relays it. One reachable node is therefore enough.
+//! The manager takes no part.
+
+mod coordinator;
+mod copies;
+mod pages;
+mod peers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::convert::{header_of, status_of};
+use annulus_proto::v1;
+use annulus_proto::v1::backup_server::Backup;
+use annulus_runtime::OnEnd;
+use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, VALUE_BYTES};
+use annulus_types::{Error, ErrorKind, NodeId};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Request, Response, Status};
+
+use self::coordinator::Coordinator;
+use self::copies::Copies;
+pub use self::peers::Dial;
+use self::peers::Peers;
+use crate::deadline::{deadline_of, working_limit};
+use crate::kv::{ReplyBudget, Serving, ServingCell};
+
+const DEFAULT_HOLD_MS: u32 = 250;
+/// Shorter than the time that a client gives a write before it retries.
+const MAX_HOLD_MS: u32 = 1_000;
+/// The size of the largest page: a chunk of a file, plus a value that crosses its end.
+const PAGE_BYTES: usize = 2 * VALUE_BYTES;
+
+/// The implementation of the `Backup` gRPC service.
+#[derive(Clone)]
+pub struct BackupService {
+    serving: Arc<ServingCell>,
+    copies: Arc<Copies>,
+    peers: Arc<Peers>,
+}
+
+impl BackupService {
+    /// A service that answers `NotReady` until the node belongs to a cluster.
+    #[must_use]
+    pub fn new(serving: Arc<ServingCell>, dial: Dial) -> Self {
+        Self { serving, copies: Arc::default(), peers: Arc::new(Peers::new(dial)) }
+    }
+
+    fn serving(&self, header: Option<&v1::RequestHeader>) -> Result<&Arc<Serving>, Error> {
+        self.serving.get(&header_of(header)?)
+    }
+
+    async fn serve_take(
+        &self,
+        request: v1::TakeBackupRequest,
+        deadline: Instant,
+    ) -> Result<v1::TakeBackupReply, Error> {
+        let serving = self.serving(request.header.as_ref())?;
+        let coordinator = Coordinator::new(self, serving, hold_limit(request.hold_ms)?, deadline);
+        let (done, taken) = oneshot::channel();
+        // The attempt has its own task, so that it cleans up even if the caller disconnects.
+        serving.env.tasks.spawn("backup coordinator", OnEnd::Ignore, async move {
+            let result = Box::pin(coordinator.take()).await;
+            let has_failed = result.is_err();
+            if done.send(result).is_err() || has_failed {
+                Box::pin(coordinator.release()).await;
+            }
+        });
+        taken.await.unwrap_or_else(|_| Err(Error::not_ready("the node is stopping")))
+    }
+
+    /// Acts on this node, or on the node that the request names.
+    async fn serve_control(
+        &self,
+        request: v1::ControlBackupRequest,
+        deadline: Instant,
+    ) -> Result<v1::ControlBackupReply, Error> {
+        let serving = self.serving(request.header.as_ref())?;
+        let node = NodeId(request.node);
+        if is_for_another(serving, node, request.relayed)? {
+            let request = v1::ControlBackupRequest { relayed: true, ..request };
+            let send =
+                |mut peer: peers::Client, request| async move { peer.control(request).await };
+            return Box::pin(self.peers.call(node, request, deadline, send)).await;
+        }
+        let done = timeout_at(deadline, Box::pin(self.copies.control(serving, &request))).await;
+        done.unwrap_or_else(|_| Err(late(node)))
+    }
+
+    async fn serve_read(
+        &self,
+        request: v1::ReadBackupRequest,
+        budget: ReplyBudget,
+        deadline: Instant,
+    ) -> Result<Response<v1::ReadBackupReply>, Error> {
+        let serving = self.serving(request.header.as_ref())?;
+        let node = NodeId(request.node);
+        let mut reader = None;
+        if !is_for_another(serving, node, request.relayed)? {
+            let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+            reader = self.copies.reader(request.backup_id, request.shard, patience).await?;
+            if reader.is_none() {
+                let next = Some(request.cursor.unwrap_or_default());
+                return Ok(Response::new(v1::ReadBackupReply { entries: Vec::new(), next }));
+            }
+        }
+        let unsent = budget.reserve_reply(PAGE_BYTES, deadline).await?;
+        let page = if let Some(reader) = reader {
+            let read = move || reader.page(request.cursor.unwrap_or_default(), request.omit_up_to);
+            serving.env.blocking.run_io(read).await.map_err(|error| {
+                tracing::warn!(%error, "cannot read the copy of a backup");
+                copies::lost(format!("its copy cannot be read: {error}"))
+            })?
+        } else {
+            let request = v1::ReadBackupRequest { relayed: true, ..request };
+            let send = |mut peer: peers::Client, request| async move { peer.read(request).await };
+            Box::pin(self.peers.call(node, request, deadline, send)).await?
+        };
+        let mut response = Response::new(page);
+        response.extensions_mut().insert(unsent);
+        Ok(response)
+    }
+}
+
+/// Whether a request for `node` must be relayed.
+fn is_for_another(serving: &Serving, node: NodeId, is_relayed: bool) -> Result<bool, Error> {
+    if node == serving.node {
+        return Ok(false);
+    }
+    if is_relayed {
+        return Err(Error::refused(ErrorKind::StaleRoute { routes: None }));
+    }
+    if serving.tables.current().is_some_and(|table| table.node(node).is_none()) {
+        return Err(Error::bad_request("node", format!("node {node} is not in the routing table")));
+    }
+    Ok(true)
+}
+
+fn hold_limit(hold_ms: u32) -> Result<Duration, Error> {
+    if hold_ms > MAX_HOLD_MS {
+        let message = format!("must be at most {MAX_HOLD_MS}, got {hold_ms}");
+        return Err(Error::bad_request("hold_ms", message));
+    }
+    Ok(Duration::from_millis(if hold_ms == 0 { DEFAULT_HOLD_MS } else { hold_ms }.into()))
+}
+
+fn late(node: NodeId) -> Error {
+    Error::refused(ErrorKind::DeadlineExceeded { stage: format!("waiting for node {node}") })
+}
+
+fn deadline<T>(request: &Request<T>) -> Instant {
+    let limit = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE);
+    Instant::now() + working_limit(limit.min(MAX_DEADLINE))
+}
+
+#[tonic::async_trait]
+impl Backup for BackupService {
+    async fn take(
+        &self,
+        request: Request<v1::TakeBackupRequest>,
+    ) -> Result<Response<v1::TakeBackupReply>, Status> {
+        let deadline = deadline(&request);
+        let taken = self.serve_take(request.into_inner(), deadline).await;
+        taken.map(Response::new).map_err(|error| status_of(&error))
+    }
+
+    async fn read(
+        &self,
+        request: Request<v1::ReadBackupRequest>,
+    ) -> Result<Response<v1::ReadBackupReply>, Status> {
+        let deadline = deadline(&request);
+        let budget = request.extensions().get().cloned();
+        let budget =
+            budget.ok_or_else(|| Status::internal("the connection has no reply budget"))?;
+        let page = self.serve_read(request.into_inner(), budget, deadline).await;
+        page.map_err(|error| status_of(&error))
+    }
+
+    async fn control(
+        &self,
+        request: Request<v1::ControlBackupRequest>,
+    ) -> Result<Response<v1::ControlBackupReply>, Status> {
+        let deadline = deadline(&request);
+        let done = self.serve_control(request.into_inner(), deadline).await;
+        done.map(Response::new).map_err(|error| status_of(&error))
+    }
+}

@@ -1,0 +1,232 @@
+//! One attempt to take a cut, in three rounds (R6).
+//!
+//! 1. *Prepare* finds a leader with enough disk space for every group. Writes continue, so a dead or full node is found
+//!    before anything is paused. A node that leads nothing is not waited for.
+//! 2. *Hold* pauses the writes of all groups.
+//! 3. *Cut* captures the groups and resumes their writes.
+//!
+//! # Invariants
+//!
+//! - No cut is requested before every hold is confirmed.
+//! - The captured shards cover every token exactly once, whatever the routing table says (H7).
+//!
+//! # Failure
+//!
+//! Each leader checks its own hold and leadership, so a slow or dead coordinator can only make the attempt fail. After
+//! a failure the nodes are released. If that message is lost, holds lapse and copies expire.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::convert::cluster_bytes;
+use annulus_proto::v1::{self, BackupAction};
+use annulus_types::{Error, ErrorKind, NodeId};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::BackupService;
+use crate::kv::Serving;
+
+/// How long a node may take to prepare or release, in addition to the time on the network.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct Coordinator {
+    service: BackupService,
+    serving: Arc<Serving>,
+    id: u64,
+    hold: Duration,
+    deadline: Instant,
+    /// The groups that each node is asked to hold. Empty until every group has a leader.
+    leaders: Mutex<BTreeMap<NodeId, Vec<u64>>>,
+}
+
+impl Coordinator {
+    pub(super) fn new(
+        service: &BackupService,
+        serving: &Arc<Serving>,
+        hold: Duration,
+        deadline: Instant,
+    ) -> Self {
+        let (service, serving, id) =
+            (service.clone(), Arc::clone(serving), serving.env.random.u64());
+        Self { service, serving, id, hold, deadline, leaders: Mutex::default() }
+    }
+
+    pub(super) async fn take(&self) -> Result<v1::TakeBackupReply, Error> {
+        *self.leaders.lock() = self.prepare().await?;
+        self.round(BackupAction::Hold, self.deadline.min(Instant::now() + self.hold)).await?;
+        let cuts = self.round(BackupAction::Cut, self.deadline).await?;
+        let write_pause_us = cuts.iter().map(|cut| cut.write_pause_us).max().unwrap_or_default();
+        let mut shards: Vec<_> = cuts.into_iter().flat_map(|cut| cut.shards).collect();
+        shards.sort_unstable_by_key(|shard| shard.first_token);
+        if !covers_all_tokens(&shards) {
+            return Err(Error::not_ready("some shards are still being created"));
+        }
+        let cluster_id = cluster_bytes(self.serving.host.options().own.cluster);
+        Ok(v1::TakeBackupReply { cluster_id, backup_id: self.id, write_pause_us, shards })
+    }
+
+    /// Ends the holds and drops the copies of a failed attempt.
+    pub(super) async fn release(&self) {
+        if let Err(error) = self.round(BackupAction::Release, self.node_deadline()).await {
+            tracing::debug!(%error, "failed to release a backup; it will expire");
+        }
+    }
+
+    fn node_deadline(&self) -> Instant {
+        Instant::now() + NODE_TIMEOUT + self.serving.host.round_trip() * 4
+    }
+
+    /// Returns the groups that each node leads.
+    async fn prepare(&self) -> Result<BTreeMap<NodeId, Vec<u64>>, Error> {
+        let no_table = || Error::not_ready("this node has not received the routing table yet");
+        let table = self.serving.tables.current().ok_or_else(no_table)?;
+        let mut missing: BTreeSet<u64> = table.shards.iter().map(|shard| shard.group.0).collect();
+        let deadline = self.deadline.min(self.node_deadline());
+        let storage = table.nodes.iter().filter(|node| node.storage);
+        let mut replies: FuturesUnordered<_> = storage
+            .map(|node| self.ask(node.id, BackupAction::Prepare, Vec::new(), deadline))
+            .collect();
+        let (mut leaders, mut failures) = (BTreeMap::new(), BTreeMap::new());
+        while let Some((node, reply)) = replies.next().await {
+            match reply {
+                Ok(v1::ControlBackupReply { mut groups, .. }) => {
+                    groups.retain(|group| missing.remove(group));
+                    leaders.extend((!groups.is_empty()).then_some((node, groups)));
+                }
+                Err(error) => drop(failures.insert(node, error)),
+            }
+            if missing.is_empty() {
+                return Ok(leaders);
+            }
+        }
+        Err(unprepared(&missing, &failures))
+    }
+
+    /// Sends `action` to all leaders, and returns their replies if all succeed.
+    async fn round(
+        &self,
+        action: BackupAction,
+        deadline: Instant,
+    ) -> Result<Vec<v1::ControlBackupReply>, Error> {
+        let leaders = self.leaders.lock().clone();
+        let asked =
+            leaders.into_iter().map(|(node, groups)| self.ask(node, action, groups, deadline));
+        let (mut replies, mut failures) = (Vec::new(), BTreeMap::new());
+        for (node, reply) in join_all(asked).await {
+            match reply {
+                Ok(reply) => replies.push(reply),
+                Err(error) => drop(failures.insert(node, error)),
+            }
+        }
+        if failures.is_empty() { Ok(replies) } else { Err(interrupted(&failures, self.hold)) }
+    }
+
+    async fn ask(
+        &self,
+        node: NodeId,
+        action: BackupAction,
+        groups: Vec<u64>,
+        deadline: Instant,
+    ) -> (NodeId, Result<v1::ControlBackupReply, Error>) {
+        let cluster_id = cluster_bytes(self.serving.host.options().own.cluster);
+        let request = v1::ControlBackupRequest {
+            header: Some(v1::RequestHeader { cluster_id, ..Default::default() }),
+            backup_id: self.id,
+            node: node.0,
+            relayed: false,
+            action: action.into(),
+            groups,
+            hold_ms: u32::try_from(self.hold.as_millis()).unwrap_or(u32::MAX),
+        };
+        (node, self.service.serve_control(request, deadline).await)
+    }
+}
+
+/// Whether `shards`, in token order, have neither a gap nor an overlap.
+fn covers_all_tokens(shards: &[v1::BackupShard]) -> bool {
+    let end = shards.iter().try_fold(0, |next, shard| {
+        (u64::from(shard.first_token) == next).then(|| u64::from(shard.last_token) + 1)
+    });
+    end == Some(1 << 32)
+}
+
+/// The error for groups whose leader did not prepare.
+fn unprepared(groups: &BTreeSet<u64>, failures: &BTreeMap<NodeId, Error>) -> Error {
+    let old = failures.iter().filter(|(_, error)| error.kind == ErrorKind::Unimplemented);
+    let old = list(old.map(|(node, _)| format!("node {node}")));
+    if !old.is_empty() {
+        let message = format!("the release on {old} has no backups; upgrade every node first");
+        return Error::bad_request("backup", message);
+    }
+    let (plural, groups) = (if groups.len() == 1 { "" } else { "s" }, list(groups.iter()));
+    let leaderless = format!("no leader is available for group{plural} {groups}");
+    let reasons: Vec<_> = std::iter::once(leaderless).chain(failures.iter().map(reason)).collect();
+    Error::not_ready(reasons.join("; "))
+}
+
+/// The error for a failed hold or cut. It is `DeadlineExceeded` if a longer hold may help.
+fn interrupted(failures: &BTreeMap<NodeId, Error>, hold: Duration) -> Error {
+    if failures.values().all(|error| matches!(error.kind, ErrorKind::DeadlineExceeded { .. })) {
+        let slow = list(failures.keys().map(|node| format!("node {node}")));
+        let stage = format!("waiting for {slow} with writes held for {} ms", hold.as_millis());
+        return Error::refused(ErrorKind::DeadlineExceeded { stage });
+    }
+    Error::not_ready(failures.iter().map(reason).collect::<Vec<_>>().join("; "))
+}
+
+fn reason((node, error): (&NodeId, &Error)) -> String {
+    match &error.kind {
+        ErrorKind::NotReady { reason } => format!("node {node}: {reason}"),
+        ErrorKind::DeadlineExceeded { .. } => format!("node {node}: no reply in time"),
+        other => format!("node {node}: {other}"),
+    }
+}
+
+fn list(items: impl Iterator<Item = impl ToString>) -> String {
+    items.map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::late;
+
+    #[test]
+    fn shards_must_cover_every_token_exactly_once() {
+        let covers = |bounds: &[(u32, u32)]| {
+            let shard = |&(first_token, last_token)| v1::BackupShard {
+                first_token,
+                last_token,
+                ..Default::default()
+            };
+            covers_all_tokens(&bounds.iter().map(shard).collect::<Vec<_>>())
+        };
+        assert!(covers(&[(0, u32::MAX)]) && covers(&[(0, 9), (10, u32::MAX)]));
+        assert!(!covers(&[]) && !covers(&[(0, 9)]) && !covers(&[(10, u32::MAX)]));
+        assert!(!covers(&[(0, 9), (11, u32::MAX)]) && !covers(&[(0, 9), (0, 9), (10, u32::MAX)]));
+    }
+
+    #[test]
+    fn errors_name_the_slow_missing_and_old_nodes() {
+        let hold = Duration::from_millis(250);
+        let mut failures = BTreeMap::from([(NodeId(2), late(NodeId(2)))]);
+        let stage = "waiting for node 2 with writes held for 250 ms".to_owned();
+        assert_eq!(interrupted(&failures, hold).kind, ErrorKind::DeadlineExceeded { stage });
+
+        failures.insert(NodeId(3), Error::not_ready("the node is unreachable"));
+        let reasons = "node 2: no reply in time; node 3: the node is unreachable";
+        assert_eq!(interrupted(&failures, hold), Error::not_ready(reasons));
+        let groups = BTreeSet::from([5, 7]);
+        let reasons = format!("no leader is available for groups 5, 7; {reasons}");
+        assert_eq!(unprepared(&groups, &failures), Error::not_ready(reasons));
+
+        failures.insert(NodeId(4), Error::refused(ErrorKind::Unimplemented));
+        let message = "the release on node 4 has no backups; upgrade every node first";
+        assert_eq!(unprepared(&groups, &failures), Error::bad_request("backup", message));
+    }
+}

@@ -1,0 +1,211 @@
+//! This node's part of each backup: first a hold, then a copy of the groups that it led at the cut.
+//!
+//! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2).
+//!
+//! # Failure
+//!
+//! A copy is dropped when it is released, after a minute without contact, or when the node runs low on disk space (N4).
+//! Copies are not durable: a restart deletes their files. A reader of a lost copy must take a new backup.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::v1::{self, BackupAction};
+use annulus_raft::Host;
+use annulus_raft::cut::{Cut, CutFiles, Hold};
+use annulus_runtime::OnEnd;
+use annulus_types::{Error, ErrorKind, GroupId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::hold_limit;
+use super::pages::{self, ShardReader};
+use crate::kv::Serving;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_COPIES: usize = 16;
+/// The longest time that a read waits for the export before it returns an empty page.
+const MAX_EXPORT_WAIT: Duration = Duration::from_secs(1);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The holds and copies of a node, by backup id.
+#[derive(Default)]
+pub(super) struct Copies {
+    holds: Mutex<BTreeMap<u64, Hold>>,
+    copies: Mutex<BTreeMap<u64, Arc<NodeCopy>>>,
+}
+
+struct NodeCopy {
+    /// The replicated clock of each shard at the cut.
+    shard_times_ms: BTreeMap<u64, u64>,
+    /// `None` during the export. An error says why the files are gone.
+    files: watch::Sender<Option<Result<Arc<CutFiles>, String>>>,
+    contact: Notify,
+    released: Notify,
+}
+
+/// The error for a backup that can no longer be read.
+pub(super) fn lost(reason: impl Into<String>) -> Error {
+    Error::bad_request("backup_id", reason)
+}
+
+impl Copies {
+    pub(super) async fn control(
+        self: &Arc<Self>,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+    ) -> Result<v1::ControlBackupReply, Error> {
+        let (id, mut reply) = (request.backup_id, v1::ControlBackupReply::default());
+        match request.action() {
+            BackupAction::Prepare => {
+                self.check_room()?;
+                reply.groups = serving.host.prepare_cut().await?.iter().map(|id| id.0).collect();
+            }
+            BackupAction::Hold => self.hold(serving, request)?,
+            BackupAction::Cut => return self.cut(serving, id).await,
+            BackupAction::Renew => drop(self.touch(id)?),
+            BackupAction::Release => {
+                self.holds.lock().remove(&id);
+                if let Some(copy) = self.copies.lock().remove(&id) {
+                    copy.released.notify_one();
+                }
+            }
+            BackupAction::Unspecified => {
+                return Err(Error::bad_request("action", "must be RENEW or RELEASE"));
+            }
+        }
+        Ok(reply)
+    }
+
+    fn check_room(&self) -> Result<(), Error> {
+        if self.copies.lock().len() < MAX_COPIES {
+            return Ok(());
+        }
+        Err(Error::not_ready(format!("{MAX_COPIES} other backups are open; try again later")))
+    }
+
+    fn hold(
+        self: &Arc<Self>,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+    ) -> Result<(), Error> {
+        self.check_room()?;
+        let (id, limit) = (request.backup_id, hold_limit(request.hold_ms)?);
+        let groups: Vec<GroupId> = request.groups.iter().copied().map(GroupId).collect();
+        let hold = serving.host.hold(&groups, limit)?;
+        self.holds.lock().insert(id, hold);
+        // Writes resume without this task. It frees the hold's permit for views.
+        let copies = Arc::clone(self);
+        serving.env.tasks.spawn("backup hold", OnEnd::Ignore, async move {
+            sleep(limit).await;
+            copies.holds.lock().remove(&id);
+        });
+        Ok(())
+    }
+
+    async fn cut(
+        self: &Arc<Self>,
+        serving: &Serving,
+        id: u64,
+    ) -> Result<v1::ControlBackupReply, Error> {
+        let stage = "waiting for the coordinator".to_owned();
+        let hold = self.holds.lock().remove(&id);
+        let cut = hold.ok_or(Error::refused(ErrorKind::DeadlineExceeded { stage }))?.cut().await?;
+        let starts = cut.starts().await;
+        let described = starts.and_then(|starts| pages::describe(serving.node, starts));
+        let (shards, shard_times_ms) =
+            described.map_err(|error| Error::not_ready(error.to_string()))?;
+        let write_pause_us = u64::try_from(cut.pause().as_micros()).unwrap_or(u64::MAX);
+        tracing::info!(
+            backup = id,
+            shards = shards.len(),
+            write_pause_us,
+            "took a cut for a backup"
+        );
+
+        let (files, contact, released) = (watch::Sender::new(None), Notify::new(), Notify::new());
+        let copy = Arc::new(NodeCopy { shard_times_ms, files, contact, released });
+        self.copies.lock().insert(id, Arc::clone(&copy));
+        let (copies, host) = (Arc::clone(self), Arc::clone(&serving.host));
+        let tasks = serving.env.tasks.clone();
+        serving.env.tasks.spawn("backup copy", OnEnd::Ignore, async move {
+            tokio::select! {
+                biased;
+                () = copy.released.notified() => {}
+                _ = tasks.stop_requested() => {}
+                () = abandoned(&copy.contact) => {
+                    tracing::info!(backup = id, "dropped a backup after a minute without contact");
+                }
+                never = Box::pin(copy.keep(id, cut, &host)) => match never {},
+            }
+            copy.files.send_replace(Some(Err("the backup was dropped".to_owned())));
+            copies.copies.lock().remove(&id);
+        });
+        Ok(v1::ControlBackupReply { groups: Vec::new(), shards, write_pause_us })
+    }
+
+    /// Looks up a copy and postpones its expiry.
+    fn touch(&self, id: u64) -> Result<Arc<NodeCopy>, Error> {
+        let copy = self.copies.lock().get(&id).cloned().ok_or_else(|| {
+            lost("the node has restarted, or has dropped the backup after a minute without contact")
+        })?;
+        copy.contact.notify_one();
+        Ok(copy)
+    }
+
+    /// Returns a reader for a shard, or `None` if the export does not finish within `patience`.
+    pub(super) async fn reader(
+        &self,
+        id: u64,
+        shard: u64,
+        patience: Duration,
+    ) -> Result<Option<ShardReader>, Error> {
+        let copy = self.touch(id)?;
+        let Some(&time_ms) = copy.shard_times_ms.get(&shard) else {
+            return Err(Error::bad_request(
+                "shard",
+                format!("this node did not copy shard {shard}"),
+            ));
+        };
+        let mut files = copy.files.subscribe();
+        // The state is read below, whether or not the wait timed out.
+        let _ = timeout(patience.min(MAX_EXPORT_WAIT), files.wait_for(Option::is_some)).await;
+        let files = files.borrow().clone().transpose().map_err(lost)?;
+        Ok(files.map(|files| ShardReader { files, shard, time_ms }))
+    }
+}
+
+impl NodeCopy {
+    /// Exports the cut and keeps its files while the disk has room. After a failure, only the reason is kept.
+    async fn keep(&self, id: u64, cut: Cut, host: &Host) -> Infallible {
+        let export = async {
+            match cut.export().await {
+                Ok(files) => drop(self.files.send_replace(Some(Ok(Arc::new(files))))),
+                Err(error) => return format!("its copy could not be written: {error}"),
+            }
+            std::future::pending().await
+        };
+        let disk_is_low = async {
+            while !host.is_short_of_disk() {
+                sleep(DISK_CHECK_INTERVAL).await;
+            }
+            "the node is low on disk space; free up space or enlarge the disk".to_owned()
+        };
+        let reason = tokio::select! {
+            biased;
+            reason = disk_is_low => reason,
+            reason = export => reason,
+        };
+        tracing::warn!(backup = id, reason, "dropped the copy of a backup");
+        self.files.send_replace(Some(Err(reason)));
+        std::future::pending().await
+    }
+}
+
+/// Resolves once there has been no `contact` for [`IDLE_TIMEOUT`].
+async fn abandoned(contact: &Notify) {
+    while timeout(IDLE_TIMEOUT, contact.notified()).await.is_ok() {}
+}
