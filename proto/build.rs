@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 8] = [
     "annulus/v1/common.proto",
     "annulus/v1/scan.proto",
     "annulus/v1/kv.proto",

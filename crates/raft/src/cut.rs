@@ -27,7 +27,7 @@ use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, ErrorKind, GroupId};
 use annulus_wal::Vote;
 use futures_util::future::try_join_all;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::group::Group;
 use crate::host::Host;
@@ -47,7 +47,7 @@ impl Host {
     /// `NotReady` if the node has no room for their views or files.
     pub async fn prepare_cut(&self) -> Result<Vec<GroupId>, Error> {
         let mut groups = self.groups();
-        groups.retain(|group| group.id() != GroupId::MANAGER && group.read_grant_possible());
+        groups.retain(|group| group.id() != GroupId::MANAGER && group.can_grant_reads());
         if !groups.is_empty() {
             drop(self.cut_permit()?);
             let bytes = groups.iter().map(|group| group.machine.min_snapshot_bytes()).sum();
@@ -81,7 +81,7 @@ impl Host {
 }
 
 impl Group {
-    fn read_grant_possible(&self) -> bool {
+    fn can_grant_reads(&self) -> bool {
         self.check_trusted().is_ok() && self.replica.lease.is_valid(self.env.clock.boot())
     }
 }
@@ -131,9 +131,13 @@ impl HeldGroup {
                 _ => error,
             })?;
         }
-        let captured = group
-            .raft
-            .with_state_machine(move |machine| Box::pin(std::future::ready(self.capture(machine))));
+        let (done, captured) = oneshot::channel();
+        let requested = group.raft.external_state_machine_request(move |machine| {
+            // The receiver is gone if the cut of another group has failed.
+            let _ = done.send(self.capture(machine));
+            Box::pin(std::future::ready(()))
+        });
+        requested.await.map_err(|_| group.stopped())?;
         captured.await.map_err(|_| group.stopped())?
     }
 

@@ -59,8 +59,9 @@ impl ShardReader {
             let Some(key) = exported_key(&name) else { continue };
             let Value { revision, deadline_ms, crc, value } =
                 Value::decode(stored).map_err(io::Error::other)?;
-            // A key exists until an entry expires it, even after its deadline (W5).
-            let left_ms = deadline_ms.saturating_sub(self.time_ms).max(1);
+            // A deadline is 1 ms later than its TTL requires, which a restore would add again. A key exists until an
+            // entry expires it, even after its deadline (W5).
+            let left_ms = deadline_ms.saturating_sub(self.time_ms + 1).max(1);
             entries.push(v1::BackupEntry {
                 key,
                 version: revision.0,

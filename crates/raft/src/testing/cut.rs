@@ -155,6 +155,16 @@ async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_does_not_prepare_a_cut_that_would_use_its_disk_reserve() {
+    let cluster = cluster_with_a_write(310, Weakened::default()).await;
+    cluster.disk(1).set_space(200 << 20, 1 << 30);
+    let error = cluster.host(1).prepare_cut().await.unwrap_err();
+    assert!(error.to_string().contains("the backup needs"), "{error}");
+    cluster.disk(1).set_space(300 << 20, 1 << 30);
+    assert_eq!(cluster.host(1).prepare_cut().await, Ok(vec![GROUP]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn files_are_deleted_when_they_are_dropped_and_after_a_restart() {
     let mut cluster = cluster_with_a_write(308, Weakened::default()).await;
     let dropped = export(hold(&cluster, ms(250))).await.unwrap();
