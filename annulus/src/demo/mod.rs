@@ -1,8 +1,9 @@
 //! `annulus demo`: a non-interactive, self-checking tour that takes at most two minutes.
 //!
-//! It starts a local cluster, imports local files (`files`, `copy`) and reads them back in every mode (`reading`). It
-//! then adds a node under light load (`moves`, `load`), kills and restarts a leader (`failover`), and compares all
-//! replicas (`verify`). Each step prints the guarantee that it checked and the result (`tour`, `report`, `text`).
+//! It starts a local cluster, imports local files (`files`, `transfer`) and scans them in every mode (`reading`,
+//! `copy`). It then adds a node under light load (`moves`, `load`), kills and restarts a leader (`failover`), compares
+//! all replicas (`verify`) and takes a backup. Each step prints the guarantee that it checked and the result (`tour`,
+//! `report`, `text`).
 //!
 //! Invariants:
 //! - The exit code is 0 only if the tour finished and every check passed. If rebalancing is cut short, its check is
@@ -22,6 +23,7 @@ mod reading;
 mod report;
 mod text;
 mod tour;
+mod transfer;
 mod verify;
 
 use std::path::PathBuf;

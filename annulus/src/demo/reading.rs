@@ -1,8 +1,7 @@
 //! The steps that read the files back and compare them byte for byte.
 //!
 //! After the import, the files are read in every mode. After the join and the restart, they are read linearizably and
-//! from one node's replicas. A stale result is an error in every mode except `any`, where it is counted, reported and
-//! retried.
+//! from one node's replicas. A stale result is an error in every mode except `any`, where it is reported and retried.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use annulus_types::{MemberRole, token_of};
 
 use super::copy::{ReadBack, ReadMode, read_back};
 use super::files::SourceFile;
-use super::text::{counted, grouped, millis, per_second, seconds};
+use super::text::{counted, millis, seconds};
 use super::tour::{Tour, TourState};
 
 /// The staleness bound that bounded reads request.
@@ -19,12 +18,10 @@ const BOUND: Duration = Duration::from_millis(500);
 
 impl Tour<'_> {
     pub(super) async fn read_in_every_mode(&mut self, state: &mut TourState) {
-        self.report.step("3. Read the files back in every consistency mode");
+        self.report.step("3. Scan the files in every consistency mode");
         let (client, files) = (&state.client, &state.files);
-        if let Some(file) = files.first() {
-            self.report
-                .command(&format!("get '{}' --consistency bounded:500ms --receipt", file.key));
-        }
+        self.report.command("ls --delimiter / --keys-only");
+        self.report.command("scan --keys-only --limit 5 --consistency bounded:500ms --receipt");
         let newest = read_back(self.env, client, files, ReadMode::Linearizable).await;
         self.print_result(ReadMode::Linearizable, &newest);
         let guarantee = "linearizable: every file matches byte for byte";
@@ -34,7 +31,7 @@ impl Tour<'_> {
         let how = ReadMode::Session(&state.session);
         let session = read_back(self.env, client, files, how).await;
         self.print_result(how, &session);
-        let guarantee = "session: the session sees its own writes on every replica that serves it";
+        let guarantee = "session: every replica that serves the session has all that it has seen";
         self.report.check(guarantee, &session.problems);
         took.push(format!("session {}", seconds(session.us)));
 
@@ -99,25 +96,14 @@ impl Tour<'_> {
     }
 
     fn print_result(&self, how: ReadMode<'_>, back: &ReadBack) {
-        let speed = grouped(per_second(back.equal, back.us));
-        let late = match back.late {
-            0 => String::new(),
-            late => {
-                format!(
-                    "; {} matched only after a retry, which `any` allows",
-                    counted(late, "file")
-                )
-            }
-        };
-        let equal = counted(back.equal, "file");
-        let shares =
-            back.by_node.iter().map(|(node, reads)| format!("{node}: {}", grouped(*reads)));
-        let shares: Vec<String> = shares.collect();
+        let late = if back.is_late { ", after a retry, which `any` allows" } else { "" };
+        let nodes: Vec<String> = back.nodes.iter().map(NodeId::to_string).collect();
         self.report.note(&format!(
-            "{}: {equal} matched in {} ({speed} gets/s){late}; reads by node {}",
+            "{}: {} matched in {}{late}; served by node {}",
             how.mode(),
+            counted(back.equal, "file"),
             seconds(back.us),
-            shares.join(", ")
+            nodes.join(", ")
         ));
     }
 }

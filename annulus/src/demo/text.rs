@@ -1,7 +1,6 @@
-//! Number formatting and the progress line.
+//! Number formatting.
 
-use annulus_kvctl::output::progress_line;
-use indicatif::{HumanCount, ProgressBar};
+use indicatif::HumanCount;
 
 /// Adds thousands separators: `1234567` becomes `1,234,567`.
 pub(super) fn grouped(number: u64) -> String {
@@ -27,13 +26,6 @@ pub(super) fn millis(us: u64) -> String {
 
 pub(super) fn per_second(count: u64, us: u64) -> u64 {
     count.saturating_mul(1_000_000) / us.max(1)
-}
-
-/// Creates a progress line such as `imported 10 of 2,000`.
-pub(super) fn progress(label: &'static str, total: usize) -> ProgressBar {
-    let line = progress_line("  {prefix} {human_pos} of {human_len}").with_prefix(label);
-    line.set_length(total as u64);
-    line
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The steps of the tour and their narration. The steps that read files back are in `reading`.
+//! The steps of the tour and their narration. The other steps are in `transfer` and `reading`.
 //!
 //! After a failed check the tour continues where possible, because later steps may reveal the cause.
 //!
@@ -13,23 +13,21 @@ use annulus_kvctl::units::human_bytes;
 use annulus_runtime::{Env, Random};
 use anyhow::Context as _;
 
-use super::copy::import;
 use super::failover::{Outcome, Target, kill_leader, restart_node, target};
 use super::files::{Selection, SourceFile};
 use super::load::{Load, run_load};
 use super::moves::{Join, Joined, before_and_after, shares};
 use super::report::Report;
-use super::text::{counted, grouped, millis, per_second, seconds};
+use super::text::{counted, grouped, millis, seconds};
 use super::verify::compare_all;
 use crate::cluster::{LocalCluster, Port, connect, wait_ready};
 use crate::init::{self, STARTUP_TIMEOUT, Settings};
 
-const MAX_IMPORT_TIME: Duration = Duration::from_secs(25);
 /// Bounds on the time for rebalancing after the join.
 const MAX_JOIN_TIME: Duration = Duration::from_secs(60);
 const MIN_JOIN_TIME: Duration = Duration::from_secs(10);
 /// Time reserved for the steps after the join, excluding file reads.
-const RESERVED_TIME: Duration = Duration::from_secs(25);
+const RESERVED_TIME: Duration = Duration::from_secs(30);
 /// How many times all files are read after the join, plus one as a margin.
 const PASSES_LEFT: u64 = 5;
 
@@ -46,7 +44,7 @@ pub(super) struct Tour<'a> {
 /// The state that the steps share once the cluster is running.
 pub(super) struct TourState {
     pub(super) client: Client,
-    /// The session that wrote the imported files.
+    /// A session that has seen the imported files.
     pub(super) session: Session,
     /// The expected contents of the cluster.
     pub(super) files: Vec<SourceFile>,
@@ -59,7 +57,7 @@ pub(super) struct TourState {
 impl Tour<'_> {
     pub(super) async fn run(&mut self) -> anyhow::Result<()> {
         let mut state = Box::pin(self.start()).await?;
-        Box::pin(self.import(&mut state)).await;
+        Box::pin(self.import(&mut state)).await?;
         let count = state.files.len() as u64;
         let place = Random::seeded(self.seed).below(count);
         let chosen = usize::try_from(place).ok().and_then(|place| state.files.get(place));
@@ -69,7 +67,8 @@ impl Tour<'_> {
         Box::pin(self.read_after_the_join(&state)).await?;
         let target = Box::pin(self.kill_leader(&state, &chosen)).await?;
         Box::pin(self.restart_node(&state, &target, &chosen)).await?;
-        Box::pin(self.verify(&state)).await
+        Box::pin(self.verify(&state)).await?;
+        Box::pin(self.back_up(&state)).await
     }
 
     async fn start(&mut self) -> anyhow::Result<TourState> {
@@ -116,43 +115,6 @@ impl Tour<'_> {
         );
         let session = client.session();
         Ok(TourState { client, session, files: Vec::new(), imported_us: 0, reading_us: 0 })
-    }
-
-    async fn import(&mut self, state: &mut TourState) {
-        let Selection { root, files, bytes, skipped } = self.picked;
-        self.report.step(&format!("2. Import files from {}", root.display()));
-        let total = files.len() as u64;
-        self.report.note(&format!("{}, {}", counted(total, "file"), human_bytes(*bytes)));
-        let rest = skipped.line();
-        if !rest.is_empty() {
-            self.report.note(&rest);
-        }
-        self.report.command("put KEY - < FILE");
-        let done = import(self.env, &state.session, files, MAX_IMPORT_TIME).await;
-        let count = done.files as u64;
-        if count < total {
-            self.report.note(&format!(
-                "stopped after {} and {} to stay within the time limit; skipped {} more",
-                seconds(done.us),
-                counted(count, "file"),
-                grouped(total - count)
-            ));
-        }
-        if done.retries > 0 {
-            self.report.note(&format!("{} had to be retried", counted(done.retries, "put")));
-        }
-        let speed = format!(
-            "{} in {} ({} puts/s, {}/s)",
-            human_bytes(done.bytes),
-            seconds(done.us),
-            grouped(per_second(count, done.us)),
-            human_bytes(per_second(done.bytes, done.us))
-        );
-        self.report.note(&format!("{}, {speed}", counted(count, "file")));
-        self.report.check("every put was acknowledged by a majority of replicas", &done.problems);
-        self.report.add_summary("imported", format!("{}, {speed}", counted(count, "file")));
-        state.files = files.iter().take(done.files).cloned().collect();
-        state.imported_us = self.env.clock.monotonic_us();
     }
 
     /// How much of the remaining time rebalancing may use.
