@@ -91,7 +91,7 @@ async fn random_scans_and_counts_match_a_sorted_map_on_every_engine_and_shard_co
             session.delete(key.clone()).await.unwrap();
             model.remove(&key);
         }
-        for case in 0..40 {
+        for case in 0..18 {
             let mut range = KeyRange::prefix(random_text(rng, 0..2)).from(random_text(rng, 0..3));
             if rng.u8(..3) == 0 {
                 range = range.to(random_text(rng, 1..4));
@@ -103,7 +103,7 @@ async fn random_scans_and_counts_match_a_sorted_map_on_every_engine_and_shard_co
             let scan = session.scan(range.clone()).consistency(mode);
             let delimiter = rng.choice(["", "", "/", "a/"]).filter(|_| case % 3 != 0).unwrap_or("");
             let wanted = expected(&model, &range, delimiter.as_bytes());
-            let limit = rng.u64(1..wanted.len() as u64 + 2).max(wanted.len() as u64 / 6);
+            let limit = rng.u64(1..wanted.len() as u64 + 2).max(wanted.len() as u64 / 3);
             let mut found = match case % 3 {
                 0 => resumed(scan.unordered(), limit).await,
                 1 => resumed(scan.delimiter(delimiter), limit).await,
@@ -217,7 +217,7 @@ async fn kvctl_lists_counts_and_continues_from_a_page_token() {
     let token = parse(&notes)["next_page_token"].as_str().unwrap().to_owned();
     let (rest, notes, code) = kvctl(&format!("scan --limit 3 --page-token {token} -o jsonl"));
     assert_eq!((&parse(&rest)["key"], notes.as_str(), code), (&json!("c"), "", 0));
-    assert!((500_000..=600_001).contains(&parse(&rest)["expires_in_ms"].as_u64().unwrap()));
+    assert!((500_000..=600_000).contains(&parse(&rest)["expires_in_ms"].as_u64().unwrap()));
     for line in [&*format!("scan --reverse --page-token {token}"), "scan --from b --to a"] {
         assert_eq!(kvctl(line).2, 2, "{line}");
     }

@@ -144,7 +144,8 @@ fn entry_of(
     let Some(Value { revision, deadline_ms, crc, value }) = decoded else {
         return Ok(v1::ScanEntry { key, is_prefix: true, ..Default::default() });
     };
-    let left_ms = deadline_ms.saturating_sub(shard_time_ms).max(1);
+    // A deadline is 1 ms later than its TTL requires, which an import would add again.
+    let left_ms = deadline_ms.saturating_sub(shard_time_ms + 1).max(1);
     Ok(v1::ScanEntry {
         key,
         value: if keys_only { Bytes::new() } else { value },
