@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use annulus_client::{ErrorKind, MayHaveApplied, Revision};
+use annulus_client::{ErrorKind, KeyRange, MayHaveApplied, Revision};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
@@ -75,6 +75,12 @@ async fn existing_cluster_keeps_its_version_until_the_operator_finishes_the_upgr
     );
     assert!(refused.to_string().contains("kvctl upgrade finish"), "{refused}");
 
+    client.put("old", "v").await.unwrap();
+    let refused = client.delete_range(KeyRange::all()).await.unwrap_err();
+    assert_eq!(refused, annulus_client::Error::refused(ErrorKind::Unimplemented));
+    let (code, error) = kvctl(&cluster, "delete --prefix none --yes");
+    assert!(code == 2 && error.to_string().contains("kvctl upgrade finish"), "{error}");
+
     let (code, error) = kvctl(&cluster, "upgrade finish");
     assert_eq!((code, &error["field"]), (2, &json!("yes")));
     let (code, status) = kvctl(&cluster, "upgrade finish --dry-run");
@@ -94,6 +100,7 @@ async fn existing_cluster_keeps_its_version_until_the_operator_finishes_the_upgr
     cluster.wait_ready().await.unwrap();
     let (code, status) = kvctl(&cluster, "upgrade finish --yes");
     assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(3), &json!(true)));
+    assert_eq!(client.delete_range(KeyRange::all()).await.unwrap().deleted, 1);
     client.advance_revisions(FAR).await.unwrap();
     assert!(client.put("k", "v").await.unwrap().version > FAR);
 }

@@ -43,6 +43,7 @@ macro_rules! awaitable {
 
 mod advance;
 mod batch;
+mod delete_range;
 mod forwarded;
 mod incr;
 mod multi;
@@ -53,6 +54,7 @@ mod write;
 mod writer;
 
 pub use batch::{Batch, BatchWritten};
+pub use delete_range::{DeleteRange, RangeDeleted};
 pub use incr::{Counted, Incr};
 pub use multi::{KeyError, MultiGet};
 pub use read::{Found, Get};

@@ -337,14 +337,26 @@ impl Client {
         Ok(output)
     }
 
-    /// The number of shards, from the cached routing table if there is one.
-    pub(crate) async fn shard_count(&self, deadline: Option<Duration>) -> Result<u32, Error> {
+    /// The cached routing table, which is fetched first if there is none.
+    pub(crate) async fn cached_routes(
+        &self,
+        deadline: Option<Duration>,
+    ) -> Result<Arc<RoutingTable>, Error> {
         let inner = &*self.inner;
         inner
             .ensure_routes(deadline.unwrap_or(inner.deadline))
             .await
             .map_err(Failure::into_error)?;
-        let shards = inner.cache.lock().table().map_or(0, |table| table.shards.len() as u32);
+        Ok(inner.cache.lock().table().cloned().unwrap_or_default())
+    }
+
+    pub(crate) fn default_deadline(&self) -> Duration {
+        self.inner.deadline
+    }
+
+    /// The number of shards, from the cached routing table if there is one.
+    pub(crate) async fn shard_count(&self, deadline: Option<Duration>) -> Result<u32, Error> {
+        let shards = self.cached_routes(deadline).await?.shards.len() as u32;
         let is_valid = shards.is_power_of_two() && shards <= annulus_types::token::MICRO_SLICES;
         let missing = || annulus_types::Error::not_ready("the routing table has no shards yet");
         Ok(is_valid.then_some(shards).ok_or_else(missing)?)

@@ -118,7 +118,7 @@ impl Forwarder {
         self.client.get_or_try_init(connect).await
     }
 
-    /// Runs a scan or count within `limit`, once memory for it is available.
+    /// Runs a scan, count or range delete within `limit`, once memory for it is available.
     async fn read_range<'a, T, F: Future<Output = Result<T, annulus_client::Error>>>(
         &'a self,
         range: Option<v1::KeyRange>,
@@ -172,5 +172,26 @@ impl Forward for Forwarder {
     ) -> BoxFuture<'_, Result<v1::CountReply, Error>> {
         let range = request.range.clone();
         Box::pin(self.read_range(range, limit, |client, each| client.forward_count(request, each)))
+    }
+
+    fn delete_range(
+        &self,
+        request: v1::DeleteRangeRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>> {
+        Box::pin(async move {
+            let range = request.range.clone();
+            let deleted = self.read_range(range, limit, |client, each| {
+                client.forward_delete_range(request, each)
+            });
+            deleted.await.map_err(|error| match error.kind {
+                // Unlike a read, the call may have been interrupted halfway.
+                ErrorKind::DeadlineExceeded { .. } => {
+                    let stage = "deleting the range; call again to delete the rest".to_owned();
+                    Error::unknown(ErrorKind::DeadlineExceeded { stage })
+                }
+                _ => error,
+            })
+        })
     }
 }

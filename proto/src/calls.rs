@@ -54,6 +54,8 @@ macro_rules! for_each_call {
                 { Read, Consistency, 1, range }
             count(CountRequest) -> CountReply
                 { Read, Consistency, 1, range }
+            delete_range(DeleteRangeRequest) -> DeleteRangeReply
+                { Mutation, Leader, 3, range }
         }
     };
 }

@@ -201,6 +201,13 @@ impl Kv for KvService {
         self.serve_range(request, |forward, request, limit| forward.count(request, limit)).await
     }
 
+    async fn delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeReply>, Status> {
+        self.serve_delete_range(request).await
+    }
+
     async fn pipeline(
         &self,
         request: Request<Streaming<v1::PipelineRequest>>,

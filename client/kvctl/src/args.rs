@@ -138,11 +138,17 @@ Examples:
   kvctl get report --raw > report.pdf"
     )]
     Get(Get),
-    /// Delete a key; succeeds even if the key does not exist
+    /// Delete a key, or all keys of a prefix or range; succeeds even if there are none
     #[command(after_help = "\
+For a prefix or range, the command counts the keys and asks first. Keys written after the count survive.
+The delete is not atomic: if it fails, run it again to delete the rest. --timeout applies to each request.
+
 Examples:
   kvctl delete user:1
-  kvctl delete user:1 --if-version 12")]
+  kvctl delete user:1 --if-version 12
+  kvctl delete --prefix session: --dry-run
+  kvctl delete --from log/2025 --to log/2026 --yes
+  kvctl delete --all")]
     #[command(visible_aliases = ["del", "rm"])]
     Delete(Delete),
     /// List keys and their values, by prefix or range
@@ -428,7 +434,7 @@ pub struct Properties<'a> {
     pub is_bounded: bool,
     /// Tells the user how to check the current state before retrying.
     pub check_hint: &'static str,
-    /// The `--yes` and `--dry-run` flags of a command that makes a change through the manager.
+    /// The `--yes` and `--dry-run` flags of a command that asks for confirmation.
     pub consent: Option<&'a Consent>,
     /// The input to read before the timeout starts.
     pub input: Option<Input<'a>>,
@@ -474,7 +480,11 @@ impl Action {
                 Properties { has_value: true, is_bounded: false, ..read_only }
             }
             Self::Get(_) => Properties { has_value: true, ..key_read },
-            Self::Delete(_) => key_write,
+            Self::Delete(args) if args.key.is_some() => key_write,
+            Self::Delete(args) => Properties {
+                is_bounded: false,
+                ..admin(Some(&args.consent), "see which keys are left with `kvctl scan`")
+            },
             Self::Import(_) => {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }

@@ -15,6 +15,7 @@ pub mod change;
 pub mod completions;
 pub mod consent;
 pub mod data;
+pub mod delete_range;
 pub mod explain;
 pub mod export;
 pub mod import;
@@ -54,7 +55,10 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Scan(args) => scan::scan(context, args).await,
         Action::Count(args) => scan::count(context, args).await,
         Action::Get(args) => data::get(context, args).await,
-        Action::Delete(args) => data::delete(context, args).await,
+        Action::Delete(args) => match &args.key {
+            Some(key) => data::delete(context, key, args).await,
+            None => delete_range::delete_range(context, args).await,
+        },
         Action::Incr(args) => incr::incr(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,
         Action::Import(args) => import::import(context, args).await,

@@ -41,6 +41,13 @@ pub trait Forward: Send + Sync {
         request: v1::CountRequest,
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::CountReply, Error>>;
+
+    /// Deletes a range from all shards, within `limit`.
+    fn delete_range(
+        &self,
+        request: v1::DeleteRangeRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>>;
 }
 
 /// Whether another node may be able to serve a call that this node rejected with `error`.

@@ -95,6 +95,25 @@ impl KvService {
         self.finish(&rpc, result, charge)
     }
 
+    /// Unlike [`Self::serve_range`], this never runs the call again for lack of memory.
+    pub(super) async fn serve_delete_range(
+        &self,
+        request: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeReply>, Status> {
+        let (rpc, request) = self.start(request);
+        let attempt = async {
+            let context = Context::new(request.header(), rpc.deadline)?;
+            if admit::check(&context, op_of(&request).as_ref(), &request)?.is_some() {
+                let message = "is not allowed on DeleteRange; set `as_of` to make retries safe";
+                return Err(Error::bad_request("op", message));
+            }
+            let serving = self.serving.get(&context.header)?;
+            serving.forward.delete_range(request, context.remaining()).await
+        };
+        let result = attempt.await;
+        self.finish(&rpc, result, rpc.budget.charge())
+    }
+
     async fn execute(
         &self,
         context: &Context,

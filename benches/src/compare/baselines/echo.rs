@@ -69,6 +69,13 @@ impl Kv for Echo {
         Err(Status::unimplemented("Count"))
     }
 
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Reply<v1::DeleteRangeReply> {
+        Err(Status::unimplemented("DeleteRange"))
+    }
+
     async fn multi_get(&self, _: Request<MultiGetRequest>) -> Reply<MultiGetReply> {
         Err(Status::unimplemented("the echo server does not implement MultiGet"))
     }

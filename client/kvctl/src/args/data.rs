@@ -6,7 +6,7 @@ use std::time::Duration;
 use annulus_types::Consistency;
 use clap::Args;
 
-use super::{parse_consistency, parse_duration};
+use super::{Consent, parse_consistency, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Put {
@@ -57,18 +57,46 @@ pub struct Get {
     pub raw: bool,
 }
 
+/// The options of `delete` that select a range instead of one key.
+const RANGE_OPTIONS: [&str; 4] = ["prefix", "from", "to", "all"];
+
 #[derive(Debug, Args)]
 pub struct Delete {
     /// Key to delete
-    #[arg(value_name = "K", allow_negative_numbers = true)]
-    pub key: String,
+    #[arg(
+        value_name = "K",
+        allow_negative_numbers = true,
+        required_unless_present_any = RANGE_OPTIONS,
+        conflicts_with_all = RANGE_OPTIONS,
+        conflicts_with = "dry_run"
+    )]
+    pub key: Option<String>,
     /// Delete only if the key is at this version
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..),
+        conflicts_with_all = RANGE_OPTIONS
+    )]
     pub if_version: Option<u64>,
     /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
     /// a time
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = RANGE_OPTIONS)]
     pub session: Option<PathBuf>,
+    /// Delete the keys that start with this text; it is not a pattern
+    #[arg(long, value_name = "P")]
+    pub prefix: Option<String>,
+    /// Delete this key and those after it, in byte order
+    #[arg(long, value_name = "K")]
+    pub from: Option<String>,
+    /// Delete the keys before this one, in byte order
+    #[arg(long, value_name = "K")]
+    pub to: Option<String>,
+    /// Delete every key in the cluster
+    #[arg(long)]
+    pub all: bool,
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 #[derive(Debug, Args)]

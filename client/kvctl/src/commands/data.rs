@@ -131,8 +131,8 @@ pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
     Ok(put_answer(context.format, &key, written.version, &written.receipt))
 }
 
-pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
-    let key = context.encoding.decode_key(&args.key)?;
+pub async fn delete(context: &Context, key: &str, args: &Delete) -> Result<Answer, Error> {
+    let key = context.encoding.decode_key(key)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
     let mut call = stored.session.delete(key.clone()).deadline(context.mutation_budget());
     if let Some(version) = args.if_version {

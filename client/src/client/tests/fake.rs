@@ -424,6 +424,13 @@ impl Kv for Node {
         }
     }
 
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Answer<v1::DeleteRangeReply> {
+        Err(Status::unimplemented("the fake node has no DeleteRange"))
+    }
+
     async fn purge(&self, _: Request<v1::PurgeRequest>) -> Answer<v1::PurgeReply> {
         Err(Status::unimplemented("the fake node has no Purge"))
     }

@@ -14,9 +14,11 @@
 //! - No acknowledged write is lost, and the counters are exact.
 //! - `kvctl verify` of both binaries finds no difference.
 //! - Every node received a leadership while the binaries were mixed. Otherwise the run proves nothing.
-//! - All groups end up at the next state machine version. If the old binary does not support that version, no group
-//!   switches before the last node is upgraded, and the old binary then rejects a data directory with a clear error.
-//!   Otherwise a node can be rolled back.
+//! - Until `kvctl upgrade finish`, every group keeps its state machine version, a node can be rolled back, and a range
+//!   delete fails with an error that names the command. The command is refused while a node runs the old binary.
+//! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear error.
+
+mod finish;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -34,7 +36,6 @@ use serde_json::Value;
 use super::steady::{Shape, Steady};
 use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, READY};
-use crate::load::{metrics, values};
 use crate::process::wait_until;
 
 const NODES: u16 = 3;
@@ -44,8 +45,6 @@ const KEYS: u64 = 64;
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Number of concurrent processes of the old `kvctl`.
 const OLD_CLIENTS: u64 = 2;
-/// The state machine version that the new nodes upgrade the cluster to.
-const NEXT_VERSION: u64 = 2;
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of operations that each kind of client must complete between two steps.
 const OPS_PER_STEP: u64 = 100;
@@ -254,37 +253,29 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
 
     wait_for_progress(&steady, &counting).await?;
     let new = Kvctl::new(&options.new, cluster);
-    // A binary without the state machine version metric (the first release) cannot run the next version either.
-    let can_roll_back = !versions(cluster, 1).await?.is_empty();
-    for node in cluster.nodes() {
+    let client = cluster.client().await?;
+    finish::write_keys(&client).await?;
+    // The last node is upgraded, rolled back and upgraded again.
+    let upgrades = cluster.nodes().map(|node| (node, "new", &options.new));
+    let rollback = [(NODES, "old", &options.old), (NODES, "new", &options.new)];
+    for (node, name, program) in upgrades.chain(rollback) {
         let arguments = ["node", "can-stop", &node.to_string(), "--wait"];
         let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &arguments)).await;
         can_stop.with_context(|| format!("node {node} did not become safe to stop"))??;
         cluster.stop(node).await?;
-        run_new(cluster, node, options)?;
+        cluster.set_program(node, program, &[]);
+        cluster.start_node(node)?;
         wait_healthy(&new).await?;
         transfers.targets.lock().clear();
         wait_for_progress(&steady, &counting).await?;
         println!(
-            "node {node} runs the new binary; {} leadership transfers since its restart",
+            "node {node} runs the {name} binary; {} leadership transfers since its restart",
             wait_for_transfers(&transfers).await?
         );
-        if node < NODES && !can_roll_back {
-            let versions = versions(cluster, node).await?;
-            ensure!(
-                versions == BTreeSet::from([1]),
-                "groups upgraded too early: state machine versions {versions:?}"
-            );
-        }
+        finish::check_unfinished(cluster, &new, node < NODES || name == "old").await?;
     }
-    wait_until("every group has upgraded its state machine version", READY, || async {
-        versions(cluster, NODES)
-            .await
-            .is_ok_and(|versions| versions == BTreeSet::from([NEXT_VERSION]))
-    })
-    .await?;
+    finish::finish_and_delete(cluster, &client, &new).await?;
     wait_for_progress(&steady, &counting).await?;
-    println!("every group upgraded to state machine version {NEXT_VERSION}");
 
     transfers.stop.store(true, Ordering::Relaxed);
     counting.stop.store(true, Ordering::Relaxed);
@@ -305,33 +296,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         counting.longest_us.load(Ordering::Relaxed) / 1_000
     );
     verify_replicas(&old, &new).await?;
-    if can_roll_back {
-        cluster.stop(NODES).await?;
-        cluster.set_program(NODES, &options.old, &[]);
-        cluster.start_node(NODES)?;
-        wait_healthy(&new).await?;
-        println!("node {NODES} is rolled back to the old binary");
-        return verify_replicas(&old, &new).await;
-    }
     check_downgrade_rejected(cluster, options).await?;
     wait_healthy(&new).await
-}
-
-/// Starts a node with the new binary.
-fn run_new(cluster: &mut Cluster, node: u16, options: &Options) -> Result<()> {
-    let version = NEXT_VERSION.to_string();
-    cluster.set_program(node, &options.new, &["--unsafe-machine-version", &version]);
-    cluster.start_node(node)
-}
-
-/// Returns the state machine versions of all groups on nodes 1 to `last`.
-async fn versions(cluster: &Cluster, last: u16) -> Result<BTreeSet<u64>> {
-    let mut found = BTreeSet::new();
-    for node in 1..=last {
-        let page = metrics(&cluster.http(node)).await?;
-        found.extend(values(&page, "annulus_group_machine_version"));
-    }
-    Ok(found)
 }
 
 /// Checks that the old binary rejects an upgraded data directory, then restarts the node with the new binary.
@@ -355,11 +321,13 @@ async fn check_downgrade_rejected(cluster: &mut Cluster, options: &Options) -> R
     let output_text = std::fs::read_to_string(&log)?;
     let output_text = output_text.get(before..).unwrap_or_default().trim();
     ensure!(
-        output_text.contains("version 2"),
+        // The first release already rejects the log, whose format has version 2.
+        output_text.contains("version 3") || output_text.contains("version 2"),
         "the old binary's error does not name the version: {output_text}"
     );
     println!("the old binary rejects the data directory of node {node}: {output_text}");
-    run_new(cluster, node, options)
+    cluster.set_program(node, &options.new, &[]);
+    cluster.start_node(node)
 }
 
 /// Waits for every kind of client to make progress without failures.

@@ -1,0 +1,79 @@
+//! The last step of the upgrade scenario: `kvctl upgrade finish`, and the range delete that needs it.
+
+use std::collections::BTreeSet;
+
+use annulus_client::{Client, KeyRange};
+use anyhow::{Result, bail, ensure};
+use futures_util::future::try_join_all;
+
+use super::{DEADLINE, Kvctl, NODES};
+use crate::cluster::{Cluster, READY};
+use crate::load::{metrics, values};
+use crate::process::wait_until;
+
+/// The state machine version of the new binary.
+const NEW_VERSION: u64 = 3;
+const PREFIX: &str = "obsolete/";
+const KEYS: u64 = 500;
+const DELETE: [&str; 4] = ["delete", "--prefix", PREFIX, "--yes"];
+const FINISH: [&str; 3] = ["upgrade", "finish", "--yes"];
+
+/// Writes the keys that the range delete removes.
+pub(super) async fn write_keys(client: &Client) -> Result<()> {
+    let put = |number| client.put(format!("{PREFIX}{number}"), "v").deadline(READY).into_future();
+    try_join_all((0..KEYS).map(put)).await?;
+    Ok(())
+}
+
+/// Checks that the cluster still has its first version. `has_old_node` means that the last node runs the old binary.
+pub(super) async fn check_unfinished(
+    cluster: &Cluster,
+    kvctl: &Kvctl,
+    has_old_node: bool,
+) -> Result<()> {
+    if has_old_node {
+        expect_error(kvctl, &FINISH, &format!("node {NODES} runs an older release")).await?;
+    }
+    expect_error(kvctl, &DELETE, "kvctl upgrade finish").await?;
+    let versions = versions(cluster).await?;
+    ensure!(versions == BTreeSet::from([1]), "groups upgraded too early: versions {versions:?}");
+    Ok(())
+}
+
+pub(super) async fn finish_and_delete(
+    cluster: &Cluster,
+    client: &Client,
+    kvctl: &Kvctl,
+) -> Result<()> {
+    let status = tokio::time::timeout(READY, kvctl.run(DEADLINE, &FINISH)).await??;
+    ensure!(status["finished"] == true, "kvctl upgrade finish returned early: {status}");
+    let deleted = kvctl.run(DEADLINE, &DELETE).await?;
+    ensure!(deleted["deleted"] == KEYS, "expected {KEYS} deleted keys, got {deleted}");
+    let left = client.count(KeyRange::prefix(PREFIX)).await?.count;
+    ensure!(left == 0, "{left} keys survived the range delete");
+    wait_until("every replica has the new state machine version", READY, || async {
+        versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
+    })
+    .await?;
+    println!(
+        "every group has state machine version {NEW_VERSION}; a range delete removed {KEYS} keys"
+    );
+    Ok(())
+}
+
+async fn expect_error(kvctl: &Kvctl, arguments: &[&str], text: &str) -> Result<()> {
+    match kvctl.run(DEADLINE, arguments).await {
+        Err(error) if error.to_string().contains(text) => Ok(()),
+        other => bail!("kvctl {} should fail with {text:?}, got {other:?}", arguments.join(" ")),
+    }
+}
+
+/// The state machine versions of all replicas. Nodes of the first release do not report any.
+async fn versions(cluster: &Cluster) -> Result<BTreeSet<u64>> {
+    let mut found = BTreeSet::new();
+    for node in cluster.nodes() {
+        let page = metrics(&cluster.http(node)).await?;
+        found.extend(values(&page, "annulus_group_machine_version"));
+    }
+    Ok(found)
+}
