@@ -1,0 +1,262 @@
+//! `kvctl backup`, `backup verify` and `restore` on real processes.
+//!
+//! Two environment variables scale up the first test:
+//! - `BACKUP_TEST_MB` is the size of the data, 5 by default.
+//! - `BACKUP_TEST_S3` is an `s3://BUCKET/PATH` to use instead of a directory. The server is configured by the `AWS_*`
+//!   variables, of which `AWS_ENDPOINT_URL` is required.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+#![expect(clippy::disallowed_methods, reason = "the tests inspect and damage real files")]
+
+#[path = "backup/files.rs"]
+mod files;
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_client::{Client, KeyRange};
+use annulus_harness::cluster::{Cluster, Layout};
+use annulus_harness::process::{Process, wait_until};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::Value;
+
+const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+const TIMEOUT: Duration = Duration::from_secs(600);
+const VALUE_BYTES: usize = 1_000;
+const TTL: Duration = Duration::from_secs(24 * 3_600);
+
+async fn start(nodes: u16, shards: u32) -> Cluster {
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let layout = Layout { nodes, ..Layout::default() };
+    let mut cluster = Cluster::prepare(program, "backup", &layout).unwrap();
+    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
+    let client = cluster.client().await.unwrap();
+    let initialized = || async { client.init(shards, 1, 0).await.is_ok() };
+    wait_until("the cluster is initialized", TIMEOUT, initialized).await.unwrap();
+    cluster.wait_ready().await.unwrap();
+    cluster
+}
+
+async fn connect(cluster: &Cluster) -> Client {
+    let builder = Client::builder().endpoints(cluster.endpoints());
+    builder.deadline(Duration::from_secs(60)).connect().await.unwrap()
+}
+
+#[derive(Debug)]
+struct Finished {
+    code: i32,
+    out: Value,
+    err: String,
+}
+
+impl Finished {
+    #[track_caller]
+    fn json(self) -> Value {
+        assert_eq!(self.code, 0, "{}", self.err);
+        self.out
+    }
+
+    #[track_caller]
+    fn assert(&self, code: i32, message: &str) {
+        assert!(self.code == code && self.err.contains(message), "expected {message:?}: {self:?}");
+    }
+}
+
+async fn run(command: Command) -> Finished {
+    let mut command = tokio::process::Command::from(command);
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(TIMEOUT, output).await.unwrap().unwrap();
+    Finished {
+        code: output.status.code().unwrap(),
+        out: serde_json::from_slice(&output.stdout).unwrap_or_default(),
+        err: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+fn command(cluster: &Cluster, args: &[&str]) -> Command {
+    let mut command = Command::new(KVCTL);
+    command.args(["--timeout", "30s", "--endpoints", &cluster.endpoints().join(",")]).args(args);
+    command
+}
+
+async fn kvctl(cluster: &Cluster, args: &[&str]) -> Finished {
+    run(command(cluster, args)).await
+}
+
+fn spawn(cluster: &Cluster, name: &str, args: &[&str]) -> Process {
+    let command = command(cluster, args);
+    Process::spawn(name, Path::new(KVCTL), command.get_args(), cluster.path()).unwrap()
+}
+
+/// The value of the key `data:NUMBER`. It does not compress.
+fn value(number: u64, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::with_seed(number).fill(&mut value);
+    value
+}
+
+async fn fill(client: &Client, keys: u64, bytes: usize) {
+    let put = |number| async move {
+        client.put(format!("data:{number}"), value(number, bytes)).await.unwrap();
+    };
+    stream::iter(0..keys).for_each_concurrent(1_000_000 / bytes, put).await;
+}
+
+/// Writes `seq:1`, `seq:2` and so on, each after the previous one is acknowledged, for as long as `work` runs. Returns
+/// the last numbers acknowledged before and after `work`.
+async fn under_load<T>(client: &Client, last: u64, work: impl Future<Output = T>) -> (T, u64, u64) {
+    let (acknowledged, is_done) = (AtomicU64::new(last), AtomicBool::new(false));
+    let write = async {
+        while !is_done.load(Ordering::Relaxed) {
+            let next = acknowledged.load(Ordering::Relaxed) + 1;
+            client.put(format!("seq:{next}"), "x").await.unwrap();
+            acknowledged.store(next, Ordering::Relaxed);
+        }
+    };
+    let work = async {
+        let is_writing = || async { acknowledged.load(Ordering::Relaxed) > last + 10 };
+        wait_until("the load has started", TIMEOUT, is_writing).await.unwrap();
+        let before = acknowledged.load(Ordering::Relaxed);
+        let result = work.await;
+        is_done.store(true, Ordering::Relaxed);
+        (result, before)
+    };
+    let ((), (result, before)) = tokio::join!(write, work);
+    (result, before, acknowledged.into_inner())
+}
+
+/// Checks the restored keys without relying on the digest. Returns the length of the `seq:` sequence.
+async fn assert_restored(client: &Client, data: std::ops::Range<u64>) -> u64 {
+    let (mut data_keys, mut sequence, mut others) = (0, Vec::new(), Vec::new());
+    let mut entries = client.scan(KeyRange::all()).unordered().stream();
+    while let Some(entry) = entries.try_next().await.unwrap() {
+        assert!(entry.version.0 > 1 << 40, "revisions were not advanced");
+        let key = String::from_utf8(entry.key.to_vec()).unwrap();
+        if let Some(number) = key.strip_prefix("data:") {
+            let number = number.parse().unwrap();
+            assert!(data.contains(&number) && entry.value == value(number, VALUE_BYTES), "{key}");
+            assert_eq!(entry.expires_in, None);
+            data_keys += 1;
+        } else if let Some(number) = key.strip_prefix("seq:") {
+            sequence.push(number.parse::<u64>().unwrap());
+        } else {
+            assert!((TTL / 2..TTL).contains(&entry.expires_in.unwrap()), "{key}");
+            others.push(key);
+        }
+    }
+    assert_eq!((data_keys, others), (data.end - data.start, vec!["expiring".to_owned()]));
+    assert_eq!(sequence.iter().max(), Some(&(sequence.len() as u64)), "the sequence has a gap");
+    sequence.len() as u64
+}
+
+fn destination(dir: &Path) -> String {
+    let Ok(url) = std::env::var("BACKUP_TEST_S3") else { return dir.display().to_string() };
+    assert!(std::env::var("AWS_ENDPOINT_URL").is_ok(), "BACKUP_TEST_S3 needs AWS_ENDPOINT_URL");
+    format!("{url}/{:016x}", fastrand::u64(..))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_under_load_restore_into_other_cluster_shapes() {
+    let megabytes: u64 = std::env::var("BACKUP_TEST_MB").map_or(5, |text| text.parse().unwrap());
+    let keys = megabytes * 1_000_000 / VALUE_BYTES as u64;
+    let dir = tempfile::tempdir().unwrap();
+    let dest = &*destination(dir.path());
+
+    let source = start(3, 32).await;
+    let client = connect(&source).await;
+    fill(&client, keys, VALUE_BYTES).await;
+    client.put("expiring", "soon").ttl(TTL).await.unwrap();
+    let (full, full_min, full_max) =
+        under_load(&client, 0, kvctl(&source, &["backup", dest])).await;
+    for number in 0..10 {
+        client.delete(format!("data:{number}")).await.unwrap();
+    }
+    client.put(format!("data:{keys}"), value(keys, VALUE_BYTES)).await.unwrap();
+    let incremental = ["backup", dest, "--incremental"];
+    let (second, min, max) = under_load(&client, full_max, kvctl(&source, &incremental)).await;
+    let (full, second) = (full.json(), second.json());
+    println!("full: {full}\nincremental: {second}");
+    assert_eq!((&full["base"], &second["base"]), (&Value::Null, &full["id"]));
+    let size = |backup: &Value| backup["stored_bytes"].as_u64().unwrap();
+    assert!(size(&second) < size(&full) / 10);
+    assert_ne!(second["digest"], full["digest"]);
+    let (verify, list) = (
+        command(&source, &["backup", "verify", dest]),
+        command(&source, &["backup", "list", dest]),
+    );
+    drop(source);
+    assert_eq!(run(verify).await.json()["digest"], second["digest"]);
+    let listed = run(list).await.json();
+    assert_eq!((&listed[0]["id"], &listed[1]["id"]), (&full["id"], &second["id"]));
+
+    let five = start(5, 64).await;
+    assert_eq!(kvctl(&five, &["restore", dest]).await.json()["digest"], second["digest"]);
+    assert!((min..=max).contains(&assert_restored(&connect(&five).await, 10..keys + 1).await));
+    drop(five);
+
+    let one = start(1, 4).await;
+    let client = connect(&one).await;
+    let mut interrupted = spawn(&one, "restore", &["restore", dest]);
+    let has_keys = || async { client.count(KeyRange::all()).await.unwrap().count > 0 };
+    wait_until("the restore writes", TIMEOUT, has_keys).await.unwrap();
+    assert_eq!(interrupted.kill9().unwrap().code(), None, "the restore had already finished");
+    client.put("stray", "x").await.unwrap();
+    kvctl(&one, &["restore", dest]).await.assert(2, "pass --force");
+    kvctl(&one, &["restore", dest, "--force"]).await.assert(2, "pass --yes");
+    assert!(client.get("stray").await.unwrap().value.is_some());
+    let restored = kvctl(&one, &["restore", dest, "--id", "1", "--force", "--yes"]).await.json();
+    assert_eq!(restored["digest"], full["digest"]);
+    assert!((full_min..=full_max).contains(&assert_restored(&client, 0..keys).await));
+
+    let copy = kvctl(&one, &incremental).await;
+    copy.assert(0, "another cluster");
+    assert_eq!((&copy.out["base"], &copy.out["digest"]), (&Value::Null, &full["digest"]));
+}
+
+/// Starts an incremental backup, and stops it with SIGSTOP once backup `number` has its first data file.
+async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize) -> Process {
+    let mut backup =
+        spawn(cluster, &format!("backup-{number}"), &["backup", dest, "--incremental"]);
+    let has_file = || async {
+        let dirs = files::list(Path::new(dest));
+        dirs.get(number - 1).is_some_and(|dir| dir.join("000000.data").exists())
+    };
+    wait_until("the backup has a data file", Duration::from_secs(60), has_file).await.unwrap();
+    backup.pause().unwrap();
+    backup
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_survives_a_node_failure_and_an_interrupted_one_is_skipped() {
+    let mut cluster = start(3, 32).await;
+    let dest = &*cluster.path().join("backups").display().to_string();
+    let empty = kvctl(&cluster, &["backup", dest, "--incremental"]).await;
+    empty.assert(0, "no complete backup");
+    let client = connect(&cluster).await;
+    fill(&client, 240, 100_000).await;
+
+    let mut backup = pause_during_copy(&cluster, dest, 2).await;
+    // The copy proceeds in token order, so it has yet to reach this key.
+    let keys = (0..240).map(|number| format!("data:{number}"));
+    let last = keys.max_by_key(|key| annulus_types::token_of(key.as_bytes())).unwrap();
+    cluster.kill(cluster.leader_of(&client, &last).await.unwrap()).unwrap();
+    backup.resume().unwrap();
+    let has_ended = || std::future::ready(!backup.is_running());
+    wait_until("the backup ends", TIMEOUT, has_ended).await.unwrap();
+    let log = std::fs::read_to_string(backup.log()).unwrap();
+    assert!(backup.kill9().unwrap().success() && log.contains("a new cut"), "{log}");
+    let second = kvctl(&cluster, &["backup", "verify", dest]).await.json();
+    assert_eq!((&second["keys"], &second["base"]), (&Value::from(240), &empty.out["id"]));
+    assert!(!files::list(Path::new(dest))[1].join("000000.data").exists(), "a stale file remains");
+
+    fill(&client, 240, 100_000).await;
+    pause_during_copy(&cluster, dest, 3).await.kill9().unwrap();
+    let verified = kvctl(&cluster, &["backup", "verify", dest]).await;
+    verified.assert(0, "skipped backup 000003");
+    assert_eq!(verified.out, second);
+    let third = kvctl(&cluster, &["backup", "verify", dest, "--id", "3"]).await;
+    third.assert(1, "manifest is missing");
+    assert_eq!(kvctl(&cluster, &["backup", "list", dest]).await.json()[2]["state"], "incomplete");
+}

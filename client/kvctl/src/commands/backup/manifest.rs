@@ -1,0 +1,177 @@
+//! The manifest of a backup: a header line with the format version and a checksum, followed by JSON.
+//!
+//! `docs/backup-format.md` specifies it. A manifest is untrusted input. [`Manifest::decode`] validates every field that
+//! becomes a path, an allocation or a revision.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use super::record::{Contents, Hash};
+
+pub const MANIFEST: &str = "manifest";
+/// An empty file that exists while a backup is being written. It distinguishes an interrupted backup from a complete
+/// one that has lost its manifest.
+pub const MARKER: &str = "incomplete";
+pub const DATA_SUFFIX: &str = ".data";
+pub const MAX_MANIFEST_BYTES: u64 = 256 << 20;
+/// A restore lifts revisions by at least this much, which is more than writes can add between two backups.
+pub const REVISION_JUMP: u64 = 1 << 40;
+
+const MAGIC: &str = "annulus-backup";
+const FORMAT_VERSION: u32 = 1;
+const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_REVISION: u64 = 1 << 62;
+/// The end of the year 9999.
+const MAX_TIME_MS: u64 = 253_402_300_799_999;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub id: BackupId,
+    /// The backup that holds the omitted values, or `None` for a full backup.
+    pub base: Option<BackupId>,
+    pub cluster: String,
+    /// The Unix time of the cut.
+    pub created_ms: u64,
+    #[serde(flatten)]
+    pub contents: Contents,
+    pub shards: Vec<Shard>,
+    /// The data files, in record order.
+    pub files: Vec<DataFile>,
+}
+
+/// A shard's revision at the cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shard {
+    pub id: u64,
+    pub first_token: u32,
+    pub last_token: u32,
+    pub revision: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataFile {
+    pub name: String,
+    pub bytes: u64,
+    pub xxh3: Hash,
+}
+
+impl Manifest {
+    pub fn encode(&self) -> Vec<u8> {
+        let body = crate::output::json_line(self);
+        format!("{MAGIC} {FORMAT_VERSION} {}\n{body}", Hash::of(body.as_bytes())).into_bytes()
+    }
+
+    /// Decodes the manifest of backup `id`. An error continues a sentence whose subject is the file.
+    pub fn decode(id: &BackupId, bytes: &[u8]) -> Result<Self, String> {
+        let (version, checksum, body) =
+            split_header(bytes).ok_or("is truncated or corrupt: it has no valid header")?;
+        if version != FORMAT_VERSION {
+            return Err(format!(
+                "has format version {version}, but this kvctl reads only version {FORMAT_VERSION}; \
+                 use a newer kvctl"
+            ));
+        }
+        if checksum != Hash::of(body).to_string() {
+            return Err("is truncated or corrupt: its checksum does not match".to_owned());
+        }
+        let manifest: Self =
+            serde_json::from_slice(body).map_err(|error| format!("is invalid: {error}"))?;
+        manifest.validate(id).map_err(|problem| format!("is invalid: {problem}"))?;
+        Ok(manifest)
+    }
+
+    fn validate(&self, id: &BackupId) -> Result<(), String> {
+        if self.id != *id {
+            return Err(format!("it belongs to backup {}", self.id));
+        }
+        if self.base.as_ref().is_some_and(|base| base.number >= id.number) {
+            return Err("its base is not an earlier backup".to_owned());
+        }
+        self.cluster.parse::<annulus_types::ClusterId>().map_err(|error| error.to_string())?;
+        if self.created_ms > MAX_TIME_MS {
+            return Err(format!("created_ms exceeds {MAX_TIME_MS}"));
+        }
+        if self.highest_revision() > MAX_REVISION {
+            return Err(format!("a revision exceeds {MAX_REVISION}"));
+        }
+        for DataFile { name, bytes, .. } in &self.files {
+            let number = name.strip_suffix(DATA_SUFFIX).unwrap_or_default();
+            if !(1..=20).contains(&number.len()) || !number.bytes().all(|b| b.is_ascii_digit()) {
+                return Err(format!("{name:?} is not the name of a data file"));
+            }
+            if !(1..=MAX_FILE_BYTES).contains(bytes) {
+                return Err(format!("{name} has {bytes} bytes, not 1 to {MAX_FILE_BYTES}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn highest_revision(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.revision).max().unwrap_or(0)
+    }
+
+    /// The total size of this backup's own data files.
+    pub fn stored_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+}
+
+fn split_header(bytes: &[u8]) -> Option<(u32, &str, &[u8])> {
+    let (header, rest) = bytes.split_at(bytes.iter().position(|&byte| byte == b'\n')?);
+    let fields = std::str::from_utf8(header).ok()?.strip_prefix(MAGIC)?.strip_prefix(' ')?;
+    let (version, checksum) = fields.split_once(' ')?;
+    Some((version.parse().ok()?, checksum, &rest[1..]))
+}
+
+/// Formats a Unix time as `2027-01-31T02:00:00Z`.
+pub fn time_text(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_TIME_MS));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// The name of a backup and of its directory, such as `000007-20270131T020000Z-5f0c1a9e`. The sequence number orders
+/// backups even if a clock is wrong, and the random suffix keeps concurrent backups apart.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BackupId {
+    pub number: u64,
+    text: String,
+}
+
+impl BackupId {
+    pub fn new(number: u64, unix_ms: u64, random: u32) -> Self {
+        let time = time_text(unix_ms).replace(['-', ':'], "");
+        Self { number, text: format!("{number:06}-{time}-{random:08x}") }
+    }
+}
+
+impl TryFrom<String> for BackupId {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        let number = match text.split('-').collect::<Vec<_>>()[..] {
+            [number, time, random] if is_plain && time.len() == 16 && random.len() == 8 => {
+                number.parse().ok().filter(|_| number.len() <= 18)
+            }
+            _ => None,
+        };
+        match number {
+            Some(number) => Ok(Self { number, text }),
+            None => Err(format!("{text:?} is not a backup id")),
+        }
+    }
+}
+
+impl From<BackupId> for String {
+    fn from(id: BackupId) -> Self {
+        id.text
+    }
+}
+
+impl std::fmt::Display for BackupId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}

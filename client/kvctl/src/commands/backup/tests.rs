@@ -1,0 +1,170 @@
+//! Tests of the backup format on invalid input, and of the choice between an incremental and a full backup.
+
+use std::time::Duration;
+
+use prost::Message;
+
+use super::dest::{Dest, Location};
+use super::manifest::{DataFile, MANIFEST, REVISION_JUMP, Shard};
+use super::record::{Hash, Record};
+use super::*;
+
+fn id(number: u64) -> BackupId {
+    BackupId::new(number, 1_800_000_000_000, 0xabc)
+}
+
+fn manifest(number: u64) -> Manifest {
+    Manifest {
+        id: id(number),
+        base: (number > 1).then(|| id(number - 1)),
+        cluster: "0f".repeat(16),
+        created_ms: 1_800_000_000_000,
+        contents: Contents::default(),
+        shards: vec![Shard { id: 0, first_token: 0, last_token: u32::MAX, revision: 10 }],
+        files: vec![DataFile { name: "000000.data".into(), bytes: 1, xxh3: Hash::of(b"x") }],
+    }
+}
+
+/// A record with the key `{t}NAME`. All such keys are in one micro-slice, so they sort by name.
+fn record(name: &str, version: u64, value: &'static str) -> Record {
+    Record {
+        key: format!("{{t}}{name}").into(),
+        version,
+        value_crc32: crc32fast::hash(value.as_bytes()),
+        ttl_ms: 0,
+        value: Some(value.into()),
+    }
+}
+
+fn omitted(name: &str, version: u64, value: &'static str) -> Record {
+    Record { value: None, ..record(name, version, value) }
+}
+
+/// Stores a chain with valid checksums, and reads the newest backup.
+async fn read_chain(backups: &[&[Record]], edit: fn(&mut Manifest)) -> Result<Vec<Record>, Error> {
+    let dir = tempfile::tempdir().unwrap();
+    let location = Location { dest: dir.path().to_owned(), s3_role: false };
+    let dest = Dest::open(&location, false, Duration::from_secs(60)).await?;
+    for (number, records) in (1..).zip(backups) {
+        let mut manifest = Manifest { files: Vec::new(), ..manifest(number) };
+        for (index, record) in records.iter().enumerate() {
+            manifest.contents.add(&record.key, record.value_crc32, false);
+            let (name, data) = (format!("{index}.data"), record.encode_length_delimited_to_vec());
+            dest.write(&manifest.id, &name, data.clone()).await?;
+            manifest.files.push(DataFile { name, bytes: data.len() as u64, xxh3: Hash::of(&data) });
+        }
+        edit(&mut manifest);
+        dest.write(&manifest.id, MANIFEST, manifest.encode()).await?;
+    }
+    let chain = Chain::find(&dest, None).await?;
+    let mut reader = reader::Reader::open(&dest, &chain, "").await?;
+    let mut records = Vec::new();
+    while let Some(record) = reader.next().await? {
+        records.push(record);
+    }
+    Ok(records)
+}
+
+#[tokio::test]
+async fn omitted_values_resolve_through_the_chain_and_deleted_keys_stay_deleted() {
+    let full = [record("a", 1, "one"), record("b", 2, ""), record("c", 3, "three")];
+    let second = [omitted("a", 1, "one"), omitted("b", 2, ""), record("d", 4, "four")];
+    let third = [record("a", 5, "five"), omitted("b", 2, ""), omitted("d", 4, "four")];
+    let read = read_chain(&[&full, &second, &third], |_| ()).await.unwrap();
+    assert_eq!(read, [record("a", 5, "five"), record("b", 2, ""), record("d", 4, "four")]);
+}
+
+#[tokio::test]
+async fn inconsistent_backup_with_valid_file_checksums_is_refused() {
+    let a = || record("a", 1, "one");
+    let unresolved = "0.data omits the value of key \"{t}a\"";
+    let cases: [(&[&[Record]], &str); 8] = [
+        (&[&[omitted("a", 1, "one")]], unresolved),
+        (&[&[a()], &[omitted("a", 2, "one")]], unresolved),
+        (&[&[a()], &[omitted("a", 1, "two")]], unresolved),
+        (&[&[a()], &[], &[omitted("a", 1, "one")]], unresolved),
+        (&[&[], &[omitted("a", 1, "one")], &[]], unresolved),
+        (&[&[a(), a()]], "1.data is corrupt: its keys are out of order"),
+        (&[&[Record { value_crc32: 0, ..a() }]], "0.data is corrupt: a value does not match"),
+        (&[&[Record { ttl_ms: u64::MAX, ..a() }]], "0.data is corrupt: a TTL exceeds"),
+    ];
+    for (backups, expected) in cases {
+        let error = read_chain(backups, |_| ()).await.unwrap_err();
+        assert!(damage(&error).unwrap().contains(expected), "{error}");
+    }
+    let error = read_chain(&[&[a()]], |manifest| manifest.files.clear()).await.unwrap_err();
+    assert!(error.to_string().contains("manifest does not match its data files"), "{error}");
+    let error = read_chain(&[&[][..]; catalog::MAX_CHAIN + 1], |_| ()).await.unwrap_err();
+    assert!(error.to_string().contains("more than 32 backups"), "{error}");
+}
+
+#[test]
+fn manifest_with_an_unsafe_field_is_refused() {
+    let edits: [fn(&mut Manifest); 9] = [
+        |m| m.files[0].name = "../000000.data".into(),
+        |m| m.files[0].name = "/0.data".into(),
+        |m| m.files[0].name = "manifest".into(),
+        |m| m.files[0].bytes = u64::MAX,
+        |m| m.base = Some(m.id.clone()),
+        |m| m.id = id(3),
+        |m| m.cluster = "\x1b[2J".into(),
+        |m| m.created_ms = u64::MAX,
+        |m| m.shards[0].revision = u64::MAX,
+    ];
+    for edit in edits {
+        let mut edited = manifest(2);
+        edit(&mut edited);
+        let problem = Manifest::decode(&id(2), &edited.encode()).unwrap_err();
+        assert!(problem.starts_with("is invalid") && !problem.contains('\x1b'), "{problem}");
+    }
+    for text in ["..", "1-../../../../abcd-00000abc", "+1-20270115T080000Z-00000abc", ""] {
+        assert!(BackupId::try_from(text.to_owned()).is_err(), "{text}");
+    }
+    let problem = Manifest::decode(&id(2), b"annulus-backup 2 0\n{}").unwrap_err();
+    assert!(problem.contains("use a newer kvctl"), "{problem}");
+}
+
+#[test]
+fn every_truncation_and_bit_flip_of_a_manifest_is_refused() {
+    let bytes = manifest(2).encode();
+    assert_eq!(Manifest::decode(&id(2), &bytes), Ok(manifest(2)));
+    for at in 0..bytes.len() {
+        assert!(Manifest::decode(&id(2), &bytes[..at]).is_err(), "cut at {at}");
+        for bit in 0..8 {
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1 << bit;
+            assert!(Manifest::decode(&id(2), &flipped).is_err(), "bit {bit} of byte {at}");
+        }
+    }
+}
+
+#[test]
+fn mutated_record_never_yields_another_value() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let original = record("a", 300, "a value");
+    for _ in 0..5_000 {
+        let mut bytes = original.encode_length_delimited_to_vec();
+        for _ in 0..random.usize(1..4) {
+            let at = random.usize(..bytes.len());
+            bytes[at] = random.u8(..);
+        }
+        if let Ok(read) = Record::read(&mut &bytes[..]) {
+            assert!(read.value.is_none() || read.value == original.value, "{bytes:?}");
+        }
+    }
+}
+
+#[test]
+fn base_is_usable_only_if_the_cluster_continues_its_history() {
+    let is_usable = |edit: fn(&mut Manifest)| {
+        let mut next = manifest(2);
+        edit(&mut next);
+        writer::check_base(&manifest(1), &next).is_ok()
+    };
+    assert!(is_usable(|_| ()));
+    assert!(is_usable(|m| m.shards[0].revision += REVISION_JUMP - 1));
+    assert!(!is_usable(|m| m.shards[0].revision += REVISION_JUMP));
+    assert!(!is_usable(|m| m.shards[0].revision -= 1));
+    assert!(!is_usable(|m| m.shards[0].last_token = 7));
+    assert!(!is_usable(|m| m.cluster = "aa".repeat(16)));
+}
