@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 8] = [
+const FILES: [&str; 7] = [
     "annulus/v1/common.proto",
-    "annulus/v1/scan.proto",
     "annulus/v1/kv.proto",
     "annulus/v1/routes.proto",
     "annulus/v1/admin.proto",

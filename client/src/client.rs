@@ -350,10 +350,6 @@ impl Client {
         Ok(inner.cache.lock().table().cloned().unwrap_or_default())
     }
 
-    pub(crate) fn default_deadline(&self) -> Duration {
-        self.inner.deadline
-    }
-
     /// The number of shards, from the cached routing table if there is one.
     pub(crate) async fn shard_count(&self, deadline: Option<Duration>) -> Result<u32, Error> {
         let shards = self.cached_routes(deadline).await?.shards.len() as u32;
