@@ -85,8 +85,12 @@ pub fn main() -> ExitCode {
     let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
     let mut seeds = args.first..args.end;
     while !seeds.is_empty() {
-        let options =
-            |seed| Options { seed, active: args.active, voters: args.voters, prints: args.prints };
+        let options = |seed| Options {
+            active: args.active,
+            voters: args.voters,
+            prints: args.prints,
+            ..Options::new(seed)
+        };
         let batch: Vec<Options> = seeds.by_ref().take(parallelism).map(options).collect();
         for (options, outcome) in batch.iter().zip(run_in_parallel(&batch)) {
             failed += u64::from(!print_outcome(options, outcome));

@@ -27,7 +27,7 @@ use crate::world::World;
 mod counter;
 mod ttl_key;
 
-const OP_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const OP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for connecting to the cluster, even during faults.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(15);
@@ -49,12 +49,12 @@ pub(crate) fn key_name(index: u64) -> String {
     format!("key-{index:02}")
 }
 
-async fn find_cluster(world: &World, id: u64) -> Library {
+pub(crate) async fn find_cluster(world: &World, exactly_once: bool) -> Library {
     let env = world.env();
     loop {
         let endpoints = world.plan.size.machine_ids().map(client_addr);
         let library = Library::builder().endpoints(endpoints).env(env.clone());
-        match library.exactly_once(!id.is_multiple_of(3)).connect().await {
+        match library.exactly_once(exactly_once).connect().await {
             Ok(library) => return library,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -64,8 +64,8 @@ async fn find_cluster(world: &World, id: u64) -> Library {
 impl Client {
     /// Connects to the cluster. Records a violation and returns `None` if no node responds in time.
     pub(crate) async fn connect(world: Arc<World>, id: u64, random: Random) -> Option<Self> {
-        let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, find_cluster(&world, id)).await
-        else {
+        let connecting = find_cluster(&world, !id.is_multiple_of(3));
+        let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
             let detail = format!("client {id} could not connect to any node");
             world.violation(Violation::new("liveness", detail));
             return None;

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::{
-    Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, View,
+    Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, Rows, View, key,
 };
 use annulus_runtime::Random;
 use bytes::Bytes;
@@ -43,11 +43,12 @@ impl State {
 pub(crate) struct EngineDisk {
     state: Arc<Mutex<State>>,
     random: Random,
+    has_scan_bug: bool,
 }
 
 impl EngineDisk {
-    pub(crate) fn new(random: Random) -> Self {
-        Self { state: Arc::default(), random }
+    pub(crate) fn new(random: Random, has_scan_bug: bool) -> Self {
+        Self { state: Arc::default(), random, has_scan_bug }
     }
 
     pub(crate) fn kill(&self) {
@@ -82,7 +83,8 @@ impl EngineDisk {
         for batch in batches {
             rows.apply(batch).expect("the batch was applied successfully before");
         }
-        Arc::new(EngineHandle { state: Arc::clone(&self.state), process: state.process, rows })
+        let (process, has_scan_bug) = (state.process, self.has_scan_bug);
+        Arc::new(EngineHandle { state: Arc::clone(&self.state), process, rows, has_scan_bug })
     }
 }
 
@@ -91,6 +93,20 @@ struct EngineHandle {
     state: Arc<Mutex<State>>,
     process: u64,
     rows: MemoryEngine,
+    has_scan_bug: bool,
+}
+
+/// A reader with a planted bug: it treats the start of a range as exclusive.
+struct ExclusiveStart<'a>(Box<dyn Reader + 'a>);
+
+impl Reader for ExclusiveStart<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.0.get(key)
+    }
+
+    fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
+        self.0.rows(key::after(&range.start)..range.end, reverse)
+    }
 }
 
 impl fmt::Debug for EngineHandle {
@@ -146,7 +162,8 @@ impl Engine for EngineHandle {
     }
 
     fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
-        self.rows.reader(ranges)
+        let reader = self.rows.reader(ranges);
+        if self.has_scan_bug { Box::new(ExclusiveStart(reader)) } else { reader }
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
@@ -191,7 +208,7 @@ mod tests {
     #[test]
     fn crashes_lose_only_a_suffix_of_unsynced_batches() {
         for seed in 0..100 {
-            let disk = EngineDisk::new(Random::seeded(seed));
+            let disk = EngineDisk::new(Random::seeded(seed), false);
             let first = disk.open();
             (0..10).for_each(|key| put(first.as_ref(), key));
             first.make_durable().unwrap();

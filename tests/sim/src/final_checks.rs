@@ -65,10 +65,11 @@ pub(crate) async fn check(world: &Arc<World>) {
         }
         Err(error) => world.violation(Violation::new("simulation", error.to_string())),
     }
-    if world.seen.lock().counts.answered == 0 {
+    let counts = world.seen.lock().counts;
+    if counts.answered == 0 || counts.scans.completed == 0 {
         world.violation(Violation::new(
             "simulation",
-            "no operation completed, so the run proves nothing",
+            "no operation or no scan completed, so the run proves nothing",
         ));
     }
 }

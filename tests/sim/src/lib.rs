@@ -33,13 +33,14 @@
 //! - The manager is replaced only while all nodes are up and no move is in progress.
 //! - No node is removed, no weight changes, no node stays down long enough to be replaced, and no group loses its
 //!   majority permanently.
+//! - Scans read through the client library, in pages far below the size limit. Counts and forwarded scans are not run.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
 //! # Reading order
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `clients` and `requests`: the workload.
+//! 3. `operator`, `faults`, `clients`, `requests` and `scans`: the workload.
 //! 4. `observer`, `idle` and `final_checks`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 
@@ -58,6 +59,7 @@ mod plan;
 mod process;
 mod requests;
 mod routes;
+mod scans;
 pub mod scenario;
 mod trace;
 mod wire;
@@ -87,6 +89,8 @@ pub struct Options {
     pub voters: u32,
     /// Whether to print trace lines as they are recorded.
     pub prints: bool,
+    /// Plants a bug in the engines, to show that the scan checker can fail: a range read omits the row at its start.
+    pub plants_scan_bug: bool,
 }
 
 impl Options {
@@ -95,7 +99,8 @@ impl Options {
 
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { seed, active: Self::ACTIVE, voters: Size::DEFAULT.voters, prints: false }
+        let voters = Size::DEFAULT.voters;
+        Self { seed, active: Self::ACTIVE, voters, prints: false, plants_scan_bug: false }
     }
 
     /// Returns the command that replays this run.
@@ -124,6 +129,19 @@ pub struct Counts {
     pub faults: u64,
     /// Moves completed by the manager.
     pub moves: u64,
+    pub scans: ScanCounts,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScanCounts {
+    /// Scans that reached their last page and were checked.
+    pub completed: u64,
+    /// Completed scans during which a process was killed or lost power.
+    pub during_kills: u64,
+    /// Completed scans during which a replica was being replaced.
+    pub during_moves: u64,
+    /// Pages that failed and were requested again.
+    pub retried_pages: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -140,12 +158,14 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts { answered, failed, unknown, faults, moves } = self.counts;
+        let Counts { answered, failed, unknown, faults, moves, scans } = self.counts;
+        let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
         write!(
             f,
             "seed {}: {verdict}, {answered} answered, {failed} failed, {unknown} unknown, \
-             {faults} faults, {moves} moves, {} simulated ms",
+             {faults} faults, {moves} moves, {completed} scans ({during_kills} during kills, \
+             {during_moves} during moves, {retried_pages} pages retried), {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::GroupStatus;
+use annulus_shard_manager::state::StateExt as _;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::StreamId;
 
@@ -31,7 +32,11 @@ pub(crate) async fn run(world: Arc<World>) {
     let mut last_traced = None;
     loop {
         ticker.tick().await;
-        trace_decisions(&world, &mut last_traced);
+        if let Some(state) = idle::manager(&world).and_then(|(_, manager)| manager.state().ok()) {
+            trace_decisions(&world, &state, &mut last_traced);
+            let is_moving = state.running().any(|it| it.kind() == v1::MoveKind::Reseat);
+            world.seen.lock().disruptions.move_samples += u64::from(is_moving);
+        }
         let seen = sample(&world);
         let mut open = Vec::new();
         for (process, statuses) in &seen {
@@ -157,10 +162,11 @@ fn check_members(world: &World, seen: &[Sample]) -> Vec<Violation> {
 }
 
 /// Adds the manager's decisions that are newer than `last_traced` to the trace.
-fn trace_decisions(world: &World, last_traced: &mut Option<v1::Decision>) {
-    let Some(state) = idle::manager(world).and_then(|(_, manager)| manager.state().ok()) else {
-        return;
-    };
+fn trace_decisions(
+    world: &World,
+    state: &v1::ManagerState,
+    last_traced: &mut Option<v1::Decision>,
+) {
     if state.history.last() == last_traced.as_ref() {
         return;
     }

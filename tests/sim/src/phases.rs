@@ -1,7 +1,7 @@
 //! The phases of a run:
 //!
 //! 1. *Bootstrap*: the initial nodes boot and form a cluster, until every node holds every shard.
-//! 2. *Faults*: clients run and the operator performs its steps while the planned faults are injected.
+//! 2. *Faults*: clients and scans run and the operator performs its steps while the planned faults are injected.
 //! 3. *Recovery*: faults stop, the network heals, machines boot and clients finish.
 //! 4. *Final checks*: the cluster must become idle, serve every key, and converge. Then the remaining invariants are
 //!    checked.
@@ -19,6 +19,7 @@ use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::process::Process;
 use crate::routes::{LANES, Routes, Size, client_addr};
+use crate::scans::Scans;
 use crate::trace::Trace;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{Options, Report, faults, final_checks, observer, operator};
@@ -29,10 +30,20 @@ const INIT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Runs one simulation. Requires a runtime with paused time.
 pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     let size = Size { voters: options.voters };
-    let world = World::new(options.seed, trace, |random| Plan::draw(random, size, options.active));
+    let world = World::new(options.seed, trace, |random| {
+        let mut plan = Plan::draw(random, size, options.active);
+        for machine in &mut plan.machines {
+            // The bug is in the simulated engine, which only machines that keep their engine use.
+            machine.keeps_engine |= options.plants_scan_bug;
+            machine.has_scan_bug = options.plants_scan_bug;
+        }
+        plan
+    });
     world.trace.line("plan", &world.plan);
-    if world.bootstrap().await {
-        world.run_fault_phase(options.active).await;
+    if world.bootstrap().await
+        && let Some(scans) = Scans::prepare(&world).await
+    {
+        world.run_fault_phase(options.active, scans).await;
         final_checks::check(&world).await;
     }
     world.end().await;
@@ -88,7 +99,7 @@ impl World {
         }
     }
 
-    async fn run_fault_phase(self: &Arc<Self>, active: Duration) {
+    async fn run_fault_phase(self: &Arc<Self>, active: Duration, scans: Scans) {
         let stop = Arc::new(AtomicBool::new(false));
         let (done, mut done_receiver) = mpsc::channel(1);
         for id in 1..=self.plan.clients {
@@ -102,7 +113,11 @@ impl World {
                 let _ = done.send(()).await;
             });
         }
-        drop(done);
+        let stop_scans = Arc::clone(&stop);
+        self.tasks.spawn("scans", OnEnd::Ignore, async move {
+            Box::pin(scans.run(&stop_scans)).await;
+            let _ = done.send(()).await;
+        });
         let operated = Arc::clone(self);
         self.tasks.spawn("operator", OnEnd::Ignore, async move {
             Box::pin(operator::run(&operated)).await;
@@ -128,7 +143,8 @@ impl World {
             ended += 1;
         }
         self.trace.line("world", format_args!("{ended} clients finished"));
-        if ended < self.plan.clients || self.tasks.is_stopping() {
+        // The scan workload counts as one more client.
+        if ended <= self.plan.clients || self.tasks.is_stopping() {
             self.violation(Violation::new("simulation", "a client or the observer panicked"));
         }
     }

@@ -41,6 +41,8 @@ pub(crate) struct MachinePlan {
     pub(crate) segment_bytes: u64,
     /// Whether the engine survives restarts, which lets the node purge its log.
     pub(crate) keeps_engine: bool,
+    /// See [`crate::Options::plants_scan_bug`].
+    pub(crate) has_scan_bug: bool,
 }
 
 /// An injected fault. Every fault is temporary.
@@ -200,6 +202,7 @@ impl Plan {
             sync_ms: one,
             segment_bytes: 1 << 20,
             keeps_engine: false,
+            has_scan_bug: false,
         };
         Self {
             size: Size::DEFAULT,
@@ -234,7 +237,7 @@ impl fmt::Display for Plan {
             write!(f, "; after {at_ms} ms {step}")?;
         }
         for machine in machines {
-            let MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine } =
+            let MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine, .. } =
                 machine;
             let engine = if *keeps_engine { "kept" } else { "lost at each start" };
             write!(
@@ -253,7 +256,7 @@ fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
     let sync_ms = Span { min, max: min + random.below(8) };
     let segment_bytes = 65_536_u64 << random.below(4);
     let keeps_engine = random.below(4) > 0;
-    MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine }
+    MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine, has_scan_bug: false }
 }
 
 /// Draws the operator's steps in a fixed order, a few seconds apart, so that each may overlap the moves of the previous

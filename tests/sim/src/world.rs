@@ -26,6 +26,7 @@ use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
 use crate::invariants::revisions::Revisions;
+use crate::invariants::scans::Writes;
 use crate::invariants::voters::Voters;
 use crate::invariants::{Violation, alive};
 use crate::machine::{Boot, Machine};
@@ -48,6 +49,14 @@ pub(crate) enum Exit {
     PowerCut,
 }
 
+/// Counters that tell whether a period overlapped a kill or a move.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Disruptions {
+    pub(crate) kills: u64,
+    /// The observer's samples in which a replica was being replaced.
+    pub(crate) move_samples: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Observations {
     pub(crate) revisions: Revisions,
@@ -55,6 +64,8 @@ pub(crate) struct Observations {
     pub(crate) counters: Counters,
     /// Names of all keys written with a TTL.
     pub(crate) ttl_keys: Vec<String>,
+    pub(crate) scan_writes: Writes,
+    pub(crate) disruptions: Disruptions,
     pub(crate) voters: Voters,
     pub(crate) counts: Counts,
     pub(crate) violations: Vec<Violation>,
@@ -215,6 +226,7 @@ impl World {
             Exit::PowerCut => machine.crash(),
         }
         self.net.reset_host(host_of(node));
+        self.seen.lock().disruptions.kills += 1;
         process.env.tasks.request_stop("the process was killed");
         self.trace.line(format_args!("node {node}"), format_args!("stopped by {how:?}"));
         self.tasks.spawn("cleanup", OnEnd::Ignore, clean_up(process));

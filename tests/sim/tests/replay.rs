@@ -1,10 +1,10 @@
 //! Tests of the simulation itself. A seed produces a byte-identical trace, within one process and across processes.
-//! Short runs under faults also pass all invariants.
+//! Short runs under faults also pass all invariants, and a planted bug does not.
 
 use std::process::Command;
 use std::time::Duration;
 
-use annulus_sim::{Options, Report, run};
+use annulus_sim::{Options, Report, ScanCounts, Violation, run};
 
 const SECONDS: u64 = 2;
 
@@ -54,6 +54,7 @@ fn trace_is_determined_by_the_seed() {
 
 #[test]
 fn short_runs_under_faults_violate_no_invariant() {
+    let mut scans = Vec::new();
     for seed in [1, 2] {
         let active = Duration::from_secs(4);
         let options = Options { active, ..Options::new(seed) };
@@ -62,6 +63,20 @@ fn short_runs_under_faults_violate_no_invariant() {
         assert!(shown.is_empty(), "{shown:#?}\nreplay: {}", options.replay());
         assert!(report.counts.answered > 0 && report.counts.faults > 0, "{report}");
         assert!(report.counts.moves > 0, "the new node received no replica: {report}");
+        scans.push(report.counts.scans);
+    }
+    let were_disrupted = |scans: &ScanCounts| scans.during_kills > 0 && scans.during_moves > 0;
+    assert!(scans.iter().any(were_disrupted), "{scans:?}");
+}
+
+#[test]
+fn scan_checker_detects_an_engine_that_skips_the_first_key_of_a_range() {
+    let active = Duration::from_secs(SECONDS);
+    let options = Options { active, plants_scan_bug: true, ..Options::new(7) };
+    let violations = run(&options).expect("the simulation runs").violations;
+    assert!(!violations.is_empty(), "the planted bug was not detected");
+    for Violation { rule, detail } in violations {
+        assert!(rule.starts_with("scans") && detail.contains("is missing"), "{rule}: {detail}");
     }
 }
 

@@ -4,6 +4,7 @@
 //!
 //! - During a run, every 20 simulated milliseconds or on every reply: [`single_lease`], [`fresh_lease`], [`revisions`],
 //!   [`voters`], [`destroyed`] and [`alive`].
+//! - After every scan: [`scans`].
 //! - After recovery: [`quotas`], [`convergence`], [`acknowledged`] and [`linearizable`].
 //! - Both: [`at_most_once`] and [`time_to_live`].
 
@@ -18,6 +19,7 @@ pub(crate) mod fresh_lease;
 pub(crate) mod linearizable;
 pub(crate) mod quotas;
 pub(crate) mod revisions;
+pub(crate) mod scans;
 pub(crate) mod single_lease;
 pub(crate) mod time_to_live;
 pub(crate) mod voters;
