@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::cost::{self, Meter, Reading};
 use crate::keys::Distribution;
+use crate::listing::list;
 use crate::pace::Pacer;
 use crate::record::{Ledger, Recorder};
 use crate::space::{Space, Violation};
@@ -263,6 +264,9 @@ impl<T: Target> Workers<T> {
             return done.map(Ok);
         }
         let number = self.distribution.pick(random, self.space.keys().max(1));
+        if kind == Kind::Scan {
+            return list(&self.target, &self.space, number, self.workload.scan_keys(random)).await;
+        }
         let mut verdict = Ok(());
         if kind != Kind::Update {
             verdict = read(&self.target, &self.space, number).await?;

@@ -16,12 +16,14 @@
 //! # Validation
 //! Every value identifies its key and the write that produced it. A read is a violation if it returns another key's
 //! value, a version older than one acknowledged before the read started, or a write that was rejected as not applied.
+//! A scan must also return its keys in order, and omit none that was acknowledged before it started.
 
 #![deny(missing_docs)]
 
 pub mod cost;
 pub mod drive;
 pub mod keys;
+mod listing;
 mod pace;
 mod plot;
 pub mod record;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use annulus_client::KeyRange;
 use annulus_runtime::Random;
 use annulus_types::limits::VALUE_BYTES;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -36,6 +37,13 @@ pub struct KeyState {
     is_touched: bool,
 }
 
+impl KeyState {
+    /// Whether a write to the key was acknowledged.
+    pub(crate) fn exists(&self) -> bool {
+        self.version > 0
+    }
+}
+
 /// The reason why a read result is incorrect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation {
@@ -49,6 +57,8 @@ pub enum Violation {
     Mixed,
     /// The value comes from a write that was rejected as not applied.
     Rejected,
+    /// A scan returned a key twice, out of order, or beyond its range or limit.
+    Misplaced,
 }
 
 impl fmt::Display for Violation {
@@ -59,6 +69,7 @@ impl fmt::Display for Violation {
             Self::Stale => "older than an acknowledged version",
             Self::Mixed => "the value does not belong to the returned version",
             Self::Rejected => "the value comes from a write that was rejected as not applied",
+            Self::Misplaced => "a scan returned a repeated, unordered or unexpected key",
         })
     }
 }
@@ -113,6 +124,16 @@ impl Space {
     #[must_use]
     pub fn key(&self, number: u64) -> Bytes {
         Bytes::from(format!("{}{number}", self.prefix))
+    }
+
+    /// The inverse of [`Space::key`]. `None` if `key` is not one of this run's keys.
+    pub(crate) fn number_of(&self, key: &[u8]) -> Option<u64> {
+        str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?.parse().ok()
+    }
+
+    /// The range that contains all keys.
+    pub(crate) fn range(&self) -> KeyRange {
+        KeyRange::prefix(self.prefix.clone())
     }
 
     /// The number of keys to choose from.
@@ -200,7 +221,7 @@ impl Space {
     /// Validates a read result. `before` is the key's state when the read was sent.
     pub fn check(&self, number: u64, before: &KeyState, found: &Found) -> Result<(), Violation> {
         let Some(value) = &found.value else {
-            return if before.version > 0 { Err(Violation::Lost) } else { Ok(()) };
+            return if before.exists() { Err(Violation::Lost) } else { Ok(()) };
         };
         let stamp = self.stamp_of(number, value).ok_or(Violation::Foreign)?;
         if self.is_rejected(stamp) {

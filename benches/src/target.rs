@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use annulus_client::{Client, Error, MayHaveApplied};
+use annulus_client::{Client, Error, KeyRange, MayHaveApplied, ScanEntry};
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 
 /// The result of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +41,16 @@ pub trait Target: Send + Sync + 'static {
         key: Bytes,
         value: Bytes,
     ) -> impl Future<Output = Result<Option<u64>, Failure>> + Send;
+
+    /// Reads the first `limit` keys of a range, in ascending order. Fails unless the store implements it.
+    fn scan(
+        &self,
+        _range: KeyRange,
+        _limit: u64,
+    ) -> impl Future<Output = Result<Vec<(Bytes, Found)>, Failure>> + Send {
+        let (kind, text) = ("Unsupported", "this store has no scans".to_owned());
+        std::future::ready(Err(Failure { kind, may_have_applied: MayHaveApplied::No, text }))
+    }
 }
 
 /// An Annulus cluster behind one shared client.
@@ -67,5 +78,13 @@ impl Target for Cluster {
     async fn write(&self, key: Bytes, value: Bytes) -> Result<Option<u64>, Failure> {
         let written = self.client.put(key, value).deadline(self.deadline).await?;
         Ok(Some(written.version.0))
+    }
+
+    async fn scan(&self, range: KeyRange, limit: u64) -> Result<Vec<(Bytes, Found)>, Failure> {
+        let entries = self.client.scan(range).limit(limit).deadline(self.deadline).stream();
+        let found = entries.map_ok(|ScanEntry { key, value, version, .. }| {
+            (key, Found { value: Some(value), version: Some(version.0) })
+        });
+        Ok(found.try_collect().await?)
     }
 }

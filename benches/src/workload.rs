@@ -5,10 +5,13 @@ use serde::Serialize;
 
 use crate::keys::Distribution;
 
+/// The longest scan of any workload.
+const MAX_SCAN_KEYS: u64 = 100;
+
 /// A mix of operations.
 ///
-/// YCSB E is missing because it needs ordered scans, which a hash-partitioned store does not have. An update writes the
-/// whole value. YCSB's default updates one field of ten, which would be a read and a write in a key-value store.
+/// An update writes the whole value. YCSB's default updates one field of ten, which would be a read and a write in a
+/// key-value store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Workload {
@@ -20,6 +23,8 @@ pub enum Workload {
     C,
     /// 95 % reads of the newest keys, 5 % inserts.
     D,
+    /// 95 % scans of 1 to 100 keys, 5 % inserts.
+    E,
     /// Half reads, half read-modify-writes.
     F,
     /// Only updates.
@@ -28,6 +33,8 @@ pub enum Workload {
     Get,
     /// Only inserts.
     Insert,
+    /// Only scans of 100 keys.
+    List,
 }
 
 /// One kind of operation.
@@ -42,11 +49,14 @@ pub enum Kind {
     Insert,
     /// Reads a key, then writes it.
     ReadModifyWrite,
+    /// Reads consecutive keys.
+    Scan,
 }
 
 impl Kind {
     /// All kinds, in declaration order.
-    pub const ALL: [Self; 4] = [Self::Read, Self::Update, Self::Insert, Self::ReadModifyWrite];
+    pub const ALL: [Self; 5] =
+        [Self::Read, Self::Update, Self::Insert, Self::ReadModifyWrite, Self::Scan];
 
     /// The label in reports.
     #[must_use]
@@ -56,6 +66,7 @@ impl Kind {
             Self::Update => "update",
             Self::Insert => "insert",
             Self::ReadModifyWrite => "read-modify-write",
+            Self::Scan => "scan",
         }
     }
 }
@@ -67,22 +78,28 @@ impl Workload {
         let (reads_percent, other) = match self {
             Self::A => (50, Kind::Update),
             Self::B => (95, Kind::Update),
-            Self::C | Self::Get => (100, Kind::Update),
-            Self::D => (95, Kind::Insert),
+            Self::C | Self::Get | Self::List => (100, Kind::Update),
+            Self::D | Self::E => (95, Kind::Insert),
             Self::F => (50, Kind::ReadModifyWrite),
             Self::Put => (0, Kind::Update),
             Self::Insert => (0, Kind::Insert),
         };
-        if random.below(100) < reads_percent { Kind::Read } else { other }
+        let read = if matches!(self, Self::E | Self::List) { Kind::Scan } else { Kind::Read };
+        if random.below(100) < reads_percent { read } else { other }
+    }
+
+    /// Picks the number of keys for the next scan.
+    pub(crate) fn scan_keys(self, random: &Random) -> u64 {
+        if self == Self::List { MAX_SCAN_KEYS } else { 1 + random.below(MAX_SCAN_KEYS) }
     }
 
     /// The workload's default key distribution.
     #[must_use]
     pub fn distribution(self) -> Distribution {
         match self {
-            Self::A | Self::B | Self::C | Self::F => Distribution::Zipfian,
+            Self::A | Self::B | Self::C | Self::E | Self::F => Distribution::Zipfian,
             Self::D => Distribution::Latest,
-            Self::Put | Self::Get | Self::Insert => Distribution::Uniform,
+            Self::Put | Self::Get | Self::Insert | Self::List => Distribution::Uniform,
         }
     }
 
@@ -105,6 +122,8 @@ mod tests {
             (Workload::B, Kind::Update, 5),
             (Workload::C, Kind::Update, 0),
             (Workload::D, Kind::Insert, 5),
+            (Workload::E, Kind::Insert, 5),
+            (Workload::List, Kind::Scan, 100),
             (Workload::F, Kind::ReadModifyWrite, 50),
             (Workload::Put, Kind::Update, 100),
             (Workload::Get, Kind::Read, 100),
@@ -113,7 +132,8 @@ mod tests {
             let chosen: Vec<Kind> = (0..100_000).map(|_| workload.choose(&random)).collect();
             let count = chosen.iter().filter(|next| **next == kind).count();
             assert!(count.abs_diff(percent * 1_000) < 700, "{workload:?}: {count}");
-            assert!(chosen.iter().all(|next| *next == kind || *next == Kind::Read));
+            let read = if workload == Workload::E { Kind::Scan } else { Kind::Read };
+            assert!(chosen.iter().all(|next| *next == kind || *next == read));
         }
     }
 }

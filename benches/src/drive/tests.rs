@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::{pending, ready};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_client::MayHaveApplied;
+use annulus_client::{KeyRange, MayHaveApplied};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
@@ -54,6 +54,15 @@ impl Target for MockStore {
         }
         Ok(Some(version))
     }
+
+    async fn scan(&self, range: KeyRange, limit: u64) -> Result<Vec<(Bytes, Found)>, Failure> {
+        tokio::time::sleep(self.0.delay).await;
+        let rows = self.0.rows.lock();
+        let found = rows.range(range.start().clone()..).map(|(key, (version, value))| {
+            (key.clone(), Found { value: Some(value.clone()), version: Some(*version) })
+        });
+        Ok(found.take(limit as usize).collect())
+    }
 }
 
 fn plan(workload: Workload) -> Plan {
@@ -81,8 +90,8 @@ async fn run(store: &MockStore, plan: &Plan) -> Outcome {
 
 #[tokio::test]
 async fn correct_store_causes_no_violations_in_any_workload() {
-    for workload in [Workload::A, Workload::B, Workload::C, Workload::D, Workload::F, Workload::Put]
-    {
+    use Workload::{A, B, C, D, E, F, Put};
+    for workload in [A, B, C, D, E, F, Put] {
         let store = MockStore::default();
         let outcome = run(&store, &plan(workload)).await;
         let ledger = &outcome.ledger;
@@ -90,7 +99,7 @@ async fn correct_store_causes_no_violations_in_any_workload() {
         assert!(ledger.succeeded() > 100, "{workload:?}: {}", ledger.succeeded());
         assert_eq!((outcome.unsent, outcome.unanswered), (0, 0), "{workload:?}");
         let has_grown = store.0.rows.lock().len() > 100;
-        assert_eq!(has_grown, workload == Workload::D, "only inserts add keys");
+        assert_eq!(has_grown, matches!(workload, D | E), "only inserts add keys");
     }
 }
 

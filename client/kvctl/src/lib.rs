@@ -149,7 +149,7 @@ mod tests {
             "kvctl settings set rebalance sometimes --yes",
             "kvctl settings set speed 3 --yes",
             "kvctl verify --shard x",
-            "kvctl bench --workload e",
+            "kvctl bench --workload g",
             "kvctl bench --in-flight 0",
             "kvctl bench --seconds 0",
             "kvctl bench --rate 0",

@@ -51,6 +51,8 @@ pub enum WorkloadName {
     C,
     /// YCSB D: 95% reads of the newest keys, 5% inserts
     D,
+    /// YCSB E: 95% ordered scans of 1 to 100 keys, 5% inserts
+    E,
     /// YCSB F: 50% reads, 50% read-modify-writes
     F,
     /// Updates only, uniform distribution
@@ -75,6 +77,7 @@ impl From<WorkloadName> for Workload {
             WorkloadName::B => Self::B,
             WorkloadName::C => Self::C,
             WorkloadName::D => Self::D,
+            WorkloadName::E => Self::E,
             WorkloadName::F => Self::F,
             WorkloadName::Put => Self::Put,
             WorkloadName::Get => Self::Get,
