@@ -22,6 +22,7 @@ usage: cargo xtask COMMAND
 
   bench   benchmark a release build: compare [--rounds N] [--seconds S] [--in-flight N,...]
           [--json FILE] [--etcd PATH] [--redis PATH]: against baselines, etcd and a Redis cluster;
+          scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
           overload [--seconds S]: five times more writes than the nodes can handle
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages

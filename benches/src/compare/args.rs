@@ -19,6 +19,8 @@ pub struct Cli {
 pub enum Action {
     /// Measure Annulus, etcd, Redis and the baselines in turn, and print medians and ratios
     Compare(Compare),
+    /// Compare full scans with paging through etcd, and measure the latency of listing 100 keys
+    Scan(Scan),
     /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
     Overload(Overload),
     /// Run the server for the `echo` and `stream` baselines
@@ -55,6 +57,22 @@ impl Compare {
     pub fn length(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
+}
+
+#[derive(Debug, Args)]
+pub struct Scan {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH")]
+    pub program: PathBuf,
+    /// Number of keys in each store
+    #[arg(long, value_name = "N", default_value = "1000000", value_parser = value_parser!(u64).range(100..=5_000_000))]
+    pub keys: u64,
+    /// Number of rounds; the tables show the median across rounds
+    #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Path to `etcd` [default: found on PATH]
+    #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
+    pub etcd: PathBuf,
 }
 
 #[derive(Debug, Args)]

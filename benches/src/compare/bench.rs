@@ -20,9 +20,9 @@ pub const VALUE_BYTES: usize = 100;
 /// Connections for clients that multiplex operations: one per node.
 pub const CONNECTIONS: usize = 3;
 /// Concurrent writes while the keys are preloaded.
-const FILL_IN_FLIGHT: usize = 256;
+pub const FILL_IN_FLIGHT: usize = 256;
 /// The warm-up is short, because preloading the keys has already warmed up the system.
-const WARM_UP: Duration = Duration::from_millis(200);
+pub const WARM_UP: Duration = Duration::from_millis(200);
 
 /// A measured system and client mode. Each is one row of the result tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -2,11 +2,12 @@
 //!
 //! The few messages needed are declared here, with the field numbers of etcd's `rpc.proto` and `kv.proto`.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use annulus_benches::{Failure, Found, Meter, Target, Workload};
-use annulus_client::MayHaveApplied;
+use annulus_client::{KeyRange, MayHaveApplied};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -59,21 +60,29 @@ struct PutReply {
     header: Option<Header>,
 }
 
-/// With no other fields set, this is a linearizable read of one key.
+/// A linearizable read of one key, or of up to `limit` keys before `range_end`.
 #[derive(Clone, PartialEq, Message)]
 struct RangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    range_end: Bytes,
+    #[prost(uint64, tag = "3")]
+    limit: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct RangeReply {
     #[prost(message, repeated, tag = "2")]
     found: Vec<KeyValue>,
+    #[prost(bool, tag = "3")]
+    more: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct KeyValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
     #[prost(int64, tag = "3")]
     mod_revision: i64,
     #[prost(bytes = "bytes", tag = "5")]
@@ -85,7 +94,7 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let mut grpc = Grpc::new(channel);
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let codec: ProstCodec<Q, A> = ProstCodec::default();
     let path = PathAndQuery::from_static(path);
@@ -94,7 +103,7 @@ where
 
 /// Connections to the leader, used round-robin.
 #[derive(Clone)]
-struct Leader {
+pub struct Leader {
     channels: Arc<Vec<Channel>>,
     turn: Arc<AtomicUsize>,
 }
@@ -103,6 +112,25 @@ impl Leader {
     fn channel(&self) -> Channel {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         self.channels[turn % self.channels.len()].clone()
+    }
+
+    /// Passes every key and value of a bounded range to `visit`, reading `limit` keys per request.
+    pub async fn page_through(
+        &self,
+        range: &KeyRange,
+        limit: u64,
+        mut visit: impl FnMut(Bytes, Bytes) -> Result<()>,
+    ) -> Result<()> {
+        let end = range.end().context("the range has no end")?;
+        let mut next = Some(range.start().clone());
+        while let Some(key) = next {
+            let request = RangeRequest { key, range_end: end.clone(), limit };
+            let reply: RangeReply = call(self.channel(), RANGE, request).await?;
+            let last = reply.found.last().filter(|_| reply.more);
+            next = last.map(|last| [&last.key[..], &[0]].concat().into());
+            reply.found.into_iter().try_for_each(|found| visit(found.key, found.value))?;
+        }
+        Ok(())
     }
 }
 
@@ -117,7 +145,7 @@ fn failure(status: Status) -> Failure {
 
 impl Target for Leader {
     async fn read(&self, key: Bytes) -> Result<Found, Failure> {
-        let response = call(self.channel(), RANGE, RangeRequest { key });
+        let response = call(self.channel(), RANGE, RangeRequest { key, ..Default::default() });
         let reply: RangeReply = response.await.map_err(failure)?;
         let found = reply.found.into_iter().next();
         Ok(found.map_or_else(Found::default, |found| Found {
@@ -144,6 +172,16 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
 }
 
 async fn run_in(round: &mut Round<'_>, dir: &WorkDir) -> Result<()> {
+    let (leader, members, _ports) = start(&round.args.etcd, dir).await?;
+    let meter = Meter { pages: Vec::new(), processes: members.iter().map(Process::id).collect() };
+    let space = round.space();
+    round.fill(&leader, &space).await?;
+    round.measure(Subject::Etcd, Workload::Put, &leader, &space, &meter).await?;
+    round.measure(Subject::Etcd, Workload::Get, &leader, &space, &meter).await
+}
+
+/// Starts a cluster and connects to its leader. The members run until they are dropped.
+pub async fn start(program: &Path, dir: &WorkDir) -> Result<(Leader, Vec<Process>, PortBlock)> {
     let ports = PortBlock::reserve(MEMBERS)?;
     let client = |member| format!("127.0.0.1:{}", ports.client(member));
     let peer = |member| format!("http://127.0.0.1:{}", ports.peer(member));
@@ -163,7 +201,7 @@ async fn run_in(round: &mut Round<'_>, dir: &WorkDir) -> Result<()> {
             ["--initial-cluster", &all.join(",")],
             ["--log-level", "error"],
         ];
-        members.push(Process::spawn(&name, &round.args.etcd, args.as_flattened(), dir.path())?);
+        members.push(Process::spawn(&name, program, args.as_flattened(), dir.path())?);
     }
     let addrs: Vec<String> = (1..=MEMBERS).map(client).collect();
     wait_until("etcd has a leader", START_TIMEOUT, || async { leader_of(&addrs).await.is_some() })
@@ -175,11 +213,7 @@ async fn run_in(round: &mut Round<'_>, dir: &WorkDir) -> Result<()> {
         channels.push(connect(leader).await?);
     }
     let leader = Leader { channels: Arc::new(channels), turn: Arc::default() };
-    let meter = Meter { pages: Vec::new(), processes: members.iter().map(Process::id).collect() };
-    let space = round.space();
-    round.fill(&leader, &space).await?;
-    round.measure(Subject::Etcd, Workload::Put, &leader, &space, &meter).await?;
-    round.measure(Subject::Etcd, Workload::Get, &leader, &space, &meter).await
+    Ok((leader, members, ports))
 }
 
 /// The address of the member that reports itself as leader, if all members respond.

@@ -13,6 +13,7 @@ mod overload;
 mod redis;
 mod resp;
 mod routes;
+mod scan;
 mod streams;
 mod table;
 mod unary;
@@ -29,6 +30,9 @@ fn main() -> ExitCode {
         Action::Compare(args) => host::prepare()
             .and_then(|()| runtime())
             .and_then(|runtime| runtime.block_on(bench::compare(&args))),
+        Action::Scan(args) => host::prepare()
+            .and_then(|()| runtime())
+            .and_then(|runtime| runtime.block_on(scan::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
         Action::Echo { addr } => {
             runtime().and_then(|runtime| runtime.block_on(baselines::echo::serve(addr)))

@@ -142,19 +142,19 @@ fn table(samples: &[Sample], workload: Workload) -> String {
     markdown(&rows)
 }
 
-fn median(mut values: Vec<f64>) -> Option<f64> {
+pub fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let (low, high) = (values.len().checked_sub(1)? / 2, values.len() / 2);
     Some(f64::midpoint(values[low], values[high]))
 }
 
 /// Rounds to an integer with thousands separators.
-fn thousands(value: f64) -> String {
+pub fn thousands(value: f64) -> String {
     HumanCount(value.round_ties_even() as u64).to_string()
 }
 
 /// Renders an aligned Markdown table whose first row is the header. Only the second column is left-aligned.
-fn markdown(rows: &[Vec<String>]) -> String {
+pub fn markdown(rows: &[Vec<String>]) -> String {
     let mut table = Builder::from_iter(rows).build();
     table.with(Style::markdown()).with(Alignment::right());
     table.modify(Columns::one(1), Alignment::left());
