@@ -73,6 +73,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128 * 1024;
 pub(crate) trait Call: Sync {
     type Output: Send;
 
+    /// Whether a healthy node can need longer than a normal attempt allows. Each retry then gets more time.
+    const MAY_BE_SLOW: bool = false;
+
     /// Rejects a call that cannot be sent.
     fn check(&self) -> Result<(), Error> {
         Ok(())

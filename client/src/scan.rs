@@ -29,6 +29,9 @@ use crate::session::Session;
 
 /// Limits the queue at the nodes, so that a call does not spend its deadline behind others of the same scan.
 const MAX_CONCURRENT_CALLS: usize = 64;
+/// A page that has entries ends after this many rounds of calls, even if it is not full. Nodes read every value, so a
+/// full page of keys alone could otherwise stand for gigabytes.
+const MAX_PAGE_ROUNDS: u32 = 4;
 
 impl Client {
     /// Lists the keys of a range with their values, by default in ascending order.
@@ -293,8 +296,11 @@ impl Pager {
         &mut self,
     ) -> Result<(Vec<v1::ScanEntry>, Option<Bytes>, Vec<Receipt>), Error> {
         let Self { scan, query, merge } = self;
-        let mut receipts = BTreeMap::new();
-        while let Some(requests) = merge.requests(scan.limit) {
+        let (mut receipts, mut rounds) = (BTreeMap::new(), 0);
+        while (rounds < MAX_PAGE_ROUNDS || !merge.has_output())
+            && let Some(requests) = merge.requests(scan.limit)
+        {
+            rounds += 1;
             let scan = &*scan;
             let reads = stream::iter(requests).map(|(cursor, request)| async move {
                 let (keys_only, delimiter) = (scan.keys_only, scan.delimiter.clone());

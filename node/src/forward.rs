@@ -20,14 +20,14 @@ use annulus_runtime::{Env, Listener, Network, Stream, Tasks};
 use annulus_server::Tables;
 use annulus_server::kv::Forward;
 use annulus_types::{Error, ErrorKind, NodeId};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::relay;
 
-/// The most that a scan of one shard holds in memory. A scan of all shards takes [`WIDE_SCAN_PERMITS`] times as much.
-const SCAN_PERMIT_BYTES: usize = 4 * 1024 * 1024;
-const WIDE_SCAN_PERMITS: u32 = 4;
+/// The most that a scan holds in memory, if it reads one shard or all of them.
+const TAG_SCAN_BYTES: usize = 4 * 1024 * 1024;
+const WIDE_SCAN_BYTES: usize = 16 * 1024 * 1024;
 
 /// Returns a placeholder address built from the node id, because advertised client addresses may not be unique.
 fn name_of(node: NodeId) -> String {
@@ -71,8 +71,9 @@ pub(crate) struct Forwarder {
     client: OnceCell<Client>,
     /// Limits the size of the calls in flight. One permit is 1 KiB.
     permits: Semaphore,
-    /// Limits the memory of the scans and counts in progress. One permit is [`SCAN_PERMIT_BYTES`].
-    scan_permits: Semaphore,
+    /// Limit the scans in progress. Those of one shard have their own permits, so that they do not wait behind slow ones.
+    tag_scans: Semaphore,
+    wide_scans: Semaphore,
 }
 
 impl Forwarder {
@@ -87,9 +88,8 @@ impl Forwarder {
             tables: Arc::clone(tables),
             client: OnceCell::new(),
             permits,
-            scan_permits: Semaphore::new(
-                (max_bytes / SCAN_PERMIT_BYTES).max(WIDE_SCAN_PERMITS as usize),
-            ),
+            tag_scans: Semaphore::new((max_bytes / TAG_SCAN_BYTES).max(1)),
+            wide_scans: Semaphore::new((max_bytes / WIDE_SCAN_BYTES).max(1)),
         }
     }
 
@@ -118,16 +118,20 @@ impl Forwarder {
         self.client.get_or_try_init(connect).await
     }
 
-    /// Runs a scan, count or range delete within `limit`, once memory for it is available.
+    fn permits_for(&self, range: &Option<v1::KeyRange>) -> Option<&Semaphore> {
+        let has_tag = range_of(range.clone()).ok()?.token().is_some();
+        Some(if has_tag { &self.tag_scans } else { &self.wide_scans })
+    }
+
+    /// Runs a scan, count or range delete within `limit`. It first takes one of the `permits`, if it needs memory.
     async fn read_range<'a, T, F: Future<Output = Result<T, annulus_client::Error>>>(
         &'a self,
-        range: Option<v1::KeyRange>,
+        permits: Option<&Semaphore>,
         limit: Duration,
         read: impl FnOnce(&'a Client, Duration) -> F,
     ) -> Result<T, Error> {
-        let permits = if range_of(range)?.token().is_some() { 1 } else { WIDE_SCAN_PERMITS };
         let run = async {
-            let _permits = self.scan_permits.acquire_many(permits).await;
+            let _permit = OptionFuture::from(permits.map(Semaphore::acquire)).await;
             // Requests time out first, so that the caller learns why a shard did not reply.
             read(self.client(limit).await?, limit * 3 / 4).await
         };
@@ -161,8 +165,8 @@ impl Forward for Forwarder {
         request: v1::ScanRequest,
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::ScanReply, Error>> {
-        let range = request.range.clone();
-        Box::pin(self.read_range(range, limit, |client, each| client.forward_scan(request, each)))
+        let permits = self.permits_for(&request.range);
+        Box::pin(self.read_range(permits, limit, |client, each| client.forward_scan(request, each)))
     }
 
     fn count(
@@ -170,8 +174,7 @@ impl Forward for Forwarder {
         request: v1::CountRequest,
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::CountReply, Error>> {
-        let range = request.range.clone();
-        Box::pin(self.read_range(range, limit, |client, each| client.forward_count(request, each)))
+        Box::pin(self.read_range(None, limit, |client, each| client.forward_count(request, each)))
     }
 
     fn delete_range(
@@ -180,8 +183,8 @@ impl Forward for Forwarder {
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>> {
         Box::pin(async move {
-            let range = request.range.clone();
-            let deleted = self.read_range(range, limit, |client, each| {
+            let permits = self.permits_for(&request.range);
+            let deleted = self.read_range(permits, limit, |client, each| {
                 client.forward_delete_range(request, each)
             });
             deleted.await.map_err(|error| match error.kind {

@@ -20,7 +20,9 @@ use annulus_proto::convert::{header_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::backup_server::Backup;
 use annulus_runtime::OnEnd;
-use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, VALUE_BYTES};
+use annulus_types::limits::{
+    DEFAULT_DEADLINE, DEFAULT_HOLD_MS, MAX_DEADLINE, MAX_HOLD_MS, VALUE_BYTES,
+};
 use annulus_types::{Error, ErrorKind, NodeId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -33,9 +35,6 @@ use self::peers::Peers;
 use crate::deadline::{deadline_of, working_limit};
 use crate::kv::{ReplyBudget, Serving, ServingCell};
 
-const DEFAULT_HOLD_MS: u32 = 250;
-/// Shorter than the time that a client gives a write before it retries.
-const MAX_HOLD_MS: u32 = 1_000;
 /// The size of the largest page: a chunk of a file, plus a value that crosses its end.
 const PAGE_BYTES: usize = 2 * VALUE_BYTES;
 

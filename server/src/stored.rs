@@ -127,6 +127,14 @@ impl Value {
         out.freeze()
     }
 
+    /// The TTL that remains at `shard_time_ms`, or 0 if the key does not expire. It is at least 1 ms, because a key exists
+    /// until an entry expires it (W5).
+    pub(crate) fn ttl_ms(&self, shard_time_ms: u64) -> u64 {
+        // A deadline is 1 ms later than its TTL requires, which an import or restore would add again.
+        let left_ms = self.deadline_ms.saturating_sub(shard_time_ms + 1).max(1);
+        if self.deadline_ms == 0 { 0 } else { left_ms }
+    }
+
     /// Decodes without copying the value or verifying its CRC. Fails on truncated input or an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
         if bytes.len() < VALUE_HEADER_BYTES || bytes.get_u8() != VALUE_VERSION {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use annulus_proto::v1::backup_client::BackupClient;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_runtime::OnEnd;
+use annulus_types::limits::{DEFAULT_HOLD_MS, MAX_HOLD_MS};
 use annulus_types::{ErrorKind, NodeId, Revision};
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
@@ -23,9 +24,6 @@ use crate::retry::{Access, Backoff, Failure};
 use crate::{Client, Error};
 
 const MAX_ATTEMPTS: u32 = 10;
-/// The limit of the first hold. It doubles whenever a hold was too short.
-const MIN_HOLD_MS: u32 = 250;
-const MAX_HOLD_MS: u32 = 1_000;
 /// The pauses between attempts add up to 11 s, which outlasts a failover.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -34,9 +32,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Further reads wait in the client, so that they do not time out behind each other.
 const MAX_READS: usize = 8;
 
-/// Takes a cut, and returns it with the number of attempts.
+/// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
 pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), Error> {
-    let (mut hold_ms, mut pause, mut reason) = (MIN_HOLD_MS, MIN_PAUSE, String::new());
+    let (mut hold_ms, mut pause, mut reason) = (DEFAULT_HOLD_MS, MIN_PAUSE, String::new());
     let coordinators = Addresses::new(client, None);
     let span = client.default_deadline();
     for attempt in 1..=MAX_ATTEMPTS {

@@ -113,10 +113,8 @@ impl DeleteRange {
         let position = match &self.position {
             Some(position) => position.clone(),
             None => {
-                // Counting all keys is the cheapest way to read every shard's revision.
-                let counted = if range.token().is_some() { range.clone() } else { KeyRange::all() };
-                let count = client.count(counted).consistency(Consistency::Linearizable);
-                position_of(&count.deadline(deadline).await?)
+                let count = client.count(range.clone()).consistency(Consistency::Linearizable);
+                position_of(&count.deadline(deadline).run(true).await?)
             }
         };
         let table = client.cached_routes(self.deadline).await?;

@@ -30,6 +30,9 @@ pub(crate) struct SlicesRead {
 impl Call for ScanSlices<'_> {
     type Output = SlicesRead;
 
+    // No budget limits the deleted keys that the engine skips.
+    const MAY_BE_SLOW: bool = true;
+
     fn selector(&self, turn: usize) -> Selector {
         selector_for(self.consistency, turn)
     }

@@ -92,8 +92,14 @@ impl Inner {
                 Err(_) if state.budget.is_some() && state.limit(call.access).is_none() => break,
                 Err(failure) => (failure, false),
                 Ok(target) => {
-                    let Some(limit) = state.limit(call.access) else { break };
+                    let Some(mut limit) = state.limit(call.access) else { break };
                     let attempts = state.retry.attempts() + 1;
+                    if C::MAY_BE_SLOW {
+                        limit = Limits::new(
+                            limit.work.saturating_mul(attempts.saturating_pow(2)),
+                            limit.total,
+                        );
+                    }
                     if state.is_counted {
                         self.counters.attempt(&mut state.sent);
                     }

@@ -70,12 +70,16 @@ impl Count {
         self
     }
 
-    async fn run(self) -> Result<KeyCount, Error> {
-        let is_all = self.source.range.is_all();
-        let max_slices = if is_all { MICRO_SLICES } else { SCAN_SLICES.into() };
+    /// With `whole_shards`, counts all keys of the shards that the range touches, which reads no rows.
+    pub(crate) async fn run(self, whole_shards: bool) -> Result<KeyCount, Error> {
+        let max_slices = if whole_shards { MICRO_SLICES } else { SCAN_SLICES.into() };
         let partitions = stream::iter(self.source.partitions(max_slices).await?);
         let counts = partitions.map(|partition| {
-            self.count_in(if is_all { Partition { slices: 0, ..partition } } else { partition })
+            self.count_in(if whole_shards {
+                Partition { slices: 0, ..partition }
+            } else {
+                partition
+            })
         });
         let mut counts = counts.buffer_unordered(MAX_CONCURRENT_CALLS).boxed();
         let (mut count, mut receipts) = (0, BTreeMap::new());
@@ -105,6 +109,7 @@ impl IntoFuture for Count {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        let is_all = self.source.range.is_all();
+        Box::pin(self.run(is_all))
     }
 }

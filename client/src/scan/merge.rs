@@ -187,6 +187,10 @@ impl Merge {
         page
     }
 
+    pub(super) fn has_output(&self) -> bool {
+        !self.output.is_empty()
+    }
+
     pub(super) fn is_finished(&self) -> bool {
         self.cursors.is_empty() && self.output.is_empty()
     }

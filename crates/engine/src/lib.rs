@@ -149,8 +149,8 @@ pub trait Engine: Send + Sync + Debug {
     /// Opens `ranges` for a short read. Unlike a view, a reader may block writers until it is dropped.
     fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_>;
 
-    /// Takes a snapshot view of `range` between two batches. A node holds at most two at once (E2). The engine is
-    /// responsible for bounding their memory.
+    /// Takes a snapshot view of `range` between two batches. A node holds only a few groups' views at once (E2). The
+    /// engine is responsible for bounding their memory.
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError>;
 
     /// Removes every key in `range`. This is not atomic: a crash may leave some keys, and the caller must retry. Use it

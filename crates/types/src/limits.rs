@@ -43,6 +43,10 @@ pub const SCAN_SLICES: u16 = 8;
 pub const SCAN_ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The maximum size of the entries that one request of a scan returns: enough for the largest entry.
 pub const SCAN_REPLY_BYTES: usize = KEY_BYTES + VALUE_BYTES + SCAN_ENTRY_OVERHEAD_BYTES;
+/// How long a backup may pause writes, by default and at most. The maximum is shorter than the time that a client gives
+/// a write before it retries.
+pub const DEFAULT_HOLD_MS: u32 = 250;
+pub const MAX_HOLD_MS: u32 = 1_000;
 /// The maximum number of keys in a purge.
 pub const PURGE_KEYS: usize = 1_000;
 /// The highest revision that a shard can be advanced to. It leaves 2^52 revisions below the limit of 2^53.

@@ -57,17 +57,13 @@ impl ShardReader {
         let mut entries = Vec::with_capacity(rows.len());
         for (name, stored) in rows {
             let Some(key) = exported_key(&name) else { continue };
-            let Value { revision, deadline_ms, crc, value } =
-                Value::decode(stored).map_err(io::Error::other)?;
-            // A deadline is 1 ms later than its TTL requires, which a restore would add again. A key exists until an
-            // entry expires it, even after its deadline (W5).
-            let left_ms = deadline_ms.saturating_sub(self.time_ms + 1).max(1);
+            let found = Value::decode(stored).map_err(io::Error::other)?;
             entries.push(v1::BackupEntry {
                 key,
-                version: revision.0,
-                value_crc32: crc,
-                expires_in_ms: if deadline_ms == 0 { 0 } else { left_ms },
-                value: (revision.0 > omit_up_to).then_some(value),
+                version: found.revision.0,
+                value_crc32: found.crc,
+                expires_in_ms: found.ttl_ms(self.time_ms),
+                value: (found.revision.0 > omit_up_to).then_some(found.value),
             });
         }
         let next = next.map(|at| v1::BackupCursor { offset: at.offset, crc32: at.crc });

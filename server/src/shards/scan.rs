@@ -141,17 +141,15 @@ fn entry_of(
         Some(stored) if keys_only => Some(Value::decode(stored).map_err(unreadable)?),
         stored => decode_value(stored)?,
     };
-    let Some(Value { revision, deadline_ms, crc, value }) = decoded else {
+    let Some(found) = decoded else {
         return Ok(v1::ScanEntry { key, is_prefix: true, ..Default::default() });
     };
-    // A deadline is 1 ms later than its TTL requires, which an import would add again.
-    let left_ms = deadline_ms.saturating_sub(shard_time_ms + 1).max(1);
     Ok(v1::ScanEntry {
         key,
-        value: if keys_only { Bytes::new() } else { value },
-        version: revision.0,
-        value_crc32: crc,
-        expires_in_ms: if deadline_ms == 0 { 0 } else { left_ms },
+        version: found.revision.0,
+        value_crc32: found.crc,
+        expires_in_ms: found.ttl_ms(shard_time_ms),
+        value: if keys_only { Bytes::new() } else { found.value },
         is_prefix: false,
     })
 }

@@ -180,6 +180,8 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
         Printer { format, encoding, keys_only: args.keys_only, printed: 0, has_base64: false };
     let (mut receipts, mut token) = (BTreeMap::new(), None);
     while let Some(page) = pages.try_next().await? {
+        // The session must cover everything that is printed, even if the scan stops early.
+        stored.save(MayHaveApplied::No).await?;
         match io::stdout().write_all(&printer.page(&page.entries)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Answer::default()),
@@ -190,7 +192,6 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
         receipts.extend(page.receipts.into_iter().map(|receipt| (receipt.shard, receipt)));
         token = page.next_page_token.map(|token| BASE64_URL_SAFE_NO_PAD.encode(token));
     }
-    stored.save(MayHaveApplied::No).await?;
     let receipts: Vec<Receipt> = receipts.into_values().filter(|_| args.keys.receipt).collect();
     Ok(printer.finish(token, &receipts, args.keys.prefix().unwrap_or_default()))
 }

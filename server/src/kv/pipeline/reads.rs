@@ -80,16 +80,18 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         rejected.collect()
     }
 
-    /// Polls for the results of the next job and their memory reservation. `Ready(None)` if no gets are in progress.
+    /// Polls for the results of the next job and their memory reservation. Anything but `Ready(Some)` means none yet.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
-        if let Poll::Ready(Some(output)) = self.poll_scan(cx) {
-            return Poll::Ready(Some(output));
+        // Gets come first, so that they do not wait behind the large replies of scans.
+        match self.poll_job(cx) {
+            Poll::Ready(Some((batch, shards, held))) => {
+                Poll::Ready(Some((self.results(&batch, shards), held)))
+            }
+            Poll::Ready(None) | Poll::Pending => self.poll_scan(cx),
         }
-        let output = ready!(self.poll_job(cx));
-        Poll::Ready(output.map(|(batch, shards, held)| (self.results(&batch, shards), held)))
     }
 
     fn poll_scan(
