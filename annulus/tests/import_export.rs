@@ -202,7 +202,7 @@ async fn keys_survive_a_round_trip_through_every_format_with_each_command_killed
     assert!(futures_util::stream::iter(timed).buffered(64).all(async |put| put.is_ok()).await);
 
     for output in ["out.jsonl", "out.csv", "out"] {
-        kill_and_resume(&format!("export {output} --prefix source/"), "exported");
+        kill_and_resume(&format!("export {output} --prefix source/ --strip-prefix"), "exported");
         kill_and_resume(&format!("import {output} --prefix {output}:"), "imported");
         fixture.assert_entries(&format!("{output}:"), keys, true).await;
     }
@@ -250,8 +250,8 @@ async fn import_validates_first_keeps_the_last_duplicate_and_never_resumes_wrong
     let exported =
         || serde_json::from_slice::<Value>(&fs::read(fixture.path("out.jsonl")).unwrap());
     fixture.run(export, 0);
-    assert!(fixture.run(&format!("{export} --keep-prefix"), 2).to_string().contains("--force"));
-    assert_eq!(exported().unwrap(), json!({"key": "", "value": "b"}));
-    fixture.run(&format!("{export} --keep-prefix --force"), 0);
+    assert!(fixture.run(&format!("{export} --strip-prefix"), 2).to_string().contains("--force"));
     assert_eq!(exported().unwrap(), json!({"key": "p:first", "value": "b"}));
+    fixture.run(&format!("{export} --strip-prefix --force"), 0);
+    assert_eq!(exported().unwrap(), json!({"key": "", "value": "b"}));
 }

@@ -42,7 +42,7 @@ pub const HELP: &str = "\
 PATH ends in .jsonl or .csv, or else is a new or empty directory that gets one file per key. Every format keeps
 binary data and the remaining TTLs, and `kvctl import` reads it back byte for byte. Keys are not sorted.
 
-Export removes --prefix from every key and import adds it, so the same --prefix on both restores the same keys.
+A file holds whole keys. In a directory, paths are relative to --prefix, so import it with the same --prefix.
 
 An export is not a snapshot: it may miss writes that happen meanwhile. Use `kvctl backup` for a consistent copy.
 Run an interrupted export again to resume it. --timeout applies to each request.
@@ -61,12 +61,12 @@ pub struct Export {
     /// File (.jsonl or .csv) or directory to create
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Export only the keys with this prefix, and remove it from them
+    /// Export only the keys with this prefix
     #[arg(long, value_name = "P")]
     prefix: Option<String>,
-    /// Write whole keys instead of removing the prefix
+    /// Remove the prefix from the keys in a file, as in a directory
     #[arg(long, requires = "prefix")]
-    keep_prefix: bool,
+    strip_prefix: bool,
     /// Replace the file if it exists; a directory is never replaced
     #[arg(long)]
     force: bool,
@@ -89,7 +89,7 @@ pub async fn export(context: &Context, args: &Export) -> Result<Answer, Error> {
     let prefix = context.encoding.decode("prefix", args.prefix.as_deref().unwrap_or_default())?;
     let failed = |why: String| file_error(&args.path, &why);
     let format = file_format(&args.path).map_err(failed)?;
-    let removed_bytes = if args.keep_prefix { 0 } else { prefix.len() };
+    let removed_bytes = if args.strip_prefix || format.is_none() { prefix.len() } else { 0 };
     let client = context.connect_for_bulk().await?;
     let job =
         format!("{} {} {removed_bytes}", client.routes().await?.cluster, hex::encode(&prefix));

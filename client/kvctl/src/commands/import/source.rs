@@ -127,9 +127,7 @@ impl Source {
 
 fn check_limits(record: &Record) -> Result<(), String> {
     match record.key.len() {
-        0 => {
-            Err("the key is empty; an export made with --prefix needs --prefix here too".to_owned())
-        }
+        0 => Err("the key is empty; an export without its prefix needs --prefix here".to_owned()),
         bytes if bytes > KEY_BYTES => {
             Err(format!("the key has {bytes} bytes, and the limit is {KEY_BYTES}"))
         }
