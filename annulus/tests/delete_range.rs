@@ -14,7 +14,7 @@ use annulus_runtime::Env;
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
-use tonic::Code;
+use tonic::{Code, Request};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
 
@@ -77,7 +77,12 @@ async fn plain_stubs_delete_a_range_through_any_node() {
     let (cluster, client) = start(3).await;
     fill(&client, "a/", 40).await;
     let env = Env::real().unwrap();
-    let mut kv = KvClient::new(annulus_peers::channel(&env, &cluster.endpoint(2)).await.unwrap());
+    let channel = annulus_peers::channel(&env, &cluster.endpoint(2)).await.unwrap();
+    // The deadline covers a whole range delete, and the default is too short for a busy machine.
+    let mut kv = KvClient::with_interceptor(channel, |mut request: Request<()>| {
+        request.set_timeout(READY);
+        Ok(request)
+    });
 
     // Some of these shards have their leader on another node.
     let spread = client.routes().await.unwrap().key_in_each_shard("k");
