@@ -48,6 +48,8 @@ PATH is one of:
   a dump       from `etcdctl get --prefix \"\" -w json` or `consul kv export`
 Use key_base64 and value_base64 in place of key and value for binary data.
 
+An exported file holds whole keys, so import it without --prefix.
+
 The whole input is validated before the first write. Existing keys are overwritten, and the last record of a
 repeated key wins. Run an interrupted import again to resume it. --timeout applies to each write.
 

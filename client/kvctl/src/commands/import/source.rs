@@ -74,13 +74,14 @@ impl Source {
     ) -> Result<Summary, String> {
         let (mut summary, mut hash, mut notes) =
             (Summary::default(), Xxh3::new(), Notes::default());
-        let mut skipped = 0;
+        let (mut skipped, mut repeats_prefix) = (0, !self.prefix.is_empty());
         self.parse(&mut notes, &mut |mut record| {
             if record.value.len() > VALUE_BYTES && self.skip_large {
                 skipped += 1;
                 return Ok(());
             }
             if !self.prefix.is_empty() {
+                repeats_prefix &= record.key.starts_with(&self.prefix);
                 record.key = [&self.prefix[..], &record.key].concat().into();
             }
             check_limits(&record)?;
@@ -98,6 +99,8 @@ impl Source {
         }
         if summary.records == 0 {
             notes.add("the input has no keys");
+        } else if repeats_prefix {
+            notes.add("all keys already started with the prefix, and now have it twice");
         }
         Ok(Summary { fingerprint: hash.digest128(), notes, ..summary })
     }
