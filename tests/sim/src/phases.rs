@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_client::Client as Library;
+use annulus_proto::v1;
+use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::{OnEnd, Random};
 use tokio::sync::mpsc;
 
@@ -84,11 +86,19 @@ impl World {
     /// Asks the first node to initialise the cluster, like `annulus init`, and retries until it succeeds.
     async fn init_cluster(&self) {
         let first = self.plan.size.initial_node_ids().next().map(client_addr);
-        let env = self.env();
+        let (first, env) = (first.expect("a plan has nodes"), self.env());
+        let request = v1::InitRequest {
+            shards: self.plan.shards,
+            lanes: LANES,
+            replication: self.plan.size.voters,
+            // A run that tests the version upgrade starts at version 1, and any other at the newest.
+            max_machine_version: self.plan.upgrades_version.into(),
+        };
         loop {
-            let library = Library::builder().endpoints(first.clone()).env(env.clone());
+            let library = Library::builder().endpoints([&first]).env(env.clone());
             if let Ok(library) = library.connect().await
-                && library.init(self.plan.shards, LANES, self.plan.size.voters).await.is_ok()
+                && let Ok(channel) = annulus_peers::channel(&env, &first).await
+                && AdminClient::new(channel).init(request).await.is_ok()
                 && let Ok(table) = library.routes().await
             {
                 // A run bootstraps only once, so this cannot fail.
