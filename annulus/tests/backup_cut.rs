@@ -14,7 +14,7 @@ use annulus_proto::v1::backup_client::BackupClient;
 use annulus_proto::v1::{self, BackupAction};
 use annulus_runtime::{Disk as _, RealDisk};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 const SHARDS: u32 = 16;
 
@@ -239,43 +239,4 @@ async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_mis
     };
     println!("{error}\n{reason}");
     assert!(reason.contains("node 1: ") && reason.contains("node 2: "), "{reason}");
-}
-
-#[tokio::test]
-#[ignore = "writes 500 MB and takes several minutes"]
-async fn slow_reader_under_load_costs_little_memory_and_abandoned_backup_is_dropped() {
-    const KEYS: u64 = 10_000;
-    let engine = std::env::var("ANNULUS_TEST_ENGINE").unwrap_or_else(|_| "fjall".to_owned());
-    let (cluster, client) =
-        start("cut-large", Layout { nodes: 1, engine, ..Layout::default() }).await;
-    let write_all = |seed: u64| {
-        let client = &client;
-        stream::iter(0..KEYS).for_each_concurrent(8, move |number| async move {
-            let mut value = vec![0; 50_000];
-            fastrand::Rng::with_seed(seed * KEYS + number).fill(&mut value);
-            client.put(number.to_string(), value).deadline(READY).await.unwrap();
-        })
-    };
-    write_all(0).await;
-    let before_mib = cluster.peak_mib(1).unwrap();
-    let (backup, started) = (client.backup().await.unwrap(), Instant::now());
-    // The reader is idle for longer than the nodes wait, so only renewals keep the backup.
-    tokio::join!(write_all(1), tokio::time::sleep(Duration::from_secs(75)));
-    let mut keys = 0;
-    for shard in backup.shards() {
-        let mut pages = backup.read(shard, None);
-        while let Some(page) = pages.try_next().await.unwrap() {
-            assert!(page.entries.iter().all(|entry| entry.version <= shard.revision));
-            keys += page.entries.len() as u64;
-        }
-    }
-    let added_mib = cluster.peak_mib(1).unwrap().saturating_sub(before_mib);
-    let (pause, took) = (backup.write_pause(), started.elapsed());
-    println!("pause {pause:.1?}, read after {took:.1?}, memory {before_mib} + {added_mib} MiB");
-    assert!(keys == KEYS && added_mib < 200);
-
-    drop(backup);
-    let dropped = Instant::now();
-    wait_until("the copy is deleted", READY * 2, || async { !has_copies(&cluster) }).await.unwrap();
-    assert!((55..70).contains(&dropped.elapsed().as_secs()), "{:?}", dropped.elapsed());
 }

@@ -107,8 +107,8 @@ fn argument(word: &str, line: &[&str]) -> Option<String> {
                 "unexpected argument {word:?}; quote a value that contains spaces: `kvctl put K 'two words'`"
             )),
             ("delete", _) => Some(format!(
-                "unexpected argument {word:?}: `kvctl delete K` takes one key; use `kvctl batch -f FILE` to delete \
-                    several atomically"
+                "unexpected argument {word:?}: `kvctl delete K` takes one key; use `--prefix P` or \
+                    `kvctl batch -f FILE` to delete several"
             )),
             _ => None,
         };
