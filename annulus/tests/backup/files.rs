@@ -12,7 +12,7 @@ use crate::{KVCTL, connect, kvctl, run, start};
 
 /// A full and an incremental backup in format version 1. Every release must restore them, so never change the files.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/backup/v1");
-const GOLDEN_DIGEST: &str = "GOLDENDIGEST";
+const GOLDEN_DIGEST: &str = "4d6f182e9dfc4412";
 
 /// The entries of `dir`, sorted.
 pub fn list(dir: &Path) -> Vec<PathBuf> {

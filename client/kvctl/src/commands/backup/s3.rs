@@ -34,6 +34,10 @@ pub async fn open(
     check(&variables, bucket, use_role).map_err(invalid)?;
     let endpoint = endpoint(&variables).map_err(invalid)?;
     // This fails only if a provider is already installed.
+    #[expect(
+        deprecated,
+        reason = "ring is the provider in this build; it lacks post-quantum key exchange"
+    )]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new()
         .with_connect_timeout(timeout)
