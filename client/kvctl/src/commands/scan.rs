@@ -264,7 +264,10 @@ impl Printer {
                 } else {
                     ""
                 };
-                let _ = writeln!(err, "no keys found{hint}");
+                let _ = match prefix {
+                    "" => writeln!(err, "no keys found"),
+                    _ => writeln!(err, "no keys found with prefix {prefix:?}{hint}"),
+                };
             }
             if self.has_base64 {
                 err.push_str("note: binary keys and values are shown as base64:…\n");
