@@ -11,7 +11,7 @@ use annulus_client::KeyRange;
 use annulus_harness::cluster::Cluster as Nodes;
 use annulus_harness::process::WorkDir;
 use annulus_runtime::Env;
-use annulus_types::limits::DEFAULT_DEADLINE;
+use annulus_types::limits::MAX_DEADLINE;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -87,7 +87,8 @@ async fn measure(args: &Scan) -> Result<()> {
     let program = args.program.canonicalize();
     let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
     let nodes = Nodes::start(&program, 3, "bench").await?;
-    let cluster = Cluster { client: nodes.client().await?, deadline: DEFAULT_DEADLINE };
+    // The preload takes minutes, and one stall of the machine should not abort it.
+    let cluster = Cluster { client: nodes.client().await?, deadline: MAX_DEADLINE };
     Routes::to_leaders(&nodes, &cluster.client).await?;
     let mut listings = [
         ("with a {tag}", space(TAGGED_PREFIX, args.keys.min(MAX_TAGGED_KEYS)), Vec::new()),
