@@ -93,7 +93,8 @@ async fn correct_store_causes_no_violations_in_any_workload() {
     use Workload::{A, B, C, D, E, F, Put};
     for workload in [A, B, C, D, E, F, Put] {
         let store = MockStore::default();
-        let outcome = run(&store, &plan(workload)).await;
+        let plan = Plan { length: Duration::from_millis(500), ..plan(workload) };
+        let outcome = run(&store, &plan).await;
         let ledger = &outcome.ledger;
         assert_eq!((ledger.violations, ledger.failures()), (0, 0), "{workload:?} {ledger:?}");
         assert!(ledger.succeeded() > 100, "{workload:?}: {}", ledger.succeeded());
