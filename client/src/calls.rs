@@ -43,7 +43,6 @@ macro_rules! awaitable {
 
 mod advance;
 mod batch;
-mod delete_range;
 mod forwarded;
 mod incr;
 mod multi;
@@ -54,7 +53,6 @@ mod write;
 mod writer;
 
 pub use batch::{Batch, BatchWritten};
-pub use delete_range::{DeleteRange, RangeDeleted};
 pub use incr::{Counted, Incr};
 pub use multi::{KeyError, MultiGet};
 pub use read::{Found, Get};
@@ -156,11 +154,11 @@ impl<'a, C: Call> Prepared<'a, C> {
 }
 
 /// The error for a reply that belongs to a different kind of call.
-fn unexpected_answer(answer: &Answer) -> ConvertError {
+pub(crate) fn unexpected_answer(answer: &Answer) -> ConvertError {
     ConvertError { field: "answer", problem: format!("unexpected reply type: {answer:?}") }
 }
 
-fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
+pub(crate) fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
     let missing = || ConvertError { field: "receipt", problem: "missing".to_owned() };
     Receipt::try_from(wire.ok_or_else(missing)?)
 }

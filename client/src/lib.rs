@@ -99,6 +99,7 @@ mod backup;
 mod calls;
 mod channels;
 mod client;
+mod delete_range;
 mod error;
 mod op_id;
 mod pipeline;
@@ -127,6 +128,7 @@ pub use annulus_types::{
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
 pub use calls::*;
 pub use client::{Builder, Client};
+pub use delete_range::{DeleteRange, RangeDeleted};
 pub use error::Error;
 pub use op_id::{OpIdText, ParseOpIdError};
 pub use routes::ring_walk;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 
-use super::{Call, receipt, unexpected_answer};
+use crate::calls::{Call, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::error::Error;
 use crate::scan::{KeyCount, ScanEntry};
