@@ -20,7 +20,7 @@ impl Client {
         self.inner.deadline
     }
 
-    /// All known addresses of the cluster, best first. Those that lead to `node` come before the others.
+    /// All known addresses of the cluster, best first, starting with the addresses of `node`.
     pub(crate) fn addresses_for(&self, node: Option<NodeId>) -> Vec<String> {
         let inner = &*self.inner;
         let mut addresses = inner.sources();
