@@ -122,7 +122,8 @@ async fn without_a_quorum_writes_are_rejected_but_stale_reads_succeed() {
     .unwrap();
     let error = client.put("k", "refused").deadline(limit).await.unwrap_err();
     assert_eq!((error.kind, error.may_have_applied), (ErrorKind::NoQuorum, MayHaveApplied::No));
-    let error = client.get("k").deadline(limit).await.unwrap_err();
+    // A leader without a lease replies only just before each attempt times out, so leave time for several attempts.
+    let error = client.get("k").deadline(limit * 3).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::NoQuorum);
     let read = client.get("k").consistency(Consistency::Any).await.unwrap();
     assert_eq!(read.receipt.node, NodeId(3));

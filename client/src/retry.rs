@@ -197,7 +197,8 @@ pub(crate) struct Retry {
     last: Option<Error>,
     /// Whether the last error asked the client to wait (`retry_after_ms`).
     has_retry_after: bool,
-    /// Whether a node was down or had no quorum. That explains a timeout better than the error of the final attempt.
+    /// Whether a node was down or had no quorum, or two attempts in a row found no leader. That explains a timeout
+    /// better than the error of the final attempt, which may have had only a moment left.
     saw_outage: bool,
     /// Whether the call has been redirected. A single redirect is normal and does not mean that the leader is missing.
     was_redirected: bool,
@@ -305,7 +306,13 @@ impl Retry {
                 let stage = "following a redirect".to_owned();
                 self.timed_out(Error::refused(ErrorKind::DeadlineExceeded { stage }));
             }
-            _ => self.last = Some(error),
+            _ => {
+                let is_leaderless =
+                    |error: &Error| matches!(error.kind, ErrorKind::NotLeader { .. });
+                self.saw_outage |=
+                    is_leaderless(&error) && self.last.as_ref().is_some_and(is_leaderless);
+                self.last = Some(error);
+            }
         }
         match self.hop(repaired, roll) {
             None => Step::AtOnce,

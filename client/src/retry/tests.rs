@@ -322,4 +322,8 @@ fn timeout_of_the_last_attempt_does_not_hide_earlier_errors() {
     retry.after(no_leader(), false, 0);
     retry.after(late(), false, 0);
     assert!(matches!(retry.give_up().kind, ErrorKind::DeadlineExceeded { .. }));
+    for failure in [no_leader(), no_leader(), late()] {
+        retry.after(failure, false, 0);
+    }
+    assert_eq!(retry.give_up().kind, ErrorKind::NoQuorum);
 }
