@@ -5,13 +5,16 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 10] = [
     "annulus/v1/common.proto",
     "annulus/v1/kv.proto",
     "annulus/v1/routes.proto",
     "annulus/v1/admin.proto",
     "annulus/v1/backup.proto",
     "annulus/v1/manager.proto",
+    "annulus/v1/growth.proto",
+    "annulus/v1/recovery.proto",
+    "annulus/v1/what_if.proto",
     "annulus/v1/peer.proto",
 ];
 

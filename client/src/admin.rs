@@ -203,6 +203,35 @@ impl Admin {
         self.call(Access::Write, message, rpc!(finish_upgrade)).await
     }
 
+    /// Returns the growth settings, and the finished, running and planned splits.
+    ///
+    /// # Errors
+    /// `Unimplemented` if the manager runs a release that cannot split groups.
+    pub async fn growth(&self) -> Result<v1::GrowthStatus, Error> {
+        self.call(Access::Read, v1::GetGrowthRequest::default(), rpc!(get_growth)).await
+    }
+
+    /// Changes whether the manager splits groups, or the size at which it does.
+    pub async fn change_growth(
+        &self,
+        settings: v1::GrowthChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        let message = v1::ChangeGrowthRequest { header: None, settings: Some(settings), dry_run };
+        self.call(access(dry_run), message, rpc!(change_growth)).await
+    }
+
+    /// Runs the planner on a hypothetical cluster.
+    pub async fn what_if(&self, change: v1::WhatIfRequest) -> Result<v1::WhatIfReply, Error> {
+        self.call(Access::Read, change, rpc!(what_if)).await
+    }
+
+    /// Starts rebuilding every group that has no majority without the lost nodes, or reports the progress of that
+    /// recovery. Writes that no surviving replica has are lost. Always safe to retry.
+    pub async fn recover(&self, request: v1::RecoverRequest) -> Result<v1::RecoverReply, Error> {
+        self.call(access(request.dry_run), request, rpc!(recover)).await
+    }
+
     /// Checks that a group's voters hold the same data, by comparing digests taken at one log entry.
     ///
     /// Each voter reads all of the group's data and changes nothing. If a voter does not respond, the call takes the

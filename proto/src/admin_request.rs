@@ -29,11 +29,13 @@ admin_requests!(
     ApplyRebalanceRequest,
     BalanceLeadersRequest,
     CancelMoveRequest,
+    ChangeGrowthRequest,
     ChangeNodeRequest,
     ChangeSettingsRequest,
     ExplainRequest,
     ExportManagerRequest,
     FinishUpgradeRequest,
+    GetGrowthRequest,
     GetSettingsRequest,
     GetUpgradeRequest,
     ListMovesRequest,
@@ -41,7 +43,9 @@ admin_requests!(
     OverviewRequest,
     PauseRebalanceRequest,
     PlanRebalanceRequest,
+    RecoverRequest,
     VerifyRequest,
+    WhatIfRequest,
 );
 
 impl v1::UpgradeStatus {

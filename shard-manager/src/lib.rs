@@ -19,6 +19,7 @@ pub mod command;
 mod dispatcher;
 pub mod driver;
 pub mod executor;
+pub mod growth;
 pub mod machine;
 pub mod manager;
 pub mod node_command;
@@ -27,12 +28,14 @@ mod operators;
 pub mod plan;
 pub mod planner;
 pub mod planning;
+mod recovery;
 pub mod schedule;
 pub mod state;
 #[cfg(test)]
 mod testing;
 mod upgrade;
 pub mod voters;
+pub mod what_if;
 
 pub use driver::{Bootstrap, Driver};
 pub use machine::ManagerMachine;

@@ -22,6 +22,10 @@ pub enum CommandKind {
     Transfer,
     Retire,
     Cancel,
+    Split,
+    Freeze,
+    Rebuild,
+    Discard,
 }
 
 impl From<&Command> for CommandKind {
@@ -34,6 +38,10 @@ impl From<&Command> for CommandKind {
             Command::Transfer(_) => Self::Transfer,
             Command::Retire(_) => Self::Retire,
             Command::Cancel(_) => Self::Cancel,
+            Command::Split(_) => Self::Split,
+            Command::Freeze(_) => Self::Freeze,
+            Command::Rebuild(_) => Self::Rebuild,
+            Command::Discard(_) => Self::Discard,
         }
     }
 }
@@ -47,13 +55,16 @@ impl CommandKind {
             Self::Seed => 600,
             // Reads the group's entire state from two engines.
             Self::Verify => 120,
+            // Apply the rest of a log, or write a checkpoint.
+            Self::Freeze | Self::Rebuild => 120,
             Self::Create | Self::Change | Self::Transfer | Self::Retire | Self::Cancel => 10,
+            Self::Split | Self::Discard => 10,
         })
     }
 
     /// Whether the command may take minutes.
     pub(crate) fn is_long_running(self) -> bool {
-        matches!(self, Self::Seed | Self::Verify)
+        matches!(self, Self::Seed | Self::Verify | Self::Freeze | Self::Rebuild)
     }
 }
 
@@ -67,6 +78,10 @@ impl fmt::Display for CommandKind {
             Self::Transfer => "transfer",
             Self::Retire => "retire",
             Self::Cancel => "cancel",
+            Self::Split => "split",
+            Self::Freeze => "freeze",
+            Self::Rebuild => "rebuild",
+            Self::Discard => "discard",
         })
     }
 }
@@ -87,7 +102,7 @@ pub struct CommandKey {
 }
 
 /// A command for a node. The driver adds the manager's era and term, for fencing.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct NodeCommand {
     pub node: u32,
     /// The id of the target node's data directory.
@@ -113,6 +128,10 @@ impl NodeCommand {
             Command::Transfer(transfer) => (u64::from(transfer.to), 0),
             Command::Retire(retire) => (retire.replica, retire.membership_index),
             Command::Cancel(cancel) => (cancel.replica, 0),
+            Command::Split(split) => (split.child, split.membership_index),
+            Command::Freeze(freeze) => (freeze.replica, 0),
+            Command::Rebuild(rebuild) => (rebuild.replica, 0),
+            Command::Discard(discard) => (discard.replica, 0),
         };
         let Self { node, group, generation, .. } = *self;
         CommandKey { group, generation, node, kind: CommandKind::from(&self.command), about, index }

@@ -51,7 +51,7 @@ impl Manager {
         Ok((term, self.state()?))
     }
 
-    async fn change(&self, command: Command, dry_run: bool) -> Result<v1::ChangeReply, Error> {
+    pub(crate) async fn change(&self, command: Command, dry_run: bool) -> Result<v1::ChangeReply, Error> {
         let outcome = if dry_run {
             let (term, state) = self.read().await?;
             let now_ms = self.leader_state(term)?.1.group_ms;

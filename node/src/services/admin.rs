@@ -203,6 +203,13 @@ impl Admin for AdminService {
         };
         explain(ExplainRequest) -> ExplainReply: |manager, parsed| manager.explain(parsed.about).await;
         finish_upgrade(FinishUpgradeRequest) -> UpgradeStatus: |manager, _| manager.finish_upgrade().await;
+        get_growth(GetGrowthRequest) -> GrowthStatus: |manager, _| manager.growth().await;
+        change_growth(ChangeGrowthRequest) -> ChangeReply: |manager, parsed| match parsed.settings {
+            Some(settings) => manager.change_growth(settings, parsed.dry_run).await,
+            None => Err(missing("settings")),
+        };
+        what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
+        recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;
     }
 
     async fn get_upgrade(
