@@ -143,7 +143,7 @@ impl Manager {
             group: target.group,
             manager_incarnation: by.epoch.incarnation,
             knows_under_way: true,
-            command: Some(target.command),
+            command: Some(target.command.clone()),
         };
         let mut client = self.client(target.node).await?;
         let result = client.command(request).await;

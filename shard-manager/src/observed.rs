@@ -51,6 +51,8 @@ struct NodeObservation {
     epoch: ManagerEpoch,
     /// The highest state machine version that the node supports.
     machine_version: u16,
+    /// Whether the node's storage engine supports splits.
+    can_split: bool,
     /// Keyed by replica id.
     replicas: BTreeMap<u64, ReplicaObservation>,
 }
@@ -129,6 +131,7 @@ impl ObservedState {
         latest.table_version = request.table_version;
         latest.epoch = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
         latest.machine_version = Capabilities::from(request).machine_version;
+        latest.can_split = request.can_split;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
         }
@@ -196,6 +199,13 @@ impl ObservedState {
         let admitted = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
         let lowest = admitted.map(|node| self.supported_version(node, now_ms)).min();
         lowest.flatten().unwrap_or(MIN_MACHINE_VERSION)
+    }
+
+    /// Whether the node's last heartbeat said that its storage engine supports splits. `false` if it has sent none in
+    /// this term.
+    #[must_use]
+    pub fn can_split(&self, node: u32) -> bool {
+        self.nodes.get(&node).is_some_and(|latest| latest.can_split)
     }
 
     /// A replica's latest report, if it is fresh.
