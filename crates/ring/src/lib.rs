@@ -32,7 +32,8 @@ pub mod replicas;
 pub mod placement;
 
 pub use placement::{
-    PlacedGroup, Placement, PlacementError, PlacementNode, Settings, SettingsError, place,
+    PlacedGroup, Placement, PlacementError, PlacementNode, Settings, SettingsError, first_nodes,
+    place, ring_of,
 };
 pub use quota::{Candidate, quota};
 pub use replicas::{ReplicaQuota, replica_quota};

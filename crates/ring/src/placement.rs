@@ -125,9 +125,7 @@ pub struct Placement {
 pub fn place(nodes: &[PlacementNode], settings: &Settings) -> Result<Placement, PlacementError> {
     settings.validate()?;
     check(nodes)?;
-    let ring_nodes: Vec<RingNode> =
-        nodes.iter().map(|node| RingNode { id: node.id, weight: node.weight }).collect();
-    let ring = Ring::new(&ring_nodes);
+    let ring = ring_of(nodes);
 
     let shards = u64::from(settings.shards);
     let home_quota = share(shards, nodes, |_| (0, shards));
@@ -148,6 +146,21 @@ pub fn place(nodes: &[PlacementNode], settings: &Settings) -> Result<Placement, 
         })
         .collect();
     Ok(Placement { homes, groups })
+}
+
+/// The ring of `nodes`, whose ids must be distinct. Weights are capped at [`MAX_WEIGHT`].
+#[must_use]
+pub fn ring_of(nodes: &[PlacementNode]) -> Ring {
+    let on_ring =
+        |node: &PlacementNode| RingNode { id: node.id, weight: node.weight.min(MAX_WEIGHT) };
+    Ring::new(&nodes.iter().map(on_ring).collect::<Vec<_>>())
+}
+
+/// The first node on the walk of each slice, indexed by slice. The result is empty if `nodes` is.
+#[must_use]
+pub fn first_nodes(nodes: &[PlacementNode], shards: u32) -> Vec<NodeId> {
+    let ring = ring_of(nodes);
+    (0..shards).filter_map(|slice| ring.owner(slice_bounds(slice, shards).0)).collect()
 }
 
 fn check(nodes: &[PlacementNode]) -> Result<(), PlacementError> {
