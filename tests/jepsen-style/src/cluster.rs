@@ -22,6 +22,7 @@ use annulus_client::Client;
 use annulus_runtime::{Disk as _, RealDisk};
 use anyhow::{Context, Result, ensure};
 
+pub(crate) use self::homes::homes_lead;
 use crate::owners::Owners;
 use crate::process::{PortBlock, Process, WorkDir, wait_until};
 use crate::proxy::Proxy;
@@ -36,7 +37,7 @@ pub struct Layout {
     /// Initial number of nodes.
     pub nodes: u16,
     pub engine: String,
-    /// Raft groups per node, or 0 for the default.
+    /// A fixed number of Raft groups per initial node, or 0 for the default: one per node, split as the cluster grows.
     pub lanes: u32,
     pub flags: Vec<String>,
     pub variables: Vec<(String, String)>,
@@ -98,7 +99,7 @@ impl Cluster {
         Self::start_with_layout(program, name, &Layout { nodes, ..Layout::default() }).await
     }
 
-    /// Like [`Cluster::start`], with `lanes` groups per node.
+    /// Like [`Cluster::start`], with `lanes` groups per node, which are never split.
     pub async fn start_with_lanes(
         program: &Path,
         nodes: u16,

@@ -36,6 +36,7 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
        annulus-harness moves --program PATH [--keys 100000] [--value-bytes 100] [--clients 16]
                              [--kills none|leaving|joining|group-leader|manager-leader|all]
                              [--times 10] [--lanes 4] [--seed 1]
+       annulus-harness growth --program PATH [--steps 1,3,6,9,3] [--keys 10000] [--clients 8] [--seed 1]
        annulus-harness once --program PATH [--increments 10000] [--clients 8] [--seed 1]
        annulus-harness cuts --program PATH [--increments 10000] [--seed 1]
        annulus-harness managerless --program PATH [--seconds 60] [--clients 16] [--seed 1]
@@ -65,12 +66,14 @@ deposed      Queue reads in the socket of a paused leader that has been replaced
 slow-apply   Delay apply on leaders. Leader reads and strict follower reads must stay linearizable.
 moves        Resize 3 -> 4 -> 5 -> 3 nodes under load, or kill processes while replicas move. Check for lost
              or duplicate writes and for exact quotas, and report the cost.
+growth       Add and drain nodes under load, to each cluster size in --steps. No request may fail, no write may be
+             lost or duplicated, and each step must end balanced. Report the write pause around splits.
 once         Drop one reply in three with its connection. Increments must apply exactly once, also across a
              replica replacement, a kill and a leader change.
 cuts         Cut connections mid-message. Increments through one shared client must apply exactly once.
 managerless  Kill all managers under load, then kill and restart all storage nodes.
 upgrade      Upgrade nodes one by one from --from to --program under load, including load from the old kvctl.
-             No operation may fail and no write may be lost.
+             Then finish the upgrade and grow to 9 nodes. No operation may fail and no write may be lost.
 containers   Run a cluster in containers under load, through joins, a network outage, an upgrade from --from
              and a drain. Needs podman, podman-compose and `cargo xtask dist`.
 power        Repeatedly kill all nodes or simulate power loss while logs are purged. Every engine must reopen
@@ -146,6 +149,7 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
         }
         Some("slow-apply") => runtime.block_on(slow::run(&slow_apply_options(&args)?, reports)),
         Some("moves") => runtime.block_on(run_moves(&args)),
+        Some("growth") => runtime.block_on(run_growth(&args)),
         Some("once") => {
             let options = once::Options {
                 program: program(&args)?,
@@ -325,9 +329,23 @@ async fn run_moves(args: &Arguments<'_>) -> Result<()> {
         seed: args.number("--seed", 1)?,
         kills,
         times: args.number("--times", 10)?,
-        lanes: u32::try_from(args.number("--lanes", 4)?)?,
+        lanes: u32::try_from(args.count("--lanes", 4)?)?,
     };
     Box::pin(moves::run(&options)).await
+}
+
+async fn run_growth(args: &Arguments<'_>) -> Result<()> {
+    let text = args.text("--steps")?.unwrap_or("1,3,6,9,3");
+    let steps: Result<Vec<u16>, _> = text.split(',').map(str::parse).collect();
+    let options = moves::growth::Options {
+        steps: steps
+            .with_context(|| format!("--steps: expected node counts such as 1,3,6, got {text}"))?,
+        program: program(args)?,
+        keys: args.number("--keys", 10_000)?,
+        clients: args.number("--clients", 8)?,
+        seed: args.number("--seed", 1)?,
+    };
+    Box::pin(moves::growth::run(&options)).await
 }
 
 async fn run_load(args: &Arguments<'_>) -> Result<()> {

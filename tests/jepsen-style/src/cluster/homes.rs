@@ -10,13 +10,14 @@ impl Cluster {
     /// Waits up to [`READY`] until every group is led by its home (preferred leader).
     pub async fn wait_homes(&self, watcher: &Client) -> Result<()> {
         wait_until("every group is led by its home node", READY, || async {
-            watcher.status(false).await.is_ok_and(|status| is_settled(&status))
+            watcher.status(false).await.is_ok_and(|status| homes_lead(&status))
         })
         .await
     }
 }
 
-fn is_settled(status: &StatusReply) -> bool {
+/// Returns whether every group's home holds its leader lease.
+pub(crate) fn homes_lead(status: &StatusReply) -> bool {
     let leads = |node: u32, group: u64| {
         status.nodes.iter().any(|known| {
             known.info.as_ref().is_some_and(|info| info.id == node)

@@ -22,11 +22,16 @@
 //!
 //! A violation fails the run after all results are printed, whereas a step that does not finish fails it immediately.
 //! In both cases the cluster's directory is kept.
+//!
+//! The set of groups is fixed in these runs. [`growth`] resizes a cluster that splits its groups, under the same load.
 
+pub(super) mod balance;
 mod gaps;
+pub mod growth;
 mod kills;
 mod load;
 mod model;
+mod pauses;
 pub(super) mod placement;
 mod traffic;
 
@@ -34,10 +39,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_runtime::Env;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 
 pub use self::kills::Kill;
-use self::load::Load;
+use self::load::{Load, Shape};
 use self::traffic::Traffic;
 use crate::cluster::Cluster;
 
@@ -61,8 +66,16 @@ pub struct Options {
     pub kills: Vec<Kill>,
     /// Number of kills of each kind. With 7 or more, a kill hits every state of a replica move at least once.
     pub times: u64,
-    /// Raft groups per initial node.
+    /// Raft groups per initial node, at least 1.
     pub lanes: u32,
+}
+
+impl Options {
+    /// Runs with kills get no probes, which would measure the downtime of failovers rather than of replica moves.
+    fn shape(&self) -> Shape {
+        let Self { keys, value_bytes, clients, seed, .. } = *self;
+        Shape { keys, value_bytes, clients, seed, has_probes: self.kills.is_empty() }
+    }
 }
 
 /// A change of the cluster's size.
@@ -77,18 +90,7 @@ enum Step {
 const STEPS: [Step; 4] = [Step::Join, Step::Join, Step::Leave(1), Step::Leave(4)];
 
 pub async fn run(options: &Options) -> Result<()> {
-    ensure!(options.clients > 0, "--clients must be at least 1");
-    let (keys, clients) = (options.keys, options.clients);
-    ensure!(
-        keys >= clients,
-        "--keys must be at least the number of clients ({clients}), got {keys}"
-    );
-    let min = model::HEAD_BYTES;
-    ensure!(
-        options.value_bytes >= min,
-        "--value-bytes must be at least {min}, got {}",
-        options.value_bytes
-    );
+    options.shape().check()?;
     let env = Env::real()?;
     if options.kills.is_empty() {
         let mut cluster =
@@ -116,7 +118,7 @@ fn kept_if_failed<T>(cluster: &mut Cluster, outcome: Result<T>) -> Result<T> {
 
 async fn grow_and_shrink(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()> {
     let mut nodes: Vec<u32> = vec![1, 2, 3];
-    let mut load = Box::pin(Load::begin(env, cluster, options)).await?;
+    let mut load = Box::pin(Load::begin(env, cluster, options.shape())).await?;
     println!(
         "{} nodes, {} groups, {} keys of {} bytes and counters, {} clients",
         nodes.len(),
@@ -206,7 +208,7 @@ async fn check_results(
     let bytes = traffic.since_start(cluster, nodes).await?;
     let stats = load.stats();
     let mut violated = violations_of_load(load);
-    if stats.rejected + stats.unknown > 0 {
+    if stats.failed() > 0 {
         violated.push("some requests failed".to_owned());
     }
     if stats.retries * 100 > stats.calls * MAX_RETRY_PERCENT {

@@ -129,7 +129,7 @@ pub(super) async fn run(
     let mut nodes: Vec<u32> = vec![1, 2, 3];
     nodes.push(u32::from(cluster.add_node()?));
     placement::wait_even(&cluster.client().await?, &nodes).await?;
-    let load = Box::pin(Load::begin(env, cluster, options)).await?;
+    let load = Box::pin(Load::begin(env, cluster, options.shape())).await?;
     let client = cluster.client().await?;
     let mut kill_run = KillRun { cluster, load, client, env, kill, nodes, draining: false };
     kill_run.load.start();

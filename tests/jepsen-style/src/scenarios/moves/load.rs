@@ -11,6 +11,7 @@
 //! [`Load::stop`] fails if a client did not run to completion or made too few calls, because such a load proves
 //! nothing.
 
+mod keys;
 mod probe;
 
 use std::collections::BTreeMap;
@@ -25,10 +26,11 @@ use anyhow::{Context, Result, ensure};
 use futures_util::stream::{self, TryStreamExt as _};
 use parking_lot::Mutex;
 
+use self::keys::KeySet;
 use self::probe::Probe;
-use super::Options;
 use super::gaps::{Ack, Gaps};
-use super::model::{Anomalies, Counter, Register, Verdict, number_of, value_of};
+use super::model::{Anomalies, Counter, HEAD_BYTES, Register, Verdict, value_of};
+use super::pauses::SplitPauses;
 use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
@@ -48,47 +50,30 @@ const READ_BATCH_KEYS: usize = 1_000;
 /// Maximum number of failed requests to print, for each kind of failure.
 const MAX_PRINTED_FAILURES: u64 = 10;
 
-/// The values that one client's keys are expected to hold.
-#[derive(Debug)]
-struct KeySet {
-    client: u64,
-    clients: u64,
-    value_bytes: usize,
-    registers: Vec<Register>,
-    counters: Vec<Counter>,
+/// The size of a load.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shape {
+    pub(super) keys: u64,
+    pub(super) value_bytes: usize,
+    pub(super) clients: u64,
+    pub(super) seed: u64,
+    /// Whether one extra key per initial group is written continuously.
+    pub(super) has_probes: bool,
 }
 
-impl KeySet {
-    /// Converts the client's own key index into a number that is unique across all clients.
-    fn number(&self, slot: usize) -> u64 {
-        slot as u64 * self.clients + self.client
-    }
-
-    fn register(&self, slot: usize) -> String {
-        format!("register-{:08}", self.number(slot))
-    }
-
-    fn counter(&self, slot: usize) -> String {
-        format!("counter-{:08}", self.number(slot))
-    }
-
-    /// Checks the value read from a key that is written by puts.
-    fn check(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
-        let Some(value) = found else { return self.registers[slot].check(None) };
-        match number_of(self.number(slot), value, self.value_bytes) {
-            Some(number) => self.registers[slot].check(Some(number)),
-            None => Verdict::Wrong,
-        }
-    }
-
-    /// Checks a value read from a counter.
-    fn check_counter(&mut self, slot: usize, found: Option<&[u8]>) -> Verdict {
-        let text = found.map(|value| std::str::from_utf8(value).ok());
-        match text.map(|text| text.and_then(|text| text.parse().ok())) {
-            None => self.counters[slot].check(None),
-            Some(Some(count)) => self.counters[slot].check(Some(count)),
-            Some(None) => Verdict::Wrong,
-        }
+impl Shape {
+    pub(super) fn check(self) -> Result<()> {
+        let Self { keys, value_bytes, clients, .. } = self;
+        ensure!(clients > 0, "--clients must be at least 1");
+        ensure!(
+            keys >= clients,
+            "--keys must be at least the number of clients ({clients}), got {keys}"
+        );
+        ensure!(
+            value_bytes >= HEAD_BYTES,
+            "--value-bytes must be at least {HEAD_BYTES}, got {value_bytes}"
+        );
+        Ok(())
     }
 }
 
@@ -96,13 +81,14 @@ impl KeySet {
 struct Shared {
     env: Env,
     stop: AtomicBool,
-    /// The initial routing table. Shards never change groups.
+    /// The initial routing table. It and `groups` do not follow splits.
     table: Arc<RoutingTable>,
     groups: BTreeMap<u64, u64>,
     /// Write downtime around leader changes, by shard.
     gaps: Mutex<Gaps>,
     /// Write downtime of the continuously written probe keys, by group.
     probed: Mutex<Gaps>,
+    split_pauses: Mutex<SplitPauses>,
     /// The highest request latency.
     longest_us: AtomicU64,
     anomalies: Mutex<Anomalies>,
@@ -120,6 +106,7 @@ impl Shared {
 
     fn acknowledged(&self, receipt: &Receipt, sent_us: u64, at_us: u64) {
         self.gaps.lock().acknowledged(receipt.shard.0, ack_of(receipt, sent_us, at_us));
+        self.split_pauses.lock().acknowledged(receipt.shard.0, receipt.epoch.0, sent_us, at_us);
     }
 
     /// Records a failed request and returns whether it may have been applied.
@@ -318,6 +305,10 @@ pub(super) struct Stats {
 }
 
 impl Stats {
+    pub(super) fn failed(&self) -> u64 {
+        self.rejected + self.unknown
+    }
+
     /// Returns whether every request completed by its deadline, plus a small margin.
     pub(super) fn are_in_time(&self) -> bool {
         self.longest <= DEADLINE + DEADLINE_SLACK
@@ -337,10 +328,10 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Connects the clients and writes every key once. Runs that kill nodes get no probe keys, because those would
-    /// measure the downtime of failovers rather than of replica moves.
-    pub(super) async fn begin(env: &Env, cluster: &Cluster, options: &Options) -> Result<Self> {
+    /// Connects the clients and writes every key once.
+    pub(super) async fn begin(env: &Env, cluster: &Cluster, shape: Shape) -> Result<Self> {
         let table = cluster.client().await?.routes().await?;
+        let epochs = table.shards.iter().map(|shard| (shard.id.0, shard.epoch.0));
         let shared = Arc::new(Shared {
             env: env.clone(),
             stop: AtomicBool::new(true),
@@ -348,19 +339,20 @@ impl Load {
             table: Arc::clone(&table),
             gaps: Mutex::default(),
             probed: Mutex::default(),
+            split_pauses: Mutex::new(SplitPauses::new(epochs)),
             longest_us: AtomicU64::new(0),
             anomalies: Mutex::default(),
             rejected: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         });
         let mut workers = Vec::new();
-        for number in 0..options.clients {
+        for number in 0..shape.clients {
             // Split the keys evenly, giving the remainder to the first clients.
-            let registers = (options.keys - number).div_ceil(options.clients);
+            let registers = (shape.keys - number).div_ceil(shape.clients);
             let key_set = KeySet {
                 client: number,
-                clients: options.clients,
-                value_bytes: options.value_bytes,
+                clients: shape.clients,
+                value_bytes: shape.value_bytes,
                 registers: vec![Register::default(); usize::try_from(registers)?],
                 counters: vec![Counter::default(); COUNTERS],
             };
@@ -368,17 +360,17 @@ impl Load {
                 client: cluster.client().await?,
                 key_set: Arc::new(Mutex::new(key_set)),
                 shared: Arc::clone(&shared),
-                random: Random::seeded(options.seed.wrapping_mul(1 << 16).wrapping_add(number)),
+                random: Random::seeded(shape.seed.wrapping_mul(1 << 16).wrapping_add(number)),
             });
         }
         let first_writes = workers.iter().map(Worker::preload);
         futures_util::future::try_join_all(first_writes).await?;
-        let probes = if options.kills.is_empty() {
+        let probes = if shape.has_probes {
             Probe::for_each_group(cluster, &table, &shared).await?
         } else {
             Vec::new()
         };
-        let keys = options.keys + options.clients * COUNTERS as u64 + probes.len() as u64;
+        let keys = shape.keys + shape.clients * COUNTERS as u64 + probes.len() as u64;
         let mut load = Self { workers, probes, shared, keys, before: (0, 0), client_tasks: None };
         load.before = load.call_totals();
         Ok(load)
@@ -486,6 +478,11 @@ impl Load {
         self.shared.probed.lock().stats()
     }
 
+    /// See [`SplitPauses::take_longest_us`].
+    pub(super) fn take_split_pause_us(&self) -> Option<u64> {
+        self.shared.split_pauses.lock().take_longest_us()
+    }
+
     /// The incorrect reads so far.
     pub(super) fn anomalies(&self) -> Anomalies {
         self.shared.anomalies.lock().clone()
@@ -519,41 +516,4 @@ fn live_keys(status: &StatusReply) -> Option<u64> {
         leader.shards.iter().find(|held| held.shard == shard.id).map(|held| held.keys)
     });
     keys.sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clients_use_disjoint_keys_and_check_the_values_they_read() {
-        let key_set = |client| KeySet {
-            client,
-            clients: 3,
-            value_bytes: 16,
-            registers: vec![Register::default(); 2],
-            counters: vec![Counter::default(); 2],
-        };
-        let names: Vec<String> = (0..3)
-            .flat_map(|client| (0..2).map(move |slot| key_set(client).register(slot)))
-            .collect();
-        let mut distinct = names.clone();
-        distinct.sort();
-        distinct.dedup();
-        assert_eq!((names.len(), distinct.len()), (6, 6));
-
-        let mut own = key_set(1);
-        assert_eq!(own.check_counter(0, None), Verdict::Correct);
-        assert_eq!(own.counters[0].acknowledged(1), Verdict::Correct);
-        assert_eq!(own.check_counter(0, Some(b"1")), Verdict::Correct);
-        assert_eq!(own.check_counter(0, Some(b"2")), Verdict::Duplicated);
-        assert_eq!(own.check_counter(0, Some(b"one")), Verdict::Wrong);
-        assert_eq!(own.check_counter(0, None), Verdict::Lost);
-        let number = own.registers[1].begin();
-        own.registers[1].acknowledged(number);
-        let value = value_of(own.number(1), number, 16);
-        assert_eq!(own.check(1, Some(&value)), Verdict::Correct);
-        assert_eq!(own.check(1, Some(b"garbage")), Verdict::Wrong);
-        assert_eq!(own.check(1, None), Verdict::Lost);
-    }
 }

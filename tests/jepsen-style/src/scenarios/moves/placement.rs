@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, READY};
 use crate::process::wait_until;
 use crate::scenarios::replicas;
 
-const REPLICATION: usize = 3;
+pub(super) const REPLICATION: usize = 3;
 
 /// Number of homes (preferred leaderships) and replicas per node. Nodes with none are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,8 +68,8 @@ impl Shares {
     }
 }
 
-/// Describes why the placement on `nodes` has not settled, or returns `None` if it has.
-fn unsettled(status: &StatusReply, overview: &OverviewReply, nodes: &[u32]) -> Option<String> {
+/// Describes a change of the placement that is still in progress, or returns `None` if there is none.
+pub(super) fn in_progress(status: &StatusReply, overview: &OverviewReply) -> Option<String> {
     if let Some(step) = overview.moves.first() {
         let (moves, state) = (overview.moves.len(), step.state().as_str_name());
         let (id, group, waiting) = (step.id, step.group, &step.waiting);
@@ -84,10 +84,16 @@ fn unsettled(status: &StatusReply, overview: &OverviewReply, nodes: &[u32]) -> O
     }
     let learners = table.groups.iter().flat_map(|group| &group.members).filter(|it| it.learner);
     let learners = learners.count();
-    if learners > 0 {
-        return Some(format!("{learners} learners remain although no move is in progress"));
+    (learners > 0).then(|| format!("{learners} learners remain although no move is in progress"))
+}
+
+/// Describes why the placement on `nodes` has not settled, or returns `None` if it has.
+fn unsettled(status: &StatusReply, overview: &OverviewReply, nodes: &[u32]) -> Option<String> {
+    if let Some(reason) = in_progress(status, overview) {
+        return Some(reason);
     }
-    let (found, wanted) = (Shares::found(status), Shares::wanted(table.groups.len(), nodes));
+    let groups = status.table.as_ref().map_or(0, |table| table.groups.len());
+    let (found, wanted) = (Shares::found(status), Shares::wanted(groups, nodes));
     (found != wanted).then(|| format!("the placement is {found:?}, but the quotas are {wanted:?}"))
 }
 
