@@ -1,8 +1,10 @@
-//! Performs a rolling upgrade under load.
+//! Performs a rolling upgrade under load, and then grows the cluster.
 //!
 //! All nodes start with the old binary. Each in turn is stopped with SIGTERM, restarted with the new binary, and
 //! awaited as described in `docs/operations.md`. Leadership is transferred continuously, so that old nodes lead new
-//! ones and vice versa. Three kinds of clients run throughout:
+//! ones and vice versa. After `kvctl upgrade finish`, growth is turned on and six nodes join.
+//!
+//! Three kinds of clients run throughout:
 //!
 //! - a [`Steady`] load of puts and verified linearizable gets;
 //! - library clients that each increment their own counter, so that every result is predictable;
@@ -17,8 +19,10 @@
 //! - Until `kvctl upgrade finish`, every group keeps its state machine version, a node can be rolled back, and a range
 //!   delete fails with an error that names the command. The command is refused while a node runs the old binary.
 //! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear error.
+//! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
 
 mod finish;
+mod grow;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -249,11 +253,12 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         client_tasks.add(count(incrementer, key, env.clone(), Arc::clone(&counting)));
     }
     let random = Random::seeded(options.seed.wrapping_add(1));
-    client_tasks.add(transfer_leadership(cluster.client().await?, random, Arc::clone(&transfers)));
+    let client = cluster.client().await?;
+    let mut transfer_task = ClientTasks::new(&env.tasks);
+    transfer_task.add(transfer_leadership(client.clone(), random, Arc::clone(&transfers)));
 
     wait_for_progress(&steady, &counting).await?;
     let new = Kvctl::new(&options.new, cluster);
-    let client = cluster.client().await?;
     finish::write_keys(&client).await?;
     // The last node is upgraded, rolled back and upgraded again.
     let upgrades = cluster.nodes().map(|node| (node, "new", &options.new));
@@ -278,6 +283,10 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     wait_for_progress(&steady, &counting).await?;
 
     transfers.stop.store(true, Ordering::Relaxed);
+    transfer_task.join().await?;
+    Box::pin(grow::split_and_balance(cluster, &client, &new, &options.new)).await?;
+    wait_for_progress(&steady, &counting).await?;
+
     counting.stop.store(true, Ordering::Relaxed);
     steady.stop().await?;
     client_tasks.join().await?;

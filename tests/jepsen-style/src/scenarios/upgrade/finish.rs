@@ -1,4 +1,4 @@
-//! The last step of the upgrade scenario: `kvctl upgrade finish`, and the range delete that needs it.
+//! The step after the rolling restart: `kvctl upgrade finish`, and the range delete that needs it.
 
 use std::collections::BTreeSet;
 
