@@ -22,6 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long each group's preferred leader may take to become its leader.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const NODES: u16 = 5;
+const LANES: u32 = 4;
 const SHARDS: u32 = 128;
 const COPIES: usize = 128 * 3;
 /// Shifting a key's 32-bit hash by this many bits gives its slice, one of 128.
@@ -55,7 +56,7 @@ struct PlacedGroup {
     shards: Vec<u32>,
 }
 
-/// The placement of five equal nodes without zones, with default settings.
+/// The placement of five equal nodes without zones, with four lanes and otherwise default settings.
 fn placement_of_five() -> Placement {
     let text = include_str!("../../crates/ring/testdata/placement.json");
     let mut file: Value = serde_json::from_str(text).unwrap();
@@ -303,7 +304,7 @@ fn find_marker(cluster: &Cluster, node: u16, version: u64, expected: &Address) -
 #[tokio::test]
 async fn fresh_cluster_follows_the_placement_rules() {
     println!("seed {SEED:#x}");
-    let mut cluster = Cluster::start(program(), NODES, "fresh").await.unwrap();
+    let mut cluster = Cluster::start_with_lanes(program(), NODES, "fresh", LANES).await.unwrap();
     let client = cluster.client().await.unwrap();
     check_load(&client).await;
     let table = client.routes().await.unwrap();
@@ -360,4 +361,13 @@ async fn commands_succeed_right_after_init() {
         let reply = run(&["kvctl", "--endpoints", &cluster.endpoint(node), "ring", "show"]);
         assert!(reply.status.success(), "{reply:?}");
     }
+
+    // By default there is one group per node, and more nodes would split them.
+    let what_if = ["what-if", "--add-nodes", "3", "-o", "json"];
+    let reply = run(&[&["kvctl", "--endpoints", &cluster.endpoint(1)][..], &what_if].concat());
+    assert!(reply.status.success(), "{reply:?}");
+    let plan: Value = serde_json::from_slice(&reply.stdout).unwrap();
+    assert_eq!((&plan["before"]["groups"], &plan["after"]["nodes"]), (&json!(3), &json!(6)));
+    assert!(plan["splits"].as_u64() >= Some(3), "{plan}");
+    assert!(plan["replicas_copied"].as_u64() > Some(0), "{plan}");
 }

@@ -2,13 +2,13 @@
 //!
 //! A command is retried until the manager's overview reflects it, so an unknown outcome is harmless. The fault counts
 //! as installed once a replica or a leadership has moved. The step then reverts the change, possibly with moves still
-//! in progress, and waits for all moves to finish. A stuck move fails the run.
+//! in progress, and waits for all moves and splits to finish. A stuck one fails the run.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use annulus_client::{
-    Admin, Client, NodeChange, NodeChangeKind, NodeOverview, NodeState, OverviewReply,
+    Admin, Client, ErrorKind, NodeChange, NodeChangeKind, NodeOverview, NodeState, OverviewReply,
 };
 use anyhow::Result;
 
@@ -89,31 +89,56 @@ pub(super) async fn weight(context: &mut StepContext<'_>) -> Result<Step> {
     let back = rebalance(&admin, victim, WEIGHT).await?;
     wait_settled(&admin).await?;
     let description =
-        format!("node {victim}: {heavy} moves after raising the weight, {back} after restoring it");
+        format!("node {victim}: {heavy} steps after raising the weight, {back} after restoring it");
     Ok(if heavy + back > 0 { Step::Installed(description) } else { Step::Skipped(description) })
 }
 
-/// Sets a node's weight, then plans and applies a rebalance. Returns the number of moves in the accepted plan.
+/// Sets a node's weight, then plans and applies a rebalance. Returns the number of moves and splits in the accepted
+/// plan.
 async fn rebalance(admin: &Admin, node: u16, hundredths: u32) -> Result<usize> {
     // The overview does not include weights, so rely on the manager's acknowledgement.
     change(admin, node, NodeChangeKind::Weight(hundredths), |_| true).await?;
     let (steps, before) = (Cell::new(0), Cell::new(None));
     wait_until("the manager has accepted a rebalance plan", ACCEPT_TIMEOUT, || async {
+        let Some(splits) = splits(admin).await else { return false };
         let Some(newest) = newest_move(admin).await else { return false };
+        let newest = newest.max(splits.newest);
         if before.get().is_some_and(|before| newest > before) {
             return true;
         }
         before.set(Some(newest));
         let Ok(planned) = admin.plan_rebalance().await else { return false };
-        steps.set(planned.steps.len());
+        steps.set(planned.steps.len() + splits.planned);
         // The next poll shows whether the plan was accepted. If another plan superseded it, plan again.
-        planned.steps.is_empty() || {
+        steps.get() == 0 || {
             let _ = admin.apply_rebalance(planned.plan, false).await;
             false
         }
     })
     .await?;
     Ok(steps.get())
+}
+
+/// The manager's progress with splits.
+#[derive(Clone, Copy, Debug, Default)]
+struct Splits {
+    /// The highest id of a split, or 0 if there is none. Splits and moves share one sequence of ids.
+    newest: u64,
+    planned: usize,
+    /// Whether a split or move is running or due.
+    is_busy: bool,
+}
+
+async fn splits(admin: &Admin) -> Option<Splits> {
+    match admin.growth().await {
+        Ok(growth) => Some(Splits {
+            newest: growth.splits.last().map_or(0, |split| split.id),
+            planned: if growth.enabled { growth.planned.len() } else { 0 },
+            is_busy: !growth.settled,
+        }),
+        // Older releases do not split groups.
+        Err(error) => (error.kind == ErrorKind::Unimplemented).then(Splits::default),
+    }
 }
 
 /// Returns the highest move id, including finished moves, or 0 if there are none.
@@ -137,12 +162,13 @@ async fn change(
     .await
 }
 
-/// Waits until all moves have finished, and returns the manager's overview.
+/// Waits until all moves and splits have finished, and returns the manager's overview.
 async fn wait_settled(admin: &Admin) -> Result<OverviewReply> {
     let last = RefCell::new(OverviewReply::default());
-    wait_until("all moves have finished", MOVES_TIMEOUT, || async {
+    wait_until("all moves and splits have finished", MOVES_TIMEOUT, || async {
+        let Some(splits) = splits(admin).await else { return false };
         let Ok(view) = admin.overview().await else { return false };
-        let is_settled = view.moves.is_empty();
+        let is_settled = view.moves.is_empty() && !splits.is_busy;
         *last.borrow_mut() = view;
         is_settled
     })

@@ -75,6 +75,8 @@ async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
     for index in 0..KEYS {
         client.put(key(index), "before").deadline(READY).await?;
     }
+    // Node 1 is the home of a single group, and must lead it.
+    cluster.wait_homes(&client).await?;
     let cut = vec![cluster.endpoint(2), cluster.endpoint(3)];
     let connecting = Client::builder()
         .endpoints([cluster.endpoint(1)])
