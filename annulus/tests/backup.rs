@@ -11,7 +11,7 @@
 #[path = "backup/files.rs"]
 mod files;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,6 +25,8 @@ use serde_json::Value;
 const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
 const TIMEOUT: Duration = Duration::from_secs(600);
 const VALUE_BYTES: usize = 1_000;
+/// Upper bound for the record of a `seq:` key in a data file.
+const SEQUENCE_RECORD_BYTES: u64 = 40;
 const TTL: Duration = Duration::from_secs(24 * 3_600);
 
 async fn start(nodes: u16, shards: u32) -> Cluster {
@@ -151,6 +153,19 @@ async fn assert_restored(client: &Client, data: std::ops::Range<u64>) -> u64 {
     sequence.len() as u64
 }
 
+/// Runs a restore in short slices until the cluster has a key. The restore is stopped during each count, because it could
+/// otherwise finish while a slow count waits behind its puts.
+async fn pause_after_first_key(restore: &mut Process, client: &Client) {
+    loop {
+        restore.pause().unwrap();
+        if client.count(KeyRange::all()).await.unwrap().count > 0 {
+            return;
+        }
+        restore.resume().unwrap();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 fn destination(dir: &Path) -> String {
     let Ok(url) = std::env::var("BACKUP_TEST_S3") else { return dir.display().to_string() };
     assert!(std::env::var("AWS_ENDPOINT_URL").is_ok(), "BACKUP_TEST_S3 needs AWS_ENDPOINT_URL");
@@ -180,7 +195,8 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
     println!("full: {full}\nincremental: {second}");
     assert_eq!((&full["base"], &second["base"]), (&Value::Null, &full["id"]));
     let size = |backup: &Value| backup["stored_bytes"].as_u64().unwrap();
-    assert!(size(&second) < size(&full) / 10);
+    // The sequence keeps growing for as long as the backups take.
+    assert!(size(&second) < size(&full) / 10 + max * SEQUENCE_RECORD_BYTES);
     assert_ne!(second["digest"], full["digest"]);
     let (verify, list) = (
         command(&source, &["backup", "verify", dest]),
@@ -199,8 +215,8 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
     let one = start(1, 4).await;
     let client = connect(&one).await;
     let mut interrupted = spawn(&one, "restore", &["restore", dest]);
-    let has_keys = || async { client.count(KeyRange::all()).await.unwrap().count > 0 };
-    wait_until("the restore writes", TIMEOUT, has_keys).await.unwrap();
+    let paused = tokio::time::timeout(TIMEOUT, pause_after_first_key(&mut interrupted, &client));
+    paused.await.unwrap();
     assert_eq!(interrupted.kill9().unwrap().code(), None, "the restore had already finished");
     client.put("stray", "x").await.unwrap();
     kvctl(&one, &["restore", dest]).await.assert(2, "pass --force");
@@ -215,15 +231,17 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
     assert_eq!((&copy.out["base"], &copy.out["digest"]), (&Value::Null, &full["digest"]));
 }
 
-/// Starts an incremental backup, and stops it with SIGSTOP once backup `number` has its first data file.
+/// Starts an incremental backup, and stops it with SIGSTOP once backup `number` starts to write its first data file.
 async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize) -> Process {
     let mut backup =
         spawn(cluster, &format!("backup-{number}"), &["backup", dest, "--incremental"]);
     let has_file = || async {
         let dirs = files::list(Path::new(dest));
-        dirs.get(number - 1).is_some_and(|dir| dir.join("000000.data").exists())
+        // The file has a suffix until it is synced. On a slow disk, the copy can get far ahead in that time.
+        let is_first = |file: &PathBuf| file.to_string_lossy().contains("000000.data");
+        dirs.get(number - 1).is_some_and(|dir| files::list(dir).iter().any(is_first))
     };
-    wait_until("the backup has a data file", Duration::from_secs(60), has_file).await.unwrap();
+    wait_until("the backup has a data file", TIMEOUT, has_file).await.unwrap();
     backup.pause().unwrap();
     backup
 }
@@ -236,12 +254,16 @@ async fn backup_survives_a_node_failure_and_an_interrupted_one_is_skipped() {
     empty.assert(0, "no complete backup");
     let client = connect(&cluster).await;
     fill(&client, 240, 100_000).await;
+    // The fill can cause elections, and the node that is killed below must be the leader at the cut.
+    cluster.wait_homes(&client).await.unwrap();
 
     let mut backup = pause_during_copy(&cluster, dest, 2).await;
     // The copy proceeds in token order, so it has yet to reach this key.
     let keys = (0..240).map(|number| format!("data:{number}"));
-    let last = keys.max_by_key(|key| annulus_types::token_of(key.as_bytes())).unwrap();
-    cluster.kill(cluster.leader_of(&client, &last).await.unwrap()).unwrap();
+    let last = keys.map(|key| annulus_types::token_of(key.as_bytes())).max().unwrap();
+    let table = client.routes().await.unwrap();
+    let shard = table.shard_of(last).unwrap();
+    cluster.kill(table.group(shard.group).unwrap().home.0.try_into().unwrap()).unwrap();
     backup.resume().unwrap();
     let has_ended = || std::future::ready(!backup.is_running());
     wait_until("the backup ends", TIMEOUT, has_ended).await.unwrap();
