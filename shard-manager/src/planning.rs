@@ -12,7 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_types::{GroupId, NodeId};
+use annulus_types::token::slice_bounds;
+use annulus_types::{GroupId, NodeId, Token};
 use prost::Message as _;
 
 use crate::planner::{
@@ -74,7 +75,13 @@ pub fn plan(
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
 }
 
-fn nodes_of(state: &v1::ManagerState, now_ms: u64, weight_source: WeightSource) -> Vec<PlanNode> {
+/// The planner's view of the storage nodes that are not removed.
+#[must_use]
+pub fn nodes_of(
+    state: &v1::ManagerState,
+    now_ms: u64,
+    weight_source: WeightSource,
+) -> Vec<PlanNode> {
     let kept = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
     kept.filter_map(|node| {
         let info = node.info.as_ref().filter(|info| info.storage)?;
@@ -94,10 +101,13 @@ fn nodes_of(state: &v1::ManagerState, now_ms: u64, weight_source: WeightSource) 
     .collect()
 }
 
-fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup> {
-    let mut shards: BTreeMap<u64, u32> = BTreeMap::new();
+/// The planner's view of the data groups, in the order of `state.groups`. Learners are left out.
+#[must_use]
+pub fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup> {
+    let mut tokens: BTreeMap<u64, Vec<Token>> = BTreeMap::new();
     for shard in &state.shards {
-        *shards.entry(shard.group).or_default() += 1;
+        let (first, _) = slice_bounds(shard.slice, state.shards_total);
+        tokens.entry(shard.group).or_default().push(first);
     }
     let members = |group: &v1::GroupRecord| {
         let voters = group.members.iter().filter(|member| !member.learner);
@@ -116,7 +126,8 @@ fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup
             lane: group.lane,
             members: members(group),
             bytes: group.bytes,
-            shards: shards.get(&group.id).copied().unwrap_or(0),
+            shards: tokens.get(&group.id).map_or(0, |tokens| tokens.len() as u32),
+            tokens: tokens.remove(&group.id).unwrap_or_default(),
         })
         .collect()
 }

@@ -19,8 +19,8 @@
 //! produces identical results (`testdata/placement.json`).
 //!
 //! Out of scope: group and replica ids (the manager allocates them), addresses, liveness, and rebalancing an existing
-//! table (the planner does that, with the same quotas). A placement grants no authority: each group decides what it
-//! owns (H7).
+//! table (the planner does that, with the same quotas and walks). A placement grants no authority: each group decides
+//! what it owns (H7).
 //!
 //! Reading order: `quota`, `vnodes` (the ring), `replicas` (member selection), `placement` (combines them).
 

@@ -23,7 +23,7 @@
 //!
 //! - Every group with a majority gets `Cluster::size` members, all on nodes that are up, including its home.
 //! - If all groups have a majority, the targets and quotas are met exactly.
-//! - The choice is stable: a table that already matches it costs nothing, and any other costs a move.
+//! - The choice is stable: a table that already matches it needs no copy and no new home, and any other needs one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +74,7 @@ pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
         .collect()
 }
 
-/// Whether every preferred leader can be chosen among its group's members. If so, the plan copies the fewest bytes.
+/// Whether every preferred leader can be chosen among its group's members. If so, the plan has the lowest cost.
 #[cfg(test)]
 pub(super) fn homes_are_members(cluster: &Cluster<'_>) -> bool {
     let undecided: Homes = vec![None; cluster.groups.len()];
@@ -180,18 +180,18 @@ impl Assignment {
     /// The extra cost of adding each node to each group that it was not assigned to.
     fn prices(&mut self) -> Prices {
         let Self { network, nodes, placements } = self;
-        let mut paths: BTreeMap<usize, Vec<Option<Cost>>> = BTreeMap::new();
+        let mut unused: Vec<Vec<&Placement>> = vec![Vec::new(); nodes.len()];
+        for placement in placements.iter().filter(|placement| network.flow(placement.edge) == 0) {
+            unused[placement.node].push(placement);
+        }
         let mut prices = Prices::new();
-        for placement in placements.iter() {
-            if network.flow(placement.edge) > 0 {
-                continue;
-            }
-            let path = paths
-                .entry(placement.node)
-                .or_insert_with(|| network.prices(nodes[placement.node]));
-            if let Some(rest) = path[placement.zone_vertex] {
-                prices
-                    .insert((placement.group, placement.node), network.cost(placement.edge) + rest);
+        // One search per node. Its result covers every vertex, so only one is kept at a time.
+        for (vertex, unused) in nodes.iter().zip(unused) {
+            let paths = network.prices(*vertex);
+            for Placement { group, node, zone_vertex, edge } in unused {
+                if let Some(rest) = paths[*zone_vertex] {
+                    prices.insert((*group, *node), network.cost(*edge) + rest);
+                }
             }
         }
         prices

@@ -9,13 +9,18 @@
 use std::collections::BTreeMap;
 
 use annulus_ring::placement::MAX_WEIGHT;
-use annulus_ring::{PlacementNode, Ring, RingNode};
+use annulus_ring::{PlacementNode, Ring, ring_of};
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
 use super::flow::Cost;
 use super::quotas::{Quotas, Zone, zones};
 use super::{NodeState, PlanGroup, PlanNode, Rules};
+
+/// Positions in a shard's walk count from 0 and are capped at this value, so all later nodes cost the same.
+const MAX_POSITION: i64 = 3;
+/// A ring cost is a mean position in thousandths.
+const RING_SCALE: i64 = 1_000;
 
 /// The normalized nodes, groups and quotas.
 pub(super) struct Cluster<'a> {
@@ -39,7 +44,9 @@ pub(super) struct GroupView<'a> {
     pub replicas: BTreeMap<NodeId, bool>,
     /// The number of members that are not corrupt and not on a dead node.
     pub live: usize,
-    /// Each node's position in the group's preference order on the hash ring, from 0, by node index.
+    /// Each node's mean position in the walks of the group's shards, by node index.
+    ring_costs: Vec<i64>,
+    /// Each node's position in the group's tie-breaking order, from 0, by node index.
     ranks: Vec<i64>,
 }
 
@@ -80,9 +87,7 @@ impl<'a> Cluster<'a> {
         let size = up.len().min(replication as usize);
         let zones = zones(&up, size);
         let quotas = Quotas::new(&up, &zones, groups.len(), size, replication);
-        let ring_nodes: Vec<RingNode> =
-            up.iter().map(|node| RingNode { id: node.id, weight: node.weight }).collect();
-        let ring = Ring::new(&ring_nodes);
+        let ring = ring_of(&up);
         let mut groups: Vec<GroupView<'_>> =
             groups.iter().map(|group| view(group, &states, &up, &ring)).collect();
         groups.sort_by_key(|view| view.group.id);
@@ -108,20 +113,21 @@ impl<'a> Cluster<'a> {
         !self.groups.iter().any(GroupView::has_lost_majority)
     }
 
-    /// A node's position in the group's preference order on the hash ring, from 1. Nodes that are not up rank last.
+    /// A node's position in the group's tie-breaking order, from 1. Nodes that are not up rank last.
     pub fn rank(&self, view: &GroupView<'_>, node: NodeId) -> i64 {
         let last = self.up.len() as i64;
         self.position(node).map_or(last, |at| view.ranks[at]) + 1
     }
 
-    /// The cost of making a node a member. An intact member needs no copy. Ties favour the home, then ring order.
+    /// The cost of making a node a member. An intact member needs no copy. Ties favour the home, then the rank.
     pub fn replica_cost(&self, view: &GroupView<'_>, at: usize) -> Cost {
         let node = self.up[at].id;
-        let copied = Cost { bytes: i128::from(view.group.bytes), moves: 1, ..Cost::default() };
+        let kept = Cost { ring: view.ring_costs[at], ..Cost::default() };
+        let copied = Cost { copies: 1, bytes: i128::from(view.group.bytes), ..kept };
         let walk = self.rank(view, node);
         match view.replicas.get(&node) {
-            Some(false) if node == view.group.home => Cost::default(),
-            Some(false) => Cost { walk, ..Cost::default() },
+            Some(false) if node == view.group.home => kept,
+            Some(false) => Cost { walk, ..kept },
             Some(true) => copied,
             None => Cost { walk, ..copied },
         }
@@ -134,7 +140,7 @@ impl<'a> Cluster<'a> {
             return Cost::default();
         }
         let later = if view.has_intact(node) { 0 } else { self.up.len() as i64 };
-        Cost { moves: 1, walk: self.rank(view, node) + later, ..Cost::default() }
+        Cost { rehomes: 1, walk: self.rank(view, node) + later, ..Cost::default() }
     }
 }
 
@@ -161,5 +167,19 @@ fn view<'a>(
             ranks[at] = rank;
         }
     }
-    GroupView { group, replicas, live, ranks }
+    GroupView { group, replicas, live, ring_costs: ring_costs(&group.tokens, up, ring), ranks }
+}
+
+/// Each node's mean position in the walks from `tokens`, by node index. Without tokens, all costs are zero.
+fn ring_costs(tokens: &[Token], up: &[PlacementNode], ring: &Ring) -> Vec<i64> {
+    let shards = tokens.len() as i64;
+    let mut sums = vec![MAX_POSITION * shards; up.len()];
+    for token in tokens {
+        for (position, node) in (0..MAX_POSITION).zip(ring.walk(*token)) {
+            if let Ok(at) = up.binary_search_by_key(&node, |known| known.id) {
+                sums[at] -= MAX_POSITION - position;
+            }
+        }
+    }
+    sums.into_iter().map(|sum| sum * RING_SCALE / shards.max(1)).collect()
 }

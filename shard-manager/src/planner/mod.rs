@@ -9,8 +9,10 @@
 //! 1. at most one replica of a group per node;
 //! 2. as many live zones as the group has members, used as evenly as possible;
 //! 3. homes (preferred leaders), and replicas per zone and node, match their quotas exactly, starting from any table;
-//! 4. the fewest bytes over the network, then the fewest copies;
-//! 5. the ring order from the token of `lane{home}-{lane}`, using the group's current home and lane.
+//! 4. the fewest replicas copied, so a balanced table stays as it is, whatever the ring says;
+//! 5. the ring: the lowest sum of the members' mean positions (0 to 3, capped) in the walks of their groups' shards;
+//! 6. the fewest bytes over the network;
+//! 7. to break ties, the walk from the token of `lane{home}-{lane}`, using the group's current home and lane.
 //!
 //! The stages:
 //!
@@ -19,8 +21,8 @@
 //! - `quotas` computes each node's number of homes and replicas. With more than three replicas and a small zone, rules
 //!   1 and 2 may leave replicas unassigned. Those go above quota, as in `ring::place`.
 //! - `choice` finds the target table by min-cost flow (`flow`). Rules 1 and 2 shape the network, rule 3 sets the
-//!   capacities, and rules 4 and 5 set the costs. All groups are solved together, so bytes are minimized across the
-//!   cluster.
+//!   capacities, and rules 4 to 7 set the costs. All groups are solved together, so the costs are minimized across
+//!   the cluster.
 //! - `steps` turns the difference into ordered steps.
 //!
 //! **Order.** Repair comes before drain, and drain before rebalance. Within a priority, steps that need no copy come
@@ -66,7 +68,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use annulus_types::{GroupId, NodeId};
+use annulus_types::{GroupId, NodeId, Token};
 
 pub use outcome::{Load, NodeSummary};
 pub use rule::Rule;
@@ -119,6 +121,8 @@ pub struct PlanGroup {
     pub bytes: u64,
     /// The number of shards hosted.
     pub shards: u32,
+    /// The first token of each hosted shard, in any order. Without tokens, the ring prefers no node (rule 5).
+    pub tokens: Vec<Token>,
 }
 
 /// The cluster settings that affect planning.
@@ -275,4 +279,20 @@ pub fn plan(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules) -> Plan {
     let choices = choice::choose(&cluster);
     let drafts = steps::draft(&cluster, &choices);
     outcome::assemble(&cluster, &choices, drafts)
+}
+
+/// The quotas that a plan meets if there are `groups` groups, in the order of `nodes`. The nodes must be up and sorted
+/// by id.
+pub(crate) fn shares(nodes: &[PlanNode], groups: usize, replication: u32) -> Vec<Share> {
+    let placed = |node: &PlanNode| annulus_ring::PlacementNode {
+        id: node.id,
+        weight: node.weight.clamp(1, annulus_ring::placement::MAX_WEIGHT),
+        zone: node.zone.clone(),
+    };
+    let nodes: Vec<_> = nodes.iter().map(placed).collect();
+    let size = nodes.len().min(replication as usize);
+    let zones = quotas::zones(&nodes, size);
+    let quotas = quotas::Quotas::new(&nodes, &zones, groups, size, replication);
+    let pairs = quotas.homes.into_iter().zip(quotas.targets);
+    pairs.map(|(groups, replicas)| Share { groups, replicas }).collect()
 }

@@ -84,6 +84,18 @@ fn later_unit_of_flow_can_reroute_an_earlier_one() {
 }
 
 #[test]
+fn search_follows_the_most_expensive_edges_when_they_are_needed() {
+    // A sum of products is smallest if the factors are in opposite order. Each push therefore shifts all earlier rows.
+    let rows: Vec<Vec<u64>> =
+        (1..=30).map(|row| (1..=30).map(|column| row * column).collect()).collect();
+    let (mut network, nodes, edges) = assignment(&rows, 30);
+    assert!(nodes.into_iter().all(|node| network.push(node)));
+    for (row, edges) in edges.iter().enumerate() {
+        assert_eq!(network.flow(edges[29 - row]), 1, "row {row}");
+    }
+}
+
+#[test]
 fn path_costs_account_for_rerouting_existing_flow() {
     let (mut network, nodes, _) = assignment(&[vec![1, 5], vec![4, 7]], 2);
     assert!(network.push(nodes[0]) && network.push(nodes[1]));
@@ -98,9 +110,12 @@ fn path_costs_account_for_rerouting_existing_flow() {
 #[test]
 fn costs_compare_lexicographically() {
     let over = Cost { over: 1, ..Cost::default() };
-    let moves = Cost { moves: 1, ..Cost::default() };
+    let copies = Cost { copies: 1, ..Cost::default() };
+    let ring = Cost { ring: 1, ..Cost::default() };
+    let rehomes = Cost { rehomes: 1, ..Cost::default() };
     let walk = Cost { walk: 1_000, ..Cost::default() };
-    assert!(over > bytes(u64::MAX) && bytes(1) > moves && moves > walk);
+    assert!(over > copies && copies > ring && ring > bytes(u64::MAX));
+    assert!(bytes(1) > rehomes && rehomes > walk);
     assert_eq!(over + bytes(2) - over, bytes(2));
     assert_eq!(-bytes(2), Cost::default() - bytes(2));
 }

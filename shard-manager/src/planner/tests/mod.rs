@@ -1,12 +1,13 @@
-//! Planner tests: golden scripts, properties, optimality, edge cases and the flow solver.
+//! Planner tests: golden scripts, properties, optimality, the ring, edge cases and the flow solver.
 
 mod edges;
 mod flows;
 mod optimality;
 mod properties;
+mod ring;
 mod scripts;
 
-use annulus_ring::{PlacementNode, Settings, place};
+use annulus_ring::{PlacementNode, Ring, RingNode, Settings, place};
 use annulus_types::{GroupId, NodeId};
 
 use super::{Member, NodeState, PlanGroup, PlanNode};
@@ -21,7 +22,13 @@ fn equal_nodes(many: u32) -> Vec<PlanNode> {
     (1..=many).map(|id| node(id, 100, "")).collect()
 }
 
-/// The groups of a new cluster, numbered from 1. `bytes` maps a group's shard count and id to its size.
+fn ring_of_nodes(nodes: &[PlanNode]) -> Ring {
+    let on_ring = |node: &PlanNode| RingNode { id: node.id, weight: node.weight };
+    Ring::new(&nodes.iter().map(on_ring).collect::<Vec<_>>())
+}
+
+/// The groups of a new cluster, numbered from 1. `bytes` maps a group's shard count and id to its size. They
+/// have no tokens, so the ring prefers no node.
 fn fresh(
     nodes: &[PlanNode],
     settings: &Settings,
@@ -41,6 +48,7 @@ fn fresh(
             members: placed.members.iter().map(|node| member(*node)).collect(),
             bytes: bytes(placed.shards.len() as u64, id),
             shards: placed.shards.len() as u32,
+            tokens: Vec::new(),
         })
         .collect()
 }
@@ -58,6 +66,7 @@ fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
         members: members.iter().map(|node| member(NodeId(*node))).collect(),
         bytes,
         shards: 1,
+        tokens: Vec::new(),
     }
 }
 

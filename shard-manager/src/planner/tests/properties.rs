@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Candidate, PlacementNode, Settings, quota, replica_quota};
-use annulus_types::NodeId;
+use annulus_types::{NodeId, Token};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
@@ -27,7 +27,8 @@ struct Case {
 fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value = Case> {
     let nodes = btree_map(1u32..40, (1u32..=400, 0usize..ZONES.len(), 0usize..states.len()), 1..=9);
     let index = any::<prop::sample::Index>;
-    let groups = vec((any::<u16>(), index(), index(), 0u32..4, 0u64..1000), 1..=20);
+    let tokens = vec(any::<u32>(), 1..=3);
+    let groups = vec((any::<u16>(), index(), index(), 0u32..4, 0u64..1000, tokens), 1..=20);
     (nodes, groups, 1u32..=5).prop_map(move |(nodes, groups, replication)| {
         let nodes: Vec<PlanNode> = nodes
             .into_iter()
@@ -38,7 +39,7 @@ fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value =
             .collect();
         let groups = (1u64..)
             .zip(groups)
-            .map(|(id, (mask, home, worst, lane, bytes))| {
+            .map(|(id, (mask, home, worst, lane, bytes, tokens))| {
                 let home = home.get(&nodes).id.0;
                 let mut member_ids: Vec<u32> = (0..nodes.len())
                     .filter(|at| (mask >> *at) & 1 == 1)
@@ -51,7 +52,8 @@ fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value =
                 let mut group = PlanGroup {
                     home: NodeId(home),
                     lane,
-                    shards: 1 + (bytes % 3) as u32,
+                    shards: tokens.len() as u32,
+                    tokens: tokens.into_iter().map(Token).collect(),
                     ..group(id, &member_ids, bytes)
                 };
                 if damage && bytes < 100 {
@@ -249,6 +251,7 @@ proptest! {
         let mut groups = groups;
         for group in &mut groups {
             group.members.reverse();
+            group.tokens.reverse();
         }
         let expected = plan(&case.nodes, &case.groups, &case.rules);
         prop_assert_eq!(plan(&nodes, &groups, &case.rules), expected);

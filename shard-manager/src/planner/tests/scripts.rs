@@ -10,7 +10,8 @@
 //! - `weight ID W`, `zone ID Z`, `replication N`
 //! - `damage GROUP NODE,… [drain=ID]`
 //!
-//! A group's size is 1,000 bytes per shard, plus its id.
+//! A group's size is 1,000 bytes per shard, plus its id. Groups have no tokens, so the scripts show every placement
+//! rule except the ring, which `ring` tests.
 
 use std::fmt::Write;
 
