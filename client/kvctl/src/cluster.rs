@@ -10,6 +10,7 @@
 //! format promises numbers there; the node's `state` is then `down`.
 
 mod catch_up;
+mod majority;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use annulus_types::{ClusterId, ErrorKind, token};
 use serde::Serialize;
 
 pub use self::catch_up::{Baseline, Blocker};
+pub use self::majority::LostMajority;
 
 /// Output of `kvctl status`.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -140,6 +140,10 @@ fn one_line(text: &str) -> String {
 }
 
 fn advice_for(error: &Error, check_hint: &str) -> String {
+    // A retry cannot succeed while the majority is gone, and `status` explains what to do then.
+    let has_no_majority =
+        matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::NotLeader { leader: None });
+    let and_status = if has_no_majority { ", and see `kvctl status` for the cause" } else { "" };
     match (error.may_have_applied, &error.op) {
         (MayHaveApplied::No, _) => {}
         (MayHaveApplied::Yes, None) => return format!("{check_hint} to see the result"),
@@ -147,13 +151,14 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
             return format!("run `kvctl op status {op}` to see its version");
         }
         (MayHaveApplied::Unknown, None) => {
-            return format!("{check_hint} before retrying");
+            return format!("{check_hint} before retrying{and_status}");
         }
         (MayHaveApplied::Unknown, Some(op)) => {
-            return format!("run `kvctl op status {op}` before retrying");
+            return format!("run `kvctl op status {op}` before retrying{and_status}");
         }
     }
     let advice = match &error.kind {
+        _ if has_no_majority => "run `kvctl status` to see which nodes are down and how to recover",
         ErrorKind::NotLeader { .. }
         | ErrorKind::StaleRoute { .. }
         | ErrorKind::Moving { .. }
@@ -173,6 +178,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
         ErrorKind::BadRequest { field, .. } if field == "upgrade" => "check `kvctl upgrade status`",
+        ErrorKind::BadRequest { field, .. } if field == "force" => "add --force to go ahead",
         ErrorKind::BadRequest { .. } => "fix the command (see --help)",
         ErrorKind::WrongCluster { .. } => "use endpoints from a single cluster",
         ErrorKind::UnsupportedVersion => "use a kvctl version that matches the cluster",

@@ -6,12 +6,12 @@
 //! - Revisions are advanced before the first put, so a version from before the restore never matches a restored key.
 //! - The command succeeds only if a scan of the cluster has the backup's digest.
 //!
-//! A failure after the first change exits with 4. The cluster then holds a part of the backup, and `--force` starts
-//! again.
+//! A failure or Ctrl-C after the first change exits with 4. The cluster then holds a part of the backup, and `--force`
+//! starts again.
 
 use std::time::Duration;
 
-use annulus_client::{Client, Error, KeyRange, MayHaveApplied, Revision};
+use annulus_client::{Client, Error, ErrorKind, KeyRange, MayHaveApplied, Revision};
 use annulus_runtime::Clock;
 use clap::Args;
 use futures_util::{TryStreamExt, stream};
@@ -82,7 +82,11 @@ pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error>
         load(&client, Reader::open(&dest, &chain, "restoring").await?).await?;
         check(&client, backup.contents).await
     };
-    Box::pin(replace).await.map_err(|error| Error {
+    let replaced = tokio::select! {
+        replaced = Box::pin(replace) => replaced,
+        Ok(()) = tokio::signal::ctrl_c() => Err(Error::refused(ErrorKind::Cancelled)),
+    };
+    replaced.map_err(|error| Error {
         may_have_applied: MayHaveApplied::Unknown,
         op: None,
         ..error
@@ -95,7 +99,8 @@ async fn inspect(client: &Client, may_delete: bool) -> Result<(u64, u64), Error>
     let counted = client.count(KeyRange::all()).await.map_err(nothing_applied)?;
     if counted.count > 0 && !may_delete {
         let message = format!(
-            "the cluster is not empty (key count: {}); pass --force to delete all its keys first",
+            "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
+             including those of an interrupted restore",
             counted.count
         );
         return Err(Error::bad_request("force", message));

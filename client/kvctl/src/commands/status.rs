@@ -5,17 +5,45 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error};
 use annulus_proto::v1::StatusReply;
+use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::Shards;
-use crate::cluster::{Baseline, Cluster, GroupView, MemberView, NodeView, ShardView, StatusView};
-use crate::commands::Context;
+use crate::cluster::{
+    Baseline, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
+};
+use crate::commands::{Context, recover};
 use crate::output::{Answer, Table, commas, numbers, or_dash, pairs, words};
 use crate::units::human_bytes;
 
 /// A replica that trails its group by more than this is catching up.
 const MAX_LAG: Duration = Duration::from_secs(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The output of `status`: the cluster's state, and the way out if a majority is gone.
+#[derive(Debug, Serialize)]
+struct Diagnosis {
+    #[serde(flatten)]
+    status: StatusView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost_majority: Option<LostMajority>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advice: Option<String>,
+}
+
+impl Diagnosis {
+    fn of(cluster: &Cluster<'_>) -> Self {
+        let (status, lost_majority) = (cluster.status(), cluster.lost_majority());
+        let advice = lost_majority.as_ref().map(|lost| {
+            let is_live = |node: &&NodeView| {
+                matches!(node.state, "up" | "draining") && !lost.nodes.contains(&node.id)
+            };
+            let endpoint = status.nodes.iter().find(is_live).map_or("HOST:PORT", |node| &node.addr);
+            recover::advice(&lost.nodes, lost.has_manager, endpoint)
+        });
+        Self { status, lost_majority, advice }
+    }
+}
 
 /// Polls the status until every voter has reached the applied indexes of the first reply (the baseline), or [`MAX_LAG`]
 /// has passed. Returns the last reply that arrived within `limit`, and the baseline.
@@ -45,7 +73,8 @@ async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
 
 pub async fn status(context: &Context) -> Result<Answer, Error> {
     let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
-    Ok(Answer::one(context.format, &Cluster::since(&reply, &baseline)?.status(), status_table))
+    let diagnosis = Diagnosis::of(&Cluster::since(&reply, &baseline)?);
+    Ok(Answer::one(context.format, &diagnosis, status_table))
 }
 
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
@@ -64,7 +93,8 @@ pub async fn shards(context: &Context, args: &Shards) -> Result<Answer, Error> {
     Ok(Answer::list(context.format, &shards, shards_table))
 }
 
-fn status_table(status: &StatusView) -> String {
+fn status_table(diagnosis: &Diagnosis) -> String {
+    let status = &diagnosis.status;
     let manager = match status.manager.leader {
         Some(node) => format!("node {node} leads"),
         None => "no leader".to_owned(),
@@ -103,7 +133,8 @@ fn status_table(status: &StatusView) -> String {
             (numbers("disk free"), |node| size(node, node.disk_free_bytes)),
         ],
     );
-    format!("{}\n\n{head}\n{nodes}", verdict(status))
+    let advice = diagnosis.advice.as_ref().map(|advice| format!("{advice}\n\n"));
+    format!("{}\n\n{}{head}\n{nodes}", verdict(status), advice.unwrap_or_default())
 }
 
 /// The one-line health summary at the top of `status`.
@@ -241,7 +272,7 @@ mod tests {
     fn status_prints_a_summary_and_a_node_table() {
         let mut reply = reply();
         reply.nodes.remove(1);
-        let status = Cluster::new(&reply).unwrap().status();
+        let status = Diagnosis::of(&Cluster::new(&reply).unwrap());
         let expected = "\
 Some data is unavailable: 1 of 2 groups have no leader; node 2 is down.
 
@@ -264,10 +295,27 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     fn data_is_reported_as_available_while_a_follower_is_down() {
         let mut reply = reply();
         reply.nodes.remove(2);
-        let status = Cluster::new(&reply).unwrap().status();
+        let status = Diagnosis::of(&Cluster::new(&reply).unwrap());
         let shown = status_table(&status);
         assert!(shown.starts_with("All data is available; node 3 is down.\n"), "{shown}");
         assert!(shown.contains("groups         2, all with a leader; 2 lack a replica"), "{shown}");
+    }
+
+    #[test]
+    fn status_points_to_recover_if_a_majority_is_gone() {
+        let mut reply = reply();
+        reply.nodes.drain(..2);
+        let diagnosis = Diagnosis::of(&Cluster::new(&reply).unwrap());
+        let shown = status_table(&diagnosis);
+        let advice = recover::advice(&[1, 2], false, "n3:7400");
+        assert!(advice.contains("kvctl recover") && shown.contains(&advice), "{shown}");
+        let json = serde_json::to_value(&diagnosis).unwrap();
+        assert_eq!(json["verdict"], "unavailable");
+        assert_eq!(json["advice"], advice);
+        assert_eq!(
+            json["lost_majority"],
+            serde_json::json!({"groups": [10, 11], "shards": 2, "nodes": [1, 2], "has_manager": false})
+        );
     }
 
     #[test]

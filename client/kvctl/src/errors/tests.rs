@@ -143,7 +143,7 @@ fn message_states_whether_the_change_was_applied() {
     assert_eq!(
         printed(&Error::unknown(ErrorKind::NoQuorum)),
         "error: no majority of replicas answered in time (NoQuorum, endpoints n:1); the change may have \
-         been applied; read the key before retrying\n"
+         been applied; read the key before retrying, and see `kvctl status` for the cause\n"
     );
     let overloaded = Error { retry_after_ms: 20, ..Error::refused(ErrorKind::Overloaded) };
     assert_eq!(
@@ -157,6 +157,18 @@ fn message_states_whether_the_change_was_applied() {
         "error: key: first second (BadRequest); nothing was applied; fix the command (see \
          --help)\n"
     );
+}
+
+#[test]
+fn advice_names_the_remedy_if_a_plain_retry_cannot_help() {
+    for (error, remedy) in [
+        (Error::refused(ErrorKind::NoQuorum), "; run `kvctl status`"),
+        (Error::refused(ErrorKind::NotLeader { leader: None }), "; run `kvctl status`"),
+        (Error::bad_request("force", "the cluster is not empty"), "; add --force"),
+    ] {
+        let text = answer(&error, Format::Table, &[], KEY).err;
+        assert!(text.contains(remedy) && !text.contains("try again"), "{text}");
+    }
 }
 
 #[test]

@@ -1,0 +1,48 @@
+//! Finds the groups that cannot elect a leader because half or more of their voters are not running.
+
+use std::collections::BTreeSet;
+
+use annulus_proto::v1;
+use annulus_types::GroupId;
+use serde::Serialize;
+
+use super::Cluster;
+
+/// The data groups without a majority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LostMajority {
+    pub groups: Vec<u64>,
+    /// The number of shards in these groups.
+    pub shards: usize,
+    /// The nodes whose voters in these groups are not running.
+    pub nodes: Vec<u32>,
+    /// Whether the manager's group still has a majority.
+    pub has_manager: bool,
+}
+
+impl Cluster<'_> {
+    /// Returns `None` if every data group has a leader or enough voters to elect one.
+    #[must_use]
+    pub fn lost_majority(&self) -> Option<LostMajority> {
+        let (mut groups, mut shards, mut nodes) = (Vec::new(), 0, BTreeSet::new());
+        for group in &self.table.groups {
+            if let Some(missing) = self.missing_majority(group.id, &group.members) {
+                groups.push(group.id);
+                shards += self.hosted.get(&group.id).map_or(0, Vec::len);
+                nodes.extend(missing);
+            }
+        }
+        let has_manager = self.reply.overview.is_some()
+            || self.missing_majority(GroupId::MANAGER.0, &self.reply.manager).is_none();
+        let nodes = nodes.into_iter().collect();
+        (!groups.is_empty()).then_some(LostMajority { groups, shards, nodes, has_manager })
+    }
+
+    /// The nodes of the voters that are not running, if the group cannot have a leader without them.
+    fn missing_majority(&self, group: u64, members: &[v1::MemberRoute]) -> Option<Vec<u32>> {
+        let voters = || members.iter().filter(|member| !member.learner);
+        let missing = voters().filter(|member| self.running(group, member).is_none());
+        let missing: Vec<u32> = missing.map(|member| member.node).collect();
+        (self.leader(group).is_none() && 2 * missing.len() >= voters().count()).then_some(missing)
+    }
+}
