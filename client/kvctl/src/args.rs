@@ -13,7 +13,7 @@ use annulus_types::Consistency;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::incr::Incr;
-use crate::commands::{backup, export, import, restore, scan, upgrade};
+use crate::commands::{backup, export, import, recover, restore, scan, upgrade, what_if};
 use crate::output::Format;
 
 mod admin;
@@ -225,10 +225,15 @@ Examples:
     /// Show how the key hash range (token space) is divided among the nodes
     #[command(after_help = "Example:\n  kvctl ring show")]
     Ring(Ring),
-    /// List replica and leadership moves with their progress, or cancel one
-    #[command(
-        after_help = "Examples:\n  kvctl moves\n  kvctl moves --all\n  kvctl moves cancel 12"
-    )]
+    /// List moves and group splits with their progress, wait for them, or cancel a move
+    #[command(after_help = "\
+--wait exits with 1 if the remaining work does not start by itself, for example while moves are paused.
+
+Examples:
+  kvctl moves
+  kvctl moves --all
+  kvctl moves --wait
+  kvctl moves cancel 12")]
     Moves(Moves),
     /// Plan, apply, pause or resume the rebalancing of groups across nodes
     #[command(after_help = "\
@@ -237,6 +242,9 @@ Examples:
   kvctl rebalance apply 4711
   kvctl rebalance pause --yes")]
     Rebalance(Rebalance),
+    /// Predict availability, balance and data movement if nodes were added or lost
+    #[command(after_help = what_if::HELP)]
+    WhatIf(what_if::Args),
     /// Drain, remove or reconfigure a node, or check that it can be stopped
     #[command(after_help = "\
 Examples:
@@ -246,18 +254,23 @@ Examples:
   kvctl node zone 2 east --yes")]
     Node(Node),
     /// Transfer or rebalance leadership
-    #[command(after_help = "Examples:\n  kvctl leader move 10 2\n  kvctl leader balance")]
+    #[command(after_help = "Examples:\n  kvctl leader move 1/0 2\n  kvctl leader balance")]
     Leader(Leader),
     /// Show or change cluster settings
     #[command(after_help = "\
 Examples:
   kvctl settings get
   kvctl settings set rebalance manual
-  kvctl settings set down_after_ms 60000")]
+  kvctl settings set down_after_ms 60000
+  kvctl settings set growth on
+  kvctl settings set max_group_bytes 8GiB")]
     Settings(Settings),
     /// Show or finish an upgrade to a new release
     #[command(after_help = upgrade::HELP)]
     Upgrade(upgrade::Upgrade),
+    /// Rebuild the groups whose majority is lost for good; recent writes may be lost
+    #[command(after_help = recover::HELP)]
+    Recover(recover::Args),
     /// Export the state of the cluster manager
     #[command(after_help = "Example:\n  kvctl manager export manager.state")]
     Manager(Manager),
@@ -379,7 +392,7 @@ Examples:
     Group(ExplainGroup),
     /// Show the manager's decisions about a node
     Node(ExplainNode),
-    /// Show the manager's decisions about a move
+    /// Show the manager's decisions about a move or split
     Move(ExplainId),
 }
 
@@ -488,11 +501,15 @@ impl Action {
             Self::Import(_) => {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }
-            Self::Restore(_) => Properties { mutates: true, ..bulk("run it again with --force") },
+            Self::Restore(_) => Properties { mutates: true, ..bulk("add --force") },
             Self::Export(_) | Self::Backup(_) => bulk("check `kvctl status`"),
             Self::Upgrade(args) => Properties {
                 is_bounded: args.consent().is_none(),
                 ..admin(args.consent(), "check `kvctl upgrade status`")
+            },
+            Self::Recover(args) => Properties {
+                is_bounded: false,
+                ..admin(Some(&args.consent), "check `kvctl status`")
             },
             Self::Incr(_) => Properties { has_value: true, ..key_write },
             Self::Batch(args) => Properties {
@@ -500,7 +517,10 @@ impl Action {
                 input: Some(Input::File(&args.file)),
                 ..key_write
             },
-            Self::Moves(args) => admin(args.consent(), "check `kvctl moves --all`"),
+            Self::Moves(args) => Properties {
+                is_bounded: !args.wait,
+                ..admin(args.consent(), "check `kvctl moves --all`")
+            },
             Self::Rebalance(args) => admin(args.consent(), "check `kvctl moves --all`"),
             Self::Node(args) => Properties {
                 is_bounded: !args.waits(),
@@ -516,6 +536,7 @@ impl Action {
             | Self::Groups
             | Self::Shards(_)
             | Self::Ring(_)
+            | Self::WhatIf(_)
             | Self::Manager(_)
             | Self::Explain(_)
             | Self::Verify(_)

@@ -18,11 +18,13 @@ pub mod data;
 pub mod delete_range;
 pub mod explain;
 pub mod export;
+pub mod growth;
 pub mod import;
 pub mod incr;
 pub mod input;
 pub mod op;
 pub mod plan;
+pub mod recover;
 pub mod restore;
 pub mod ring;
 pub mod scan;
@@ -30,6 +32,8 @@ pub mod session;
 pub mod status;
 pub mod upgrade;
 pub mod verify;
+pub mod wait;
+pub mod what_if;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -66,6 +70,8 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Backup(args) => backup::backup(context, args).await,
         Action::Restore(args) => restore::restore(context, args).await,
         Action::Upgrade(args) => upgrade::upgrade(context, args).await,
+        Action::Recover(args) => recover::run(context, args).await,
+        Action::WhatIf(args) => what_if::run(context, args).await,
         Action::Op(args) => match &args.command {
             OpCommand::Status(args) => op::status(context, args).await,
         },

@@ -13,6 +13,7 @@ mod args;
 mod cluster;
 mod commands;
 mod errors;
+pub mod names;
 pub mod output;
 mod suggest;
 pub mod text;
@@ -148,6 +149,10 @@ mod tests {
             "kvctl rebalance pause",
             "kvctl settings set rebalance sometimes --yes",
             "kvctl settings set speed 3 --yes",
+            "kvctl settings set growth maybe --yes",
+            "kvctl settings set max_group_bytes 4GB --yes",
+            "kvctl moves --wait --all",
+            "kvctl moves --wait cancel 3 --yes",
             "kvctl verify --shard x",
             "kvctl bench --workload g",
             "kvctl bench --in-flight 0",
@@ -230,7 +235,9 @@ mod tests {
     async fn timeout_bounds_the_whole_command() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = silent.local_addr().unwrap();
-        for command in ["get k", "status", "ring show", "explain key k", "verify", "bench"] {
+        for command in
+            ["get k", "status", "ring show", "explain key k", "verify", "bench", "moves --wait"]
+        {
             let line = format!("kvctl --endpoints {endpoint} --timeout 200ms {command}");
             let answer = run_line(&line).await;
             assert_eq!((answer.code, answer.out.len()), (3, 0), "{line}: {}", answer.err);

@@ -20,9 +20,12 @@ pub struct Consent {
 pub struct Moves {
     #[command(subcommand)]
     pub command: Option<MovesCommand>,
-    /// Include finished moves that are still in the history
+    /// Include finished moves and splits that are still in the history
     #[arg(long)]
     pub all: bool,
+    /// Show progress until the cluster is balanced; --timeout then applies to each request
+    #[arg(long, conflicts_with = "all")]
+    pub wait: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -52,9 +55,9 @@ pub enum RebalanceCommand {
     Plan,
     /// Start a plan shown by `rebalance plan`
     Apply(RebalanceApply),
-    /// Stop new moves from starting; moves in progress continue
+    /// Stop new moves and splits from starting; those in progress continue
     Pause(Consent),
-    /// Allow new moves to start again
+    /// Allow new moves and splits to start again
     Resume(Consent),
 }
 
@@ -202,6 +205,12 @@ pub enum SettingName {
     /// Whether moves are paused: true or false
     #[value(name = "paused")]
     Paused,
+    /// Whether groups are split as nodes join and as they get large: on or off
+    #[value(name = "growth")]
+    Growth,
+    /// Size above which a group is split, such as 4GiB; at least 1MiB
+    #[value(name = "max_group_bytes")]
+    MaxGroupBytes,
 }
 
 #[derive(Debug, Args)]
@@ -225,7 +234,7 @@ pub struct ManagerExport {
 
 #[derive(Debug, Args)]
 pub struct ExplainId {
-    /// Id of the shard or move
+    /// Id of the shard, move or split
     #[arg(value_name = "ID")]
     pub id: u64,
 }
@@ -345,15 +354,21 @@ mod tests {
             "leader move 10 2",
             "leader balance",
             "settings set paused true",
+            "settings set growth on",
         ] {
             assert!(action(&format!("kvctl {change}")).properties().mutates, "{change}");
             let dry = action(&format!("kvctl {change} --dry-run -o json"));
             assert!(dry.properties().consent.is_some_and(|consent| consent.dry_run), "{change}");
             assert!(!dry.properties().mutates, "{change}");
         }
-        for read_only in
-            ["moves", "moves --all", "rebalance plan", "settings get", "manager export f"]
-        {
+        for read_only in [
+            "moves",
+            "moves --all",
+            "moves --wait",
+            "rebalance plan",
+            "settings get",
+            "manager export f",
+        ] {
             let action = action(&format!("kvctl {read_only}"));
             assert!(
                 action.properties().consent.is_none() && !action.properties().mutates,

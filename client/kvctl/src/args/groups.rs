@@ -1,10 +1,12 @@
-//! Group arguments: a group id, or `home/lane` (the preferred leader, and the group's number on that node).
+//! Group arguments: a group id, `home/lane` (the preferred leader, and the group's number on that node) or `manager`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use annulus_client::Error;
-use annulus_types::RoutingTable;
+use annulus_types::{GroupId, RoutingTable};
+
+use crate::names::MANAGER;
 
 /// A group as the user names it. `home/lane` is unique at any time, but a rebalance can change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,7 @@ impl FromStr for GroupName {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let name = match text.split_once('/') {
+            None if text == MANAGER => Some(Self::Id(GroupId::MANAGER.0)),
             None => text.parse().ok().map(Self::Id),
             Some((home, lane)) => home
                 .parse()
@@ -57,7 +60,7 @@ impl fmt::Display for GroupName {
 
 #[cfg(test)]
 mod tests {
-    use annulus_types::{GroupId, GroupRoute, NodeId};
+    use annulus_types::{GroupRoute, NodeId};
 
     use super::*;
 
@@ -76,6 +79,7 @@ mod tests {
         let table = RoutingTable { groups, ..RoutingTable::default() };
         let id = |text: &str| text.parse::<GroupName>().unwrap().id_in(&table);
         assert_eq!((id("2/1"), id("2/0"), id("5")), (Ok(71), Ok(70), Ok(5)));
+        assert_eq!(id("manager"), Ok(0));
         assert!(id("3/0").unwrap_err().to_string().contains("node 3 has no group in lane 0"));
         for text in ["2/1", "71"] {
             assert_eq!(text.parse::<GroupName>().unwrap().to_string(), text);

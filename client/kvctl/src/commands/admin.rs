@@ -13,15 +13,17 @@ use crate::args::{
     Consent, ExplainCommand, Leader, LeaderCommand, Manager, ManagerCommand, Moves, MovesCommand,
     Node, NodeCommand, Rebalance, RebalanceCommand, SettingName, Settings, SettingsCommand,
 };
-use crate::commands::Context;
 use crate::commands::can_stop::can_stop;
 use crate::commands::change::{
-    AdminChange, group_id, leader_change, mode, node_change, settings_change,
+    AdminChange, group_id, leader_change, mode, node_change, on_or_off, settings_change,
 };
 use crate::commands::plan::{
     DecisionView, MoveView, PlanView, decisions_lines, moves_table, plan_table,
 };
+use crate::commands::{Context, growth, wait};
+use crate::names::GroupNames;
 use crate::output::{Answer, Format, pairs};
+use crate::units::ByteSize;
 
 #[derive(Debug, Serialize)]
 struct ChangeView {
@@ -42,6 +44,10 @@ struct SettingsView {
     rebalance: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     paused: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    growth: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_group_bytes: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -66,6 +72,16 @@ fn admin_of(context: &Context, client: &Client) -> Admin {
     client.admin().deadline(context.budget())
 }
 
+/// The group names for table output. Groups are shown by id if no node returns the routing table in time.
+async fn names(context: &Context, client: &Client) -> GroupNames {
+    if context.format == Format::Table
+        && let Ok(Ok(table)) = tokio::time::timeout(context.budget() / 2, client.routes()).await
+    {
+        return GroupNames::of(&table);
+    }
+    GroupNames::default()
+}
+
 /// Submits a change. In a dry run, the manager only reports what it would decide.
 async fn submit_change(
     context: &Context,
@@ -73,9 +89,16 @@ async fn submit_change(
     consent: &Consent,
 ) -> Result<Answer, Error> {
     let client = context.connect().await?;
+    let names = names(context, &client).await;
     let budget = if consent.dry_run { context.budget() } else { context.mutation_budget() };
-    let reply = change.submit(&client, &client.admin().deadline(budget), consent.dry_run).await?;
-    Ok(change_answer(context.format, change, consent.dry_run, &reply))
+    let reply = change.submit(&client, &client.admin().deadline(budget), consent.dry_run).await;
+    let reply = reply.map_err(|mut error| {
+        if let ErrorKind::BadRequest { message, .. } = &mut error.kind {
+            *message = names.shorten(message);
+        }
+        error
+    })?;
+    Ok(change_answer(context.format, change, consent.dry_run, &reply, &names))
 }
 
 fn change_answer(
@@ -83,6 +106,7 @@ fn change_answer(
     change: &AdminChange,
     dry_run: bool,
     reply: &v1::ChangeReply,
+    names: &GroupNames,
 ) -> Answer {
     let view = ChangeView {
         asked: change.to_string(),
@@ -93,24 +117,47 @@ fn change_answer(
     Answer::one(format, &view, |view| {
         let head = if view.dry_run { "would " } else { "done: " };
         let id = view.id.map(|id| format!(" ({id})")).unwrap_or_default();
-        format!("{head}{}{id}\n{}", view.asked, decisions_lines(&view.decisions))
+        format!("{head}{}{id}\n{}", view.asked, decisions_lines(&view.decisions, names))
     })
 }
 
 pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
-    if let Some(MovesCommand::Cancel(args)) = &args.command {
-        return submit_change(context, &AdminChange::Cancel(args.id), &args.consent).await;
+    match (&args.command, args.wait) {
+        (Some(_), true) => {
+            return Err(Error::bad_request("wait", "cannot be combined with `moves cancel`"));
+        }
+        (Some(MovesCommand::Cancel(args)), false) => {
+            return submit_change(context, &AdminChange::Cancel(args.id), &args.consent).await;
+        }
+        (None, true) => return wait::until_balanced(context).await,
+        (None, false) => {}
     }
-    let moves = admin(context).await?.moves(args.all).await?;
-    let views: Vec<MoveView> = moves.iter().map(MoveView::from).collect();
-    Ok(Answer::list(context.format, &views, moves_table))
+    let client = context.connect().await?;
+    let admin = admin_of(context, &client);
+    let moves = admin.moves(args.all).await?;
+    let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
+    let mut views = MoveView::list(&moves, &growth.splits);
+    views.retain(|view| args.all || !view.has_finished());
+    let planned = match growth.planned.len() {
+        count if growth.enabled && count > 0 => {
+            format!("planned splits: {count} (see `kvctl rebalance plan`)\n")
+        }
+        _ => String::new(),
+    };
+    let names = names(context, &client).await;
+    Ok(Answer::list(context.format, &views, |views| moves_table(views, &names) + &planned))
 }
 
 pub async fn rebalance(context: &Context, args: &Rebalance) -> Result<Answer, Error> {
     match &args.command {
         RebalanceCommand::Plan => {
-            let plan = admin(context).await?.plan_rebalance().await?;
-            Ok(Answer::one(context.format, &PlanView::from(&plan), plan_table))
+            let client = context.connect().await?;
+            let admin = admin_of(context, &client);
+            let plan = admin.plan_rebalance().await?;
+            let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
+            let names = names(context, &client).await;
+            let view = PlanView::new(&plan, &growth);
+            Ok(Answer::one(context.format, &view, |view| plan_table(view, &names)))
         }
         RebalanceCommand::Apply(args) => {
             submit_change(context, &AdminChange::Apply(args.plan), &args.consent).await
@@ -155,16 +202,30 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
         }
         SettingsCommand::Get(args) => args.name,
     };
-    let settings = admin(context).await?.settings().await?;
-    Ok(Answer::one(context.format, &settings_view(&settings, name), settings_table))
+    let admin = admin(context).await?;
+    let settings = admin.settings().await?;
+    let growth = match name {
+        None => growth::fetch_or_warn(&admin, context.budget()).await,
+        Some(SettingName::Growth | SettingName::MaxGroupBytes) => Some(admin.growth().await?),
+        Some(_) => None,
+    };
+    let view = settings_view(&settings, growth.as_ref(), name);
+    Ok(Answer::one(context.format, &view, settings_table))
 }
 
-fn settings_view(settings: &v1::ClusterSettings, name: Option<SettingName>) -> SettingsView {
+fn settings_view(
+    settings: &v1::ClusterSettings,
+    growth: Option<&v1::GrowthStatus>,
+    name: Option<SettingName>,
+) -> SettingsView {
     let wanted = |one| name.is_none_or(|name| name == one);
+    let growth_if = |one| growth.filter(|_| wanted(one));
     SettingsView {
         down_after_ms: wanted(SettingName::DownAfterMs).then_some(settings.down_after_ms),
         rebalance: wanted(SettingName::Rebalance).then(|| mode(settings.rebalance_manual)),
         paused: wanted(SettingName::Paused).then_some(settings.paused),
+        growth: growth_if(SettingName::Growth).map(|growth| on_or_off(growth.enabled)),
+        max_group_bytes: growth_if(SettingName::MaxGroupBytes).map(|growth| growth.max_group_bytes),
     }
 }
 
@@ -173,6 +234,8 @@ fn settings_table(view: &SettingsView) -> String {
     lines.extend(view.down_after_ms.map(|ms| ("down_after_ms", ms.to_string())));
     lines.extend(view.rebalance.map(|mode| ("rebalance", mode.to_owned())));
     lines.extend(view.paused.map(|paused| ("paused", paused.to_string())));
+    lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
+    lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
     pairs(&lines)
 }
 
@@ -213,26 +276,31 @@ pub async fn explain(context: &Context, command: &ExplainCommand) -> Result<Answ
         // `explain key` uses the routing table instead of the manager, and is dispatched elsewhere.
         ExplainCommand::Key(_) => return Err(Error::refused(ErrorKind::Unimplemented)),
     };
-    let reply = admin_of(context, &client).explain(Some(asked)).await?;
+    let admin = admin_of(context, &client);
+    let reply = admin.explain(Some(asked)).await?;
+    let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
+    let is_explained =
+        |split: &&v1::Split| reply.decisions.iter().any(|decision| decision.move_id == split.id);
     let view = ExplainView {
         about,
         id,
         decisions: reply.decisions.iter().map(DecisionView::from).collect(),
-        moves: reply.moves.iter().map(MoveView::from).collect(),
+        moves: MoveView::list(&reply.moves, growth.splits.iter().filter(is_explained)),
     };
-    Ok(Answer::one(context.format, &view, explain_table))
+    let names = names(context, &client).await;
+    Ok(Answer::one(context.format, &view, |view| explain_table(view, &names)))
 }
 
-fn explain_table(view: &ExplainView) -> String {
+fn explain_table(view: &ExplainView, names: &GroupNames) -> String {
     let decisions = if view.decisions.is_empty() {
-        format!("no decisions are recorded for {} {}\n", view.about, view.id)
+        names.shorten(&format!("no decisions are recorded for {} {}\n", view.about, view.id))
     } else {
-        decisions_lines(&view.decisions)
+        decisions_lines(&view.decisions, names)
     };
     if view.moves.is_empty() {
         return decisions;
     }
-    format!("{decisions}\n{}", moves_table(&view.moves))
+    format!("{decisions}\n{}", moves_table(&view.moves, names))
 }
 
 #[cfg(test)]
@@ -255,13 +323,13 @@ mod tests {
     #[test]
     fn dry_run_reports_what_would_be_done() {
         let change = AdminChange::Cancel(3);
-        let text = |dry_run| {
-            String::from_utf8(change_answer(Format::Table, &change, dry_run, &reply()).out).unwrap()
+        let printed = |format, dry_run| {
+            change_answer(format, &change, dry_run, &reply(), &GroupNames::default()).out
         };
+        let text = |dry_run| String::from_utf8(printed(Format::Table, dry_run)).unwrap();
         assert_eq!(text(true), "would cancel move 3\nnode 2 drains: an operator asked\n");
         assert_eq!(text(false), "done: cancel move 3\nnode 2 drains: an operator asked\n");
-        let printed = change_answer(Format::Json, &change, true, &reply()).out;
-        let view: Value = serde_json::from_slice(&printed).unwrap();
+        let view: Value = serde_json::from_slice(&printed(Format::Json, true)).unwrap();
         assert_eq!(
             view,
             json!({
@@ -278,12 +346,17 @@ mod tests {
     fn settings_get_shows_all_settings_or_only_the_named_one() {
         let settings =
             v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
-        let all = settings_view(&settings, None);
-        assert_eq!(
-            serde_json::to_value(&all).unwrap(),
-            json!({"down_after_ms": 300_000, "rebalance": "manual", "paused": false})
-        );
-        let one = settings_view(&settings, Some(SettingName::Paused));
-        assert_eq!(settings_table(&one), "paused  false\n");
+        let growth =
+            v1::GrowthStatus { enabled: true, max_group_bytes: 4 << 30, ..Default::default() };
+        let all = |growth| serde_json::to_value(settings_view(&settings, growth, None)).unwrap();
+        let mut expected =
+            json!({"down_after_ms": 300_000, "rebalance": "manual", "paused": false});
+        assert_eq!(all(None), expected, "a manager of an older release has no growth settings");
+        expected["growth"] = json!("on");
+        expected["max_group_bytes"] = json!(4u64 << 30);
+        assert_eq!(all(Some(&growth)), expected);
+        let one = |name| settings_table(&settings_view(&settings, Some(&growth), Some(name)));
+        assert_eq!(one(SettingName::Paused), "paused  false\n");
+        assert_eq!(one(SettingName::MaxGroupBytes), "max_group_bytes  4GiB\n");
     }
 }

@@ -11,6 +11,7 @@ use crate::args::{
     RebalanceCommand, SettingName, Settings, SettingsCommand,
 };
 use crate::errors::nothing_applied;
+use crate::units::ByteSize;
 
 /// A change to request from the manager.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +30,8 @@ pub enum AdminChange {
     Balance,
     /// Changes cluster settings.
     Settings(v1::SettingsChange),
+    /// Changes the settings for splits.
+    Growth(v1::GrowthChange),
 }
 
 /// The change that a command requests, if any. Fails with `BadRequest` for an invalid setting value.
@@ -88,6 +91,9 @@ pub fn settings_change(args: &Settings) -> Result<Option<AdminChange>, Error> {
     let wrong = |expected: &str| {
         Err(Error::bad_request("value", format!("expected {expected}, got {value:?}")))
     };
+    let growth = |enabled, max_group_bytes| {
+        Ok(Some(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes })))
+    };
     let mut settings = v1::SettingsChange::default();
     match (args.name, value) {
         (SettingName::DownAfterMs, _) => match value.parse() {
@@ -100,6 +106,15 @@ pub fn settings_change(args: &Settings) -> Result<Option<AdminChange>, Error> {
         (SettingName::Paused, "true") => settings.paused = Some(true),
         (SettingName::Paused, "false") => settings.paused = Some(false),
         (SettingName::Paused, _) => return wrong("true or false"),
+        (SettingName::Growth, "on" | "true") => return growth(Some(true), None),
+        (SettingName::Growth, "off" | "false") => return growth(Some(false), None),
+        (SettingName::Growth, _) => return wrong("on or off"),
+        (SettingName::MaxGroupBytes, _) => {
+            return match value.parse().map(ByteSize).or_else(|_| value.parse::<ByteSize>()) {
+                Ok(ByteSize(bytes)) => growth(None, Some(bytes)),
+                Err(why) => Err(Error::bad_request("value", why)),
+            };
+        }
     }
     Ok(Some(AdminChange::Settings(settings)))
 }
@@ -134,6 +149,7 @@ impl AdminChange {
             }
             Self::Balance => admin.balance_leaders(dry_run).await,
             Self::Settings(settings) => admin.change_settings(*settings, dry_run).await,
+            Self::Growth(settings) => admin.change_growth(*settings, dry_run).await,
         }
     }
 }
@@ -169,6 +185,16 @@ impl fmt::Display for AdminChange {
                 }
                 Ok(())
             }
+            Self::Growth(settings) => {
+                f.write_str("set")?;
+                if let Some(enabled) = settings.enabled {
+                    write!(f, " growth to {}", on_or_off(enabled))?;
+                }
+                if let Some(bytes) = settings.max_group_bytes {
+                    write!(f, " max_group_bytes to {}", ByteSize(bytes))?;
+                }
+                Ok(())
+            }
         }
     }
 }
@@ -177,6 +203,12 @@ impl fmt::Display for AdminChange {
 #[must_use]
 pub fn mode(manual: bool) -> &'static str {
     if manual { "manual" } else { "auto" }
+}
+
+/// The value of the `growth` setting.
+#[must_use]
+pub fn on_or_off(enabled: bool) -> &'static str {
+    if enabled { "on" } else { "off" }
 }
 
 #[cfg(test)]
@@ -204,6 +236,10 @@ mod tests {
             ("settings set down_after_ms 60000", "set down_after_ms to 60000"),
             ("settings set rebalance manual", "set rebalance to manual"),
             ("settings set paused true", "set paused to true"),
+            ("settings set growth on", "set growth to on"),
+            ("settings set growth false", "set growth to off"),
+            ("settings set max_group_bytes 8GiB", "set max_group_bytes to 8GiB"),
+            ("settings set max_group_bytes 1048576", "set max_group_bytes to 1MiB"),
         ] {
             let line = format!("kvctl {line}");
             let action = Cli::try_parse_from(line.split_whitespace()).unwrap().action;

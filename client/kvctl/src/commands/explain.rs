@@ -127,8 +127,8 @@ fn home_rule(
 
 fn lane_rule(shard: &ShardRoute, group: &GroupRoute) -> String {
     format!(
-        "group: {} is lane {} of node {}, its least loaded lane when slice {} was placed",
-        group.id, group.lane, group.home, shard.slice
+        "group: shard {} is in group {}/{} and moves with it; a split can give the shard to a new group",
+        shard.id, group.home, group.lane
     )
 }
 

@@ -1,16 +1,22 @@
-//! JSON and table output for moves, rebalance plans and decisions.
+//! JSON and table output for moves, splits, rebalance plans and decisions.
 
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
 use serde::Serialize;
 
+use crate::commands::growth::blocked_note;
+use crate::names::GroupNames;
 use crate::output::{Table, numbers, or_dash, words};
 use crate::units::human_bytes;
 
 /// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
 const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
 
+/// The `kind` of a split among the moves.
+pub const SPLIT: &str = "split";
+
+/// A move, or a split that has started.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct MoveView {
     pub id: u64,
@@ -21,6 +27,12 @@ pub struct MoveView {
     pub from: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<u32>,
+    /// The group that a split creates.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub child: Option<u64>,
+    /// The name that the child gets. Tables show it while the routing table lacks the child.
+    #[serde(skip)]
+    pub child_name: Option<String>,
     pub state: &'static str,
     pub bytes_done: u64,
     pub bytes: u64,
@@ -43,6 +55,20 @@ pub struct StepView {
     pub rule: String,
 }
 
+/// A split in a rebalance plan.
+#[derive(Debug, PartialEq, Serialize)]
+pub struct PlannedSplitView {
+    /// Null if an earlier split of the plan creates the group.
+    pub group: Option<u64>,
+    pub name: String,
+    pub child_name: String,
+    /// The number of shards that stay.
+    pub keep: usize,
+    /// The number of shards that go to the child.
+    pub give: usize,
+    pub rule: String,
+}
+
 /// A node's number of preferred leaderships (`homes`), group replicas (`seats`) and shard copies.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct LoadView {
@@ -59,6 +85,13 @@ pub struct PlanView {
     pub before: BTreeMap<u32, LoadView>,
     pub after: BTreeMap<u32, LoadView>,
     pub unmet: Vec<String>,
+    /// Whether the manager splits groups.
+    pub growth: bool,
+    /// The splits that are needed, even if `growth` is off.
+    pub splits: Vec<PlannedSplitView>,
+    /// Why the splits do not start.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub splits_blocked: String,
 }
 
 /// A decision that the manager recorded, with its reason.
@@ -112,11 +145,69 @@ impl From<&v1::Move> for MoveView {
             group: step.group,
             from: node_of(step.from.as_ref()),
             to: node_of(step.to.as_ref()),
+            child: None,
+            child_name: None,
             state: state(step),
             bytes_done: step.bytes_done,
             bytes: step.bytes,
             rule: step.rule.clone(),
             waiting: step.waiting.clone(),
+        }
+    }
+}
+
+impl From<&v1::Split> for MoveView {
+    fn from(split: &v1::Split) -> Self {
+        Self {
+            id: split.id,
+            plan: 0,
+            kind: SPLIT,
+            group: split.group,
+            from: None,
+            to: None,
+            child: split.command.as_ref().map(|command| command.child),
+            child_name: Some(format!("{}/{}", split.home, split.child_lane)),
+            state: match split.state() {
+                v1::SplitState::Planned => "planned",
+                v1::SplitState::Running => "running",
+                v1::SplitState::Done => "done",
+                v1::SplitState::Failed => "failed",
+            },
+            bytes_done: 0,
+            bytes: 0,
+            rule: split.rule.clone(),
+            waiting: String::new(),
+        }
+    }
+}
+
+impl MoveView {
+    /// Merges moves and splits in id order, which is the order in which the manager recorded them.
+    pub fn list<'a>(
+        moves: &[v1::Move],
+        splits: impl IntoIterator<Item = &'a v1::Split>,
+    ) -> Vec<Self> {
+        let mut views: Vec<Self> = moves.iter().map(Self::from).collect();
+        views.extend(splits.into_iter().map(Self::from));
+        views.sort_by_key(|view| view.id);
+        views
+    }
+
+    pub fn has_finished(&self) -> bool {
+        matches!(self.state, "done" | "cancelled" | "failed")
+    }
+}
+
+impl From<&v1::Split> for PlannedSplitView {
+    fn from(split: &v1::Split) -> Self {
+        let command = split.command.as_ref();
+        Self {
+            group: (split.group != 0).then_some(split.group),
+            name: format!("{}/{}", split.home, split.lane),
+            child_name: format!("{}/{}", split.home, split.child_lane),
+            keep: command.map_or(0, |command| command.keep.len()),
+            give: command.map_or(0, |command| command.give.len()),
+            rule: split.rule.clone(),
         }
     }
 }
@@ -146,14 +237,17 @@ fn loads(loads: &[v1::NodeLoad]) -> BTreeMap<u32, LoadView> {
     loads.iter().map(view).collect()
 }
 
-impl From<&v1::RebalancePlan> for PlanView {
-    fn from(plan: &v1::RebalancePlan) -> Self {
+impl PlanView {
+    pub fn new(plan: &v1::RebalancePlan, growth: &v1::GrowthStatus) -> Self {
         Self {
             plan: plan.plan,
             steps: plan.steps.iter().map(StepView::from).collect(),
             before: loads(&plan.before),
             after: loads(&plan.after),
             unmet: plan.unmet.clone(),
+            growth: growth.enabled,
+            splits: growth.planned.iter().map(PlannedSplitView::from).collect(),
+            splits_blocked: growth.blocked.clone(),
         }
     }
 }
@@ -171,40 +265,78 @@ impl From<&v1::Decision> for DecisionView {
     }
 }
 
-pub fn moves_table(moves: &[MoveView]) -> String {
-    Table::of(
-        moves,
-        [
-            (numbers("id"), |step| step.id.to_string()),
-            (numbers("plan"), |step| step.plan.to_string()),
-            (words("kind"), |step| step.kind.to_owned()),
-            (numbers("group"), |step| step.group.to_string()),
-            (numbers("from"), |step| or_dash(step.from)),
-            (numbers("to"), |step| or_dash(step.to)),
-            (words("state"), |step| step.state.to_owned()),
-            (numbers("done"), |step| human_bytes(step.bytes_done)),
-            (numbers("bytes"), |step| human_bytes(step.bytes)),
-            (words("waiting for"), |step| {
-                or_dash((!step.waiting.is_empty()).then_some(&step.waiting))
-            }),
-        ],
-    )
-    .to_string()
+/// Formats moves and splits. The column `to` holds a move's node or a split's new group.
+pub fn moves_table(moves: &[MoveView], names: &GroupNames) -> String {
+    let mut table = Table::new([
+        numbers("id"),
+        numbers("plan"),
+        words("kind"),
+        words("group"),
+        numbers("from"),
+        numbers("to"),
+        words("state"),
+        numbers("done"),
+        numbers("bytes"),
+        words("waiting for"),
+    ]);
+    for step in moves {
+        let child = step.child.and_then(|id| names.get(id)).or_else(|| step.child_name.clone());
+        let unless_split = |cell: String| or_dash((step.kind != SPLIT).then_some(cell));
+        table.row([
+            step.id.to_string(),
+            unless_split(step.plan.to_string()),
+            step.kind.to_owned(),
+            names.name(step.group),
+            or_dash(step.from),
+            child.unwrap_or_else(|| or_dash(step.to)),
+            step.state.to_owned(),
+            unless_split(human_bytes(step.bytes_done)),
+            unless_split(human_bytes(step.bytes)),
+            or_dash((!step.waiting.is_empty()).then(|| names.shorten(&step.waiting))),
+        ]);
+    }
+    table.to_string()
 }
 
-pub fn plan_table(plan: &PlanView) -> String {
-    let steps = Table::of(
-        &plan.steps,
+fn splits_table(splits: &[PlannedSplitView]) -> Table<4> {
+    Table::of(
+        splits,
         [
-            (words("kind"), |step| step.kind.to_owned()),
-            (numbers("group"), |step| step.group.to_string()),
-            (numbers("from"), |step| or_dash(step.from)),
-            (numbers("to"), |step| or_dash(step.to)),
-            (numbers("bytes"), |step| human_bytes(step.bytes)),
-            (numbers("seconds"), |step| step.estimated_s.to_string()),
-            (words("rule"), |step| step.rule.clone()),
+            (words("split group"), |split| split.name.clone()),
+            (words("new group"), |split| split.child_name.clone()),
+            (words("shards"), |split| {
+                format!("{} -> {} + {}", split.keep + split.give, split.keep, split.give)
+            }),
+            (words("rule"), |split| split.rule.clone()),
         ],
-    );
+    )
+}
+
+fn steps_table(steps: &[StepView], names: &GroupNames) -> Table<7> {
+    let mut table = Table::new([
+        words("kind"),
+        words("group"),
+        numbers("from"),
+        numbers("to"),
+        numbers("bytes"),
+        numbers("seconds"),
+        words("rule"),
+    ]);
+    for step in steps {
+        table.row([
+            step.kind.to_owned(),
+            names.name(step.group),
+            or_dash(step.from),
+            or_dash(step.to),
+            human_bytes(step.bytes),
+            step.estimated_s.to_string(),
+            step.rule.clone(),
+        ]);
+    }
+    table
+}
+
+pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
     let mut nodes = Table::new([numbers("node"), words("homes"), words("seats"), words("copies")]);
     let none = LoadView { homes: 0, seats: 0, copies: 0 };
     for (node, after) in &plan.after {
@@ -216,95 +348,32 @@ pub fn plan_table(plan: &PlanView) -> String {
             format!("{} -> {}", before.copies, after.copies),
         ]);
     }
-    let unmet: String = plan.unmet.iter().map(|rule| format!("unmet goal: {rule}\n")).collect();
-    let head = if plan.steps.is_empty() {
-        "nothing to do\n".to_owned()
-    } else {
-        format!("plan {}, {} steps\n\n{steps}", plan.plan, plan.steps.len())
+    let mut notes: String = plan.unmet.iter().map(|rule| format!("unmet goal: {rule}\n")).collect();
+    if !plan.splits_blocked.is_empty() {
+        notes += &(blocked_note(plan.splits.len(), &plan.splits_blocked) + "\n");
+    }
+    let (id, count) = (plan.plan, plan.steps.len());
+    let steps = match count {
+        0 => String::new(),
+        _ => format!("\n{}", steps_table(&plan.steps, names)),
     };
-    format!("{head}\n{nodes}{unmet}")
+    let head = match plan.splits.len() {
+        splits if plan.growth && splits > 0 => format!(
+            "plan {id}, {splits} splits and {count} steps; further steps are planned after the splits\n\n{}",
+            splits_table(&plan.splits)
+        ),
+        _ if count > 0 => format!("plan {id}, {count} steps\n"),
+        0 => "nothing to do\n".to_owned(),
+        _ => "no move can improve the balance with the current groups\n".to_owned(),
+    };
+    names.shorten(&format!("{head}{steps}\n{nodes}{notes}"))
 }
 
 /// Formats decisions, one per line.
-pub fn decisions_lines(decisions: &[DecisionView]) -> String {
-    decisions.iter().map(|decision| format!("{}: {}\n", decision.what, decision.why)).collect()
+pub fn decisions_lines(decisions: &[DecisionView], names: &GroupNames) -> String {
+    let line = |decision: &DecisionView| format!("{}: {}\n", decision.what, decision.why);
+    names.shorten(&decisions.iter().map(line).collect::<String>())
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::{json, to_value};
-
-    use super::*;
-
-    fn step() -> v1::Move {
-        v1::Move {
-            id: 3,
-            plan: 2,
-            group: 10,
-            from: Some(v1::MemberRoute { node: 1, replica: 101, learner: false }),
-            to: Some(v1::MemberRoute { node: 4, replica: 0, learner: false }),
-            state: v1::MoveState::CatchUp.into(),
-            rule: "seats".to_owned(),
-            bytes: 64 << 20,
-            bytes_done: 1 << 20,
-            ..Default::default()
-        }
-    }
-
-    #[test]
-    fn move_json_is_stable() {
-        assert_eq!(
-            to_value(MoveView::from(&step())).unwrap(),
-            json!({
-                "id": 3, "plan": 2, "kind": "reseat", "group": 10, "from": 1, "to": 4,
-                "state": "catch_up", "bytes_done": 1 << 20, "bytes": 64 << 20, "rule": "seats",
-            })
-        );
-        let mut added = step();
-        added.from = None;
-        added.waiting = "a free slot".to_owned();
-        let view = to_value(MoveView::from(&added)).unwrap();
-        assert!(view.get("from").is_none());
-        assert_eq!(view["waiting"], "a free slot");
-    }
-
-    #[test]
-    fn plan_output_is_stable() {
-        let load = |node, seats| v1::NodeLoad { node, homes: 1, seats, copies: 2 * seats };
-        let plan = PlanView::from(&v1::RebalancePlan {
-            plan: 77,
-            steps: vec![step()],
-            before: vec![load(1, 2)],
-            after: vec![load(1, 1), load(4, 1)],
-            unmet: vec!["zones: only one".to_owned()],
-        });
-        assert_eq!(
-            to_value(&plan).unwrap(),
-            json!({
-                "plan": 77,
-                "steps": [{
-                    "kind": "reseat", "group": 10, "from": 1, "to": 4, "bytes": 64 << 20,
-                    "estimated_s": 5, "rule": "seats",
-                }],
-                "before": {"1": {"homes": 1, "seats": 2, "copies": 4}},
-                "after": {
-                    "1": {"homes": 1, "seats": 1, "copies": 2},
-                    "4": {"homes": 1, "seats": 1, "copies": 2},
-                },
-                "unmet": ["zones: only one"],
-            })
-        );
-        let expected = "\
-plan 77, 1 steps
-
-kind    group  from  to     bytes  seconds  rule
-reseat     10     1   4  64.0 MiB        5  seats
-
-node  homes   seats   copies
-   1  1 -> 1  2 -> 1  4 -> 2
-   4  0 -> 1  0 -> 1  0 -> 2
-unmet goal: zones: only one
-";
-        assert_eq!(plan_table(&plan), expected);
-    }
-}
+mod tests;

@@ -6,6 +6,7 @@ use annulus_types::{NodeId, RoutingTable, Token};
 use serde::Serialize;
 
 use crate::commands::Context;
+use crate::names::GroupNames;
 use crate::output::{Answer, Table, commas, numbers, or_dash, words};
 
 #[derive(Debug, Serialize)]
@@ -33,6 +34,9 @@ struct SliceView {
     end: u32,
     shard: u64,
     group: u64,
+    /// Shown only in tables.
+    #[serde(skip)]
+    group_name: String,
     home: Option<u32>,
     /// The first node on the hash ring from `start`. It is the preferred leader unless its quota was full.
     walk_first: Option<u32>,
@@ -47,6 +51,7 @@ pub async fn show(context: &Context) -> Result<Answer, Error> {
 }
 
 fn ring_view(table: &RoutingTable, walk: impl Fn(Token) -> Vec<NodeId>) -> RingView {
+    let names = GroupNames::of(table);
     let slice = |shard: &annulus_types::ShardRoute| {
         let (start, end) = table.bounds(shard);
         let group = table.group(shard.group);
@@ -57,6 +62,7 @@ fn ring_view(table: &RoutingTable, walk: impl Fn(Token) -> Vec<NodeId>) -> RingV
             end: end.0,
             shard: shard.id.0,
             group: shard.group.0,
+            group_name: names.name(shard.group.0),
             home: group.map(|group| group.home.0),
             walk_first: walk(start).first().map(|node| node.0),
             replicas: members.iter().map(|member| member.node.0).collect(),
@@ -99,7 +105,7 @@ fn ring_table(ring: &RingView) -> String {
             (numbers("start"), |view| view.start.to_string()),
             (numbers("end"), |view| view.end.to_string()),
             (numbers("shard"), |view| view.shard.to_string()),
-            (numbers("group"), |view| view.group.to_string()),
+            (words("group"), |view| view.group_name.clone()),
             (numbers("home"), |view| or_dash(view.home)),
             (numbers("walk first"), |view| or_dash(view.walk_first)),
             (words("replicas"), |view| commas(&view.replicas)),
@@ -156,6 +162,7 @@ mod tests {
         let printed = ring_table(&ring_view(&table(), walk));
         assert_eq!(printed.lines().next(), Some("2 shards x 3 replicas, table version 6"));
         assert_eq!(printed.lines().count(), 10);
+        assert!(printed.contains("  1/1  "), "{printed}");
         let mut uneven = table();
         uneven.groups[0].members.pop();
         let printed = ring_table(&ring_view(&uneven, walk));

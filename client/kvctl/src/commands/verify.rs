@@ -19,6 +19,7 @@ use serde::Serialize;
 use crate::args::Verify;
 use crate::commands::Context;
 use crate::errors::exit;
+use crate::names::GroupNames;
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
 
 /// The id of the manager's group, which is not in the routing table.
@@ -82,7 +83,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         };
         views.push(view(group, shards, args.shard, reply));
     }
-    Ok(answer(context.format, &views, args.shard))
+    Ok(answer(context.format, &views, args.shard, &GroupNames::of(&table)))
 }
 
 /// The groups to check, manager first, each with its shards. With `shard`, only that shard's group.
@@ -188,20 +189,20 @@ fn hex(digest: &Bytes) -> Option<String> {
     (digest.len() == 16).then(|| hex::encode(digest))
 }
 
-fn answer(format: Format, views: &[GroupView], shard: Option<u64>) -> Answer {
+fn answer(format: Format, views: &[GroupView], shard: Option<u64>, names: &GroupNames) -> Answer {
     let worst = views.iter().map(|view| view.verdict).max().unwrap_or(Verdict::Unknown);
     let code = match worst {
         Verdict::Equal => exit::DONE,
         Verdict::Different => exit::NO,
         Verdict::Unknown => exit::UNAVAILABLE,
     };
-    let listed = Answer::list(format, views, |views| table(views, shard));
+    let listed = Answer::list(format, views, |views| table(views, shard, names));
     Answer { code, ..listed }
 }
 
-fn table(views: &[GroupView], shard: Option<u64>) -> String {
+fn table(views: &[GroupView], shard: Option<u64>, names: &GroupNames) -> String {
     let mut table = Table::new([
-        numbers("group"),
+        words("group"),
         numbers(if shard.is_some() { "shard" } else { "shards" }),
         numbers("node"),
         numbers("replica"),
@@ -214,7 +215,7 @@ fn table(views: &[GroupView], shard: Option<u64>) -> String {
         let shards = shard.unwrap_or(view.shards.len() as u64).to_string();
         for member in &view.members {
             table.row([
-                view.group.to_string(),
+                names.name(view.group),
                 shards.clone(),
                 member.node.to_string(),
                 member.replica_id.to_string(),
@@ -227,14 +228,14 @@ fn table(views: &[GroupView], shard: Option<u64>) -> String {
         if let Some(reason) = &view.reason {
             let none = || "-".to_owned();
             table.row([
-                view.group.to_string(),
+                names.name(view.group),
                 shards,
                 none(),
                 none(),
                 none(),
                 none(),
                 none(),
-                format!("unknown: {reason}"),
+                format!("unknown: {}", names.shorten(reason)),
             ]);
         }
     }

@@ -34,6 +34,10 @@ fn routes() -> RoutingTable {
     }
 }
 
+fn names() -> GroupNames {
+    GroupNames::of(&routes())
+}
+
 fn bytes(last: u8) -> Bytes {
     let mut bytes = [0; 16];
     bytes[15] = last;
@@ -82,7 +86,7 @@ fn verify_checks_all_groups_or_only_the_group_of_the_given_shard() {
 #[test]
 fn equal_replicas_give_exit_code_0_and_stable_json() {
     let views = [compared(vec![replica(2, EQUAL, 9, [1, 2])], None)];
-    let answer = answer(Format::Json, &views, None);
+    let answer = answer(Format::Json, &views, None, &names());
     assert_eq!(answer.code, 0);
     let member = |node: u32, role: &str| {
         json!({
@@ -112,13 +116,13 @@ fn differing_replica_lists_its_shards_and_takes_precedence_over_an_unchecked_one
     let silent = compared(vec![silent(3)], None);
     assert_eq!(silent.verdict, Verdict::Unknown);
     let views = [differs, silent];
-    let printed = answer(Format::Table, &views, None);
+    let printed = answer(Format::Table, &views, None, &names());
     let text = String::from_utf8(printed.out).unwrap();
     assert_eq!(printed.code, 1);
     assert!(text.contains("different: shards 2"), "{text}");
     assert!(text.contains("unknown: the link is down"), "{text}");
     assert!(text.ends_with("groups: 0 equal, 1 different, 1 unknown\n"), "{text}");
-    assert_eq!(answer(Format::Table, &views[1..], None).code, 3);
+    assert_eq!(answer(Format::Table, &views[1..], None, &names()).code, 3);
 }
 
 #[test]
@@ -150,8 +154,8 @@ fn unreadable_rows_count_as_a_difference() {
 #[test]
 fn unreachable_group_is_reported_as_unknown() {
     let view = view(10, vec![0, 2], None, Err("no majority".to_owned()));
-    let printed = answer(Format::Table, &[view], None);
+    let printed = answer(Format::Table, &[view], None, &names());
     let text = String::from_utf8(printed.out).unwrap();
     assert_eq!(printed.code, 3);
-    assert!(text.contains("unknown: no majority"), "{text}");
+    assert!(text.contains("\n1/0  ") && text.contains("unknown: no majority"), "{text}");
 }

@@ -1,0 +1,219 @@
+//! `kvctl moves --wait`: shows the progress of splits and moves until the cluster is balanced.
+//!
+//! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
+//! with 1 if work remains that only an operator can start. Failed requests are retried for [`MAX_OUTAGE`], so the
+//! manager may change its leader meanwhile.
+
+mod progress;
+
+use std::time::Duration;
+
+use annulus_client::{Admin, Error};
+use annulus_proto::v1;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use self::progress::{Screen, Tally};
+use crate::commands::plan::MoveView;
+use crate::commands::{Context, growth};
+use crate::errors::{exit, exit_code, nothing_applied};
+use crate::names::GroupNames;
+use crate::output::Answer;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the manager may take to start work that is due.
+const START_GRACE: Duration = Duration::from_secs(2);
+const MAX_OUTAGE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Serialize)]
+struct WaitView {
+    balanced: bool,
+    /// The number of splits that completed during the wait.
+    splits: usize,
+    /// The number of moves that completed during the wait.
+    moves: usize,
+    /// Why the remaining work does not start, and the goals that no plan meets.
+    notes: Vec<String>,
+}
+
+/// The manager's replies to one poll.
+#[derive(Debug, Default)]
+struct Sample {
+    settings: v1::ClusterSettings,
+    growth: v1::GrowthStatus,
+    /// Moves and splits, including finished ones.
+    listed: Vec<MoveView>,
+    /// A new plan. It is requested only while the manager has nothing to run or start.
+    plan: Option<v1::RebalancePlan>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Working,
+    Balanced,
+    /// Work remains that does not start by itself, for this reason.
+    Stuck(&'static str),
+}
+
+impl Sample {
+    async fn take(admin: &Admin) -> Result<Self, Error> {
+        // An older manager does not report whether it has settled, so its moves and its plan decide.
+        let older = v1::GrowthStatus { settled: true, ..Default::default() };
+        let growth = growth::fetch(admin).await?.unwrap_or(older);
+        let settings = admin.settings().await?;
+        let listed = MoveView::list(&admin.moves(true).await?, &growth.splits);
+        let is_idle = growth.settled && listed.iter().all(MoveView::has_finished);
+        let plan = if is_idle { Some(admin.plan_rebalance().await?) } else { None };
+        Ok(Self { settings, growth, listed, plan })
+    }
+
+    /// The number of splits that have yet to start.
+    fn planned_splits(&self) -> usize {
+        if self.growth.enabled { self.growth.planned.len() } else { 0 }
+    }
+
+    fn verdict(&self) -> Verdict {
+        let v1::ClusterSettings { paused, rebalance_manual, .. } = self.settings;
+        let holds_splits = (paused || rebalance_manual) && self.planned_splits() > 0;
+        let is_running = |step: &MoveView| !step.has_finished() && step.state != "planned";
+        match &self.plan {
+            Some(plan) if plan.steps.is_empty() && !holds_splits => Verdict::Balanced,
+            _ if paused && !self.listed.iter().any(is_running) => {
+                Verdict::Stuck("moves are paused; run `kvctl rebalance resume`")
+            }
+            None => Verdict::Working,
+            Some(_) if rebalance_manual => Verdict::Stuck(
+                "rebalance is set to manual; run `kvctl rebalance plan` and `kvctl rebalance apply`",
+            ),
+            Some(_) => Verdict::Stuck(
+                "the remaining moves have not started, for example because a weight or zone was changed; run \
+                 `kvctl rebalance plan` and `kvctl rebalance apply`",
+            ),
+        }
+    }
+
+    /// The limits of the balance that was reached.
+    fn notes(&self) -> Vec<String> {
+        let unmet = self.plan.iter().flat_map(|plan| &plan.unmet);
+        let mut notes: Vec<String> = unmet.map(|goal| format!("unmet goal: {goal}")).collect();
+        if !self.growth.blocked.is_empty() {
+            notes.push(growth::blocked_note(self.growth.planned.len(), &self.growth.blocked));
+        }
+        notes
+    }
+}
+
+pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
+    let client = context.connect_for_bulk().await?;
+    let admin = client.admin();
+    let (mut screen, mut tally, mut names) =
+        (Screen::new(), Tally::default(), GroupNames::default());
+    let (mut answered, mut stuck_since) = (Instant::now(), None);
+    let (balanced, notes) = loop {
+        match Sample::take(&admin).await.map_err(nothing_applied) {
+            Ok(sample) => {
+                answered = Instant::now();
+                if let Ok(table) = client.routes().await {
+                    names = GroupNames::of(&table);
+                }
+                tally.update(&sample.listed, sample.planned_splits());
+                match sample.verdict() {
+                    Verdict::Balanced => break (true, sample.notes()),
+                    Verdict::Working => stuck_since = None,
+                    Verdict::Stuck(why) => {
+                        if stuck_since.get_or_insert(answered).elapsed() >= START_GRACE {
+                            break (false, vec![why.to_owned()]);
+                        }
+                    }
+                }
+                screen.show(&tally, &sample.listed, &names);
+            }
+            Err(error)
+                if exit_code(&error) == exit::UNAVAILABLE && answered.elapsed() < MAX_OUTAGE =>
+            {
+                screen.show_status(format!("waiting for the manager: {error}"));
+            }
+            Err(error) => return Err(error),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let view = WaitView { balanced, splits: tally.splits.done, moves: tally.moves.done, notes };
+    let code = if balanced { exit::DONE } else { exit::NO };
+    Ok(Answer { code, ..Answer::one(context.format, &view, |view| names.shorten(&text(view))) })
+}
+
+fn text(view: &WaitView) -> String {
+    let head = match (view.balanced, view.notes.is_empty()) {
+        (true, true) => "The cluster is balanced",
+        (true, false) => "The cluster is as balanced as moves can make it",
+        (false, _) => "The cluster is not balanced",
+    };
+    let notes: String = view.notes.iter().flat_map(|note| ["  ", note, "\n"]).collect();
+    format!("{head} (splits done: {}, moves done: {}).\n{notes}", view.splits, view.moves)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A manager with nothing to run, whose next plan has `steps` steps.
+    fn idle(steps: usize) -> Sample {
+        let steps = vec![v1::Move::default(); steps];
+        Sample {
+            plan: Some(v1::RebalancePlan { steps, ..Default::default() }),
+            ..Sample::default()
+        }
+    }
+
+    fn with_move(state: v1::MoveState) -> Sample {
+        let step = v1::Move { state: state.into(), ..Default::default() };
+        Sample { listed: vec![MoveView::from(&step)], ..Sample::default() }
+    }
+
+    fn paused(mut sample: Sample) -> Sample {
+        sample.settings.paused = true;
+        sample
+    }
+
+    fn is_stuck(sample: &Sample, remedy: &str) -> bool {
+        matches!(sample.verdict(), Verdict::Stuck(why) if why.contains(remedy))
+    }
+
+    #[test]
+    fn wait_continues_until_the_manager_has_settled() {
+        assert_eq!(Sample::default().verdict(), Verdict::Working);
+        assert_eq!(with_move(v1::MoveState::Planned).verdict(), Verdict::Working);
+        assert_eq!(idle(0).verdict(), Verdict::Balanced);
+    }
+
+    #[test]
+    fn pause_ends_the_wait_once_the_running_moves_have_finished() {
+        assert_eq!(paused(with_move(v1::MoveState::Seed)).verdict(), Verdict::Working);
+        assert!(is_stuck(&paused(with_move(v1::MoveState::Planned)), "rebalance resume"));
+        assert!(is_stuck(&paused(idle(1)), "rebalance resume"));
+        assert_eq!(paused(idle(0)).verdict(), Verdict::Balanced);
+    }
+
+    #[test]
+    fn work_that_needs_an_operator_ends_the_wait() {
+        assert!(is_stuck(&idle(1), "weight or zone"));
+        let mut manual = idle(0);
+        manual.settings.rebalance_manual = true;
+        manual.growth.enabled = true;
+        manual.growth.planned = vec![v1::Split::default()];
+        assert!(is_stuck(&manual, "manual"));
+    }
+
+    #[test]
+    fn cluster_without_growth_finishes_with_the_suggestion_to_turn_it_on() {
+        let mut sample = idle(0);
+        sample.growth.planned = vec![v1::Split::default(); 2];
+        sample.growth.blocked = "growth is off".to_owned();
+        assert_eq!(sample.verdict(), Verdict::Balanced);
+        assert_eq!(
+            text(&WaitView { balanced: true, splits: 0, moves: 3, notes: sample.notes() }),
+            "The cluster is as balanced as moves can make it (splits done: 0, moves done: 3).\n  \
+             2 splits are needed, but they do not start: growth is off\n"
+        );
+    }
+}
