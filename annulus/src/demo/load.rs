@@ -1,6 +1,6 @@
 //! A light background load that shows what clients notice while the cluster changes.
 //!
-//! One writer per group counts up under its own key, reads each value back linearizably, and pauses between rounds.
+//! Each writer counts up under its own key, reads each value back linearizably, and pauses between rounds.
 //! Every failed call is a problem, and so is a read that does not return the acknowledged value. After a failed write,
 //! the key is not checked until the next write is acknowledged.
 

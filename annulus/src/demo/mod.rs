@@ -1,9 +1,9 @@
 //! `annulus demo`: a non-interactive, self-checking tour that takes at most two minutes.
 //!
 //! It starts a local cluster, imports local files (`files`, `transfer`) and scans them in every mode (`reading`,
-//! `copy`). It then adds a node under light load (`moves`, `load`), kills and restarts a leader (`failover`), compares
-//! all replicas (`verify`) and takes a backup. Each step prints the guarantee that it checked and the result (`tour`,
-//! `report`, `text`).
+//! `copy`). It then adds a node under light load, which splits a group (`moves`, `load`), kills and restarts a leader
+//! (`failover`), compares all replicas (`verify`) and takes a backup. Each step prints the guarantee that it checked
+//! and the result (`tour`, `report`, `text`).
 //!
 //! Invariants:
 //! - The exit code is 0 only if the tour finished and every check passed. If rebalancing is cut short, its check is

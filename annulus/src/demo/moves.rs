@@ -1,7 +1,8 @@
-//! Watches the manager rebalance after a node joins.
+//! Watches the manager split groups and rebalance after a node joins.
 //!
-//! The moves are those that `kvctl moves --all` lists, and each node's share comes from the routing table. Rebalancing
-//! is complete when no moves remain, and the nodes differ by at most one in replicas and in preferred leaderships.
+//! The splits and moves are those that `kvctl moves --all` lists, and each node's share comes from the routing table.
+//! Rebalancing is complete when the manager has nothing left to do, and the nodes differ by at most one in replicas and
+//! in preferred leaderships.
 //!
 //! Failed requests are retried. If rebalancing takes too long, it is paused and the running moves get a short time to
 //! finish, so that the tour continues with a stable routing table.
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, RoutingTable};
+use annulus_kvctl::names::GroupNames;
 use annulus_kvctl::units::human_bytes;
 use annulus_proto::v1;
 use annulus_runtime::Env;
@@ -62,6 +64,8 @@ pub(super) struct Joined {
     pub(super) up_us: u64,
     /// Time from when the node was up until the last move finished or rebalancing was paused.
     pub(super) moving_us: u64,
+    /// The number of completed splits.
+    pub(super) splits: u64,
     /// The number of planned moves.
     pub(super) moves: u64,
     /// Finished moves, including those that were rolled back.
@@ -74,17 +78,26 @@ pub(super) struct Joined {
     pub(super) timed_out: bool,
 }
 
-/// Tracks the moves that the join caused.
+/// Tracks the splits and moves that the join caused. The cluster has no earlier splits.
 #[derive(Debug, Default)]
 struct MoveTracker {
     /// Moves that existed before the join.
     former: BTreeSet<u64>,
     finished: BTreeSet<u64>,
+    splits: BTreeSet<u64>,
 }
 
 impl MoveTracker {
     fn new(former: &[v1::Move]) -> Self {
-        Self { former: former.iter().map(|step| step.id).collect(), finished: BTreeSet::new() }
+        Self { former: former.iter().map(|step| step.id).collect(), ..Self::default() }
+    }
+
+    /// Updates `joined` from the current splits. Describes those that have completed since the last call.
+    fn update_splits(&mut self, listed: &[v1::Split], joined: &mut Joined) -> Vec<String> {
+        let done = listed.iter().filter(|split| split.state() == v1::SplitState::Done);
+        let lines = done.filter(|split| self.splits.insert(split.id)).map(split_line).collect();
+        joined.splits = self.splits.len() as u64;
+        lines
     }
 
     /// Updates `joined` from the current list. Returns the moves that have finished since the last call.
@@ -116,9 +129,17 @@ fn is_running(step: &v1::Move) -> bool {
     !has_finished(step) && step.state() != v1::MoveState::Planned
 }
 
+fn split_line(split: &v1::Split) -> String {
+    let v1::Split { home, lane, child_lane, .. } = split;
+    let given = split.command.as_ref().map_or(0, |command| command.give.len());
+    format!(
+        "group {home}/{lane}: split, {given} shards given to the new group {home}/{child_lane}, nothing copied"
+    )
+}
+
 /// Describes a finished move.
-fn line(step: &v1::Move) -> String {
-    let group = step.group;
+fn line(step: &v1::Move, names: &GroupNames) -> String {
+    let group = names.name(step.group);
     let node = |member: &Option<v1::MemberRoute>| match member {
         Some(member) => format!("node {}", member.node),
         None => "none".to_owned(),
@@ -129,7 +150,10 @@ fn line(step: &v1::Move) -> String {
             let sent = human_bytes(step.bytes_done);
             format!("group {group}: replica moved from {from} to {to}, {sent} copied")
         }
-        v1::MoveKind::Rehome => format!("group {group}: home changed to {to}"),
+        v1::MoveKind::Rehome => {
+            let home = step.to.map_or(0, |member| member.node);
+            format!("group {group}: home changed to {to}, new name {home}/{}", step.lane)
+        }
         v1::MoveKind::Transfer => format!("group {group}: leadership transferred to {to}"),
     };
     match step.state() {
@@ -155,26 +179,35 @@ impl Join<'_> {
         Ok(self.client.admin().deadline(REQUEST_TIMEOUT).moves(true).await?)
     }
 
-    /// Waits until the new node is up and the cluster is balanced, and prints each move as it finishes. `former` holds
-    /// the moves that existed before the join.
+    /// Waits until the new node is up and the cluster is balanced, and prints each split and move as it finishes.
+    /// `former` holds the moves that existed before the join.
     pub(super) async fn follow(&self, former: &[v1::Move]) -> anyhow::Result<Joined> {
         let mut joined = Joined { up_us: self.until_up().await?, ..Joined::default() };
         let began_us = self.env.clock.monotonic_us();
         let passed_us = || self.env.clock.monotonic_us().saturating_sub(began_us);
         let mut followed = MoveTracker::new(former);
+        let note = |line: &str| self.report.note(&format!("{:>7}  {line}", seconds(passed_us())));
+        // A group keeps its first name here, so that all lines about it use the same one.
+        let mut names = GroupNames::default();
         loop {
-            if let Ok(listed) = self.listed().await {
+            let admin = self.client.admin().deadline(REQUEST_TIMEOUT);
+            let replies = (self.listed().await, admin.growth().await, self.client.routes().await);
+            if let (Ok(listed), Ok(growth), Ok(table)) = replies {
+                names.add_new(&table);
+                for line in followed.update_splits(&growth.splits, &mut joined) {
+                    note(&line);
+                }
                 let is_first = joined.moves == 0;
                 let news = followed.update(&listed, &mut joined);
                 if is_first && joined.moves > 0 {
                     self.report.note(&format!("{} moves planned", joined.moves));
                 }
                 for step in news {
-                    let at = seconds(passed_us());
-                    let line = line(step);
-                    self.report.note(&format!("{at:>7}  {line}"));
+                    note(&line(step, &names));
                 }
-                if joined.finished > 0 && joined.finished == joined.moves && self.is_done().await {
+                let is_idle =
+                    growth.settled && joined.finished > 0 && joined.finished == joined.moves;
+                if is_idle && is_balanced(&shares(&table), self.nodes as usize) {
                     break;
                 }
             }
@@ -202,13 +235,6 @@ impl Join<'_> {
                 bail!("node {} was not up after {} s", self.nodes, UP_TIMEOUT.as_secs());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn is_done(&self) -> bool {
-        match self.client.routes().await {
-            Ok(table) => is_balanced(&shares(&table), self.nodes as usize),
-            Err(_) => false,
         }
     }
 

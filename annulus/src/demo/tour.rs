@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, Session};
+use annulus_kvctl::names::GroupNames;
 use annulus_kvctl::units::human_bytes;
 use annulus_runtime::{Env, Random};
 use anyhow::Context as _;
@@ -30,6 +31,8 @@ const MIN_JOIN_TIME: Duration = Duration::from_secs(10);
 const RESERVED_TIME: Duration = Duration::from_secs(30);
 /// How many times all files are read after the join, plus one as a margin.
 const PASSES_LEFT: u64 = 5;
+/// Several writers per group make it likely that both halves of a split group are under load.
+const WRITERS_PER_GROUP: u32 = 4;
 
 pub(super) struct Tour<'a> {
     pub(super) env: &'a Env,
@@ -79,7 +82,8 @@ impl Tour<'_> {
             self.cluster.spawn(id)?;
         }
         let founder = [layout.addr(1, Port::Client).to_string()];
-        let settings = Settings { shards: 128, lanes: 4, replication: 3 };
+        // With 0 lanes, the cluster starts with one group per node and splits them as it grows.
+        let settings = Settings { shards: 128, lanes: 0, replication: 3 };
         let env = self.env;
         let endpoints = layout.endpoints();
         let becoming = async {
@@ -133,16 +137,18 @@ impl Tour<'_> {
         let report: &Report = self.report;
         let cluster: &mut LocalCluster = self.cluster;
         let before = client.routes().await?;
-        let keys = before.groups.iter().filter_map(|group| {
-            before.key_in(&format!("demo-load-{}", group.id), |shard| shard.group == group.id)
+        let writers = (0..WRITERS_PER_GROUP)
+            .flat_map(|writer| before.groups.iter().map(move |group| (group.id, writer)));
+        let keys = writers.filter_map(|(group, writer)| {
+            before.key_in(&format!("demo-load-{group}-{writer}"), |shard| shard.group == group)
         });
         let keys: Vec<String> = keys.collect();
         let nodes = cluster.layout().nodes + 1;
         let watch = Join { env, client, report, nodes, limit };
         let former = watch.listed().await.context("cannot list the moves")?;
         let id = cluster.grow()?;
-        report.note(&format!("starting node {id}, with one writer per group running throughout"));
-        report.command("moves --all");
+        report.note(&format!("starting node {id}, with {} writers running throughout", keys.len()));
+        report.command("moves --wait");
         report.command(&format!("explain node {id}"));
         let is_over = AtomicBool::new(false);
         let following = async {
@@ -166,9 +172,11 @@ impl Tour<'_> {
     }
 
     fn report_join(&mut self, id: u32, joined: &Joined, load: &Load) {
-        let Joined { up_us, moving_us, moves, finished, rolled_back, bytes, timed_out } = joined;
+        let Joined { up_us, moving_us, splits, moves, finished, rolled_back, bytes, timed_out } =
+            joined;
         let cost = format!(
-            "{} of {}, {} copied, in {}",
+            "{}, {} of {}, {} copied, in {}",
+            counted(*splits, "split"),
             grouped(*finished),
             counted(*moves, "move"),
             human_bytes(*bytes),
@@ -179,6 +187,8 @@ impl Tour<'_> {
             let rolled_back = counted(*rolled_back, "move");
             self.report.note(&format!("{rolled_back} rolled back and planned again"));
         }
+        let found = if *splits == 0 { vec!["no group was split".to_owned()] } else { Vec::new() };
+        self.report.check(&format!("a group is split, so that node {id} can lead one"), &found);
         let guarantee = format!("node {id} gets its share of replicas and home groups");
         if *timed_out && *finished > 0 {
             // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
@@ -217,6 +227,7 @@ impl Tour<'_> {
         let table = client.routes().await?;
         let target = target(client, &table, chosen).await?;
         let Target { shard, group, leader, term } = &target;
+        let group = GroupNames::of(&table).name(group.0);
         self.report.step("6. Kill a leader under write load");
         self.report.note(&format!("{chosen} is in shard {shard} of group {group}"));
         self.report.command(&format!("explain group {group}"));

@@ -55,7 +55,7 @@ struct ClusterOptions {
     /// Number of shards in a new cluster, a power of two from 1 to 1024 [default: 128]
     #[arg(long, value_name = "N")]
     shards: Option<u32>,
-    /// Raft groups per node in a new cluster, 1 to 64 [default: 4]
+    /// Fixed number of Raft groups per initial node, 1 to 64 [default: 1, and groups split as the cluster grows]
     #[arg(long, value_name = "N")]
     lanes: Option<u32>,
     /// Storage engine: fjall, sled or memory [default: fjall, or as in the existing cluster]

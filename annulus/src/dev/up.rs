@@ -288,7 +288,7 @@ async fn become_ready(
     let endpoints = layout.endpoints();
     let settings = Settings {
         shards: options.shards.unwrap_or(128),
-        lanes: options.lanes.unwrap_or(4),
+        lanes: options.lanes.unwrap_or(0),
         replication: 3,
     };
     let created = init::create(env, &endpoints, settings, STARTUP_TIMEOUT).await;
@@ -331,7 +331,7 @@ fn print_instructions(
     );
     let fixed_now = options.shards.is_some() || options.lanes.is_some();
     if fixed_now && !created.now {
-        eprintln!("--shards and --lanes were ignored: they are fixed when a cluster is created");
+        eprintln!("--shards and --lanes were ignored: they apply only to a new cluster");
     }
     let program = shell_quote(&layout.program);
     let endpoints = layout.endpoints().join(",");

@@ -52,7 +52,7 @@ fn step(id: u64, state: v1::MoveState, bytes_done: u64) -> v1::Move {
     v1::Move {
         id,
         kind: v1::MoveKind::Reseat.into(),
-        group: 10,
+        group: 1,
         from: member(2),
         to: member(4),
         state: state.into(),
@@ -67,13 +67,15 @@ fn each_finished_move_is_reported_once() {
     let former = [step(1, v1::MoveState::Done, 9 * MIB)];
     let mut joined = Joined::default();
     let mut followed = MoveTracker::new(&former);
+    let names = GroupNames::of(&table(&[[1, 2, 3]]));
+    let line = |step: &v1::Move| line(step, &names);
     let begun = [
         former[0].clone(),
         step(2, v1::MoveState::Done, 2 * MIB),
         step(3, v1::MoveState::Seed, MIB),
     ];
     let lines: Vec<String> = followed.update(&begun, &mut joined).into_iter().map(line).collect();
-    assert_eq!(lines, ["group 10: replica moved from node 2 to node 4, 2.0 MiB copied"]);
+    assert_eq!(lines, ["group 1/0: replica moved from node 2 to node 4, 2.0 MiB copied"]);
     assert_eq!((joined.moves, joined.finished, joined.bytes), (2, 1, 3 * MIB));
     assert!(is_running(&begun[2]) && !is_running(&begun[1]));
 
@@ -81,10 +83,30 @@ fn each_finished_move_is_reported_once() {
     let lines: Vec<String> = followed.update(&over, &mut joined).into_iter().map(line).collect();
     assert_eq!(
         lines,
-        ["group 10: replica moved from node 2 to node 4, 1.0 MiB copied; rolled back"]
+        ["group 1/0: replica moved from node 2 to node 4, 1.0 MiB copied; rolled back"]
     );
     assert_eq!((joined.moves, joined.finished, joined.rolled_back), (2, 2, 1));
     assert!(followed.update(&over, &mut joined).is_empty());
+}
+
+#[test]
+fn each_completed_split_is_reported_once() {
+    let split = |id, state: v1::SplitState| v1::Split {
+        id,
+        command: Some(v1::SplitGroup { give: vec![4, 5], ..Default::default() }),
+        state: state.into(),
+        home: 2,
+        child_lane: 1,
+        ..Default::default()
+    };
+    let listed = [split(1, v1::SplitState::Failed), split(2, v1::SplitState::Done)];
+    let (mut followed, mut joined) = (MoveTracker::default(), Joined::default());
+    assert_eq!(
+        followed.update_splits(&listed, &mut joined),
+        ["group 2/0: split, 2 shards given to the new group 2/1, nothing copied"]
+    );
+    assert!(followed.update_splits(&listed, &mut joined).is_empty());
+    assert_eq!(joined.splits, 1);
 }
 
 #[test]
