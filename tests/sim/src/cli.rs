@@ -14,7 +14,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::routes::Size;
 use crate::scenario::Scenario;
-use crate::{Options, Report, run};
+use crate::{BackupCounts, Counts, Options, Report, SplitCounts, run};
 
 const USAGE: &str = "\
 usage: annulus-sim [--voters V] --seed N [--trace] [--seconds S] [--log]
@@ -81,7 +81,7 @@ pub fn main() -> ExitCode {
     if args.logs {
         init_logging();
     }
-    let mut failed = 0_u64;
+    let (mut failed, mut counts) = (0_u64, Vec::new());
     let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
     let mut seeds = args.first..args.end;
     while !seeds.is_empty() {
@@ -93,13 +93,30 @@ pub fn main() -> ExitCode {
         };
         let batch: Vec<Options> = seeds.by_ref().take(parallelism).map(options).collect();
         for (options, outcome) in batch.iter().zip(run_in_parallel(&batch)) {
+            counts.extend(outcome.iter().map(|report| report.counts));
             failed += u64::from(!print_outcome(options, outcome));
         }
     }
     if args.end - args.first > 1 {
-        println!("{} seeds, {failed} failed", args.end - args.first);
+        println!("{} seeds, {failed} failed, {}", args.end - args.first, coverage(&counts));
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Sums up the splits and backups of several runs.
+fn coverage(runs: &[Counts]) -> String {
+    let sum = |count: fn(&Counts) -> u64| runs.iter().map(count).sum::<u64>();
+    let splits = SplitCounts {
+        total: sum(|run| run.splits.total),
+        under_faults: sum(|run| run.splits.under_faults),
+        aimed_faults: sum(|run| run.splits.aimed_faults),
+    };
+    let backups = BackupCounts {
+        completed: sum(|run| run.backups.completed),
+        during_splits: sum(|run| run.backups.during_splits),
+        failed: sum(|run| run.backups.failed),
+    };
+    format!("{splits} in {} seeds, {backups}", sum(|run| u64::from(run.splits.total > 0)))
 }
 
 fn print_scenario(scenario: Scenario) -> ExitCode {

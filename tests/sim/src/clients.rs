@@ -14,7 +14,7 @@ use std::time::Duration;
 use annulus_client::Client as Library;
 use annulus_harness::history::{Call, Outcome, Value};
 use annulus_runtime::Random;
-use annulus_types::{Revision, ShardId, token_of};
+use annulus_types::{Revision, ShardId};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -146,7 +146,7 @@ impl Client {
         let world = Arc::clone(&self.world);
         let name = key_name(index);
         let key = Bytes::from(name.clone());
-        let shard = world.routes().shard_of(token_of(&key));
+        let shard = world.initial_route(&key).id;
         let min_revision = world.seen.lock().revisions.min_revision(shard);
         let started = Instant::now();
         let operation = world.recorder.invoke(self.id, &name, call);

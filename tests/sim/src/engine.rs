@@ -15,6 +15,7 @@ use annulus_engine::{
 use annulus_runtime::Random;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// Maximum number of batches lost in a process kill. Models the engine's write buffer.
 const MAX_BUFFERED_BATCHES: u64 = 8;
@@ -26,6 +27,8 @@ struct State {
     durable: BTreeMap<Bytes, Bytes>,
     /// Batches applied since the last sync, in order.
     since: Vec<Batch>,
+    /// While set, syncs fail and notify this.
+    failing_syncs: Option<Arc<Notify>>,
 }
 
 impl State {
@@ -51,9 +54,15 @@ impl EngineDisk {
         Self { state: Arc::default(), random, has_scan_bug }
     }
 
+    /// Fails all further syncs of the current process. The result is notified when one has failed.
+    pub(crate) fn fail_syncs(&self) -> Arc<Notify> {
+        Arc::clone(self.state.lock().failing_syncs.insert(Arc::default()))
+    }
+
     pub(crate) fn kill(&self) {
         let mut state = self.state.lock();
         state.process += 1;
+        state.failing_syncs = None;
         let lost = self.random.below(MAX_BUFFERED_BATCHES + 1) as usize;
         let kept = state.since.len().saturating_sub(lost);
         state.since.truncate(kept);
@@ -62,6 +71,7 @@ impl EngineDisk {
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         state.process += 1;
+        state.failing_syncs = None;
         let kept = self.random.below(state.since.len() as u64 + 1) as usize;
         state.since.truncate(kept);
         state.settle();
@@ -179,7 +189,15 @@ impl Engine for EngineHandle {
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        self.if_alive(State::settle)
+        self.if_alive(|state| {
+            if let Some(failed) = &state.failing_syncs {
+                failed.notify_one();
+                let reason = "the power is failing".to_owned();
+                return Err(EngineError::Failed { action: "sync", reason });
+            }
+            state.settle();
+            Ok(())
+        })?
     }
 
     fn is_crash_safe(&self) -> bool {

@@ -20,6 +20,8 @@ use crate::world::{Exit, World};
 
 /// How long a mid-write power failure waits for disk activity.
 const DISK_ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a power failure waits for a checkpoint.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node must stop within this time after its log fails.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for the target of a leadership transfer to catch up.
@@ -37,10 +39,15 @@ pub(crate) async fn run(world: Arc<World>) {
         if world.faults_stopped() {
             return;
         }
-        world.trace.line("fault", fault);
-        world.seen.lock().counts.faults += 1;
-        world.tasks.spawn("fault", OnEnd::Ignore, inject(Arc::clone(&world), fault));
+        start(&world, fault);
     }
+}
+
+/// Injects a fault in the background.
+pub(crate) fn start(world: &Arc<World>, fault: Fault) {
+    world.trace.line("fault", fault);
+    world.seen.lock().counts.faults += 1;
+    world.tasks.spawn("fault", OnEnd::Ignore, inject(Arc::clone(world), fault));
 }
 
 async fn inject(world: Arc<World>, fault: Fault) {
@@ -51,6 +58,9 @@ async fn inject(world: Arc<World>, fault: Fault) {
         }
         Fault::PowerCut { node, after_changes: Some(count), down_ms } => {
             cut_power_mid_write(&world, node, count, down_ms).await;
+        }
+        Fault::CheckpointCut { node, down_ms } => {
+            cut_power_mid_checkpoint(&world, node, down_ms).await;
         }
         Fault::Blackout { down_ms } => {
             for node in world.node_ids() {
@@ -84,9 +94,10 @@ async fn inject(world: Arc<World>, fault: Fault) {
         Fault::SlowNetwork { latency_ms, for_ms } => {
             slow_network(&world, latency_ms, for_ms).await;
         }
-        Fault::StalledTransfer { group_index, to, for_ms } => {
-            let route = world.routes().groups.get(group_index);
-            let group = route.map_or(GroupId::MANAGER, |route| route.id);
+        Fault::StalledTransfer { group_percent, to, for_ms } => {
+            let mut groups = world.seen.lock().owners.groups();
+            groups.push(GroupId::MANAGER);
+            let group = groups[group_percent * groups.len() / 100];
             stall_transfer(&world, group, to, for_ms).await;
         }
         Fault::SlowDisk { node, by_ms, for_ms } => {
@@ -131,6 +142,21 @@ async fn cut_power_mid_write(world: &Arc<World>, node: NodeId, count: u64, down_
     machine.disk.fail_after_changes(count);
     // Cut the power even if the disk stays idle.
     let _ = tokio::time::timeout(DISK_ACTIVITY_TIMEOUT, process.env.tasks.stop_requested()).await;
+    if world.end_process(node, Some(&process), Exit::PowerCut) {
+        restart(world, node, down_ms).await;
+    }
+}
+
+/// Cuts the power when the engine next syncs, before its latest batches are durable (S2).
+async fn cut_power_mid_checkpoint(world: &Arc<World>, node: NodeId, down_ms: u64) {
+    let machine = world.machine(node);
+    let Some(process) = machine.doom() else {
+        trace_skipped_fault(world, node);
+        return;
+    };
+    let failed = machine.engine.fail_syncs();
+    // Cut the power even if no checkpoint is taken.
+    let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, failed.notified()).await;
     if world.end_process(node, Some(&process), Exit::PowerCut) {
         restart(world, node, down_ms).await;
     }

@@ -1,8 +1,8 @@
 //! The checks at the end of a run, after all faults have ended.
 //!
-//! The cluster must become idle with every node at its quota, every key must be readable, all replicas must converge,
-//! and the stored data must match the replies that clients received. The timeouts are generous, because they test
-//! liveness and not speed.
+//! The cluster must become idle with every node at its quota, every key must be readable, a backup must succeed,
+//! nothing may be left over, all replicas must converge, and the stored data must match the replies that clients
+//! received. The timeouts are generous, because they test liveness and not speed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +18,7 @@ use annulus_shard_manager::state::id_of;
 use annulus_types::{GroupId, NamespaceId, NodeId, Revision, token_of};
 use tokio::time::Instant;
 
-use crate::clients::{Client, key_name};
-use crate::idle;
+use crate::clients::{Client, find_cluster, key_name};
 use crate::invariants::acknowledged::StoredKey;
 use crate::invariants::convergence::{self, GroupCopy, ShardCopy};
 use crate::invariants::quotas::{self, Load};
@@ -27,6 +26,7 @@ use crate::invariants::{Violation, linearizable};
 use crate::process::Process;
 use crate::requests::{OpResult, Request, number_of};
 use crate::world::World;
+use crate::{backups, idle, leftovers};
 
 /// Time allowed for the operator's remaining steps and the moves they cause. A failed move is retried after 30 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -45,7 +45,9 @@ const PREFIX_BYTES: usize = 9;
 /// Checks a run after its clients have stopped.
 pub(crate) async fn check(world: &Arc<World>) {
     await_idle(world).await;
-    read_every_key(world).await;
+    Box::pin(read_every_key(world)).await;
+    Box::pin(take_backup(world)).await;
+    leftovers::check(world).await;
     let converged = world.wait_until(CONVERGENCE_TIMEOUT, || difference(world).is_none());
     if !converged.await {
         let detail = difference(world).unwrap_or_default();
@@ -79,7 +81,7 @@ async fn await_idle(world: &Arc<World>) {
     let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let pending_work = if world.operator_done() {
-            idle::pending_work(world)
+            idle::pending_splits_or_work(world).await
         } else {
             Some("the simulated operator has not finished its steps".to_owned())
         };
@@ -109,7 +111,7 @@ async fn await_idle(world: &Arc<World>) {
     }
     let taking = state.nodes.iter().filter(|node| !node.draining);
     let active_nodes: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
-    let groups = u64::try_from(world.routes().groups.len()).unwrap_or(u64::MAX);
+    let groups = u64::try_from(state.groups.len()).unwrap_or(u64::MAX);
     if let Some(violation) =
         quotas::check(&loads, &active_nodes, groups, u64::from(world.plan.size.voters))
     {
@@ -132,6 +134,17 @@ async fn read_every_key(world: &Arc<World>) {
     }
     reader.check_counters(READ_TIMEOUT).await;
     reader.await_ttl_expiry(EXPIRY_TIMEOUT).await;
+}
+
+async fn take_backup(world: &World) {
+    let taking = async { backups::take(world, &find_cluster(world, true).await).await };
+    let problem = match tokio::time::timeout(IDLE_TIMEOUT, Box::pin(taking)).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    let detail = format!("a backup failed after all faults ended: {problem}");
+    world.violation(Violation::new("liveness", detail));
 }
 
 /// The status of a group's leader, and the processes of all members.
@@ -209,7 +222,7 @@ fn compare(world: &World) -> Result<(), EngineError> {
     }
     for position in 0..world.plan.keys {
         let name = key_name(position);
-        let found = held(world, &members, &name)?;
+        let found = held(&members, &name)?;
         let violation = world.seen.lock().ledger.check(&name, found);
         if let Some(violation) = violation {
             world.violation(violation);
@@ -241,14 +254,15 @@ fn copy_of(id: GroupId, process: &Process) -> Result<Option<GroupCopy>, EngineEr
 }
 
 /// Reads a key from the engine of one member of its group.
-fn held(world: &World, members: &[Members<'_>], name: &str) -> Result<StoredKey, EngineError> {
+fn held(members: &[Members<'_>], name: &str) -> Result<StoredKey, EngineError> {
     let absent = StoredKey { revision: Revision(0), value: None };
     let token = token_of(name.as_bytes());
-    let route = world.routes().group_of(world.routes().shard_of(token));
-    let found = members.iter().find(|(leader, _)| route.is_some_and(|it| it.id == leader.group));
-    let process = found.and_then(|(_, hosts)| hosts.first());
-    let Some(node) = process.and_then(|process| process.node()) else { return Ok(absent) };
-    let Some(shard) = node.shards().find(token) else { return Ok(absent) };
+    let found = members.iter().find_map(|(leader, hosts)| {
+        let node = hosts.first()?.node()?;
+        let shard = node.shards().find(token)?;
+        (shard.group == leader.group && shard.owns(token)).then_some((node, shard))
+    });
+    let Some((node, shard)) = found else { return Ok(absent) };
     let Some(seen) = node.shards().read(&shard, NamespaceId::default(), name.as_bytes())? else {
         return Ok(absent);
     };

@@ -1,19 +1,22 @@
 //! Determines whether the cluster is idle, and collects the status of group leaders.
 //!
-//! Each function reads all processes in one simulation step and changes nothing.
+//! The functions change nothing, and the synchronous ones read all processes in one simulation step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::GroupStatus;
 use annulus_shard_manager::planning::{WeightSource, plan};
 use annulus_shard_manager::state::{StateExt as _, id_of, is_up};
 use annulus_shard_manager::{Manager, voters};
-use annulus_types::{GroupId, ReplicaId};
+use annulus_types::{GroupId, ReplicaId, ShardId};
 
 use crate::process::Process;
 use crate::world::World;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the manager group's leader, as its process and manager, if it holds a valid lease.
 pub(crate) fn manager(world: &World) -> Option<(Arc<Process>, Arc<Manager>)> {
@@ -32,11 +35,12 @@ pub(crate) fn leaders(processes: &[Arc<Process>]) -> BTreeMap<GroupId, GroupStat
     statuses.map(|status| (status.group, status)).collect()
 }
 
-/// Describes the first group without a leader or a stable membership, or else the first orphan replica.
-pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> Option<String> {
+/// Describes the first group without a leader or a stable membership, or else the first shard without a leader.
+pub(crate) fn leader_problem(world: &World, processes: &[Arc<Process>]) -> Option<String> {
     let leaders = leaders(processes);
-    let all = world.routes().groups.iter().map(|route| route.id).chain([GroupId::MANAGER]);
-    for group in all {
+    let known = world.seen.lock().owners.groups();
+    let is_open = |group: &GroupId| processes.iter().any(|it| it.group(*group).is_some());
+    for group in known.into_iter().filter(is_open).chain([GroupId::MANAGER]) {
         let Some(leader) = leaders.get(&group) else {
             return Some(format!("group {group} has no leader"));
         };
@@ -44,6 +48,22 @@ pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> O
             return Some(format!("the membership of group {group} is changing"));
         }
     }
+    // The child of a split may not be open on any node yet.
+    let mut led = BTreeSet::new();
+    for process in processes {
+        let leads = |id: &&GroupId| process.group(**id).is_some_and(|it| it.status().lease_valid);
+        led.extend(leaders.keys().filter(leads).flat_map(|id| process.shards_of(*id)));
+    }
+    let shard = (0..u64::from(world.plan.shards)).map(ShardId).find(|it| !led.contains(it))?;
+    Some(format!("shard {shard} has no leader"))
+}
+
+/// Describes a [`leader_problem`], or else the first orphan replica.
+pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> Option<String> {
+    if let Some(detail) = leader_problem(world, processes) {
+        return Some(detail);
+    }
+    let leaders = leaders(processes);
     let members: BTreeSet<ReplicaId> =
         leaders.values().flat_map(|leader| &leader.members).map(|member| member.replica).collect();
     processes.iter().find_map(|process| {
@@ -54,7 +74,26 @@ pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> O
     })
 }
 
-/// Describes work that is in progress or pending. `None` if the cluster is idle.
+/// Describes a split or other work that is in progress or pending. `None` if the cluster is idle.
+pub(crate) async fn pending_splits_or_work(world: &World) -> Option<String> {
+    if let Some(detail) = pending_work(world) {
+        return Some(detail);
+    }
+    let status = async { Box::pin(manager(world)?.1.growth()).await.ok() };
+    let Ok(Some(status)) = tokio::time::timeout(CALL_TIMEOUT, status).await else {
+        return Some("the manager does not report its splits".to_owned());
+    };
+    let running = status.splits.iter().find(|split| split.state() == v1::SplitState::Running);
+    if let Some(v1::Split { group, rule, .. }) =
+        running.or(status.planned.first().filter(|_| status.enabled))
+    {
+        return Some(format!("group {group} still needs a split: {rule}; {}", status.blocked));
+    }
+    // The cluster may have changed during the call.
+    pending_work(world)
+}
+
+/// Describes work other than splits that is in progress or pending.
 pub(crate) fn pending_work(world: &World) -> Option<String> {
     let processes = world.processes();
     if processes.len() < world.node_ids().len() || !processes.iter().all(|it| it.host().is_some()) {
@@ -87,7 +126,8 @@ fn pending_manager_work(state: &v1::ManagerState) -> Option<String> {
             step.waiting
         ));
     }
-    if let Some(node) = state.nodes.iter().find(|node| !is_up(node)) {
+    let mut admitted = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
+    if let Some(node) = admitted.find(|node| !is_up(node)) {
         return Some(format!("the manager does not consider node {} up", id_of(node)));
     }
     let corrupt = BTreeSet::new();

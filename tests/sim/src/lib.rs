@@ -1,10 +1,11 @@
 //! The deterministic simulation: a whole cluster on one thread, in simulated time, driven by a seed.
 //!
-//! The production node and client code runs on simulated disks, networks, clocks and random numbers. Three nodes form a
-//! cluster. Then a fourth joins, one is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile
-//! clients run, processes are killed, power and syncs fail, and the network is partitioned. Invariants are checked
-//! every 20 simulated milliseconds and at the end. One command replays a failing seed exactly. With `--voters N`, the
-//! cluster starts with N nodes and N replicas per group.
+//! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
+//! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
+//! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans and backups
+//! run, processes are killed, power and syncs fail, and the network is partitioned. Invariants are checked every 20
+//! simulated milliseconds and at the end. One command replays a failing seed exactly. With `--voters N` above 3, the
+//! cluster starts with N nodes and N replicas per group, and one node joins.
 //!
 //! # Determinism
 //!
@@ -31,8 +32,9 @@
 //! - Real disk engines do their own file I/O, so `engine` models their crash behaviour instead. Races between threads,
 //!   command line flags and signals are not covered either; `tests/jepsen-style` runs real processes.
 //! - The manager is replaced only while all nodes are up and no move is in progress.
-//! - No node is removed, no weight changes, no node stays down long enough to be replaced, and no group loses its
-//!   majority permanently.
+//! - No seed removes a node, changes a weight, keeps a node down long enough to be replaced, or loses a majority
+//!   permanently. Recovery and splits of large groups are tested only without other faults.
+//! - Disks never fill up, and a cluster that splits never loses an engine without its log.
 //! - Scans read through the client library, in pages far below the size limit. Counts and forwarded scans are not run.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
@@ -40,17 +42,21 @@
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `clients`, `requests` and `scans`: the workload.
-//! 4. `observer`, `idle` and `final_checks`, which run the checks in `invariants`.
+//! 3. `operator`, `faults`, `split_faults`, `clients`, `requests`, `scans` and `backups`: the workload.
+//! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 
+mod backups;
 pub mod cli;
 mod clients;
 mod engine;
 mod faults;
 mod final_checks;
+#[cfg(test)]
+mod growth_tests;
 mod idle;
 mod invariants;
+mod leftovers;
 mod machine;
 mod observer;
 mod operator;
@@ -61,6 +67,7 @@ mod requests;
 mod routes;
 mod scans;
 pub mod scenario;
+mod split_faults;
 mod trace;
 mod wire;
 mod world;
@@ -85,7 +92,7 @@ pub struct Options {
     pub seed: u64,
     /// How long clients run under faults, in simulated time.
     pub active: Duration,
-    /// The replication factor and the initial number of nodes.
+    /// The replication factor.
     pub voters: u32,
     /// Whether to print trace lines as they are recorded.
     pub prints: bool,
@@ -130,6 +137,27 @@ pub struct Counts {
     /// Moves completed by the manager.
     pub moves: u64,
     pub scans: ScanCounts,
+    pub splits: SplitCounts,
+    pub backups: BackupCounts,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SplitCounts {
+    /// Groups that were created by a split.
+    pub total: u64,
+    /// Splits that were applied before the fault phase ended.
+    pub under_faults: u64,
+    /// Faults that were injected at a chosen stage of a split.
+    pub aimed_faults: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackupCounts {
+    /// Backups that were read completely and checked.
+    pub completed: u64,
+    /// Completed backups during which a group was split.
+    pub during_splits: u64,
+    pub failed: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -158,17 +186,33 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts { answered, failed, unknown, faults, moves, scans } = self.counts;
+        let Counts { answered, failed, unknown, faults, moves, scans, splits, backups } =
+            self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
         write!(
             f,
             "seed {}: {verdict}, {answered} answered, {failed} failed, {unknown} unknown, \
              {faults} faults, {moves} moves, {completed} scans ({during_kills} during kills, \
-             {during_moves} during moves, {retried_pages} pages retried), {} simulated ms",
+             {during_moves} during moves, {retried_pages} pages retried), {splits}, {backups}, \
+             {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )
+    }
+}
+
+impl fmt::Display for SplitCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { total, under_faults, aimed_faults } = self;
+        write!(f, "{total} splits ({under_faults} under faults, {aimed_faults} aimed faults)")
+    }
+}
+
+impl fmt::Display for BackupCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { completed, during_splits, failed } = self;
+        write!(f, "{completed} backups ({during_splits} during splits, {failed} more failed)")
     }
 }
 

@@ -22,7 +22,7 @@ use crate::process::Process;
 pub(crate) struct Machine {
     pub(crate) plan: MachinePlan,
     pub(crate) disk: SimDisk,
-    engine: EngineDisk,
+    pub(crate) engine: EngineDisk,
     random: Random,
     slot: Mutex<Slot>,
     /// Extra log latency injected by a fault.

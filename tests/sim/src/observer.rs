@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::GroupStatus;
+use annulus_server::stored::ShardHead;
 use annulus_shard_manager::state::StateExt as _;
-use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_types::{GroupId, NodeId, ReplicaId, ShardId};
 use annulus_wal::StreamId;
 
 use crate::idle;
@@ -59,6 +60,7 @@ pub(crate) async fn run(world: Arc<World>) {
         for violation in check_members(&world, &seen) {
             world.violation(violation);
         }
+        count_splits(&world);
         if samples.is_multiple_of(SAMPLES_PER_COUNTER_LINE) {
             trace_counters(&world, &seen);
         }
@@ -94,15 +96,12 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
             statuses.iter().filter_map(|it| alive::halted(node, it.group, it.halted.as_deref()));
         violations.extend(halted);
     }
-    let replicas: BTreeMap<GroupId, ReplicaId> =
-        statuses.iter().map(|status| (status.group, status.replica)).collect();
-    let mut held = BTreeMap::new();
-    let shards = process.node().map(|node| node.shards());
-    for shard in shards.iter().flat_map(|shards| shards.all()) {
-        let Some(replica) = replicas.get(&shard.group) else { continue };
-        match shards.map_or(Ok(None), |shards| shards.head(&shard)) {
+    let Some(shards) = process.node().map(|node| node.shards()) else { return violations };
+    for shard in shards.all() {
+        let Some(status) = statuses.iter().find(|it| it.group == shard.group) else { continue };
+        match shards.head(&shard) {
             Ok(Some(head)) => {
-                held.insert(shard.id, (*replica, head.revision));
+                violations.extend(check_shard(world, process, status, shard.id, &head))
             }
             Ok(None) => {}
             Err(error) => {
@@ -111,27 +110,40 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
             }
         }
     }
-    let mut guard = world.seen.lock();
-    let revisions = &mut guard.revisions;
-    for (shard, (replica, revision)) in &held {
-        violations.extend(revisions.observed(*replica, process.boot.count, *shard, *revision));
-    }
-    for status in statuses.iter().filter(|status| status.lease_valid) {
-        let Some(route) = world
-            .known_routes()
-            .iter()
-            .flat_map(|it| &it.groups)
-            .find(|route| route.id == status.group)
-        else {
-            continue;
-        };
-        for shard in &route.shards {
-            let acknowledged = revisions.min_revision(*shard);
-            let held = held.get(shard).map(|(_, revision)| *revision);
-            violations.extend(fresh_lease::check(node, *shard, held, acknowledged));
-        }
+    violations
+}
+
+/// Checks one shard of a replica.
+fn check_shard(
+    world: &World,
+    process: &Process,
+    status: &GroupStatus,
+    shard: ShardId,
+    &ShardHead { epoch, revision, .. }: &ShardHead,
+) -> Vec<Violation> {
+    let seen = &mut *world.seen.lock();
+    let mut violations = Vec::new();
+    violations.extend(seen.revisions.observed(status.replica, process.boot.count, shard, revision));
+    violations.extend(seen.owners.observed(status.group, shard, epoch, revision));
+    // Followers may apply a split before the leader does. Reads at the leader then wait for that entry (R2).
+    let awaits_split =
+        status.applied_index < status.last_index && seen.owners.is_superseded(shard, epoch);
+    if status.lease_valid && !awaits_split {
+        let acknowledged = seen.revisions.min_revision(shard);
+        violations.extend(fresh_lease::check(process.id, shard, revision, acknowledged));
     }
     violations
+}
+
+/// Counts every group beyond those of the initial nodes as one split.
+fn count_splits(world: &World) {
+    let seen = &mut *world.seen.lock();
+    let groups = seen.owners.groups().len() as u64;
+    let splits = &mut seen.counts.splits;
+    splits.total = groups.saturating_sub(world.plan.size.initial_nodes.into());
+    if !world.faults_stopped() {
+        splits.under_faults = splits.total;
+    }
 }
 
 /// Checks the memberships of leaders with a valid lease, because only they are sure to know what is committed.

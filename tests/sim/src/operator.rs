@@ -1,14 +1,15 @@
-//! The simulated operator. It performs the plan's steps in order: it adds, drains and wipes nodes, and replaces the
-//! manager.
+//! The simulated operator. It performs the plan's steps in order: it adds, drains and wipes nodes, turns growth on,
+//! and replaces the manager.
 //!
 //! A step starts at its planned time, regardless of faults. It completes when the change is accepted, not when the
-//! resulting moves finish. A step that times out is a violation.
+//! resulting moves finish. A step that times out is a violation. In a cluster that started with one node, a wipe waits
+//! until every group can lose a voter.
 //!
 //! # Replacing the manager
 //!
 //! A working manager is replaced as with `annulus init --adopt --force`, which rebuilds its state from the nodes'
 //! reports. The operator waits until all nodes are up and no move is running, because state that only the old manager
-//! knows would be lost.
+//! knows would be lost. A split may be running (S9). Settings are lost, so the operator turns growth on again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::node_change::Change;
+use annulus_raft::GroupStatus;
 use annulus_shard_manager::state::StateExt as _;
 use annulus_types::NodeId;
 use futures_util::future::join_all;
@@ -24,7 +26,7 @@ use tonic::{Request, Status};
 
 use crate::idle;
 use crate::invariants::Violation;
-use crate::plan::Step;
+use crate::plan::{Growth, Step};
 use crate::process::Process;
 use crate::routes::client_addr;
 use crate::world::{Exit, World};
@@ -50,13 +52,35 @@ pub(crate) async fn run(world: &Arc<World>) {
 
 async fn perform(world: &Arc<World>, step: Step) {
     match step {
-        Step::Join { node } => {
-            world.machine(node).set_in_service(true);
-            world.boot(node).await;
-        }
+        Step::Join { node } => join(world, node).await,
+        Step::EnableGrowth => enable_growth(world).await,
         Step::Drain { node } => drain(world, node).await,
         Step::Wipe { node, down_ms } => wipe(world, node, down_ms).await,
-        Step::Replace { rivals } => replace_manager(world, if rivals { 2 } else { 1 }).await,
+        Step::Replace { rivals } => {
+            replace_manager(world, if rivals { 2 } else { 1 }).await;
+            if world.plan.growth != Growth::Off {
+                enable_growth(world).await;
+            }
+        }
+    }
+}
+
+pub(crate) async fn join(world: &Arc<World>, node: NodeId) {
+    world.machine(node).set_in_service(true);
+    world.boot(node).await;
+}
+
+/// Retries until the manager has a leader and the newest state machine version.
+async fn enable_growth(world: &World) {
+    loop {
+        if let Some((_, manager)) = idle::manager(world) {
+            let change = v1::GrowthChange { enabled: Some(true), max_group_bytes: None };
+            let pending = Box::pin(manager.change_growth(change, false));
+            if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, pending).await {
+                return;
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -75,14 +99,25 @@ async fn drain(world: &Arc<World>, node: NodeId) {
 }
 
 async fn wipe(world: &Arc<World>, node: NodeId, down_ms: u64) {
+    let size = world.plan.size;
+    while size.initial_nodes < size.voters && !is_fully_replicated(world) {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
     let machine = world.machine(node);
     // Keeps other tasks from booting the machine.
     machine.set_in_service(false);
     world.end_process(node, None, Exit::Kill);
     tokio::time::sleep(Duration::from_millis(down_ms)).await;
     machine.wipe();
-    machine.set_in_service(true);
-    world.boot(node).await;
+    join(world, node).await;
+}
+
+/// Whether every group, including the manager's, has a stable membership of at least three voters.
+pub(crate) fn is_fully_replicated(world: &World) -> bool {
+    let processes = world.processes();
+    let voters = |leader: &GroupStatus| leader.members.iter().filter(|it| it.voter).count();
+    idle::leader_problem(world, &processes).is_none()
+        && idle::leaders(&processes).values().all(|leader| voters(leader) >= 3)
 }
 
 /// Asks `coordinators` nodes concurrently to create a new manager, and retries until one succeeds.
@@ -111,7 +146,7 @@ async fn replace_manager(world: &Arc<World>, coordinators: usize) {
 }
 
 /// Asks one node to create a new manager for the existing nodes (an adoption).
-async fn request_adoption(
+pub(crate) async fn request_adoption(
     world: &World,
     coordinator: &str,
     endpoints: &[String],

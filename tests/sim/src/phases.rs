@@ -1,7 +1,7 @@
 //! The phases of a run:
 //!
 //! 1. *Bootstrap*: the initial nodes boot and form a cluster, until every node holds every shard.
-//! 2. *Faults*: clients and scans run and the operator performs its steps while the planned faults are injected.
+//! 2. *Faults*: clients, scans and backups run and the operator performs its steps while faults are injected.
 //! 3. *Recovery*: faults stop, the network heals, machines boot and clients finish.
 //! 4. *Final checks*: the cluster must become idle, serve every key, and converge. Then the remaining invariants are
 //!    checked.
@@ -18,22 +18,24 @@ use tokio::sync::mpsc;
 
 use crate::clients::Client;
 use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::plan::{Growth, Plan, cluster_of};
 use crate::process::Process;
-use crate::routes::{LANES, Routes, Size, client_addr};
+use crate::routes::client_addr;
 use crate::scans::Scans;
 use crate::trace::Trace;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
-use crate::{Options, Report, faults, final_checks, observer, operator};
+use crate::{
+    Options, Report, backups, faults, final_checks, idle, observer, operator, split_faults,
+};
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 const INIT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Runs one simulation. Requires a runtime with paused time.
 pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
-    let size = Size { voters: options.voters };
+    let (size, growth) = cluster_of(options.seed, options.voters);
     let world = World::new(options.seed, trace, |random| {
-        let mut plan = Plan::draw(random, size, options.active);
+        let mut plan = Plan::draw(random, size, growth, options.active);
         for machine in &mut plan.machines {
             // The bug is in the simulated engine, which only machines that keep their engine use.
             machine.keeps_engine |= options.plants_scan_bug;
@@ -45,8 +47,8 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     if world.bootstrap().await
         && let Some(scans) = Scans::prepare(&world).await
     {
-        world.run_fault_phase(options.active, scans).await;
-        final_checks::check(&world).await;
+        world.run_fault_phase(scans, tokio::time::sleep(options.active)).await;
+        Box::pin(final_checks::check(&world)).await;
     }
     world.end().await;
     world.report(options)
@@ -80,7 +82,21 @@ impl World {
                 "timed out waiting for the shards to be created",
             ));
         }
-        is_ready
+        is_ready && self.check_growth().await
+    }
+
+    /// Checks that a cluster created without lanes splits its groups. Otherwise its run would pass without any split.
+    async fn check_growth(&self) -> bool {
+        let is_on = || {
+            let state = idle::manager(self).and_then(|(_, manager)| manager.state().ok());
+            state.is_some_and(|state| state.growth.as_ref().is_some_and(|it| it.enabled))
+        };
+        let is_ok = self.plan.growth != Growth::FromStart
+            || self.wait_until(BOOTSTRAP_TIMEOUT, is_on).await;
+        if !is_ok {
+            self.violation(Violation::new("H5 bootstrap", "growth is off in a new cluster"));
+        }
+        is_ok
     }
 
     /// Asks the first node to initialise the cluster, like `annulus init`, and retries until it succeeds.
@@ -89,7 +105,7 @@ impl World {
         let (first, env) = (first.expect("a plan has nodes"), self.env());
         let request = v1::InitRequest {
             shards: self.plan.shards,
-            lanes: LANES,
+            lanes: if self.plan.growth == Growth::FromStart { 0 } else { 1 },
             replication: self.plan.size.voters,
             // A run that tests the version upgrade starts at version 1, and any other at the newest.
             max_machine_version: self.plan.upgrades_version.into(),
@@ -102,14 +118,19 @@ impl World {
                 && let Ok(table) = library.routes().await
             {
                 // A run bootstraps only once, so this cannot fail.
-                let _ = self.routes.set(Routes::new((*table).clone()));
+                let _ = self.initial_table.set((*table).clone());
                 return;
             }
             tokio::time::sleep(INIT_RETRY_DELAY).await;
         }
     }
 
-    async fn run_fault_phase(self: &Arc<Self>, active: Duration, scans: Scans) {
+    /// Runs the workloads and faults until `active` completes, and then the recovery phase.
+    pub(crate) async fn run_fault_phase(
+        self: &Arc<Self>,
+        scans: Scans,
+        active: impl Future<Output = ()>,
+    ) {
         let stop = Arc::new(AtomicBool::new(false));
         let (done, mut done_receiver) = mpsc::channel(1);
         for id in 1..=self.plan.clients {
@@ -123,6 +144,13 @@ impl World {
                 let _ = done.send(()).await;
             });
         }
+        let (world, stop_backups, backups_done) =
+            (Arc::clone(self), Arc::clone(&stop), done.clone());
+        self.tasks.spawn("backups", OnEnd::Ignore, async move {
+            let random = Random::seeded(world.random.u64());
+            Box::pin(backups::run(&world, random, &stop_backups)).await;
+            let _ = backups_done.send(()).await;
+        });
         let stop_scans = Arc::clone(&stop);
         self.tasks.spawn("scans", OnEnd::Ignore, async move {
             Box::pin(scans.run(&stop_scans)).await;
@@ -134,7 +162,11 @@ impl World {
             operated.operator_done.store(true, Ordering::Relaxed);
         });
         self.tasks.spawn("faults", OnEnd::Ignore, faults::run(Arc::clone(self)));
-        tokio::time::sleep(active).await;
+        if self.plan.growth != Growth::Off {
+            let aiming = split_faults::run(Arc::clone(self), Random::seeded(self.random.u64()));
+            self.tasks.spawn("split faults", OnEnd::Ignore, aiming);
+        }
+        active.await;
 
         self.faults_stopped.store(true, Ordering::Relaxed);
         self.trace.line("world", "faults stopped");
@@ -153,8 +185,8 @@ impl World {
             ended += 1;
         }
         self.trace.line("world", format_args!("{ended} clients finished"));
-        // The scan workload counts as one more client.
-        if ended <= self.plan.clients || self.tasks.is_stopping() {
+        // The scan and backup workloads count as two more clients.
+        if ended < self.plan.clients + 2 || self.tasks.is_stopping() {
             self.violation(Violation::new("simulation", "a client or the observer panicked"));
         }
     }

@@ -1,6 +1,6 @@
 //! The plan that a seed determines before the run starts: sizes, latencies, operator steps and the fault schedule.
 //!
-//! A plan is a pure function of the random numbers, the cluster size and the run's duration. All other choices are made
+//! A plan is a pure function of the seed, the replication factor and the run's duration. All other choices are made
 //! during the run, by generators derived from the same seed.
 
 use std::fmt;
@@ -31,6 +31,33 @@ impl fmt::Display for Span {
     }
 }
 
+/// Whether the manager splits groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Growth {
+    /// The cluster keeps one group per initial node.
+    Off,
+    /// The cluster starts with fixed groups, and the operator turns growth on after the first join.
+    OptIn,
+    /// The cluster is created without a number of lanes.
+    FromStart,
+}
+
+/// Returns the kind of cluster that a seed runs. Five consecutive seeds cover every kind.
+pub(crate) fn cluster_of(seed: u64, voters: u32) -> (Size, Growth) {
+    let (growth, starts_alone) = match seed % 5 {
+        0 => (Growth::Off, false),
+        1 => (Growth::FromStart, false),
+        2 => (Growth::OptIn, false),
+        3 => (Growth::FromStart, true),
+        _ => (Growth::FromStart, seed % 2 == 1),
+    };
+    // Larger groups would need too many joins and nodes for one run.
+    let is_small = voters == Size::DEFAULT.voters;
+    let initial_nodes = if is_small && starts_alone { 1 } else { voters };
+    let has_fifth_node = is_small && growth != Growth::Off && seed / 5 % 3 == 2;
+    (Size { voters, initial_nodes, nodes: voters + 1 + u32::from(has_fifth_node) }, growth)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MachinePlan {
     pub(crate) node: NodeId,
@@ -45,6 +72,13 @@ pub(crate) struct MachinePlan {
     pub(crate) has_scan_bug: bool,
 }
 
+impl MachinePlan {
+    /// The log's disk budget. Four segments are the minimum that a node allows.
+    pub(crate) fn log_budget(self) -> u64 {
+        4 * self.segment_bytes
+    }
+}
+
 /// An injected fault. Every fault is temporary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -53,6 +87,8 @@ pub(crate) enum Fault {
     /// Cuts the power, so unsynced data may be lost. With `after_changes`, the power fails after that many more disk
     /// operations.
     PowerCut { node: NodeId, after_changes: Option<u64>, down_ms: u64 },
+    /// Cuts the power during the engine's next sync, such as the one between a split and the start of the child.
+    CheckpointCut { node: NodeId, down_ms: u64 },
     /// Cuts the power of all machines at once.
     Blackout { down_ms: u64 },
     /// Fails the next log sync. The node must stop on its own.
@@ -65,9 +101,9 @@ pub(crate) enum Fault {
     SlowNetwork { latency_ms: Span, for_ms: u64 },
     /// Increases the log latency of one node.
     SlowDisk { node: NodeId, by_ms: u64, for_ms: u64 },
-    /// Transfers a group's leadership and delays all messages from the target (R1 e). `group_index` indexes the data
-    /// groups, followed by the manager group.
-    StalledTransfer { group_index: usize, to: NodeId, for_ms: u64 },
+    /// Transfers a group's leadership and delays all messages from the target (R1 e). `group_percent` is a position
+    /// in the list of the data groups at that time, followed by the manager group.
+    StalledTransfer { group_percent: usize, to: NodeId, for_ms: u64 },
 }
 
 impl fmt::Display for Fault {
@@ -84,6 +120,9 @@ impl fmt::Display for Fault {
             Self::PowerCut { node, after_changes: Some(count), down_ms } => {
                 write!(f, "power cut at node {node} after {count} disk operations for {down_ms} ms")
             }
+            Self::CheckpointCut { node, down_ms } => {
+                write!(f, "power cut at node {node} during a checkpoint for {down_ms} ms")
+            }
             Self::Blackout { down_ms } => write!(f, "power cut at every node for {down_ms} ms"),
             Self::SyncFailure { node, down_ms } => {
                 write!(f, "failing sync at node {node}, down for {down_ms} ms")
@@ -98,8 +137,11 @@ impl fmt::Display for Fault {
             Self::SlowNetwork { latency_ms, for_ms } => {
                 write!(f, "messages take {latency_ms} ms for {for_ms} ms")
             }
-            Self::StalledTransfer { group_index, to, for_ms } => {
-                write!(f, "transfer of group #{group_index} to node {to} stalled for {for_ms} ms")
+            Self::StalledTransfer { group_percent, to, for_ms } => {
+                write!(
+                    f,
+                    "transfer of the group at {group_percent} % to node {to} stalled for {for_ms} ms"
+                )
             }
             Self::SlowDisk { node, by_ms, for_ms } => {
                 write!(f, "log of node {node} slower by {by_ms} ms for {for_ms} ms")
@@ -112,6 +154,8 @@ impl fmt::Display for Fault {
 pub(crate) enum Step {
     /// Adds a node to the cluster.
     Join { node: NodeId },
+    /// Lets the manager split groups.
+    EnableGrowth,
     /// Moves all replicas off a node.
     Drain { node: NodeId },
     /// Wipes a node's data directory and restarts the node under the same id.
@@ -124,6 +168,7 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Join { node } => write!(f, "node {node} joins"),
+            Self::EnableGrowth => f.write_str("growth is turned on"),
             Self::Drain { node } => write!(f, "node {node} is drained"),
             Self::Wipe { node, down_ms } => {
                 write!(f, "node {node} is wiped, down for {down_ms} ms")
@@ -137,6 +182,7 @@ impl fmt::Display for Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) size: Size,
+    pub(crate) growth: Growth,
     pub(crate) shards: u32,
     pub(crate) latency_ms: Span,
     /// The settings of each machine, in node id order.
@@ -163,22 +209,37 @@ pub(crate) const LARGE_ODDS: u64 = 30;
 
 const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
+const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 
 impl Plan {
-    pub(crate) fn draw(random: &Random, size: Size, active: Duration) -> Self {
+    pub(crate) fn draw(random: &Random, size: Size, growth: Growth, active: Duration) -> Self {
         let shards = if random.below(2) == 0 { 8 } else { 16 };
         let min = 1 + random.below(4);
         let latency_ms = Span { min, max: min + random.below(16) };
-        let machines = size.machine_ids().map(|node| draw_machine(node, random)).collect();
+        let mut machines: Vec<_> =
+            size.machine_ids().map(|node| draw_machine(node, random)).collect();
         let value_bytes = Span { min: 12, max: 12 + random.below(1000) };
         let think_ms = Span { min: 5, max: 30 + random.below(60) };
         let active_ms = u64::try_from(active.as_millis()).unwrap_or(u64::MAX);
-        let steps = draw_steps(random, size, active_ms);
+        let steps = draw_steps(random, size, growth, active_ms);
         let faults = draw_faults(random, size, active_ms);
         let (clients, keys) = (CLIENTS, KEYS);
-        let upgrades_version = random.below(2) == 0;
+        // Only a cluster that starts at the newest version has growth from the start.
+        let upgrades_version = random.below(2) == 0 && growth != Growth::FromStart;
+        if growth != Growth::Off {
+            // With small logs everywhere, a replica that misses a split soon needs a snapshot.
+            let has_small_logs = random.below(2) == 0;
+            for machine in &mut machines {
+                // Splits need an engine with checkpoints.
+                machine.keeps_engine = true;
+                if has_small_logs {
+                    machine.segment_bytes = MIN_SEGMENT_BYTES;
+                }
+            }
+        }
         Self {
             size,
+            growth,
             shards,
             latency_ms,
             machines,
@@ -194,21 +255,22 @@ impl Plan {
     }
 
     /// A plan without faults, steps or clients, in which every message and sync takes one millisecond.
-    pub(crate) fn quiet() -> Self {
+    pub(crate) fn quiet(size: Size, growth: Growth) -> Self {
         let one = Span { min: 1, max: 1 };
         let machine = |node| MachinePlan {
             node,
             clock_per_mille: 1000,
             sync_ms: one,
             segment_bytes: 1 << 20,
-            keeps_engine: false,
+            keeps_engine: growth != Growth::Off,
             has_scan_bug: false,
         };
         Self {
-            size: Size::DEFAULT,
+            size,
+            growth,
             shards: 8,
             latency_ms: one,
-            machines: Size::DEFAULT.machine_ids().map(machine).collect(),
+            machines: size.machine_ids().map(machine).collect(),
             clients: 0,
             keys: 0,
             value_bytes: one,
@@ -216,7 +278,7 @@ impl Plan {
             steps: Vec::new(),
             faults: Vec::new(),
             upgrades_version: false,
-            captures_traffic: true,
+            captures_traffic: false,
         }
     }
 }
@@ -230,6 +292,7 @@ impl fmt::Display for Plan {
              {value_bytes} bytes, think {think_ms} ms, {} faults",
             self.faults.len()
         )?;
+        write!(f, "; {} initial nodes, growth {:?}", self.size.initial_nodes, self.growth)?;
         if self.upgrades_version {
             f.write_str("; upgrades to the newest state machine version")?;
         }
@@ -254,26 +317,34 @@ fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
     let clock_per_mille = Span { min: 900, max: 1100 }.draw(random);
     let min = 1 + random.below(4);
     let sync_ms = Span { min, max: min + random.below(8) };
-    let segment_bytes = 65_536_u64 << random.below(4);
+    let segment_bytes = MIN_SEGMENT_BYTES << random.below(4);
     let keeps_engine = random.below(4) > 0;
     MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine, has_scan_bug: false }
 }
 
 /// Draws the operator's steps in a fixed order, a few seconds apart, so that each may overlap the moves of the previous
 /// one. Omits steps that do not fit into a short run.
-fn draw_steps(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Step)> {
-    let nodes = u64::from(size.nodes());
+fn draw_steps(random: &Random, size: Size, growth: Growth, active_ms: u64) -> Vec<(u64, Step)> {
+    let nodes = u64::from(size.nodes);
     let nth = |index: u64| NodeId(u32::try_from(index % nodes).unwrap_or(0) + 1);
     let drained = random.below(u64::from(size.voters));
     // Do not wipe the drained node, which would have no data to lose.
     let wiped = nth(drained + 1 + random.below(nodes - 1));
     let down_ms = Span { min: 200, max: 4000 }.draw(random);
-    let mut steps = vec![
-        (300 + random.below(700), Step::Join { node: NodeId(size.nodes()) }),
-        (6_000 + random.below(2_000), Step::Drain { node: nth(drained) }),
+    let join = |(node, turn): (u32, u64)| {
+        (2_000 * turn + 300 + random.below(700), Step::Join { node: NodeId(node) })
+    };
+    let mut steps: Vec<_> = (size.initial_nodes + 1..=size.nodes).zip(0..).map(join).collect();
+    if growth == Growth::OptIn {
+        steps.insert(1, (1_200, Step::EnableGrowth));
+    }
+    // A drain may make pending splits unnecessary, so a growing cluster gets more time before it.
+    let drain_ms = if growth == Growth::Off { 6_000 } else { 9_000 };
+    steps.extend([
+        (drain_ms + random.below(2_000), Step::Drain { node: nth(drained) }),
         (12_000 + random.below(2_000), Step::Wipe { node: wiped, down_ms }),
         (18_000 + random.below(2_000), Step::Replace { rivals: random.below(3) == 0 }),
-    ];
+    ]);
     steps.retain(|(at_ms, _)| at_ms + 200 < active_ms);
     steps
 }
@@ -290,7 +361,7 @@ fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)>
 }
 
 fn draw_fault(random: &Random, size: Size) -> Fault {
-    let nodes = u64::from(size.nodes());
+    let nodes = u64::from(size.nodes);
     let nth = |index: u64| NodeId(u32::try_from(index % nodes).unwrap_or(0) + 1);
     let index = random.below(nodes);
     let (node, other) = (nth(index), nth(index + 1 + random.below(nodes - 1)));
@@ -315,9 +386,8 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
         }
         15 => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
         _ => {
-            // One group per initial node, plus the manager group.
-            let group_index = usize::try_from(random.below(nodes)).unwrap_or(0);
-            Fault::StalledTransfer { group_index, to: node, for_ms }
+            let group_percent = usize::try_from(random.below(60)).unwrap_or(0);
+            Fault::StalledTransfer { group_percent, to: node, for_ms }
         }
     }
 }
@@ -326,29 +396,35 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
 mod tests {
     use super::*;
 
+    fn plan_for(seed: u64, seconds: u64) -> Plan {
+        let (size, growth) = cluster_of(seed, 3);
+        Plan::draw(&Random::seeded(seed), size, growth, Duration::from_secs(seconds))
+    }
+
     fn plan(seed: u64) -> Plan {
-        Plan::draw(&Random::seeded(seed), Size::DEFAULT, Duration::from_secs(24))
+        plan_for(seed, 24)
     }
 
     #[test]
     fn plan_is_determined_by_the_seed() {
         assert_eq!(plan(7), plan(7));
-        assert_ne!(plan(7), plan(8));
+        assert_ne!(plan(7), plan(12));
     }
 
     #[test]
     fn operator_steps_are_ordered_and_never_wipe_the_drained_node() {
         for seed in 0..100 {
-            let steps = plan(seed).steps;
+            let Plan { steps, size, .. } = plan(seed);
             assert!(steps.windows(2).all(|pair| pair[0].0 < pair[1].0));
-            let [_, (_, Step::Drain { node }), (_, Step::Wipe { node: wiped, .. }), _] = steps[..]
+            let [.., (_, Step::Drain { node }), (_, Step::Wipe { node: wiped, .. }), _] = steps[..]
             else {
                 panic!("{steps:?}");
             };
             assert_ne!(node, wiped);
-            let short =
-                Plan::draw(&Random::seeded(seed), Size::DEFAULT, Duration::from_secs(2)).steps;
-            assert_eq!(short, steps[..1]);
+            let joins = steps.iter().filter(|(_, step)| matches!(step, Step::Join { .. }));
+            assert_eq!(joins.count(), (size.nodes - size.initial_nodes) as usize);
+            let short = plan_for(seed, 2).steps;
+            assert!((1..=2).contains(&short.len()) && steps.starts_with(&short), "{short:?}");
         }
     }
 
@@ -356,7 +432,7 @@ mod tests {
     fn plans_contain_every_kind_of_fault_and_name_only_valid_nodes() {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..100 {
-            let faults = plan(seed).faults;
+            let Plan { faults, size, .. } = plan(seed);
             assert!(faults.windows(2).all(|pair| pair[0].0 < pair[1].0));
             for (at_ms, fault) in faults {
                 assert!(at_ms < 24_000);
@@ -367,13 +443,14 @@ mod tests {
                     Fault::Blackout { .. } => 3,
                     Fault::SyncFailure { .. } => 4,
                     Fault::Cut { from, to, both, .. } => {
-                        assert!(from != to && Size::DEFAULT.machine_ids().any(|node| node == to));
+                        assert!(from != to && size.machine_ids().any(|node| node == to));
                         if both { 5 } else { 6 }
                     }
                     Fault::Isolate { .. } => 7,
                     Fault::SlowNetwork { .. } => 8,
                     Fault::SlowDisk { .. } => 9,
                     Fault::StalledTransfer { .. } => 10,
+                    Fault::CheckpointCut { .. } => panic!("only splits attract this fault"),
                 };
                 kinds.insert(kind);
             }

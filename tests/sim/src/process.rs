@@ -20,7 +20,7 @@ use annulus_node::{LogDriver, MemoryBudget, Node, Options};
 use annulus_peers::{DEFAULT_MACHINE_VERSION, MAX_MACHINE_VERSION, Timing};
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Clock, Env, OnEnd, Random, Tasks};
-use annulus_types::{GroupId, NodeId};
+use annulus_types::{GroupId, NodeId, ShardId};
 use annulus_wal::{Wal, Writer};
 use tokio::sync::Notify;
 
@@ -36,8 +36,6 @@ const LOG_TAIL_BYTES: usize = 64 << 10;
 const SNAPSHOT_RATE: u64 = 64 << 10;
 /// The interval between comparisons of replica digests. It is short, so that they overlap with faults.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
-/// The log's disk budget in segments. This is the minimum that a node allows.
-const SEGMENTS_PER_BUDGET: u64 = 4;
 /// The wall clock time at the start of a run.
 const WALL_START_MS: u64 = 1_700_000_000_000;
 
@@ -91,7 +89,10 @@ impl Process {
 
     fn options(&self, world: &World, machine: &Arc<Machine>) -> Options {
         let at = |port| SocketAddr::new(host_of(self.id), port);
-        let others = world.plan.size.initial_node_ids().filter(|other| *other != self.id);
+        // A new node joins through the older ones. A wiped node may be the oldest, so it lists all.
+        let size = world.plan.size;
+        let last = if self.boot.wipes > 0 { size.nodes } else { size.initial_nodes.max(self.id.0) };
+        let others = (1..=last).map(NodeId).filter(|other| *other != self.id);
         Options {
             node_id: self.id,
             // Each wipe switches to a new path, so the node starts with an empty data directory.
@@ -118,7 +119,7 @@ impl Process {
                 machine: Arc::clone(machine),
                 trace: world.trace.clone(),
             }),
-            log_budget: SEGMENTS_PER_BUDGET * machine.plan.segment_bytes,
+            log_budget: machine.plan.log_budget(),
             snapshot_rate: SNAPSHOT_RATE,
             memory: MemoryBudget::default_budget(),
             engine_override: machine.open_engine(),
@@ -143,6 +144,12 @@ impl Process {
 
     pub(crate) fn group(&self, id: GroupId) -> Option<Arc<Group>> {
         self.host()?.group(id)
+    }
+
+    /// The shards that this node serves for a group.
+    pub(crate) fn shards_of(&self, group: GroupId) -> Vec<ShardId> {
+        let shards = self.node().into_iter().flat_map(|node| node.shards().all());
+        shards.filter(|shard| shard.group == group).map(|shard| shard.id).collect()
     }
 
     /// Whether the process is stopping or a fault is about to kill it.

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use annulus_client::Client as Library;
 use annulus_proto::v1;
-use annulus_types::{GroupId, NodeId, token_of};
+use annulus_types::{GroupId, NodeId};
 use anyhow::Context as _;
 
-use crate::plan::Plan;
+use crate::plan::{Growth, Plan};
 use crate::routes::{Size, client_addr, client_host, host_of};
 use crate::trace::Trace;
 use crate::wire::{Described, Party, Tap};
 use crate::world::World;
-use crate::{idle, run_on_thread};
+use crate::{idle, operator, run_on_thread};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY: &str = "greeting";
@@ -63,7 +63,8 @@ impl Scenario {
     /// Fails if the cluster does not complete the scenario.
     pub fn run(self) -> anyhow::Result<String> {
         run_on_thread(1, move || async move {
-            let world = World::new(1, Trace::new(false), |_| Plan::quiet());
+            let plan = Plan { captures_traffic: true, ..Plan::quiet(Size::DEFAULT, Growth::Off) };
+            let world = World::new(1, Trace::new(false), |_| plan);
             anyhow::ensure!(world.bootstrap().await, "cluster bootstrap failed");
             let actual = match self {
                 Self::Put => put(&world).await,
@@ -91,9 +92,7 @@ async fn put(world: &World) -> anyhow::Result<String> {
     let library = Library::builder().endpoints(endpoints).env(world.env()).connect().await?;
     // The first write also opens the client's writer (session), which the trace should not show.
     library.put(KEY, "hello").await?;
-    let routes = world.routes();
-    let shard = routes.shard_of(token_of(KEY.as_bytes()));
-    let group = routes.group_of(shard).context("no group hosts the key")?.id;
+    let group = world.initial_route(KEY.as_bytes()).group;
     applied_everywhere(world, group).await?;
     let before = messages(world).len();
     library.put(KEY, "hello again").await?;
@@ -117,9 +116,8 @@ async fn applied_everywhere(world: &World, group: GroupId) -> anyhow::Result<()>
 
 async fn replica_moves(world: &Arc<World>) -> anyhow::Result<String> {
     settle(world).await?;
-    let node = NodeId(Size::DEFAULT.nodes());
-    world.machine(node).set_in_service(true);
-    world.boot(node).await;
+    let node = NodeId(Size::DEFAULT.nodes);
+    operator::join(world, node).await;
     let first = || {
         let (_, manager) = idle::manager(world)?;
         let state = manager.state().ok()?;

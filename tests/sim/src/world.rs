@@ -17,14 +17,16 @@ use annulus_harness::history::Recorder;
 use annulus_proto::v1;
 use annulus_runtime::{Blocking, Clock, Env, Network, OnEnd, Random, Tasks};
 use annulus_simulated::{SimDisk, SimWorld};
-use annulus_types::NodeId;
+use annulus_types::{NodeId, RoutingTable, ShardRoute, token_of};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
+use crate::invariants::owners::Owners;
 use crate::invariants::revisions::Revisions;
 use crate::invariants::scans::Writes;
 use crate::invariants::voters::Voters;
@@ -32,7 +34,7 @@ use crate::invariants::{Violation, alive};
 use crate::machine::{Boot, Machine};
 use crate::plan::{Plan, Span};
 use crate::process::Process;
-use crate::routes::{Routes, client_host, host_of};
+use crate::routes::{client_host, host_of};
 use crate::trace::Trace;
 use crate::wire::Tap;
 
@@ -65,6 +67,9 @@ pub(crate) struct Observations {
     /// Names of all keys written with a TTL.
     pub(crate) ttl_keys: Vec<String>,
     pub(crate) scan_writes: Writes,
+    /// The number of acknowledged writes of the backup workload.
+    pub(crate) sequence_length: u64,
+    pub(crate) owners: Owners,
     pub(crate) disruptions: Disruptions,
     pub(crate) voters: Voters,
     pub(crate) counts: Counts,
@@ -73,8 +78,8 @@ pub(crate) struct Observations {
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    /// The mapping of shards to groups. Set after bootstrap.
-    pub(crate) routes: OnceLock<Routes>,
+    /// Set after bootstrap.
+    pub(crate) initial_table: OnceLock<RoutingTable>,
     pub(crate) net: SimWorld,
     /// The recorder of network traffic, if the plan asks for one.
     pub(crate) tap: Option<Tap>,
@@ -86,6 +91,8 @@ pub(crate) struct World {
     /// The simulation's own tasks: clients, operator, faults, observer and process cleanup.
     pub(crate) tasks: Tasks,
     pub(crate) random: Random,
+    /// Notified when the manager starts a split during the fault phase.
+    pub(crate) split_started: Notify,
     pub(crate) faults_stopped: AtomicBool,
     pub(crate) operator_done: AtomicBool,
     pub(crate) is_over: AtomicBool,
@@ -109,7 +116,7 @@ impl World {
         }
         let net = SimWorld::new(Random::seeded(random.u64()));
         let world = Self {
-            routes: OnceLock::new(),
+            initial_table: OnceLock::new(),
             tap: plan.captures_traffic.then(|| Tap::new(clock.clone())),
             net,
             recorder: Recorder::new(clock.clone()),
@@ -119,6 +126,7 @@ impl World {
             machines,
             tasks: Tasks::new(),
             random,
+            split_started: Notify::new(),
             faults_stopped: AtomicBool::new(false),
             operator_done: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
@@ -272,17 +280,13 @@ impl World {
         }
     }
 
-    /// The mapping of shards to groups, or `None` before bootstrap.
-    pub(crate) fn known_routes(&self) -> Option<&Routes> {
-        self.routes.get()
-    }
-
-    /// The mapping of shards to groups.
+    /// The route of a key at bootstrap. Its shard never changes, but a split may change its group.
     ///
     /// # Panics
     /// Panics before bootstrap, which is a bug in the simulation.
-    pub(crate) fn routes(&self) -> &Routes {
-        self.routes.get().expect("the cluster is bootstrapped")
+    pub(crate) fn initial_route(&self, key: &[u8]) -> &ShardRoute {
+        let table = self.initial_table.get().expect("the cluster is bootstrapped");
+        table.shard_of(token_of(key)).expect("every token has a shard")
     }
 
     /// The nodes whose machines are in service.

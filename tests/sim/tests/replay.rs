@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use annulus_sim::{Options, Report, ScanCounts, Violation, run};
+use annulus_sim::{Counts, Options, Report, Violation, run};
 
 const SECONDS: u64 = 2;
 
@@ -52,21 +52,30 @@ fn trace_is_determined_by_the_seed() {
     assert_ne!(first.trace, other.trace);
 }
 
+/// Runs a seed and asserts that it violates no invariant.
+#[track_caller]
+fn passed(options: &Options) -> Report {
+    let report = run(options).expect("the simulation runs");
+    assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, options.replay());
+    report
+}
+
 #[test]
 fn short_runs_under_faults_violate_no_invariant() {
-    let mut scans = Vec::new();
-    for seed in [1, 2] {
-        let active = Duration::from_secs(4);
-        let options = Options { active, ..Options::new(seed) };
-        let report = run(&options).expect("the simulation runs");
-        let shown: Vec<String> = report.violations.iter().map(ToString::to_string).collect();
-        assert!(shown.is_empty(), "{shown:#?}\nreplay: {}", options.replay());
-        assert!(report.counts.answered > 0 && report.counts.faults > 0, "{report}");
-        assert!(report.counts.moves > 0, "the new node received no replica: {report}");
-        scans.push(report.counts.scans);
+    let (mut has_disrupted_scans, mut has_disrupted_split) = (false, false);
+    // Timing decides which seeds have these overlaps, so the test runs as many as it needs.
+    for seed in 1..10 {
+        let report = passed(&Options { active: Duration::from_secs(4), ..Options::new(seed) });
+        let Counts { answered, faults, moves, scans, splits, backups, .. } = report.counts;
+        assert!(answered > 0 && faults > 0 && backups.completed > 0, "{report}");
+        assert!(moves > 0, "the new node received no replica: {report}");
+        has_disrupted_scans |= scans.during_kills > 0 && scans.during_moves > 0;
+        has_disrupted_split |= splits.total > 0 && splits.aimed_faults > 0;
+        if has_disrupted_scans && has_disrupted_split {
+            return;
+        }
     }
-    let were_disrupted = |scans: &ScanCounts| scans.during_kills > 0 && scans.during_moves > 0;
-    assert!(scans.iter().any(were_disrupted), "{scans:?}");
+    panic!("disrupted scans: {has_disrupted_scans}, disrupted split: {has_disrupted_split}");
 }
 
 #[test]
@@ -82,8 +91,10 @@ fn scan_checker_detects_an_engine_that_skips_the_first_key_of_a_range() {
 
 #[test]
 fn group_of_five_voters_stays_safe_when_leadership_transfers_stall() {
-    let options = Options { active: Duration::from_secs(3), voters: 5, ..Options::new(100) };
-    let report = run(&options).expect("the simulation runs");
-    assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, options.replay());
-    assert!(report.trace.iter().any(|line| line.ends_with("has a stalled transfer")), "{report}");
+    let has_stalled_transfer = |seed| {
+        let active = Duration::from_secs(3);
+        let report = passed(&Options { active, voters: 5, ..Options::new(seed) });
+        report.trace.iter().any(|line| line.ends_with("has a stalled transfer"))
+    };
+    assert!((100..110).any(has_stalled_transfer));
 }

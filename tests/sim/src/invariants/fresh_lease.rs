@@ -13,13 +13,12 @@ const RULE: &str = "R1 the lease holder is up to date";
 pub(crate) fn check(
     node: NodeId,
     shard: ShardId,
-    held: Option<Revision>,
+    held: Revision,
     acknowledged: Revision,
 ) -> Option<Violation> {
-    if held.unwrap_or_default() >= acknowledged {
+    if held >= acknowledged {
         return None;
     }
-    let held = held.map_or_else(|| "nothing".to_owned(), |held| format!("revision {held}"));
     let detail = format!(
         "shard {shard}: lease holder {node} has applied {held}, but {acknowledged} was acknowledged"
     );
@@ -32,12 +31,8 @@ mod tests {
 
     #[test]
     fn lease_holder_that_lacks_an_acknowledged_write_is_a_violation() {
-        let checked = |held, acknowledged| {
-            check(NodeId(1), ShardId(2), held, Revision(acknowledged)).is_some()
-        };
-        assert!(
-            !checked(None, 0) && !checked(Some(Revision(4)), 4) && !checked(Some(Revision(5)), 4)
-        );
-        assert!(checked(Some(Revision(3)), 4) && checked(None, 1));
+        let checked = |held| check(NodeId(1), ShardId(2), Revision(held), Revision(4)).is_some();
+        assert!(!checked(4) && !checked(5));
+        assert!(checked(3) && checked(0));
     }
 }

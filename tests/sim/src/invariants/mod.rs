@@ -3,8 +3,8 @@
 //! The checks are pure: they take observations and return violations.
 //!
 //! - During a run, every 20 simulated milliseconds or on every reply: [`single_lease`], [`fresh_lease`], [`revisions`],
-//!   [`voters`], [`destroyed`] and [`alive`].
-//! - After every scan: [`scans`].
+//!   [`owners`], [`voters`], [`destroyed`] and [`alive`].
+//! - After every scan or backup: [`scans`] and [`backups`].
 //! - After recovery: [`quotas`], [`convergence`], [`acknowledged`] and [`linearizable`].
 //! - Both: [`at_most_once`] and [`time_to_live`].
 
@@ -13,10 +13,12 @@ use std::fmt;
 pub(crate) mod acknowledged;
 pub(crate) mod alive;
 pub(crate) mod at_most_once;
+pub(crate) mod backups;
 pub(crate) mod convergence;
 pub(crate) mod destroyed;
 pub(crate) mod fresh_lease;
 pub(crate) mod linearizable;
+pub(crate) mod owners;
 pub(crate) mod quotas;
 pub(crate) mod revisions;
 pub(crate) mod scans;

@@ -176,6 +176,10 @@ fn describe_command(command: &Command) -> String {
         Command::Transfer(transfer) => format!("transfer leadership to node {}", transfer.to),
         Command::Retire(retire) => format!("destroy replica {}", short(retire.replica)),
         Command::Cancel(cancel) => format!("cancel replica {}", short(cancel.replica)),
+        Command::Split(split) => format!("split off group {}", short(split.child)),
+        Command::Freeze(freeze) => format!("freeze replica {}", short(freeze.replica)),
+        Command::Rebuild(rebuild) => format!("rebuild as replica {}", short(rebuild.replica)),
+        Command::Discard(discard) => format!("discard replica {}", short(discard.replica)),
         Command::Change(change) => {
             let parts = [
                 ("add learner", change.add_learner),
@@ -253,6 +257,7 @@ fn describe_entry(entry: &v1::LogEntry) -> String {
             Ok(Decoded::Operations(body)) => format!("operations: {}", body.operations.len()),
             Ok(Decoded::Digest(_)) => "compute digest".to_owned(),
             Ok(Decoded::Upgrade(_)) => "state machine version upgrade".to_owned(),
+            Ok(Decoded::Split(_)) => "split".to_owned(),
             Err(error) => error.to_string(),
         },
         Some((2, [configs, ..])) if *configs > 1 => "joint membership".to_owned(),

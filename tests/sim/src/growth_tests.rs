@@ -1,0 +1,153 @@
+//! Tests of growth and recovery without random faults. The observer checks its invariants throughout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use annulus_types::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::clients::{find_cluster, key_name};
+use crate::plan::{Growth, Plan, Span};
+use crate::routes::{Size, client_addr};
+use crate::scans::Scans;
+use crate::trace::Trace;
+use crate::world::{Exit, World};
+use crate::{Counts, final_checks, idle, leftovers, operator, run_on_thread};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+fn growing(initial_nodes: u32, nodes: u32) -> Plan {
+    Plan::quiet(Size { voters: 3, initial_nodes, nodes }, Growth::FromStart)
+}
+
+/// Runs `test` on a new cluster, and asserts that no invariant was violated.
+fn simulate<Fut: Future<Output = ()>>(
+    plan: Plan,
+    test: impl FnOnce(Arc<World>) -> Fut + Send + 'static,
+) -> Counts {
+    let run = move || async move {
+        let world = World::new(1, Trace::new(false), |_| plan);
+        if Box::pin(world.bootstrap()).await {
+            Box::pin(test(Arc::clone(&world))).await;
+        }
+        world.end().await;
+        let seen = world.seen.lock();
+        assert!(seen.violations.is_empty(), "{:#?}", seen.violations);
+        seen.counts
+    };
+    run_on_thread(1, run).unwrap()
+}
+
+/// Repeats `problem` until it finds none. Panics with the last problem and the manager's decisions after a timeout.
+async fn until_solved(world: &World, problem: impl AsyncFn() -> Option<String>) {
+    let deadline = Instant::now() + TIMEOUT;
+    while let Some(problem) = Box::pin(problem()).await {
+        if Instant::now() >= deadline {
+            let mut decisions = world.trace.lines();
+            decisions.retain(|line| line.contains(" manager: "));
+            panic!("{problem}\n{}", decisions.join("\n"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn settle(world: &World) {
+    until_solved(world, async || idle::pending_splits_or_work(world).await).await;
+}
+
+async fn join_and_settle(world: &Arc<World>, nodes: &[u32]) {
+    for node in nodes {
+        operator::join(world, NodeId(*node)).await;
+    }
+    settle(world).await;
+}
+
+#[test]
+fn cluster_grows_from_one_to_six_nodes_without_a_failed_request() {
+    let think_ms = Span { min: 20, max: 120 };
+    let plan = Plan { clients: 2, keys: 20, think_ms, ..growing(1, 6) };
+    let counts = simulate(plan, |world| async move {
+        let scans = Scans::prepare(&world).await.unwrap();
+        let grow = async {
+            join_and_settle(&world, &[2, 3]).await;
+            join_and_settle(&world, &[4, 5, 6]).await;
+        };
+        Box::pin(world.run_fault_phase(scans, Box::pin(grow))).await;
+        Box::pin(final_checks::check(&world)).await;
+        for process in world.processes() {
+            assert!(!process.node().unwrap().shards().all().is_empty(), "node {}", process.id);
+        }
+    });
+    assert_eq!((counts.failed, counts.unknown, counts.scans.retried_pages), (0, 0, 0));
+    assert!(counts.splits.total >= 3, "{counts:?}");
+}
+
+#[test]
+fn large_group_splits_without_sending_a_snapshot() {
+    const VALUE_BYTES: usize = 64 << 10;
+    simulate(growing(3, 3), |world| async move {
+        settle(&world).await;
+        let library = find_cluster(&world, true).await;
+        let change = v1::GrowthChange { enabled: None, max_group_bytes: Some(1 << 20) };
+        Box::pin(library.admin().change_growth(change, false)).await.unwrap();
+        let group_of = |key: &String| world.initial_route(key.as_bytes()).group;
+        let parent = group_of(&key_name(0));
+        let keys: Vec<_> =
+            (0..).map(key_name).filter(|it| group_of(it) == parent).take(18).collect();
+        for key in &keys {
+            library.put(key.clone(), vec![b'x'; VALUE_BYTES]).await.unwrap();
+        }
+        let has_split = || world.seen.lock().counts.splits.total > 0;
+        assert!(world.wait_until(TIMEOUT, has_split).await, "the group did not split");
+        settle(&world).await;
+        leftovers::check(&world).await;
+        for key in keys {
+            assert_eq!(library.get(key).await.unwrap().value.unwrap().len(), VALUE_BYTES);
+        }
+        for process in world.processes() {
+            assert_eq!(process.host().unwrap().move_traffic().state_sent, 0);
+        }
+    });
+}
+
+#[test]
+fn survivor_of_three_nodes_recovers_its_data_and_returns_to_three_copies() {
+    simulate(growing(3, 5), |world| async move {
+        settle(&world).await;
+        let library = find_cluster(&world, true).await;
+        for key in (0..20).map(key_name) {
+            library.put(key.clone(), key).await.unwrap();
+        }
+        // All links are equally fast, so node 1 has logged every write, but may not know that it is committed.
+        for node in [2, 3].map(NodeId) {
+            world.machine(node).set_in_service(false);
+            world.end_process(node, None, Exit::PowerCut);
+        }
+        let survivor = [client_addr(NodeId(1))];
+        until_solved(&world, async || {
+            let adopted = operator::request_adoption(&world, &survivor[0], &survivor).await;
+            adopted.err().map(|status| status.message().to_owned())
+        })
+        .await;
+        let recover = async |dry_run| {
+            let request = v1::RecoverRequest { lost: vec![2, 3], dry_run, ..Default::default() };
+            Box::pin(library.admin().recover(request)).await.map_err(|error| error.to_string())
+        };
+        until_solved(&world, async || recover(false).await.err()).await;
+        until_solved(&world, async || match recover(true).await {
+            Ok(reply) => reply.running.then_some(reply.waiting),
+            Err(error) => Some(error),
+        })
+        .await;
+        for key in (0..20).map(key_name) {
+            assert_eq!(library.get(key.clone()).await.unwrap().value.unwrap(), key);
+        }
+        library.put("after", "recovery").await.unwrap();
+
+        join_and_settle(&world, &[4, 5]).await;
+        assert!(operator::is_fully_replicated(&world));
+        leftovers::check(&world).await;
+    });
+}

@@ -1,0 +1,89 @@
+//! S3, S6: a split hands a shard over completely, and only once.
+//!
+//! - One group hosts each epoch of a shard, on all nodes and across restarts.
+//! - No epoch reaches a higher revision than any that a later epoch has had. Otherwise the parent has written to a
+//!   shard that it gave away, or the child has started without some of the parent's writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_types::{Epoch, GroupId, Revision, ShardId};
+
+use super::Violation;
+
+const RULE: &str = "S6 one group writes each shard";
+
+/// The group that hosts one epoch of a shard, and the range of revisions seen on its replicas.
+struct Tenure {
+    group: GroupId,
+    lowest: Revision,
+    highest: Revision,
+}
+
+#[derive(Default)]
+pub(crate) struct Owners {
+    shards: BTreeMap<ShardId, BTreeMap<Epoch, Tenure>>,
+    groups: BTreeSet<GroupId>,
+}
+
+impl Owners {
+    /// Checks the state of a shard on one replica of `group`.
+    pub(crate) fn observed(
+        &mut self,
+        group: GroupId,
+        shard: ShardId,
+        epoch: Epoch,
+        revision: Revision,
+    ) -> Option<Violation> {
+        self.groups.insert(group);
+        let epochs = self.shards.entry(shard).or_default();
+        let own =
+            epochs.entry(epoch).or_insert(Tenure { group, lowest: revision, highest: revision });
+        if own.group != group {
+            let detail = format!(
+                "groups {} and {group} both host epoch {epoch} of shard {shard}",
+                own.group
+            );
+            return Some(Violation::new(RULE, detail));
+        }
+        (own.lowest, own.highest) = (own.lowest.min(revision), own.highest.max(revision));
+        let mut pairs = epochs.values().zip(epochs.values().skip(1));
+        let (older, newer) = pairs.find(|(older, newer)| older.highest > newer.lowest)?;
+        let detail = format!(
+            "shard {shard} reached revision {} in group {}, but was at {} in the later group {}",
+            older.highest, older.group, newer.lowest, newer.group
+        );
+        Some(Violation::new(RULE, detail))
+    }
+
+    /// Whether any replica has had the shard at a higher epoch.
+    pub(crate) fn is_superseded(&self, shard: ShardId, epoch: Epoch) -> bool {
+        let newest = self.shards.get(&shard).and_then(|epochs| epochs.keys().next_back());
+        newest.is_some_and(|newest| *newest > epoch)
+    }
+
+    /// The data groups seen so far, sorted by id.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.groups.iter().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks observations of one shard, given as group, epoch and revision.
+    fn is_violation(observations: &[(u64, u64, u64)]) -> bool {
+        let mut owners = Owners::default();
+        observations.iter().any(|&(group, epoch, revision)| {
+            owners.observed(GroupId(group), ShardId(0), Epoch(epoch), Revision(revision)).is_some()
+        })
+    }
+
+    #[test]
+    fn second_owner_or_overlapping_revisions_are_a_violation() {
+        assert!(!is_violation(&[(1, 1, 5), (2, 2, 5), (2, 2, 9), (1, 1, 3)]), "a replica may lag");
+        assert!(is_violation(&[(1, 1, 5), (2, 2, 5), (3, 2, 5)]), "two children");
+        assert!(is_violation(&[(1, 1, 5), (2, 2, 5), (1, 1, 6)]), "the parent kept writing");
+        assert!(is_violation(&[(1, 1, 5), (2, 2, 9), (2, 2, 0)]), "the child was created empty");
+    }
+}

@@ -1,0 +1,95 @@
+//! Checks that splits and moves leave nothing behind in an idle cluster.
+//!
+//! - Each node stores exactly the shards that the manager's table assigns to it, with the same groups and epochs (S9).
+//! - No child of a split is still waiting to be opened (S3).
+//! - No engine has data that belongs to none of these shards (E3).
+//! - Every log is within its budget, so no replica pins it (E1).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_engine::key::{self, Prefix};
+use annulus_node::Node;
+use annulus_proto::v1;
+use annulus_shard_manager::state::{StateExt as _, members_on};
+use annulus_types::GroupId;
+use anyhow::{Context as _, ensure};
+use tokio::time::Instant;
+
+use crate::idle;
+use crate::invariants::Violation;
+use crate::process::Process;
+use crate::world::World;
+
+/// Time allowed for sweeping data and purging logs. An idle node takes a checkpoint only every 20 s.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Waits until nothing is left over, and records a violation if that takes too long.
+pub(crate) async fn check(world: &World) {
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
+    while let Err(error) = check_nodes(world) {
+        if Instant::now() >= deadline {
+            return world.violation(Violation::new("nothing is left over", format!("{error:#}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn check_nodes(world: &World) -> anyhow::Result<()> {
+    let state = idle::manager(world).context("the manager has no leader")?.1.state()?;
+    for process in world.processes() {
+        let budget = world.machine(process.id).plan.log_budget();
+        check_node(&process, &state, budget).with_context(|| format!("node {}", process.id))?;
+    }
+    Ok(())
+}
+
+fn check_node(process: &Process, state: &v1::ManagerState, log_budget: u64) -> anyhow::Result<()> {
+    let (node, host) = process.node().zip(process.host()).context("has not started")?;
+    let pending = host.pending_children();
+    ensure!(pending.is_empty(), "has not opened the replicas {pending:?}");
+    let is_member = |group| {
+        state.group(group).is_some_and(|group| members_on(group, process.id.0).next().is_some())
+    };
+    let assigned = state.shards.iter().filter(|shard| is_member(shard.group));
+    let assigned: BTreeSet<_> = assigned.map(|it| (it.id, it.group, it.epoch)).collect();
+    let (mut stored, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
+    for shard in node.shards().all() {
+        let head = node.shards().head(&shard)?;
+        let head = head.with_context(|| format!("shard {} has no record", shard.id))?;
+        stored.insert((shard.id.0, shard.group.0, head.epoch.0));
+        prefixes.insert(head.prefix);
+    }
+    ensure!(
+        stored == assigned,
+        "has (shard, group, epoch) {stored:?}, but the table has {assigned:?}"
+    );
+    for group in state.groups.iter().filter(|group| !is_member(group.id)) {
+        let records = node.engine().rows(key::records_range(GroupId(group.id)), 1)?;
+        ensure!(records.is_empty(), "has shard records of group {}, which it has left", group.id);
+    }
+    check_data(node, &prefixes)?;
+    ensure!(
+        host.wal().oldest_segment_within(log_budget).is_none(),
+        "has {} bytes of log, above its budget of {log_budget}",
+        host.wal().stats().bytes_on_disk
+    );
+    Ok(())
+}
+
+/// Checks that there are no data rows between the key prefixes of the node's shards.
+fn check_data(node: &Node, prefixes: &BTreeSet<Prefix>) -> anyhow::Result<()> {
+    let mut from = key::data_range(Prefix(0)).start;
+    for prefix in prefixes.iter().chain(&[Prefix(u64::MAX)]) {
+        let own = key::data_range(*prefix);
+        let gap = from..own.start;
+        if !gap.is_empty()
+            && let Some((row, _)) = node.engine().rows(gap, 1)?.first()
+        {
+            anyhow::bail!("has the row {}, which belongs to no shard", row.escape_ascii());
+        }
+        from = own.end;
+    }
+    Ok(())
+}
