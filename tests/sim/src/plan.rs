@@ -386,7 +386,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
         }
         15 => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
         _ => {
-            let group_percent = usize::try_from(random.below(60)).unwrap_or(0);
+            let group_percent = usize::try_from(random.below(100)).unwrap_or(0);
             Fault::StalledTransfer { group_percent, to: node, for_ms }
         }
     }
