@@ -1,0 +1,247 @@
+//! `what-if`: asks the manager to predict the effect of adding or losing nodes, and prints the reply.
+
+use annulus_client::Error;
+use annulus_proto::v1;
+use clap::value_parser;
+use serde::Serialize;
+
+use crate::commands::Context;
+use crate::names::GroupNames;
+use crate::output::{Answer, Table, commas, numbers, pairs, words};
+use crate::units::human_bytes;
+
+pub const HELP: &str = "\
+The manager runs its split policy and its planner on a copy of the cluster's state. Nothing is changed.
+The options can be combined. Balance is the highest load of a node, counted in shards, divided by that node's
+share by weight: 1.00 is perfect. A prediction for hundreds of nodes may need a longer --timeout.
+
+Examples:
+  kvctl what-if --add-nodes 3
+  kvctl what-if --lose-node 2,3
+  kvctl what-if --lose-zone eu-1a -o json";
+
+/// The text output names at most this many unavailable groups.
+const MAX_NAMED_GROUPS: usize = 12;
+
+#[derive(Debug, clap::Args)]
+#[group(id = "change", required = true, multiple = true)]
+pub struct Args {
+    /// Add 1 to 250 nodes of the default weight, each to the zone with the least weight
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=250))]
+    add_nodes: Option<u32>,
+    /// Lose these nodes for good; separate ids with commas
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    lose_node: Vec<u32>,
+    /// Lose all nodes of these zones for good; separate names with commas
+    #[arg(long, value_name = "ZONE", value_delimiter = ',')]
+    lose_zone: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct WhatIfView {
+    added_nodes: Vec<u32>,
+    lost_nodes: Vec<u32>,
+    availability: AvailabilityView,
+    before: BalanceView,
+    after: BalanceView,
+    splits: u32,
+    moves: u32,
+    replicas_copied: u32,
+    bytes_to_move: u64,
+    bytes_stored: u64,
+    notes: Vec<String>,
+}
+
+/// Availability right after the change, before any repair.
+#[derive(Debug, Serialize)]
+struct AvailabilityView {
+    groups: u32,
+    shards: u32,
+    unavailable_groups: Vec<u64>,
+    unavailable_shards: u32,
+    lost_shards: u32,
+    manager_available: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct BalanceView {
+    nodes: u32,
+    groups: u32,
+    copies: f64,
+    leaders: f64,
+}
+
+impl From<v1::WhatIfReply> for WhatIfView {
+    fn from(reply: v1::WhatIfReply) -> Self {
+        let balance = |balance: Option<v1::WhatIfBalance>| {
+            let v1::WhatIfBalance { nodes, groups, copies, leaders } = balance.unwrap_or_default();
+            BalanceView { nodes, groups, copies, leaders }
+        };
+        let availability = reply.availability.unwrap_or_default();
+        Self {
+            added_nodes: reply.added_nodes,
+            lost_nodes: reply.lost_nodes,
+            availability: AvailabilityView {
+                groups: availability.groups,
+                shards: availability.shards,
+                unavailable_groups: availability.unavailable_groups,
+                unavailable_shards: availability.unavailable_shards,
+                lost_shards: availability.lost_shards,
+                manager_available: availability.manager_available,
+            },
+            before: balance(reply.before),
+            after: balance(reply.after),
+            splits: reply.splits,
+            moves: reply.moves,
+            replicas_copied: reply.replicas_copied,
+            bytes_to_move: reply.bytes_to_move,
+            bytes_stored: reply.bytes_stored,
+            notes: reply.notes,
+        }
+    }
+}
+
+pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
+    let client = context.connect().await?;
+    let names = GroupNames::of(&*client.routes().await?);
+    let request = v1::WhatIfRequest {
+        add_nodes: args.add_nodes.unwrap_or(0),
+        lose_nodes: args.lose_node.clone(),
+        lose_zones: args.lose_zone.clone(),
+        ..Default::default()
+    };
+    let view = WhatIfView::from(client.admin().what_if(request).await?);
+    Ok(Answer::one(context.format, &view, |view| text(view, &names)))
+}
+
+fn text(view: &WhatIfView, names: &GroupNames) -> String {
+    let mut lines = Vec::new();
+    if !view.added_nodes.is_empty() {
+        lines.push(("added nodes", view.added_nodes.len().to_string()));
+    }
+    if !view.lost_nodes.is_empty() {
+        lines.push(("lost nodes", commas(&view.lost_nodes)));
+    }
+    let AvailabilityView { shards, unavailable_shards, lost_shards, .. } = view.availability;
+    let available = shards.saturating_sub(unavailable_shards);
+    lines.push(("available shards", format!("{available} of {shards}")));
+    let groups = &view.availability.unavailable_groups;
+    if !groups.is_empty() {
+        let named = groups.iter().take(MAX_NAMED_GROUPS).map(|id| names.name(*id));
+        let more = (groups.len() > MAX_NAMED_GROUPS)
+            .then(|| format!("and {} more", groups.len() - MAX_NAMED_GROUPS));
+        lines.push(("groups without a majority", commas(named.chain(more))));
+        lines.push(("shards without a copy", lost_shards.to_string()));
+    }
+    let manager = if view.availability.manager_available { "available" } else { "no majority" };
+    let (moved, stored) = (human_bytes(view.bytes_to_move), human_bytes(view.bytes_stored));
+    lines.extend([
+        ("manager", manager.to_owned()),
+        ("splits", view.splits.to_string()),
+        ("moves", view.moves.to_string()),
+        ("replicas to copy", view.replicas_copied.to_string()),
+        ("bytes to move", format!("{moved} of {stored} stored")),
+    ]);
+
+    let mut table = Table::new([
+        words("balance"),
+        numbers("nodes"),
+        numbers("groups"),
+        numbers("copies"),
+        numbers("leaders"),
+    ]);
+    for (name, balance) in [("before", &view.before), ("after", &view.after)] {
+        table.row([
+            name.to_owned(),
+            balance.nodes.to_string(),
+            balance.groups.to_string(),
+            format!("{:.2}", balance.copies),
+            format!("{:.2}", balance.leaders),
+        ]);
+    }
+    let notes: String =
+        view.notes.iter().map(|note| format!("note: {}\n", names.shorten(note))).collect();
+    let gap = if notes.is_empty() { "" } else { "\n" };
+    format!("{}\n{table}{gap}{notes}", pairs(&lines))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use serde_json::{json, to_value};
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn at_least_one_valid_change_is_required() {
+        let parse = |line: &str| Line::try_parse_from(line.split(' '));
+        let args = parse("what-if --add-nodes 2 --lose-node 1,3 --lose-zone a").unwrap().args;
+        assert_eq!((args.add_nodes, args.lose_node), (Some(2), vec![1, 3]));
+        for line in ["what-if", "what-if --add-nodes 0", "what-if --add-nodes 251"] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn output_is_stable() {
+        let view = WhatIfView::from(v1::WhatIfReply {
+            added_nodes: vec![6],
+            lost_nodes: vec![4, 5],
+            availability: Some(v1::WhatIfAvailability {
+                groups: 5,
+                shards: 128,
+                unavailable_groups: vec![17],
+                unavailable_shards: 26,
+                lost_shards: 0,
+                manager_available: true,
+            }),
+            before: Some(v1::WhatIfBalance { nodes: 5, groups: 5, copies: 1.0, leaders: 1.0 }),
+            after: Some(v1::WhatIfBalance { nodes: 4, groups: 5, copies: 1.25, leaders: 1.5 }),
+            splits: 0,
+            moves: 6,
+            replicas_copied: 4,
+            bytes_to_move: 4 << 20,
+            bytes_stored: 15 << 20,
+            notes: vec!["moves are paused".to_owned()],
+        });
+        let expected = "\
+added nodes                1
+lost nodes                 4, 5
+available shards           102 of 128
+groups without a majority  17
+shards without a copy      0
+manager                    available
+splits                     0
+moves                      6
+replicas to copy           4
+bytes to move              4.0 MiB of 15.0 MiB stored
+
+balance  nodes  groups  copies  leaders
+before       5       5    1.00     1.00
+after        4       5    1.25     1.50
+
+note: moves are paused
+";
+        assert_eq!(text(&view, &GroupNames::default()), expected);
+        assert_eq!(
+            to_value(&view).unwrap(),
+            json!({
+                "added_nodes": [6], "lost_nodes": [4, 5],
+                "availability": {
+                    "groups": 5, "shards": 128, "unavailable_groups": [17], "unavailable_shards": 26,
+                    "lost_shards": 0, "manager_available": true,
+                },
+                "before": {"nodes": 5, "groups": 5, "copies": 1.0, "leaders": 1.0},
+                "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5},
+                "splits": 0, "moves": 6, "replicas_copied": 4,
+                "bytes_to_move": 4 << 20, "bytes_stored": 15 << 20, "notes": ["moves are paused"],
+            })
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! Runs the split policy and the planner on a hypothetical state, and measures the balance of a state. Pure.
+//!
+//! The order is the manager's own: repairs and drains, then splits, then the rebalance. It matters for the bytes. A
+//! cluster that grows from one node first copies its only group twice, and then spreads the parts of that group.
+//!
+//! Every split and move succeeds at once, and no setting delays it. New replicas get the id 0, so the resulting state
+//! serves only as input for further predictions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_proto::v1;
+use annulus_types::NodeId;
+
+use crate::growth;
+use crate::planner::{self, Member, NodeState, PlanNode, Priority, Rules, StepKind};
+use crate::planning::{WeightSource, groups_of, is_dead, nodes_of};
+use crate::state::{StateExt, order_members};
+
+/// The splits and moves that bring a state to rest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Work {
+    pub splits: u32,
+    /// The number of moves, including those that copy nothing.
+    pub moves: u32,
+    pub replicas_copied: u32,
+    /// The live bytes of the copied replicas.
+    pub bytes: u64,
+    /// The goals that the last plan does not reach.
+    pub unmet: Vec<String>,
+}
+
+/// Applies to `state` the splits and moves that the manager would make. `corrupt` holds the corrupt replicas.
+pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Work {
+    let mut work = Work::default();
+    if growth::is_enabled(state) && !growth::needed(state, WeightSource::Applied).is_empty() {
+        apply_plan(state, corrupt, now_ms, Priority::Drain, &mut work);
+        // A split needs every voter of its group, so a member that could not be replaced prevents it.
+        let is_gone = |member: &v1::MemberRoute| {
+            state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
+        };
+        if !state.groups.iter().flat_map(|group| &group.members).any(is_gone) {
+            let (split, count) = growth::with_splits(state, WeightSource::Applied);
+            *state = split;
+            work.splits = count as u32;
+        }
+    }
+    apply_plan(state, corrupt, now_ms, Priority::Rebalance, &mut work);
+    work
+}
+
+/// Plans, and applies the steps that are at least as urgent as `until`.
+fn apply_plan(
+    state: &mut v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    now_ms: u64,
+    until: Priority,
+    work: &mut Work,
+) {
+    let nodes = nodes_of(state, now_ms, WeightSource::Applied);
+    let before = groups_of(state, corrupt);
+    let rules = Rules { replication: state.replication, lanes: state.lanes };
+    let mut plan = planner::plan(&nodes, &before, &rules);
+    plan.steps.retain(|step| step.priority <= until);
+    for step in &plan.steps {
+        work.moves += 1;
+        work.replicas_copied +=
+            u32::from(matches!(step.kind, StepKind::Replace { to: Some(_), .. }));
+        work.bytes = work.bytes.saturating_add(step.bytes);
+    }
+    for ((record, before), after) in state.groups.iter_mut().zip(&before).zip(plan.apply(&before)) {
+        let route = |member: &Member| {
+            let node = member.node.0;
+            // A member that stays keeps its id, by which it may be known as corrupt.
+            let old = record.members.iter().find(|old| old.node == node && !old.learner);
+            let kept = old.filter(|_| before.members.contains(member));
+            kept.copied().unwrap_or(v1::MemberRoute { node, replica: 0, learner: false })
+        };
+        record.members = after.members.iter().map(route).collect();
+        (record.home, record.lane) = (after.home.0, after.lane);
+        order_members(&mut record.members, record.home);
+    }
+    work.unmet = plan.unmet;
+}
+
+/// The balance of shard copies and preferred leaders among the storage nodes that are neither dead nor draining.
+#[must_use]
+pub fn balance(state: &v1::ManagerState, now_ms: u64) -> v1::WhatIfBalance {
+    let mut nodes = nodes_of(state, now_ms, WeightSource::Applied);
+    nodes.retain(|node| node.state == NodeState::Up);
+    let mut copies: BTreeMap<NodeId, f64> = BTreeMap::new();
+    let mut leaders: BTreeMap<NodeId, f64> = BTreeMap::new();
+    for group in groups_of(state, &BTreeSet::new()) {
+        *leaders.entry(group.home).or_default() += f64::from(group.shards);
+        for member in &group.members {
+            *copies.entry(member.node).or_default() += f64::from(group.shards);
+        }
+    }
+    let weight = |node: &PlanNode| f64::from(node.weight.max(1));
+    let total_weight: f64 = nodes.iter().map(weight).sum();
+    let ratio = |loads: &BTreeMap<NodeId, f64>| {
+        let load = |node: &PlanNode| loads.get(&node.id).copied().unwrap_or(0.0);
+        let total_load = nodes.iter().map(load).sum::<f64>().max(1.0);
+        let ratios =
+            nodes.iter().map(|node| load(node) * total_weight / (weight(node) * total_load));
+        ratios.fold(0.0, f64::max)
+    };
+    v1::WhatIfBalance {
+        nodes: nodes.len() as u32,
+        groups: state.groups.len() as u32,
+        copies: ratio(&copies),
+        leaders: ratio(&leaders),
+    }
+}
