@@ -177,7 +177,9 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::ShardHalted { .. } => "check the log of the node that responded",
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
-        ErrorKind::BadRequest { field, .. } if field == "upgrade" => "check `kvctl upgrade status`",
+        ErrorKind::BadRequest { field, .. } if field == "upgrade" || field == "growth" => {
+            "check `kvctl upgrade status`"
+        }
         ErrorKind::BadRequest { field, .. } if field == "force" => "add --force to go ahead",
         ErrorKind::BadRequest { .. } => "fix the command (see --help)",
         ErrorKind::WrongCluster { .. } => "use endpoints from a single cluster",

@@ -52,7 +52,7 @@ enum Verdict {
     Working,
     Balanced,
     /// Work remains that does not start by itself, for this reason.
-    Stuck(&'static str),
+    Stuck(String),
 }
 
 impl Sample {
@@ -74,22 +74,21 @@ impl Sample {
 
     fn verdict(&self) -> Verdict {
         let v1::ClusterSettings { paused, rebalance_manual, .. } = self.settings;
-        let holds_splits = (paused || rebalance_manual) && self.planned_splits() > 0;
         let is_running = |step: &MoveView| !step.has_finished() && step.state != "planned";
-        match &self.plan {
-            Some(plan) if plan.steps.is_empty() && !holds_splits => Verdict::Balanced,
+        let splits = self.planned_splits();
+        let apply = "run `kvctl rebalance plan` and `kvctl rebalance apply`";
+        Verdict::Stuck(match &self.plan {
+            Some(plan) if plan.steps.is_empty() && splits == 0 => return Verdict::Balanced,
             _ if paused && !self.listed.iter().any(is_running) => {
-                Verdict::Stuck("moves are paused; run `kvctl rebalance resume`")
+                "moves are paused; run `kvctl rebalance resume`".to_owned()
             }
-            None => Verdict::Working,
-            Some(_) if rebalance_manual => Verdict::Stuck(
-                "rebalance is set to manual; run `kvctl rebalance plan` and `kvctl rebalance apply`",
+            None => return Verdict::Working,
+            Some(_) if rebalance_manual => format!("rebalance is set to manual; {apply}"),
+            Some(_) if splits > 0 => growth::blocked_note(splits, &self.growth.blocked),
+            Some(_) => format!(
+                "the remaining moves wait, for example after a weight or zone change; {apply}"
             ),
-            Some(_) => Verdict::Stuck(
-                "the remaining moves have not started, for example because a weight or zone was changed; run \
-                 `kvctl rebalance plan` and `kvctl rebalance apply`",
-            ),
-        }
+        })
     }
 
     /// The limits of the balance that was reached.
@@ -122,7 +121,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                     Verdict::Working => stuck_since = None,
                     Verdict::Stuck(why) => {
                         if stuck_since.get_or_insert(answered).elapsed() >= START_GRACE {
-                            break (false, vec![why.to_owned()]);
+                            break (false, vec![why]);
                         }
                     }
                 }
@@ -197,11 +196,13 @@ mod tests {
     #[test]
     fn work_that_needs_an_operator_ends_the_wait() {
         assert!(is_stuck(&idle(1), "weight or zone"));
-        let mut manual = idle(0);
-        manual.settings.rebalance_manual = true;
-        manual.growth.enabled = true;
-        manual.growth.planned = vec![v1::Split::default()];
-        assert!(is_stuck(&manual, "manual"));
+        let mut sample = idle(0);
+        sample.growth.enabled = true;
+        sample.growth.planned = vec![v1::Split::default()];
+        sample.growth.blocked = "node 2 is down".to_owned();
+        assert!(is_stuck(&sample, "node 2 is down"));
+        sample.settings.rebalance_manual = true;
+        assert!(is_stuck(&sample, "manual"));
     }
 
     #[test]
