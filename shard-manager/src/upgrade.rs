@@ -1,10 +1,11 @@
 //! Decides when the cluster gets a newer state machine version (W8).
 //!
 //! The cluster's version is that of the manager's group. The other groups follow through heartbeat replies, and nodes
-//! that do not support it are rejected. It rises in three cases:
+//! that do not support it are rejected. It rises in four cases:
 //!
 //! - A new cluster takes the version in its bootstrap plan, before it has a state (see [`crate::driver`]).
 //! - An operator finishes an upgrade. Every admitted node must have just reported support for the version.
+//! - An operator starts a recovery. The same applies, except to the nodes that it declares lost.
 //! - A manager created by adoption starts at version 1, and catches up with the data groups. That upgrade has already
 //!   been decided, so nodes that are down do not delay it.
 
@@ -39,6 +40,13 @@ impl Manager {
         // The upgrade is committed, even if this node has lost its leadership since.
         let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
         self.observed_upgrade(term).map_err(applied)
+    }
+
+    /// Checks that all nodes support the newest version, except for those of `lost` that are silent.
+    pub(crate) fn check_upgrade_without(&self, term: u64, lost: &[u32]) -> Result<(), Error> {
+        let mut status = self.observed_upgrade(term)?;
+        status.nodes.retain(|it| it.supported_version.is_some() || !lost.contains(&it.node));
+        status.check_nodes()
     }
 
     /// Upgrades the manager's group to the configured version or to that of the data groups, if either is higher.

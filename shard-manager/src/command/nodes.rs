@@ -12,7 +12,7 @@ use annulus_proto::v1::node_change::Change as Wanted;
 use annulus_ring::placement::MAX_WEIGHT;
 
 use super::{Change, Rejection, Subject};
-use crate::state::{StateExt, id_of, is_up, members_on, new_node};
+use crate::state::{StateExt, id_of, is_up, may_rejoin, members_on, new_node};
 
 const MAX_ZONE_BYTES: usize = 64;
 
@@ -49,6 +49,12 @@ pub fn admission(
             Err(reason) => refused(false, reason),
         };
     };
+    if may_rejoin(state, known) {
+        if !known.former.contains(&incarnation) {
+            return Admission::Enter;
+        }
+        return refused(true, format!("a recovery declared this data directory of node {id} lost"));
+    }
     if known.state() == v1::NodeState::Removed {
         return refused(true, format!("node {id} was removed, and its id cannot be reused"));
     }
@@ -124,10 +130,19 @@ pub(super) fn admit(change: &mut Change, admit: &v1::AdmitNode) -> Result<(), Re
     let Some(known) = change.state.node(id).cloned() else {
         change.state.nodes.push(new_node(reported.clone(), admit.incarnation));
         change.state.nodes.sort_by_key(id_of);
+        if let Some(growth) = &mut change.state.growth {
+            // The operator approved a plan without this node.
+            growth.approved = false;
+        }
         // Replicated text: never change it (see `Change::decide`).
         change.decide(Subject::node(id), format!("node {id} joins at {addr}"), "it is new");
         return Ok(());
     };
+    // The id of the lost data directory may have been unknown, but only that directory can hold replicas.
+    if may_rejoin(&change.state, &known) && !admit.held.is_empty() {
+        let reason = format!("node {id} was declared lost and needs an empty data directory");
+        return Err(Rejection::Stale(reason));
+    }
     let mut next = known.clone();
     next.info = Some(updated(&known, reported));
     next.set_state(v1::NodeState::Up);

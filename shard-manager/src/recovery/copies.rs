@@ -1,0 +1,85 @@
+//! Chooses the frozen replica from which each shard is rebuilt. Pure.
+//!
+//! Of a group's replicas, only the one with the highest last log id counts: by Raft's election rule, it has every
+//! committed entry that any of them has. Among groups, a shard's highest surviving epoch wins. That may be the epoch of
+//! a parent that missed the split.
+
+use std::collections::BTreeMap;
+
+use annulus_proto::v1;
+
+use super::survey::Survey;
+use crate::state::{StateExt, id_of};
+
+/// Rebuilt shards get the next multiple of this as their epoch, which exceeds any epoch that only lost nodes knew.
+const EPOCH_GAP: u64 = 1 << 20;
+
+/// A frozen replica.
+pub(super) struct FrozenCopy<'a> {
+    pub group: u64,
+    pub replica: u64,
+    pub node: u32,
+    pub state: &'a v1::FrozenReplica,
+}
+
+impl FrozenCopy<'_> {
+    fn epoch_of(&self, shard: u64) -> Option<u64> {
+        self.state.shards.iter().find(|it| it.shard == shard).map(|it| it.epoch)
+    }
+
+    fn last_log_id(&self) -> (u64, u64, u64) {
+        (self.state.term, self.state.leader, self.state.index)
+    }
+}
+
+/// Plans one new group per chosen replica, and one per abandoned group for its shards without a copy.
+pub(super) fn choose(
+    survey: Survey<'_>,
+    recovery: &v1::Recovery,
+    copies: &[FrozenCopy<'_>],
+) -> Vec<v1::PendingRebuild> {
+    let owners = survey.owners(copies.iter().map(|it| (it.group, it.state.shards.as_slice())));
+    let void = recovery.rebuilds.iter().flat_map(|it| &it.command).flat_map(|it| &it.shards);
+    let epochs = owners.values().map(|it| it.epoch).chain(void.map(|it| it.epoch));
+    let epoch = (epochs.max().unwrap_or(0) / EPOCH_GAP + 1) * EPOCH_GAP;
+
+    let mut newest: BTreeMap<u64, &FrozenCopy<'_>> = BTreeMap::new();
+    for copy in copies.iter().filter(|it| !it.state.shards.is_empty()) {
+        let known = newest.entry(copy.group).or_insert(copy);
+        if copy.last_log_id() > known.last_log_id() {
+            *known = copy;
+        }
+    }
+    // Keyed by the source group, or else by the abandoned owner, and by whether there is a source.
+    let mut shards: BTreeMap<(u64, bool), Vec<v1::RebuiltShard>> = BTreeMap::new();
+    for (&shard, owner) in owners.iter().filter(|(_, it)| recovery.abandoned.contains(&it.group)) {
+        let rank = |copy: &FrozenCopy<'_>| {
+            // If an older replica has given the shard away and the newest has not, that split was never committed.
+            let mut others = copies.iter().filter(|it| it.group == copy.group);
+            let overrules_split =
+                others.any(|it| !it.state.shards.is_empty() && it.epoch_of(shard).is_none());
+            Some((overrules_split, copy.epoch_of(shard)?, copy.group))
+        };
+        let source = newest.values().filter_map(|copy| rank(copy)).max();
+        let key = source.map_or((owner.group, false), |(.., group)| (group, true));
+        shards.entry(key).or_default().push(v1::RebuiltShard { shard, epoch, slice: owner.slice });
+    }
+
+    let stores_data = |node: &&v1::NodeRecord| node.info.as_ref().is_some_and(|it| it.storage);
+    let storage: Vec<u32> = survey.up_nodes().filter(stores_data).map(id_of).collect();
+    let mut storage = storage.into_iter().cycle();
+    let rebuild = |((group, has_source), shards)| {
+        let source = newest.get(&group).filter(|_| has_source);
+        let node = source.map(|it| it.node).or_else(|| storage.next()).unwrap_or(0);
+        let command = v1::RebuildGroup {
+            replica: 0,
+            source_group: source.map_or(0, |it| it.group),
+            source_replica: source.map_or(0, |it| it.replica),
+            shards,
+            shards_total: survey.state.shards_total,
+        };
+        let incarnation = survey.state.node(node).map_or(0, |it| it.incarnation);
+        v1::PendingRebuild { group: 0, node, incarnation, command: Some(command) }
+    };
+    shards.into_iter().map(rebuild).collect()
+}
