@@ -1,0 +1,131 @@
+//! `kvctl recover` on real processes, after two of three data directories are lost (H8, N1).
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use annulus_client::Client;
+use annulus_harness::cluster::{Cluster, READY};
+use annulus_harness::process::wait_until;
+use annulus_runtime::{Disk as _, RealDisk};
+use serde_json::{Value, json};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
+const KEYS: u32 = 100;
+const SAVED: &str = "saved";
+
+/// Runs a command of `annulus` against node 1.
+fn annulus(cluster: &Cluster, line: &str) -> Output {
+    let endpoint = cluster.endpoint(1);
+    Command::new(PROGRAM).args(line.split(' ')).args(["--endpoints", &endpoint]).output().unwrap()
+}
+
+/// Runs `kvctl recover`, and returns its exit code and its JSON result or error.
+fn recover(cluster: &Cluster, flags: &str) -> (i32, Value) {
+    let output = annulus(cluster, &format!("kvctl recover -o json {flags}"));
+    let text = if output.status.success() { &output.stdout } else { &output.stderr };
+    (output.status.code().unwrap(), serde_json::from_slice(text).unwrap())
+}
+
+/// Starts three nodes, writes keys that node 1 also has, and takes away the other two data directories.
+async fn lose_two_of_three(name: &str) -> Cluster {
+    let mut cluster = Cluster::start(Path::new(PROGRAM), 3, name).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    // Without node 3, every acknowledged write is in the log of node 1.
+    cluster.stop(3).await.unwrap();
+    for n in 0..KEYS {
+        client.put(format!("key-{n}"), format!("value-{n}")).deadline(READY).await.unwrap();
+    }
+    cluster.kill(2).unwrap();
+    cluster.stash_data_dir(2, SAVED).unwrap();
+    cluster.stash_data_dir(3, SAVED).unwrap();
+    cluster
+}
+
+fn adopt(cluster: &Cluster) {
+    let output = annulus(cluster, "init --adopt --force --yes");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+async fn assert_serves_all_keys(client: &Client) {
+    for n in 0..KEYS {
+        let found = client.get(format!("key-{n}")).deadline(READY).await.unwrap();
+        assert_eq!(found.value.as_deref(), Some(format!("value-{n}").as_bytes()), "key-{n}");
+    }
+    for n in 0..10 {
+        client.put(format!("new-{n}"), "v").deadline(READY).await.unwrap();
+    }
+}
+
+/// Waits until every group, including the manager's, has three voters, and no old replica is left.
+async fn wait_for_three_copies(client: &Client) {
+    let is_repaired = || async {
+        let Ok(status) = client.status(false).await else { return false };
+        let (Some(table), Some(overview)) = (&status.table, &status.overview) else { return false };
+        let mut members =
+            table.groups.iter().map(|group| &group.members).chain([&overview.manager]);
+        let replicas: usize = status.nodes.iter().map(|node| node.replicas.len()).sum();
+        members.all(|members| members.iter().filter(|it| !it.learner).count() == 3)
+            && replicas == 3 * (table.groups.len() + 1)
+    };
+    wait_until("every group has three voters", MOVES_TIMEOUT, is_repaired).await.unwrap();
+}
+
+#[tokio::test]
+async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_join() {
+    let mut cluster = lose_two_of_three("recover").await;
+    let (code, error) = recover(&cluster, "--lost 2,3 --yes --timeout 3s");
+    assert!(code == 3 && error.to_string().contains("annulus init --adopt --force"), "{error}");
+    adopt(&cluster);
+
+    let (code, error) = recover(&cluster, "--lost 1,2 --yes --timeout 20s");
+    assert!(code == 2 && error.to_string().contains("node 1 is alive"), "{error}");
+    let (code, error) = recover(&cluster, "--lost 2,3 --timeout 20s");
+    assert_eq!((code, &error["field"]), (2, &json!("yes")));
+    let (code, preview) = recover(&cluster, "--lost 2,3 --dry-run --timeout 20s");
+    assert_eq!((code, &preview["groups"][0]["survivors"]), (0, &json!([1])), "{preview}");
+    assert!(preview["groups"][0]["last_write_ms"].is_u64(), "{preview}");
+    let (code, done) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
+    assert_eq!((code, &done["recovered"]), (0, &json!(true)), "{done}");
+    let client = cluster.client().await.unwrap();
+    assert_serves_all_keys(&client).await;
+    let (code, again) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
+    assert_eq!((code, &again["groups"]), (0, &json!([])), "{again}");
+
+    // Both the rebuilt groups and the rejection must survive a restart.
+    cluster.kill(1).unwrap();
+    cluster.start_node(1).unwrap();
+    cluster.restore_data_dir(2, SAVED).unwrap();
+    cluster.start_node(2).unwrap();
+    let marker = cluster.data_dir(2).join("dead");
+    let is_dead = || std::future::ready(RealDisk.exists(&marker).unwrap());
+    wait_until("the lost directory is marked dead", READY, is_dead).await.unwrap();
+
+    // One node is new, and the other has the id of a lost one.
+    cluster.add_node().unwrap();
+    cluster.start_node(3).unwrap();
+    wait_for_three_copies(&client).await;
+    assert_serves_all_keys(&client).await;
+}
+
+#[tokio::test]
+async fn nodes_that_restarted_empty_before_the_recovery_get_their_copies_back() {
+    let mut cluster = lose_two_of_three("recover-restarted").await;
+    cluster.start_node(2).unwrap();
+    cluster.start_node(3).unwrap();
+    adopt(&cluster);
+    let client = cluster.client().await.unwrap();
+    let have_rejoined = || async {
+        let overview = client.admin().overview().await;
+        overview.is_ok_and(|it| it.nodes.iter().all(|node| node.silent_ms.is_some()))
+    };
+    wait_until("the empty nodes are admitted", READY, have_rejoined).await.unwrap();
+
+    let (code, done) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
+    assert_eq!((code, &done["recovered"]), (0, &json!(true)), "{done}");
+    wait_for_three_copies(&client).await;
+    assert_serves_all_keys(&client).await;
+}

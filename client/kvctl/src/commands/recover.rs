@@ -1,0 +1,311 @@
+//! `recover`: rebuilds the groups that have lost their majority for good.
+//!
+//! The command shows the manager's dry run, asks for confirmation, starts the recovery, and repeats the dry run to
+//! follow it. The manager does the work, so an interrupted command can simply be run again.
+
+use std::io::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_proto::v1;
+use serde::Serialize;
+
+use crate::args::Consent;
+use crate::commands::{Context, consent};
+use crate::errors::{exit, exit_code, nothing_applied};
+use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
+
+pub const HELP: &str = "\
+Use this only if the data directories of the listed nodes are gone for good. Each group that has no majority
+without them is rebuilt from its newest surviving replica. Writes that no survivor has are lost, even if they were
+acknowledged. The lost data directories are rejected from then on; the nodes may rejoin with empty ones.
+
+If the manager has lost its majority too, first run `annulus init --adopt --force` on a surviving node.
+The command waits until the groups serve again; --timeout applies to each request. It is safe to repeat.
+
+Examples:
+  kvctl recover --lost 2,3 --dry-run
+  kvctl recover --lost 2,3";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The last millisecond of the year 9999. Later times cannot be formatted.
+const MAX_TIME_MS: u64 = 253_402_300_799_999;
+
+#[derive(Debug, clap::Args)]
+#[group(id = "recover")]
+pub struct Args {
+    /// The nodes whose data is gone. Each must be down, or have rejoined with an empty data directory
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', required = true)]
+    lost: Vec<u32>,
+    /// Recreate shards of which no copy survives. All their keys are lost
+    #[arg(long)]
+    allow_empty: bool,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+#[derive(Debug, Serialize)]
+struct RecoverView {
+    lost: Vec<u32>,
+    /// The groups without a majority, as they were before the recovery.
+    groups: Vec<GroupView>,
+    /// Whether the recovery also upgrades the state machine version.
+    upgrades: bool,
+    needs_allow_empty: bool,
+    /// Whether this command completed a recovery.
+    recovered: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct GroupView {
+    group: u64,
+    name: String,
+    slices: Vec<u32>,
+    /// The slices of which no copy survives.
+    empty_slices: Vec<u32>,
+    survivors: Vec<u32>,
+    last_write_ms: Option<u64>,
+}
+
+impl RecoverView {
+    fn new(args: &Args, reply: v1::RecoverReply) -> Self {
+        let group = |it: v1::LostGroup| GroupView {
+            group: it.group,
+            name: match it.home {
+                0 => it.group.to_string(),
+                home => format!("{home}/{}", it.lane),
+            },
+            slices: it.slices,
+            empty_slices: it.empty_slices,
+            survivors: it.survivors,
+            last_write_ms: Some(it.last_write_ms).filter(|ms| *ms != 0),
+        };
+        Self {
+            lost: args.lost.clone(),
+            groups: reply.groups.into_iter().map(group).collect(),
+            upgrades: reply.upgrades,
+            needs_allow_empty: reply.needs_allow_empty,
+            recovered: false,
+            dry_run: args.consent.dry_run,
+        }
+    }
+
+    fn shards(&self) -> usize {
+        self.groups.iter().map(|it| it.slices.len()).sum()
+    }
+}
+
+/// Tells the operator what to do about groups without a majority. `lost` holds the nodes whose replicas are
+/// unavailable, and `endpoint` is the client address of a node that responds.
+#[must_use]
+pub fn advice(lost: &[u32], has_manager: bool, endpoint: &str) -> String {
+    let mut lines = vec![
+        format!("Groups have lost their majority, because {} unavailable.", subject(lost)),
+        "Their shards accept no writes until those replicas return. If the data is intact, restart the nodes."
+            .to_owned(),
+        "If it is gone for good, rebuild the groups from the survivors, which may lose recent writes:"
+            .to_owned(),
+    ];
+    if !has_manager {
+        lines.push(format!("  {}", adopt_command(endpoint)));
+    }
+    lines.push(format!("  kvctl recover --lost {} --endpoints {endpoint}", ids(lost)));
+    lines.join("\n")
+}
+
+fn subject(nodes: &[u32]) -> String {
+    match nodes {
+        [node] => format!("the replicas on node {node} are"),
+        _ => format!("the replicas on nodes {} are", ids(nodes)),
+    }
+}
+
+/// Formats node ids as the value of `--lost`.
+fn ids(nodes: &[u32]) -> String {
+    nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn adopt_command(endpoint: &str) -> String {
+    format!("annulus init --adopt --force --endpoints {endpoint}")
+}
+
+pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
+    let client = context.connect_for_bulk().await?;
+    let preview = v1::RecoverRequest {
+        header: None,
+        lost: args.lost.clone(),
+        allow_empty: args.allow_empty,
+        dry_run: true,
+    };
+    let reply = match client.admin().recover(preview.clone()).await {
+        Ok(reply) => reply,
+        Err(error) => return Err(explain(&client, nothing_applied(error)).await),
+    };
+    let has_work = reply.running || !reply.groups.is_empty();
+    let mut view = RecoverView::new(args, reply);
+    if args.consent.dry_run || !has_work {
+        return Ok(Answer::one(context.format, &view, preview_text));
+    }
+    if context.format == Format::Table || !args.consent.yes {
+        tell(&consequences(&view));
+    }
+    if view.needs_allow_empty {
+        return Err(Error::bad_request("allow_empty", NO_COPY));
+    }
+    let change = format!(
+        "rebuild {} shards without nodes {}, accepting the loss of recent writes",
+        view.shards(),
+        ids(&view.lost)
+    );
+    if !consent::confirm(&args.consent, &change).await? {
+        return Ok(consent::declined());
+    }
+    client.admin().recover(v1::RecoverRequest { dry_run: false, ..preview.clone() }).await?;
+    follow(context, &client, &preview).await?;
+    view.recovered = true;
+    Ok(Answer::one(context.format, &view, |view| {
+        format!(
+            "Recovered {} shards. Each has one copy until the manager has added replicas: start more nodes if \
+                needed, and run `kvctl moves --wait`.\n",
+            view.shards()
+        )
+    }))
+}
+
+const NO_COPY: &str =
+    "some shards have no surviving copy: pass --allow-empty to recreate them without their keys";
+
+/// Adds the remedy to an error that a missing manager caused.
+async fn explain(client: &Client, error: Error) -> Error {
+    if exit_code(&error) != exit::UNAVAILABLE {
+        return error;
+    }
+    let Ok(status) = client.status(false).await else { return error };
+    let is_manager_leader = |it: &v1::ReplicaStatus| it.group == 0 && it.gate_open;
+    if status.nodes.iter().flat_map(|node| &node.replicas).any(is_manager_leader) {
+        return error;
+    }
+    let Some(survivor) = status.nodes.iter().flat_map(|node| &node.info).next() else {
+        return error;
+    };
+    let reason = format!(
+        "the manager has no leader; if its majority is lost too, first run `{}`",
+        adopt_command(&survivor.addr)
+    );
+    Error::refused(ErrorKind::NotReady { reason })
+}
+
+/// Waits, without a time limit, until the recovery has finished.
+async fn follow(
+    context: &Context,
+    client: &Client,
+    preview: &v1::RecoverRequest,
+) -> Result<(), Error> {
+    let mut shown = String::new();
+    loop {
+        let progress = match client.admin().recover(preview.clone()).await {
+            Ok(reply) if reply.needs_allow_empty => {
+                return Err(Error::unknown(Error::bad_request("allow_empty", NO_COPY).kind));
+            }
+            Ok(reply) if reply.running => format!("waiting for {}", reply.waiting),
+            Ok(reply) if reply.groups.is_empty() => return Ok(()),
+            Ok(_) => {
+                let reason = "some groups still have no majority; run the command again".to_owned();
+                return Err(Error::unknown(ErrorKind::NotReady { reason }));
+            }
+            Err(error) if exit_code(&error) == exit::UNAVAILABLE => format!("waiting: {error}"),
+            Err(error) => return Err(Error::unknown(error.kind)),
+        };
+        if context.format == Format::Table && progress != shown {
+            tell(&format!("{progress}\n"));
+            shown = progress;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn tell(text: &str) {
+    // A closed stderr is no reason to stop.
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+fn preview_text(view: &RecoverView) -> String {
+    if view.groups.is_empty() {
+        let lost = ids(&view.lost);
+        return format!("Every group has a majority without nodes {lost}. Nothing was changed.\n");
+    }
+    format!("{}Nothing was changed.\n", consequences(view))
+}
+
+/// Lists the groups, and states what may be lost.
+fn consequences(view: &RecoverView) -> String {
+    let table = Table::of(
+        &view.groups,
+        [
+            (words("group"), |it| it.name.clone()),
+            (numbers("shards"), |it| it.slices.len().to_string()),
+            (numbers("without copy"), |it| it.empty_slices.len().to_string()),
+            (words("survivors"), |it| commas(&it.survivors)),
+            (words("last surviving write"), |it| or_dash(it.last_write_ms.map(format_time))),
+        ],
+    );
+    let mut text = format!(
+        "These groups have no majority without nodes {}:\n\n{table}\n\
+            Later writes to these shards are lost, even if they were acknowledged, and sessions do not notice.\n\
+            Never start the lost data directories again: together they could still serve clients.\n",
+        ids(&view.lost)
+    );
+    let empty: usize = view.groups.iter().map(|it| it.empty_slices.len()).sum();
+    if empty > 0 {
+        text +=
+            &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
+    }
+    if view.upgrades {
+        text += "The cluster gets the newest state machine version, which rules out a downgrade.\n";
+    }
+    text
+}
+
+fn format_time(wall_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(wall_ms.min(MAX_TIME_MS));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_starts_with_an_adoption_only_without_a_manager() {
+        let recover = "\n  kvctl recover --lost 2,3 --endpoints a:1";
+        let with = advice(&[2, 3], true, "a:1");
+        assert!(with.ends_with(recover) && !with.contains("adopt"), "{with}");
+        let without = advice(&[2, 3], false, "a:1");
+        let both = format!("\n  annulus init --adopt --force --endpoints a:1{recover}");
+        assert!(without.ends_with(&both), "{without}");
+    }
+
+    #[test]
+    fn preview_states_what_is_lost() {
+        let consent = Consent { dry_run: true, yes: false };
+        let args = Args { lost: vec![2, 3], allow_empty: false, consent };
+        let group = v1::LostGroup {
+            group: 77,
+            home: 2,
+            lane: 1,
+            slices: vec![4, 5],
+            empty_slices: vec![5],
+            survivors: vec![1],
+            last_write_ms: 1_700_000_000_000,
+        };
+        let reply = v1::RecoverReply { groups: vec![group], upgrades: true, ..Default::default() };
+        let text = preview_text(&RecoverView::new(&args, reply));
+        for part in ["2/1", "2023-11-14T22:13:20Z", "acknowledged", "--allow-empty", "downgrade"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let text = preview_text(&RecoverView::new(&args, v1::RecoverReply::default()));
+        assert!(text.starts_with("Every group has a majority"), "{text}");
+    }
+}
