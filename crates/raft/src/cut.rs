@@ -206,7 +206,7 @@ impl Cut {
     /// Writes the views to files and closes them. If cancelled or failed, it leaves nothing on disk.
     pub async fn export(self) -> io::Result<CutFiles> {
         // One period for all groups, so that the throttle delays the last view by at most a minute (E2).
-        let period = self.store.throttle.begin();
+        let period = self.store.throttle.begin().shortened();
         let mut files = BTreeMap::new();
         for view in &self.views {
             let stored = view.export(period).await?;

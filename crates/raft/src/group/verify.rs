@@ -28,6 +28,7 @@ use annulus_wal::EntryId;
 use futures_util::future::join_all;
 use openraft::errors::{ClientWriteError, RaftError};
 
+use crate::copy_watch::{CopyAborted, CopyWatch};
 use crate::entry::ControlEntry;
 use crate::group::Group;
 use crate::group::members::MemberView;
@@ -40,6 +41,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Like `UNREACHABLE_TIMEOUT`, but during a replica replacement, where waiting is cheaper than another digest.
 const MOVE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many digest entries a comparison before a promotion proposes while the member's node keeps skipping them.
+const MAX_DIGEST_ATTEMPTS: u32 = 4;
 
 const OUTVOTED: &str = "the replica's state differs from the majority of its group";
 
@@ -110,8 +114,8 @@ fn verdict_of(own: &Digest, found: &Found) -> Verdict {
 }
 
 impl Group {
-    /// Returns whether a member's state equals the leader's at a new digest entry. Waits up to `limit`. Changes no data
-    /// and is cancel-safe.
+    /// Returns whether a member's state equals the leader's at a new digest entry. The comparison may take any time,
+    /// but must make progress within every `limit`. Changes no data and is cancel-safe.
     ///
     /// # Errors
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `BadRequest` if the target is
@@ -121,13 +125,21 @@ impl Group {
         member: (ReplicaId, NodeId),
         limit: Duration,
     ) -> Result<bool, Error> {
-        match tokio::time::timeout(limit, Box::pin(self.compare(member))).await {
+        let watch = CopyWatch::new(&self.links, &self.replica, &self.snapshots, member);
+        match watch.run(limit, Box::pin(self.compare(member, &watch))).await {
             Ok(compared) => compared,
-            Err(_) => Err(timeout_error(member.0, member.1)),
+            Err(CopyAborted::Deposed) => Err(self.not_leader()),
+            Err(CopyAborted::Stalled | CopyAborted::Unreachable) => {
+                Err(timeout_error(member.0, member.1))
+            }
         }
     }
 
-    async fn compare(&self, (replica, node): (ReplicaId, NodeId)) -> Result<bool, Error> {
+    async fn compare(
+        &self,
+        (replica, node): (ReplicaId, NodeId),
+        watch: &CopyWatch,
+    ) -> Result<bool, Error> {
         self.check_trusted()?;
         self.require_lease()?;
         let mut members = self.membership().members.into_iter();
@@ -136,10 +148,21 @@ impl Group {
             let message = format!("replica {replica} on node {node} is not a follower");
             return Err(Error::bad_request("seat", message));
         }
-        let at = self.propose_digest().await?;
-        let own = self.own_digest(at).await?;
-        let found = self.digest_of(replica, node, at, MOVE_UNREACHABLE_TIMEOUT).await?;
-        let verdict = verdict_of(&own, &found);
+        // The digests of other large groups may hold the permits for minutes. Failing would discard the whole copy.
+        let mut attempts = 0;
+        let (at, verdict) = loop {
+            while self.snapshots.are_digests_busy() || watch.is_target_busy() {
+                watch.wait_in_queue().await;
+            }
+            let at = self.propose_digest().await?;
+            attempts += 1;
+            watch.await_digest(at.index);
+            let own = self.own_digest(at).await?;
+            match self.digest_of(replica, node, at, MOVE_UNREACHABLE_TIMEOUT).await {
+                Err(_) if watch.was_target_busy() && attempts < MAX_DIGEST_ATTEMPTS => {}
+                found => break (at, verdict_of(&own, &found?)),
+            }
+        };
         self.log_difference(replica, node, at, verdict);
         Ok(verdict == Verdict::Equal)
     }

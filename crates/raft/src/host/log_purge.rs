@@ -70,10 +70,18 @@ impl Purger {
         let groups = host.groups();
         // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
         groups.iter().for_each(|group| group.replica.update_majority_checkpoint());
+        let lacks_split = |group: &Arc<Group>| group.replica.checkpoints.own() < group.last_split();
+        if host.engine.is_crash_safe() && groups.iter().any(lacks_split) {
+            // Membership changes wait for this checkpoint (S4).
+            host.take_checkpoints().await?;
+        }
         let budget = host.log_budget();
         if groups.is_empty() || host.options.log_budget == u64::MAX {
             return Ok(());
         }
+        let half_retention = budget.saturating_mul(MAX_RETENTION_BUDGETS / 2);
+        let is_log_long = host.wal.oldest_segment_within(half_retention).is_some();
+        host.snapshots.throttle.set_log_long(is_log_long);
         let purge_below = host.oldest_wanted_segment();
         let trusts_engine = host.engine.is_crash_safe();
         if trusts_engine {
@@ -141,9 +149,7 @@ impl Host {
         };
         let applied: Vec<_> = self.groups().into_iter().map(applied).collect();
         if !self.weaken.is(Weaken::PurgeWithoutCheckpoint) {
-            let engine = Arc::clone(&self.engine);
-            let sync = move || engine.make_durable().map_err(std::io::Error::other);
-            self.snapshots.run(sync).await?;
+            self.sync_engine().await?;
         }
         for (group, index) in applied {
             group.replica.checkpoints.advance(index);

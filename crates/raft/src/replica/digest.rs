@@ -242,7 +242,9 @@ impl DigestWorker {
         let mut files = Vec::with_capacity(views.len());
         for part in views {
             let (id, machine) = (part.id, Arc::clone(&self.machine));
-            let hash = self.store.run(move || hash_of(machine.as_ref(), part)).await?;
+            let (store, group) = (Arc::clone(&self.store), self.stream.group);
+            let hash = move || hash_of(machine.as_ref(), part, &|| store.activity.hashed(group));
+            let hash = self.store.run(hash).await?;
             files.push((id, hash));
         }
         Digest::of(files)
@@ -250,16 +252,17 @@ impl DigestWorker {
 }
 
 /// Hashes the rows that make up one snapshot file, and releases their engine views.
-fn hash_of(machine: &dyn Machine, part: Part) -> io::Result<u128> {
+fn hash_of(machine: &dyn Machine, part: Part, on_chunk: &dyn Fn()) -> io::Result<u128> {
     let Part { id, views } = part;
-    let mut rows =
-        Rows { machine, file: id, views: views.into(), rest: None, buffer: BytesMut::new() };
+    let (views, buffer) = (views.into(), BytesMut::new());
+    let mut rows = Rows { machine, on_chunk, file: id, views, rest: None, buffer };
     murmur3::murmur3_x64_128(&mut rows, 0)
 }
 
 /// Reads the rows that make up one snapshot file as a byte stream.
 struct Rows<'a> {
     machine: &'a dyn Machine,
+    on_chunk: &'a dyn Fn(),
     file: u64,
     /// The key ranges that have not been read yet.
     views: VecDeque<(Range<Bytes>, Arc<dyn View>)>,
@@ -276,6 +279,7 @@ impl Read for Rows<'_> {
             };
             let rest = read_rows(self.machine, self.file, view.as_ref(), range, &mut self.buffer)?;
             self.rest = rest.map(|range| (range, view));
+            (self.on_chunk)();
         }
         let bytes = self.buffer.len().min(out.len());
         self.buffer.copy_to_slice(&mut out[..bytes]);

@@ -363,6 +363,7 @@ pub(super) async fn verify(
         let mut reader = store.run(move || FileReader::open(disk.as_ref(), &dir, entry)).await?;
         while !reader.is_finished() {
             reader = store.run(move || reader.chunk().map(|_| reader)).await?;
+            store.activity.copied(manifest.group, 0);
         }
     }
     Ok(())

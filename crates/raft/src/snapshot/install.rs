@@ -20,7 +20,7 @@ use std::sync::Arc;
 use annulus_engine::{Batch, Engine};
 use annulus_types::GroupId;
 
-use super::files::{CHUNK_BYTES, FileEntry, FileReader, RowReader, invalid};
+use super::files::{CHUNK_BYTES, FileReader, Manifest, RowReader, invalid};
 use super::store::SnapshotStore;
 use super::throttle::ThrottlePeriod;
 use crate::machine::Import;
@@ -73,12 +73,12 @@ pub(crate) async fn stage(
     store: &SnapshotStore,
     engine: &Arc<dyn Engine>,
     dir: &Path,
-    files: &[FileEntry],
+    manifest: &Manifest,
     mut import: Box<dyn Import>,
     period: ThrottlePeriod,
 ) -> io::Result<StagedState> {
     let mut bytes = 0;
-    for entry in files.iter().copied() {
+    for entry in manifest.files.iter().copied() {
         let (disk, dir, engine) = (store.disk(), dir.to_owned(), Arc::clone(engine));
         let begin = move || -> io::Result<FileImport> {
             let file = FileReader::open(disk.as_ref(), &dir, entry)?;
@@ -92,7 +92,9 @@ pub(crate) async fn stage(
             let step =
                 move || file_import.step(syncs).map(|is_finished| (file_import, is_finished));
             (file_import, is_finished) = store.run(step).await?;
-            store.throttle.pass((file_import.bytes - before) as u64, period).await;
+            let imported = (file_import.bytes - before) as u64;
+            store.activity.copied(manifest.group, imported);
+            store.throttle.pass(imported, period).await;
         }
         bytes += file_import.bytes;
         import = file_import.import;

@@ -16,7 +16,7 @@
 //! 5. *Rebuild* ([`rebuild`]): a replica whose engine has lost purged entries installs its retained snapshot before its
 //!    Raft instance is built.
 //!
-//! Steps 2 to 4 are rate-limited ([`throttle`]).
+//! Steps 2 to 4 are rate-limited ([`throttle`]). They may take any time while they make progress ([`activity`]).
 //!
 //! # Invariants
 //!
@@ -32,6 +32,7 @@
 //! replica (W8). A replica that lost its engine stays absent if it has no valid retained snapshot that connects to its
 //! log.
 
+pub(crate) mod activity;
 pub(crate) mod files;
 pub(crate) mod install;
 pub(crate) mod rebuild;
@@ -57,7 +58,7 @@ use self::files::{
     CHUNK_BYTES, FileEntry, FileWriter, Manifest, StoredSnapshot, file_head, put_row,
 };
 use self::store::{SnapshotDir, SnapshotStore};
-use self::throttle::ThrottlePeriod;
+use self::throttle::{ExportPace, ThrottlePeriod};
 use crate::machine::Machine;
 use crate::types::TypeConfig;
 use crate::types::group_state::GroupState;
@@ -183,6 +184,10 @@ impl SnapshotView {
         }))
     }
 
+    pub(crate) fn store(&self) -> &Arc<SnapshotStore> {
+        &self.store
+    }
+
     pub(crate) fn state(&self) -> &GroupState {
         &self.state
     }
@@ -199,7 +204,10 @@ impl SnapshotView {
 
     /// Checks that this node has space for files of `bytes`, unless they already exist.
     pub(crate) async fn check_space(&self, bytes: u64) -> io::Result<()> {
-        if self.stored.initialized() { Ok(()) } else { self.store.check_export_space(bytes).await }
+        if self.stored.initialized() {
+            return Ok(());
+        }
+        self.store.check_export_space(bytes).await.map(drop)
     }
 
     /// The snapshot files for a transfer, written on first use. Cancel-safe.
@@ -249,8 +257,9 @@ impl SnapshotView {
             Purpose::Transfer(period) => period,
             Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
+        let mut pace = ExportPace::new(period, self.min_bytes);
         for part in &views.parts {
-            files.push(self.copy_part(&snapshot_dir, part, purpose, period).await?);
+            files.push(self.copy_part(&snapshot_dir, part, purpose, &mut pace).await?);
         }
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
         let stored = StoredSnapshot::seal(snapshot_dir, manifest).await?;
@@ -265,7 +274,7 @@ impl SnapshotView {
         snapshot_dir: &SnapshotDir,
         part: &Part,
         purpose: Purpose,
-        period: ThrottlePeriod,
+        pace: &mut ExportPace,
     ) -> io::Result<FileEntry> {
         let (disk, dir, id) = (self.store.disk(), snapshot_dir.path().to_owned(), part.id);
         let begin = move || -> io::Result<FileWriter> {
@@ -277,7 +286,7 @@ impl SnapshotView {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
                 // Check the free space again: the size estimate may be low, and other tasks also write to the disk.
-                self.store.check_export_space(0).await?;
+                let usable_bytes = self.store.check_export_space(0).await?;
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let copy = move || {
@@ -288,7 +297,11 @@ impl SnapshotView {
                     Ok((writer, rest))
                 };
                 (writer, rest) = self.store.run(copy).await?;
-                self.store.throttle.pass(writer.bytes() - before, period).await;
+                let bytes = writer.bytes() - before;
+                if matches!(purpose, Purpose::Transfer(_)) {
+                    self.store.activity.copied(self.group, bytes);
+                }
+                self.store.throttle.pass(bytes, pace.next(usable_bytes, bytes)).await;
             }
         }
         Ok(writer.finish(id))

@@ -72,7 +72,7 @@ pub(crate) async fn load_or_rebuild(
     let (dir, manifest) =
         find_retained(store, stream, purged, log).await.map_err(cannot_rebuild)?;
     let import = Arc::clone(machine).import();
-    let staged = stage(store, engine, &dir, &manifest.files, import, ThrottlePeriod::NONE)
+    let staged = stage(store, engine, &dir, &manifest, import, ThrottlePeriod::NONE)
         .await
         .map_err(|error| cannot_rebuild(RebuildError::unusable(&dir, error)))?;
     let switched = switch(store, engine, stream.group, staged, &manifest.state).await;

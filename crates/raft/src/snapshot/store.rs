@@ -25,6 +25,7 @@ use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::activity::Activity;
 use super::retained;
 use super::throttle::Throttle;
 
@@ -50,6 +51,7 @@ pub(crate) struct SnapshotStore {
     /// One send permit per receiving node.
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
+    pub(crate) activity: Activity,
     /// Distinguishes directories of the same group and entry.
     next: AtomicU64,
     /// For tests: whether to flip a bit in the next snapshot chunk sent.
@@ -76,6 +78,7 @@ impl SnapshotStore {
             cuts: Arc::new(Semaphore::new(MAX_CUTS)),
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
+            activity: Activity::default(),
             next: AtomicU64::new(0),
             #[cfg(test)]
             corrupt_next: std::sync::atomic::AtomicBool::new(false),
@@ -117,20 +120,21 @@ impl SnapshotStore {
     }
 
     /// Fails with `StorageFull` if `bytes` more of snapshot files would take space that the log and the engine need.
-    pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<()> {
+    /// Otherwise returns how many further bytes would fit.
+    pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<u64> {
         self.check_space("snapshot", bytes, 1).await
     }
 
     /// Like [`Self::check_export_space`], but leaves the whole reserve, so that a backup does not stop writes (N4).
     pub(crate) async fn check_cut_space(&self, bytes: u64) -> io::Result<()> {
-        self.check_space("backup", bytes, 2).await
+        self.check_space("backup", bytes, 2).await.map(drop)
     }
 
-    async fn check_space(&self, what: &str, bytes: u64, headrooms: u64) -> io::Result<()> {
+    async fn check_space(&self, what: &str, bytes: u64, headrooms: u64) -> io::Result<u64> {
         let Space { free, total } = self.space().await?;
         let needed = bytes.saturating_add(headrooms * EXPORT_HEADROOM_BYTES.min(total / 8));
         if free >= needed {
-            return Ok(());
+            return Ok(free - needed);
         }
         let message = format!(
             "the {what} needs {needed} free bytes in {}, but only {free} are free; free up space or enlarge the disk",
@@ -167,6 +171,11 @@ impl SnapshotStore {
     /// A permit to hold engine views for a digest; `None` if all are taken.
     pub(crate) fn try_digest_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.digests).try_acquire_owned().ok()
+    }
+
+    /// Whether a digest would be skipped now for lack of a permit.
+    pub(crate) fn are_digests_busy(&self) -> bool {
+        self.digests.available_permits() == 0
     }
 
     /// A permit to hold engine views for a backup; `None` if all are taken.

@@ -3,52 +3,125 @@
 //! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
 //! one rate. Idle time earns no credit, so there are no bursts.
 //!
-//! Invariant: a step is throttled for at most [`MAX_THROTTLE_PERIOD`] and then runs at full speed. So a low rate cannot
-//! keep an engine view open for long (E2) or exceed the manager's timeout for a copy.
+//! A step stays throttled however long it takes, unless the delay endangers the copy or the disk. After its first
+//! minute, a step runs at full speed while one of these holds:
+//!
+//! - An export has lost half of the spare disk space that it started with. Its engine views pin old versions of the
+//!   data (E2), so it must release them before the disk fills up.
+//! - The sender's log has reached half of the size up to which it is retained for the receiver. A receiver that loses
+//!   those entries needs another snapshot, and would never catch up.
+//! - The export belongs to a backup, which holds views of all groups that the node leads.
 
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-const MAX_THROTTLE_PERIOD: Duration = Duration::from_secs(60);
+/// Every step is throttled for at least this long.
+const MIN_THROTTLE_PERIOD: Duration = Duration::from_secs(60);
+/// How long a sender's request to hurry lasts. The sender repeats it twice a second.
+const HURRY_PERIOD: Duration = Duration::from_secs(3);
 
 /// The rate limiter that all snapshots of a node share.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     /// Bytes per second; 0 for no limit.
-    rate: u64,
+    rate: AtomicU64,
     /// The earliest time at which the next chunk may proceed.
     used_until: Mutex<Option<Instant>>,
+    is_log_long: AtomicBool,
+    hurries_until: Mutex<Option<Instant>>,
 }
 
 /// The period during which writing, sending or installing one snapshot is throttled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ThrottlePeriod {
-    until: Option<Instant>,
+    /// The end of the minimum period; `None` if the step is not throttled.
+    min_until: Option<Instant>,
+    is_unbounded: bool,
 }
 
 impl ThrottlePeriod {
     /// No throttling, for steps that must finish quickly.
-    pub(crate) const NONE: Self = Self { until: None };
+    pub(crate) const NONE: Self = Self { min_until: None, is_unbounded: false };
 
     /// Whether throttling still applies. Each chunk is then also synced, because one large sync would stall the log.
     pub(crate) fn is_active(self) -> bool {
-        self.until.is_some_and(|until| Instant::now() < until)
+        self.min_until.is_some_and(|until| self.is_unbounded || Instant::now() < until)
+    }
+
+    /// The same period, but ending a minute after it began.
+    pub(crate) fn shortened(self) -> Self {
+        Self { is_unbounded: false, ..self }
+    }
+}
+
+/// Decides for each chunk of an export whether the disk can afford to keep the engine views open.
+pub(crate) struct ExportPace {
+    period: ThrottlePeriod,
+    /// An estimate of the bytes that the export has yet to write.
+    left_bytes: u64,
+    initial_spare_bytes: Option<u64>,
+}
+
+impl ExportPace {
+    pub(crate) fn new(period: ThrottlePeriod, expected_bytes: u64) -> Self {
+        Self { period, left_bytes: expected_bytes, initial_spare_bytes: None }
+    }
+
+    /// Returns the period for a chunk of `bytes`. `usable_bytes` is the space that the export had before that chunk.
+    pub(crate) fn next(&mut self, usable_bytes: u64, bytes: u64) -> ThrottlePeriod {
+        // The export's own files do not change the spare space.
+        let spare_bytes = usable_bytes.saturating_sub(self.left_bytes);
+        self.left_bytes = self.left_bytes.saturating_sub(bytes);
+        let is_short = spare_bytes <= *self.initial_spare_bytes.get_or_insert(spare_bytes) / 2;
+        if is_short { self.period.shortened() } else { self.period }
     }
 }
 
 impl Throttle {
     pub(crate) fn new(rate: u64) -> Self {
-        Self { rate, used_until: Mutex::new(None) }
+        Self {
+            rate: AtomicU64::new(rate),
+            used_until: Mutex::new(None),
+            is_log_long: AtomicBool::new(false),
+            hurries_until: Mutex::new(None),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_rate(&self, rate: u64) {
+        self.rate.store(rate, Ordering::Relaxed);
     }
 
     pub(crate) fn begin(&self) -> ThrottlePeriod {
-        ThrottlePeriod { until: (self.rate > 0).then(|| Instant::now() + MAX_THROTTLE_PERIOD) }
+        let is_limited = self.rate.load(Ordering::Relaxed) > 0;
+        let min_until = is_limited.then(|| Instant::now() + MIN_THROTTLE_PERIOD);
+        ThrottlePeriod { min_until, is_unbounded: true }
+    }
+
+    /// Records whether this node's log will soon stop retaining entries for snapshot receivers.
+    pub(crate) fn set_log_long(&self, is_long: bool) {
+        self.is_log_long.store(is_long, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_log_long(&self) -> bool {
+        self.is_log_long.load(Ordering::Relaxed)
+    }
+
+    /// Lifts the limit for a few seconds, on behalf of a sender whose log is long.
+    pub(crate) fn hurry(&self) {
+        *self.hurries_until.lock() = Some(Instant::now() + HURRY_PERIOD);
+    }
+
+    pub(crate) fn is_hurried(&self) -> bool {
+        self.is_log_long() || self.hurries_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     /// Accounts for a chunk and waits for its turn. Cancel-safe.
     pub(crate) async fn pass(&self, bytes: u64, period: ThrottlePeriod) {
+        let period = if self.is_hurried() { period.shortened() } else { period };
         if !period.is_active() {
             return;
         }
@@ -63,7 +136,8 @@ impl Throttle {
     fn reserve(&self, bytes: u64) -> Duration {
         let (now, mut used_until) = (Instant::now(), self.used_until.lock());
         let turn = used_until.map_or(now, |until| until.max(now));
-        *used_until = Some(turn + Duration::from_micros(bytes * 1_000_000 / self.rate));
+        let rate = self.rate.load(Ordering::Relaxed);
+        *used_until = Some(turn + Duration::from_micros(bytes * 1_000_000 / rate));
         turn - now
     }
 }
@@ -92,9 +166,40 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_snapshot_finishes_unthrottled_and_does_not_delay_the_next_one() {
+    async fn long_step_keeps_its_rate_limit() {
         let throttle = Throttle::new(1_000);
-        assert_eq!(step(&throttle, 10_000, throttle.begin()).await, 60);
+        assert_eq!(step(&throttle, 3_601, throttle.begin()).await, 3_600);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_is_lifted_after_a_minute_while_the_log_of_the_sender_is_long() {
+        let sender = Throttle::new(1_000);
+        sender.set_log_long(true);
+        assert_eq!(step(&sender, 1_000, sender.begin()).await, 60);
+
+        let receiver = Throttle::new(1_000);
+        let period = receiver.begin();
+        assert_eq!(step(&receiver, 101, period).await, 100);
+        receiver.hurry();
+        assert_eq!(step(&receiver, 100, period).await, 0);
+        tokio::time::advance(HURRY_PERIOD).await;
+        assert_eq!(step(&receiver, 101, period).await, 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn export_is_throttled_until_it_has_lost_half_of_its_spare_space() {
+        let mut pace = ExportPace::new(Throttle::new(1_000).begin(), 900);
+        assert!(pace.next(1_000, 300).is_active());
+        tokio::time::advance(MIN_THROTTLE_PERIOD).await;
+        assert!(pace.next(700, 300).is_active(), "only the export has used space");
+        assert!(pace.next(351, 100).is_active());
+        assert!(!pace.next(250, 100).is_active(), "50 of the 100 spare bytes are gone");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shortened_step_finishes_unthrottled_and_does_not_delay_the_next_one() {
+        let throttle = Throttle::new(1_000);
+        assert_eq!(step(&throttle, 10_000, throttle.begin().shortened()).await, 60);
         assert_eq!(step(&throttle, 2, throttle.begin()).await, 2);
         assert_eq!(step(&throttle, 100, ThrottlePeriod::NONE).await, 0);
         let unlimited = Throttle::new(0);

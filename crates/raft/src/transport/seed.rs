@@ -33,8 +33,9 @@ use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_types::{Error, ErrorKind, NodeId, ReplicaId};
 
+use crate::copy_watch::{CopyAborted, CopyWatch};
 use crate::group::Group;
-use crate::snapshot::SnapshotContent;
+use crate::snapshot::{SnapshotContent, SnapshotView};
 use crate::transport::snapshot_sender::{SnapshotSender, check_receiver};
 use crate::types::{AppendRequest, LogId, entry_id, vote, wal_vote};
 use crate::weaken::Weaken;
@@ -58,28 +59,68 @@ pub(crate) fn trim_seeded(request: &mut AppendRequest, upto: LogId) -> bool {
 }
 
 impl Group {
-    /// Sends a snapshot to a new replica that is not a member yet, within `limit`. Returns the snapshot's size in
-    /// bytes, or 0 if the replica is not empty, is already a member, or is cheaper to fill from the log. Dropping the
-    /// future aborts the transfer.
+    /// Sends a snapshot to a new replica that is not a member yet. Returns the snapshot's size in bytes, or 0 if the
+    /// replica is not empty, is already a member, or is cheaper to fill from the log. The copy may take any time, but
+    /// must make progress within every `limit`. Dropping the future aborts the transfer.
     ///
     /// # Errors
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `NotReady` if the receiver is
-    /// unreachable or rejects the snapshot, or if too many snapshots are in progress. `DeadlineExceeded` on timeout;
-    /// the snapshot may have arrived.
+    /// unreachable or rejects the snapshot. `DeadlineExceeded` if the copy stalls; the snapshot may have arrived.
     pub async fn seed(&self, to: (ReplicaId, NodeId), limit: Duration) -> Result<u64, Error> {
-        match tokio::time::timeout(limit, Box::pin(self.send_state(to))).await {
-            Ok(sent) => sent,
-            Err(_) => {
-                let stage = "sending the group's state".to_owned();
-                Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
-            }
-        }
-    }
-
-    async fn send_state(&self, (target, node): (ReplicaId, NodeId)) -> Result<u64, Error> {
+        let (target, node) = to;
         if let Some(retry_at) = self.replica.snapshot_retries.delayed_until(node) {
             tokio::time::sleep_until(retry_at).await;
         }
+        let watch = CopyWatch::new(&self.links, &self.replica, &self.snapshots, to);
+        match watch.run(limit, Box::pin(self.send_state(to, &watch))).await {
+            Ok(sent) => sent,
+            Err(CopyAborted::Stalled) => {
+                let stage = "sending the group's state".to_owned();
+                Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
+            }
+            Err(CopyAborted::Unreachable) => {
+                Err(Error::not_ready(format!("replica {target} on node {node} does not answer")))
+            }
+            Err(CopyAborted::Deposed) => Err(self.not_leader()),
+        }
+    }
+
+    /// The snapshot transfers and digest comparisons that this replica is running as the leader, oldest first.
+    #[must_use]
+    pub fn copies(&self) -> Vec<v1::CopyProgress> {
+        self.snapshots.activity.copies(self.id())
+    }
+
+    /// The counters from which the leader tells whether a copy to this replica makes progress.
+    pub(crate) fn work(&self) -> v1::ReplicaWork {
+        v1::ReplicaWork {
+            applied_index: self.replica.progress.applied().id.index,
+            digests_busy: self.snapshots.are_digests_busy(),
+            ..self.snapshots.activity.of(self.id())
+        }
+    }
+
+    /// Opens a view of the group's state, as soon as the node's other snapshots leave a permit.
+    async fn take_view(&self, watch: &CopyWatch) -> Result<Arc<SnapshotView>, Error> {
+        loop {
+            let taken = self.raft.with_state_machine(|machine| {
+                let content = machine.content();
+                Box::pin(async move { content })
+            });
+            let content = taken.await.map_err(|_| self.stopped())?;
+            let content = content.map_err(|error| Error::not_ready(error.to_string()))?;
+            if let SnapshotContent::View(view) = content {
+                return Ok(view);
+            }
+            watch.wait_in_queue().await;
+        }
+    }
+
+    async fn send_state(
+        &self,
+        (target, node): (ReplicaId, NodeId),
+        watch: &CopyWatch,
+    ) -> Result<u64, Error> {
         self.check_trusted()?;
         let leading = self.require_lease()?;
         let is_member = self.membership().members.iter().any(|member| member.replica == target);
@@ -88,15 +129,7 @@ impl Group {
         }
         let checked = check_receiver(&self.links, &self.replica, node);
         checked.map_err(|error| Error::not_ready(error.to_string()))?;
-        let taken = self.raft.with_state_machine(|machine| {
-            let content = machine.content();
-            Box::pin(async move { content })
-        });
-        let content = taken.await.map_err(|_| self.stopped())?;
-        let content = content.map_err(|error| Error::not_ready(error.to_string()))?;
-        let SnapshotContent::View(view) = content else {
-            return Err(Error::not_ready("too many snapshots are in progress"));
-        };
+        let view = self.take_view(watch).await?;
         let is_log_smaller =
             |bytes| self.log.state().purged.is_none() && !self.log.is_larger_than(bytes);
         if is_log_smaller(view.min_bytes()) {
@@ -109,14 +142,14 @@ impl Group {
             target,
             vote: vote(leading),
         };
-        let exported = sending.export(&view).await;
+        let exported = sending.export(&view, watch).await;
         let stored = exported.map_err(|error| Error::not_ready(error.to_string()))?;
         let (bytes, last) = (stored.manifest().bytes(), stored.manifest().last());
         let last = last.map_err(|error| Error::not_ready(error.to_string()))?;
         if is_log_smaller(bytes) {
             return Ok(0);
         }
-        let sent = sending.send(&stored).await;
+        let sent = sending.send(&stored, watch).await;
         let found = sent.map_err(|error| Error::not_ready(error.to_string()))?;
         if wal_vote(&found) != leading {
             return Err(self.not_leader());
@@ -138,7 +171,7 @@ impl Group {
             tokio::time::sleep(LINK_CHECK_INTERVAL).await;
         }
         let route = Route { group: self.id(), from: self.replica(), to: replica };
-        let question = Body::Membership(v1::MembershipRequest {});
+        let question = Body::Membership(v1::MembershipRequest::default());
         match self.links.request(node, route, question).await {
             Ok(Body::MembershipReply(reply)) => Ok(reply.last_index),
             Ok(_) => Err(Error::not_ready(format!("unexpected membership reply from node {node}"))),

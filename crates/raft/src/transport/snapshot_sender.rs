@@ -10,6 +10,7 @@
 //! - A leader that must pause sending (R1 a) ends the call early, and the receiver discards the incomplete snapshot.
 //! - Nothing is exported for a node that does not support the group's state machine version (W8).
 //! - The call is aborted when the peer's link goes down, so an unresponsive peer cannot block it.
+//! - A transfer has no time limit while it makes progress (`copy_watch`).
 
 use std::io;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use tonic::{Code, Status};
 
+use crate::copy_watch::{COPY_STALL_TIMEOUT, CopyAborted, CopyWatch};
 use crate::replica::{FailedAt, ReplicaState};
 use crate::snapshot::SnapshotView;
 use crate::snapshot::files::{FileEntry, FileReader, Manifest, StoredSnapshot};
@@ -33,8 +35,6 @@ use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 
 /// How often to check that the peer's link is still up.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay between offers to a busy receiver.
-const OFFER_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the receiver may take to answer a probe. Short, because the engine's views stay open meanwhile (E2).
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Releases without probe support treat a probe as a truncated snapshot. They return this text, which has no status
@@ -61,6 +61,8 @@ pub(crate) enum SendError {
     Refused(String),
     #[error(transparent)]
     Malformed(#[from] Malformed),
+    #[error(transparent)]
+    Aborted(#[from] CopyAborted),
 }
 
 impl From<Status> for SendError {
@@ -96,14 +98,21 @@ impl SnapshotSender {
     /// Writes the snapshot files, sends them and waits until they are installed. Returns the receiver's term and
     /// leader. Dropping the future aborts the transfer.
     pub(crate) async fn run(&self, view: &SnapshotView) -> Result<Vote, SendError> {
-        let stored = self.export(view).await?;
-        self.send(&stored).await
+        let target = (self.target, self.node);
+        let watch = CopyWatch::new(&self.links, &self.replica, view.store(), target);
+        let copy = Box::pin(async { self.send(&self.export(view, &watch).await?, &watch).await });
+        let sent = watch.run(COPY_STALL_TIMEOUT, copy).await;
+        if matches!(sent, Err(CopyAborted::Stalled)) {
+            self.replica.snapshot_retries.failed(self.node, FailedAt::Export);
+        }
+        sent?
     }
 
     /// Writes the snapshot files if both nodes are ready for them.
     pub(crate) async fn export(
         &self,
         view: &SnapshotView,
+        watch: &CopyWatch,
     ) -> Result<Arc<StoredSnapshot>, SendError> {
         if !self.links.is_up(self.node) {
             return Err(SendError::Down);
@@ -111,19 +120,25 @@ impl SnapshotSender {
         let retries = &self.replica.snapshot_retries;
         let checked = Box::pin(self.check(view)).await;
         checked.inspect_err(|_| retries.failed(self.node, FailedAt::Check))?;
+        watch.set_total_bytes(view.min_bytes());
         let export = Box::pin(view.files());
         let exported = self.replica.retain_log_for(self.target, view.last_index(), export).await;
         let stored = exported.inspect_err(|_| retries.failed(self.node, FailedAt::Export))?;
         retries.exported(self.node, view.min_bytes(), stored.manifest().bytes());
+        watch.set_total_bytes(stored.manifest().bytes());
         Ok(stored)
     }
 
     /// Sends the snapshot files and waits until they are installed. Returns the receiver's term and leader.
-    pub(crate) async fn send(&self, stored: &Arc<StoredSnapshot>) -> Result<Vote, SendError> {
+    pub(crate) async fn send(
+        &self,
+        stored: &Arc<StoredSnapshot>,
+        watch: &CopyWatch,
+    ) -> Result<Vote, SendError> {
         let transfer = Box::pin(async {
             loop {
                 match self.offer(stored).await {
-                    Err(SendError::Busy) => tokio::time::sleep(OFFER_INTERVAL).await,
+                    Err(SendError::Busy) => watch.wait_in_queue().await,
                     sent => return sent,
                 }
             }
@@ -265,7 +280,9 @@ impl Parts {
             }
         }
         let data = self.piece.split_to(self.piece.len().min(PEER_PIECE_BYTES));
-        self.stored.snapshot_dir().store().throttle.pass(data.len() as u64, self.period).await;
+        let store = self.stored.snapshot_dir().store();
+        store.throttle.pass(data.len() as u64, self.period).await;
+        store.activity.copied(self.replica.group, data.len() as u64);
         self.replica.meter.state_sent(data.len());
         let data = v1::SnapshotData { file: u32::try_from(self.file).ok()?, data };
         Some(Part::Data(data))

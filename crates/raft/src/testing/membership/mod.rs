@@ -2,6 +2,7 @@
 
 mod changes;
 mod digest;
+mod long_copy;
 mod manager_epoch;
 mod replace;
 mod retire;

@@ -15,7 +15,7 @@ use crate::weaken::Weakened;
 const WRITES: u64 = 70;
 
 /// A group on nodes 1 to 3 whose log is long and whose state is small, and a new replica on node 4.
-async fn node_4_is_new(seed: u64, weaken: Weakened) -> TestCluster {
+pub(super) async fn node_4_is_new(seed: u64, weaken: Weakened) -> TestCluster {
     let cluster = Box::pin(TestCluster::with_members(4, 3, seed, weaken)).await;
     for value in 1..=WRITES {
         cluster.propose(1, "x", value, TIMEOUT).await.expect("the cluster works");
