@@ -1,8 +1,8 @@
 //! Sends routing tables and commands to nodes.
 //!
-//! Each call runs in its own task with a deadline, so an unresponsive node blocks nothing else. At most one table push
-//! per node and a bounded number of commands are in flight. A command's result is recorded only in the term that sent
-//! it.
+//! Each call runs in its own task with a deadline, so an unresponsive node blocks nothing else. The progress of a copy
+//! extends its deadline. At most one table push per node and a bounded number of commands are in flight. A command's
+//! result is recorded only in the term that sent it.
 //!
 //! A lost call is treated like a rejection. All calls are idempotent and are retried.
 
@@ -113,11 +113,12 @@ impl Manager {
         }
         let manager = Arc::clone(self);
         self.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
-            let called = tokio::time::timeout(key.kind.timeout(), manager.call(&request, by)).await;
-            let result = called.unwrap_or_else(|_| {
-                let stage = "waiting for the node".to_owned();
-                Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
-            });
+            let extension = || match manager.leader_state(by.term) {
+                Ok((leader_state, now)) => leader_state.observations.extension(&key, now.mono_ms),
+                Err(_) => Duration::ZERO,
+            };
+            let call = manager.call(&request, by);
+            let result = await_reply(key.kind.timeout(), extension, call).await;
             if let Err(error) = &result {
                 manager.disconnect(request.node);
                 let (node, group) = (request.node, request.group);
@@ -219,6 +220,23 @@ impl Manager {
     }
 }
 
+/// Waits for `call` until `timeout`, and then for as long as `extension` grants more time.
+async fn await_reply<T>(
+    mut timeout: Duration,
+    extension: impl Fn() -> Duration,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let mut call = Box::pin(call);
+    while !timeout.is_zero() {
+        match tokio::time::timeout(timeout, &mut call).await {
+            Ok(result) => return result,
+            Err(_) => timeout = extension(),
+        }
+    }
+    let stage = "waiting for the node".to_owned();
+    Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
+}
+
 fn incarnation_of(node: &v1::NodeRecord) -> NodeIncarnation {
     (id_of(node), node.incarnation)
 }
@@ -242,11 +260,44 @@ mod tests {
     use annulus_proto::v1::manager_command::Command as Change;
 
     use super::*;
+    use crate::node_command::{CommandKey, CommandKind};
+    use crate::observed::ObservedState;
     use crate::state::from_plan;
     use crate::testing::{node_of, plan_of, put};
 
     fn admitted(push: &v1::PushRequest) -> Vec<NodeIncarnation> {
         push.admitted.iter().map(|target| (target.node, target.incarnation)).collect()
+    }
+
+    /// Waits for a command that is never answered, while its node reports progress for an hour. Returns the seconds
+    /// until the timeout.
+    async fn seconds_until_timeout(kind: CommandKind) -> u64 {
+        let key = CommandKey { group: 7, generation: 1, node: 1, kind, about: 9, index: 0 };
+        let started = tokio::time::Instant::now();
+        let extension = || {
+            let now_ms = started.elapsed().as_secs() * 1_000;
+            let idle_ms = now_ms.saturating_sub(3_600_000);
+            let report = v1::GroupReport {
+                group: 7,
+                role: v1::Role::Leader.into(),
+                gate_open: true,
+                copies: vec![v1::CopyProgress { replica: 9, idle_ms, ..Default::default() }],
+                ..Default::default()
+            };
+            let heartbeat = v1::HeartbeatRequest { groups: vec![report], ..Default::default() };
+            let mut observations = ObservedState::new(0);
+            observations.record_heartbeat(&heartbeat, now_ms);
+            observations.extension(&key, now_ms)
+        };
+        await_reply::<()>(kind.timeout(), extension, std::future::pending()).await.unwrap_err();
+        started.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_of_a_copy_counts_from_its_last_progress() {
+        assert_eq!(seconds_until_timeout(CommandKind::Seed).await, 3_600 + 600);
+        assert_eq!(seconds_until_timeout(CommandKind::Verify).await, 3_600 + 120);
+        assert_eq!(seconds_until_timeout(CommandKind::Create).await, 10);
     }
 
     #[test]

@@ -32,6 +32,7 @@
 //! | no leader, or no settled membership | roll back after [`MOVE_TIMEOUT_MS`]; cancel if there is no new replica |
 //! | a command keeps failing | roll back after [`MOVE_TIMEOUT_MS`]; RETIRE completes instead |
 //! | the learner makes no progress | roll back after [`STALL_TIMEOUT_MS`]; a copy in progress is awaited |
+//! | a copy or a digest comparison stalls | the group's leader fails the command; progress has no time limit |
 //! | no voter accepts leadership | try all voters, then roll back or cancel after [`MOVE_TIMEOUT_MS`] |
 //! | the new replica is unhealthy in SWAP | roll back after [`MOVE_TIMEOUT_MS`]; cancel if it already votes |
 //! | a plain removal would leave too few live members | cancel |
@@ -96,7 +97,8 @@ pub const MOVE_TIMEOUT_MS: u64 = 60_000;
 /// How long a learner may make no progress before its move is rolled back. Its node may be silent for
 /// [`MOVE_TIMEOUT_MS`] of this time.
 pub const STALL_TIMEOUT_MS: u64 = 2 * MOVE_TIMEOUT_MS;
-/// A node's timeout for one snapshot transfer. A learner with no log entries yet may still be receiving a snapshot.
+/// How long a snapshot transfer may show no progress. Leaders of release 57dcebf report none, so a learner with no log
+/// entries yet may still be receiving a snapshot.
 const COPY_TIMEOUT_MS: u64 = 600_000;
 /// A replica that lags by at most this many log entries counts as caught up.
 const MAX_LAG: u64 = 256;
@@ -349,10 +351,12 @@ impl<'a> Round<'a> {
         self.now.group_ms.saturating_sub(self.state.entered_ms(step))
     }
 
-    /// Whether a learner has stopped making progress.
+    /// Whether a learner has stopped receiving both log entries and snapshots.
     fn has_stalled(&self, group: u64, member: v1::SeatReport) -> bool {
         let timeout_ms = if member.matched == 0 { COPY_TIMEOUT_MS } else { STALL_TIMEOUT_MS };
-        self.observations.stalled_ms(group, member.replica, self.now.mono_ms) >= timeout_ms
+        let (observations, now_ms) = (self.observations, self.now.mono_ms);
+        let stalled_ms = observations.stalled_ms(group, member.replica, now_ms);
+        stalled_ms.min(observations.copy_idle_ms(group, member.replica, now_ms)) >= timeout_ms
     }
 
     fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {

@@ -48,6 +48,7 @@ impl From<&Command> for CommandKind {
 
 impl CommandKind {
     /// The command's timeout. The manager waits this long, and a node uses it if the request has no deadline.
+    /// For `Seed` and `Verify` the manager counts it from the last progress that the node reported.
     #[must_use]
     pub fn timeout(self) -> Duration {
         Duration::from_secs(match self {
@@ -60,6 +61,11 @@ impl CommandKind {
             Self::Create | Self::Change | Self::Transfer | Self::Retire | Self::Cancel => 10,
             Self::Split | Self::Discard => 10,
         })
+    }
+
+    /// Whether the command reads the group's entire state, and reports its progress in heartbeats.
+    pub(crate) fn is_copy(self) -> bool {
+        matches!(self, Self::Seed | Self::Verify)
     }
 
     /// Whether the command may take minutes.

@@ -11,13 +11,17 @@
 //! - Command results are kept for a minute, and reports until the node's next heartbeat.
 //! - Failure timers restart with every term, so no move is aborted because of what an earlier leader observed.
 
+mod copies;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_proto::v1;
 
 use crate::node_command::{CommandKey, CommandKind, Response};
 use crate::state::{StateExt, id_of, is_up};
+use copies::Copies;
 
 /// A node without a heartbeat for this long is marked down.
 pub const HEARTBEAT_TIMEOUT_MS: u64 = 3_000;
@@ -100,6 +104,7 @@ pub struct ObservedState {
     settled: BTreeMap<u64, u64>,
     /// Keyed by group and learner id.
     learners: BTreeMap<(u64, u64), LearnerProgress>,
+    copies: Copies,
     /// When a leadership transfer was last sent, by group.
     transfers: BTreeMap<u64, u64>,
     commands: BTreeMap<CommandKey, CommandRecord>,
@@ -134,6 +139,7 @@ impl ObservedState {
         latest.can_split = request.can_split;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
+            self.copies.record(&seen.report, now_ms);
         }
         latest.replicas = replicas;
     }
@@ -157,6 +163,23 @@ impl ObservedState {
     pub fn stalled_ms(&self, group: u64, replica: u64, now_ms: u64) -> u64 {
         let progress = self.learners.get(&(group, replica));
         progress.map_or(0, |progress| now_ms.saturating_sub(progress.at_ms))
+    }
+
+    /// How long no snapshot transfer or digest comparison for `replica` has made progress, counting only this term.
+    #[must_use]
+    pub fn copy_idle_ms(&self, group: u64, replica: u64, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.copies.advanced_ms(group, replica).max(self.since_ms))
+    }
+
+    /// How much longer to wait for the reply to a command whose timeout has expired. Zero, unless it is a copy that has
+    /// made progress since it was sent.
+    #[must_use]
+    pub fn extension(&self, key: &CommandKey, now_ms: u64) -> Duration {
+        if !key.kind.is_copy() {
+            return Duration::ZERO;
+        }
+        let idle = Duration::from_millis(self.copy_idle_ms(key.group, key.about, now_ms));
+        key.kind.timeout().saturating_sub(idle)
     }
 
     /// The age of the node's last heartbeat, or `None` if there was none in this term.
@@ -324,10 +347,14 @@ impl ObservedState {
         }
     }
 
-    /// The number of commands in flight.
+    /// The number of commands in flight. Copies are left out, because they may take hours and must not block other
+    /// commands. The limit on moves per node bounds their number.
     #[must_use]
     pub fn busy(&self) -> usize {
-        self.commands.values().filter(|run| run.response.is_none()).count()
+        self.commands
+            .iter()
+            .filter(|(key, run)| run.response.is_none() && !key.kind.is_copy())
+            .count()
     }
 
     /// When a leadership transfer was last sent for this group.

@@ -13,9 +13,11 @@ use super::{
 use crate::observed::ReplicaObservation;
 use crate::state::{StateExt, is_up};
 
-/// How long a move may try to send the initial snapshot (state SEED). It allows two slow attempts, plus one that an
-/// earlier leader of group 0 started.
+/// How long a move may stay in SEED without reported progress. For a group leader that reports none, it allows two slow
+/// attempts, plus one that an earlier leader of group 0 started.
 const SEED_TIMEOUT_MS: u64 = 3 * COPY_TIMEOUT_MS;
+/// The progress of a copy is stored in this many steps, because each update is a log entry of group 0.
+const PROGRESS_STEPS: u64 = 50;
 
 impl Round<'_> {
     /// Whether the new replica's node is up. Rolls the move back if the node is gone.
@@ -70,6 +72,8 @@ impl Round<'_> {
             return self.wait(step, "a group leader");
         };
         let to = v1::Seat { replica: to.replica, node: to.node };
+        let idle_ms = self.observations.copy_idle_ms(step.group, to.replica, self.now.mono_ms);
+        let has_stalled = idle_ms.min(self.in_state_ms(step)) >= SEED_TIMEOUT_MS;
         let command = Command::Seed(v1::SeedReplica { to: Some(to) });
         let request = self.request(leader.node, record, command);
         match self.attempt(request) {
@@ -81,13 +85,39 @@ impl Round<'_> {
                 waiting: String::new(),
                 bytes_done: reply.bytes,
             })),
-            CallStatus::Failed if self.in_state_ms(step) < SEED_TIMEOUT_MS => {
-                self.wait(step, "the leader to copy the group's state");
-            }
+            CallStatus::Failed if !has_stalled => self.record_copy(step, leader, true),
             CallStatus::Failed | CallStatus::TimedOut => {
                 self.abort(step, "copying the group's state to the new replica failed");
             }
-            CallStatus::Waiting => {}
+            CallStatus::Waiting => self.record_copy(step, leader, self.is_slow(step)),
+        }
+    }
+
+    /// Whether a move has been in its state for so long that it must say what it waits for. Other groups are then
+    /// planned without it, so a long copy delays no repair.
+    fn is_slow(&self, step: &v1::Move) -> bool {
+        self.in_state_ms(step) >= MOVE_TIMEOUT_MS
+    }
+
+    /// Stores the progress of a move in SEED, and that it `waits` for the copy.
+    fn record_copy(&mut self, step: &v1::Move, leader: &ReplicaObservation, waits: bool) {
+        let is_target =
+            |copy: &&v1::CopyProgress| step.to.is_some_and(|to| to.replica == copy.replica);
+        let copy = leader.report.copies.iter().rfind(is_target).copied().unwrap_or_default();
+        // A snapshot is larger than the live bytes, which are the total that operators see.
+        let total = step.bytes.min(copy.bytes_total);
+        let steps = copy.bytes_done.saturating_mul(PROGRESS_STEPS) / copy.bytes_total.max(1);
+        let bytes_done = total.saturating_mul(steps.min(PROGRESS_STEPS)) / PROGRESS_STEPS;
+        let waiting = if waits { "the leader to copy the group's state" } else { &step.waiting };
+        if bytes_done > step.bytes_done || waiting != step.waiting {
+            self.propose(Change::Advance(v1::AdvanceMove {
+                id: step.id,
+                expected: step.state,
+                next: step.state,
+                why: String::new(),
+                waiting: waiting.to_owned(),
+                bytes_done,
+            }));
         }
     }
 
@@ -145,6 +175,9 @@ impl Round<'_> {
             }
             CallStatus::Failed => self.wait(step, "the digests to be compared"),
             CallStatus::TimedOut => self.abort(step, "the digests could not be compared"),
+            CallStatus::Waiting if self.is_slow(step) => {
+                self.wait(step, "the digests to be compared")
+            }
             CallStatus::Waiting => {}
         }
     }

@@ -1,6 +1,7 @@
 //! Scenarios for single moves. `timeouts` covers moves that cannot finish, `members` the protection of a group's size,
-//! `notes` the notes for operators, and `properties` random faults.
+//! `copies` long copies, `notes` the notes for operators, and `properties` random faults.
 
+mod copies;
 mod members;
 mod notes;
 mod properties;
@@ -47,7 +48,7 @@ fn turn(world: &mut World) -> Vec<NodeCommand> {
     world.settle();
     world.heartbeats();
     world.round(usize::MAX);
-    let sent: Vec<NodeCommand> = world.in_flight.iter().map(|sent| sent.request).collect();
+    let sent: Vec<NodeCommand> = world.in_flight.iter().map(|sent| sent.request.clone()).collect();
     while !world.in_flight.is_empty() {
         world.deliver(0, true);
     }

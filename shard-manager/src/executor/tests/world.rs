@@ -99,6 +99,10 @@ pub struct World {
     pub slow: BTreeMap<u64, u64>,
     /// Nodes that still accept commands from the previous manager.
     pub unfenced: BTreeSet<u32>,
+    /// The copies that every leader reports.
+    pub copies: Vec<v1::CopyProgress>,
+    /// The kind of command that nodes answer with "in progress".
+    pub under_way: Option<CommandKind>,
 }
 
 fn refused(reason: &str) -> Error {
@@ -129,6 +133,8 @@ impl World {
             permanently_dead: BTreeSet::new(),
             slow: BTreeMap::new(),
             unfenced: BTreeSet::new(),
+            copies: Vec::new(),
+            under_way: None,
             state,
         };
         for id in 1..=nodes {
@@ -351,6 +357,7 @@ impl World {
             gate_open: leads,
             halted: if held.halted { "broken".to_owned() } else { String::new() },
             membership_committed: group.next.is_none(),
+            copies: self.copies.clone(),
             ..Default::default()
         }
     }

@@ -26,6 +26,9 @@ impl World {
         if self.rejections.contains(&(request.node, request.key().kind)) {
             return Err(refused("the node always rejects this command"));
         }
+        if self.under_way == Some(request.key().kind) {
+            return Ok(v1::CommandReply { under_way: true, ..Default::default() });
+        }
         match request.command {
             Command::Create(create) => self.create(request, create.replica),
             Command::Retire(retire) => {
@@ -55,6 +58,9 @@ impl World {
             }
             Command::Transfer(transfer) => self.transfer(request, transfer.to),
             Command::Change(change) => self.change(sent, change),
+            Command::Split(_) | Command::Freeze(_) | Command::Rebuild(_) | Command::Discard(_) => {
+                panic!("a move must not send {request:?}")
+            }
         }
     }
 
