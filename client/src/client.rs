@@ -278,7 +278,7 @@ impl Client {
     }
 
     /// Initializes the cluster through the first endpoint, which can take up to 30 s. Pass 0 for a default: 128 shards,
-    /// 4 lanes (groups per node) and 3 replicas.
+    /// 3 replicas, and one group per node that splits as the cluster grows.
     ///
     /// Returns the cluster id and whether this call created the cluster. The call is idempotent, so it is always safe
     /// to retry.

@@ -433,6 +433,7 @@ fn merge(held: &RoutingTable, offered: RoutingTable) -> RoutingTable {
             route.leader = other.leader;
         }
     }
+    newer.add_missing_groups(&older);
     newer
 }
 

@@ -3,5 +3,6 @@
 pub(crate) mod command;
 pub(crate) mod fences;
 pub(crate) mod manager_epoch;
+pub(crate) mod recovery;
 pub(crate) mod replicas;
 pub(crate) mod table;

@@ -136,8 +136,8 @@ impl Serving {
         Some((shard, group))
     }
 
-    /// Returns `NotReady` if the routing table assigns the shard to a local group that is not open yet, or that has not
-    /// applied the shard's creation yet.
+    /// Returns `NotReady` if the routing table assigns the shard to a local group that is not open yet, or that does not
+    /// have the shard: it has yet to apply its creation, or has just split.
     fn not_ready_yet(&self, token: Token) -> Option<Error> {
         let id = self.tables.current()?.shard_of(token)?.group;
         let Some(group) = self.host.group(id) else {
@@ -147,7 +147,7 @@ impl Serving {
             return (is_held && !is_lost).then(|| Error::not_ready(reason));
         };
         Some(group.check_caught_up().err().unwrap_or_else(|| {
-            let reason = "the shard is being created".to_owned();
+            let reason = "the shard is being created or is moving to a new group".to_owned();
             Error::not_ready(reason)
         }))
     }

@@ -2,7 +2,8 @@
 //!
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
 //! `apply` applies log entries, `records` stores shard metadata in the engine, `head_cache` caches it for readers,
-//! `snapshot` exports and imports shards, and `gc` tracks unreferenced data until it is deleted.
+//! `snapshot` exports and imports shards, `split` gives them to another group, and `gc` tracks unreferenced data until it
+//! is deleted.
 //!
 //! # Invariants
 //!
@@ -14,6 +15,8 @@
 //! - The data, revision, epoch and shard time of a read come from one state (R3).
 //! - A reader pins its [`Shard`] until it finishes, and pinned data is not deleted (E6). If the shard's prefix has
 //!   changed, a snapshot replaced the shard during the read, and the read must start over.
+//! - If several local groups have a shard, the one with the highest epoch serves it (S8). The others have yet to apply a
+//!   split.
 //! - Only applied entries expire keys (W5). Reads never check the time, so a key past its deadline stays visible until
 //!   the same entry on every replica.
 
@@ -23,6 +26,7 @@ mod head_cache;
 mod records;
 mod scan;
 pub(crate) mod snapshot;
+mod split;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -32,7 +36,7 @@ use annulus_engine::{Batch, Engine, EngineError, Row};
 use annulus_raft::machine::{group_time_of, state_key};
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::limits::MAX_EXPIRIES_PER_ENTRY;
-use annulus_types::{GroupId, NamespaceId, ShardId, Token, token_of};
+use annulus_types::{Epoch, GroupId, NamespaceId, Revision, ShardId, Token, token_of};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
@@ -49,6 +53,7 @@ use crate::writers::Writers;
 pub struct Shard {
     pub id: ShardId,
     pub group: GroupId,
+    pub epoch: Epoch,
     prefix: Prefix,
     first: u16,
     count: u16,
@@ -111,7 +116,7 @@ pub enum ReadResult {
 /// All shards of this node, indexed by the start of their hash range.
 pub struct Shards {
     engine: Arc<dyn Engine>,
-    by_first: RwLock<BTreeMap<u16, Arc<Shard>>>,
+    by_first: RwLock<BTreeMap<(u16, Epoch, GroupId), Arc<Shard>>>,
     cache: RwLock<BTreeMap<GroupId, Arc<HeadCache>>>,
     next_prefix: Mutex<u64>,
     deletions: PendingDeletions,
@@ -158,10 +163,11 @@ impl Shards {
     #[must_use]
     pub fn find(&self, token: Token) -> Option<Arc<Shard>> {
         let by_first = self.by_first.read();
-        by_first.range(..=token.micro_slice()).next_back().map(|(_, shard)| Arc::clone(shard))
+        let last = (token.micro_slice(), Epoch(u64::MAX), GroupId(u64::MAX));
+        by_first.range(..=last).next_back().map(|(_, shard)| Arc::clone(shard))
     }
 
-    /// All shards, in order of their hash ranges.
+    /// The shards of all groups, in order of their hash ranges, then of their epochs.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Shard>> {
         self.by_first.read().values().cloned().collect()
@@ -280,6 +286,35 @@ impl Shards {
         Ok(Prefix(taken))
     }
 
+    /// The metadata of an empty shard under a new engine key prefix.
+    fn new_head(&self, first: u16, count: u16, epoch: Epoch) -> Result<ShardHead, EngineError> {
+        let (prefix, revision) = (self.allocate_prefix()?, Revision(0));
+        Ok(ShardHead {
+            prefix,
+            first,
+            count,
+            revision,
+            epoch,
+            time_offset_ms: 0,
+            keys: 0,
+            bytes: 0,
+        })
+    }
+
+    /// Makes shards visible to readers.
+    fn add(&self, shards: impl IntoIterator<Item = Shard>) {
+        self.by_first.write().extend(shards.into_iter().map(|shard| self.entry_of(shard)));
+    }
+
+    fn entry_of(&self, shard: Shard) -> ((u16, Epoch, GroupId), Arc<Shard>) {
+        let Shard { first, epoch, group, .. } = shard;
+        let one_per_slice = self.weakened.is(Weaken::LastGroupServes);
+        (
+            if one_per_slice { (first, Epoch(0), GroupId(0)) } else { (first, epoch, group) },
+            Arc::new(shard),
+        )
+    }
+
     /// Replaces the shards of a group for new readers. The old data is kept until its last reader has finished.
     fn switch(&self, group: GroupId, shards: Vec<Shard>) {
         let mut by_first = self.by_first.write();
@@ -289,9 +324,7 @@ impl Shards {
             }
             old.group != group
         });
-        for shard in shards {
-            by_first.insert(shard.first, Arc::new(shard));
-        }
+        by_first.extend(shards.into_iter().map(|shard| self.entry_of(shard)));
     }
 
     /// Deletes data that no shard or reader refers to (E3, E6), and returns the number of deleted key prefixes. Blocks,
@@ -340,6 +373,8 @@ struct MachineState {
     created: Vec<Shard>,
     /// The shard metadata that the pending engine batch changes.
     changed: Vec<(ShardId, ShardHead)>,
+    /// The shards whose data is unreferenced after the pending engine batch.
+    dropped: Vec<Arc<Shard>>,
     /// The minimum number of expirations allowed per log entry (W5): [`MAX_EXPIRIES_PER_ENTRY`], except in tests.
     min_expiry_limit: usize,
 }
@@ -348,12 +383,7 @@ impl ShardMachine {
     /// Loads the metadata of the group's shards and makes the shards visible to readers.
     pub fn open(group: GroupId, shards: Arc<Shards>) -> Result<Arc<Self>, EngineError> {
         let states = records::load(shards.engine.as_ref(), group)?;
-        {
-            let mut by_first = shards.by_first.write();
-            for (shard, ShardState { head, .. }) in &states {
-                by_first.insert(head.first, Arc::new(shard_of(group, *shard, head)));
-            }
-        }
+        shards.add(states.iter().map(|(shard, state)| shard_of(group, *shard, &state.head)));
         let state = shards.engine.get(&[&state_key(group)])?.into_iter().next().flatten();
         let heads = states.iter().map(|(shard, shard_state)| (*shard, shard_state.head));
         let cache = Arc::new(HeadCache::new(group_time_of(state.as_deref())?, heads));
@@ -362,21 +392,22 @@ impl ShardMachine {
             // The old cache gets no more updates, but a reader may still hold it.
             old.invalidate();
         }
-        let (created, changed) = (Vec::new(), Vec::new());
-        let applied =
-            MachineState { states, created, changed, min_expiry_limit: MAX_EXPIRIES_PER_ENTRY };
+        let (created, changed, dropped) = (Vec::new(), Vec::new(), Vec::new());
+        let min_expiry_limit = MAX_EXPIRIES_PER_ENTRY;
+        let applied = MachineState { states, created, changed, dropped, min_expiry_limit };
         Ok(Arc::new(Self { group, shards, cache, applied: Mutex::new(applied) }))
-    }
-
-    /// The ids of the group's shards.
-    #[must_use]
-    pub fn hosted(&self) -> Vec<ShardId> {
-        self.applied.lock().states.keys().copied().collect()
     }
 }
 
 fn shard_of(group: GroupId, id: ShardId, head: &ShardHead) -> Shard {
-    Shard { id, group, prefix: head.prefix, first: head.first, count: head.count }
+    Shard {
+        id,
+        group,
+        epoch: head.epoch,
+        prefix: head.prefix,
+        first: head.first,
+        count: head.count,
+    }
 }
 
 impl Machine for ShardMachine {
@@ -394,16 +425,23 @@ impl Machine for ShardMachine {
     fn batch_visible(&self, group_time_ms: u64) {
         let (created, changed) = {
             let mut applied = self.applied.lock();
+            for shard in applied.dropped.drain(..) {
+                self.shards.deletions.add(shard.prefix, Arc::downgrade(&shard));
+            }
             (std::mem::take(&mut applied.created), std::mem::take(&mut applied.changed))
         };
         self.cache.publish(group_time_ms, changed);
-        if created.is_empty() {
-            return;
+        if !created.is_empty() {
+            self.shards.add(created);
         }
-        let mut by_first = self.shards.by_first.write();
-        for shard in created {
-            by_first.insert(shard.first, Arc::new(shard));
-        }
+    }
+
+    fn hosted(&self) -> Vec<ShardId> {
+        self.applied.lock().states.keys().copied().collect()
+    }
+
+    fn give(&self, shards: &[ShardId], to: Option<GroupId>, batch: &mut Batch) {
+        self.split_off(shards, to, batch);
     }
 
     fn next_expiry_ms(&self) -> Option<u64> {

@@ -135,6 +135,7 @@ fn merged(current: &RoutingTable, mut table: RoutingTable) -> RoutingTable {
             route.term = known.term;
         }
     }
+    table.add_missing_groups(current);
     table
 }
 
@@ -239,6 +240,13 @@ mod tests {
         // On a tie, the new table wins.
         let same = merged(&current, table(6, route(&[1, 2], 40, 0), 3, 7));
         assert_eq!((nodes(&same.groups[0]), same.shards[0].group), (vec![1, 2], GroupId(7)));
+    }
+
+    #[test]
+    fn merging_routing_tables_keeps_the_group_of_a_shard_that_has_split_off() {
+        let child = GroupRoute { id: GroupId(8), ..route(&[1, 2, 3], 1, 0) };
+        let both = merged(&table(5, child.clone(), 2, 8), table(9, route(&[1, 2, 3], 12, 0), 1, 7));
+        assert_eq!(both.group(both.shards[0].group), Some(&child));
     }
 
     fn view(nodes: &[u32], membership_index: u64) -> ReplicaView {

@@ -10,6 +10,10 @@ pub(crate) enum Weaken {
     OlderThanBound,
     /// W5: a read hides a key that is past its expiry time, even if no log entry has removed it yet.
     ReadsCheckTime,
+    /// S6: a group keeps the cached metadata of the shards that it has given away.
+    CacheGivenShards,
+    /// S8: the group that loaded a shard last serves it, whatever its epoch.
+    LastGroupServes,
 }
 
 annulus_runtime::weakened!();

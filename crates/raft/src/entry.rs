@@ -1,14 +1,15 @@
 //! The format of Annulus's own log entries (W5, W8, W9).
 //!
-//! An entry is a header followed by operations on any shards of the group. *Control entries* have only the header: a
-//! digest entry (E5) or a version upgrade. An entry with zero operations is a *time entry*, which only advances group
-//! time.
+//! An entry is a header followed by operations on any shards of the group. *Control entries* have no operations: a
+//! digest entry (E5), a version upgrade or a split (S1). An entry with zero operations is a *time entry*, which only
+//! advances group time.
 //!
 //! ```text
 //! kind and version u16 | group time ms u64 | wall time ms u64 |
 //!     kind 0 or 2, operations: count u32 | per operation: shard u64 | length u32 | bytes
 //!     kind 1 or 3, digest:     nothing
 //!     kind 4, upgrade:         nothing
+//!     kind 5, split:           index of the preceding entry u64 | `SplitGroup` (protobuf)
 //! ```
 //!
 //! Numbers are big-endian. The upper four bits of the first field are the kind. The other twelve are the *state
@@ -20,8 +21,10 @@
 //! unknown kind is what makes it halt its replica.
 
 use annulus_peers::MIN_MACHINE_VERSION;
+use annulus_proto::v1;
 use annulus_types::ShardId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message as _;
 
 use crate::types::Malformed;
 
@@ -33,6 +36,10 @@ const DIGEST: u16 = 1 << 12;
 /// Added to the entry kind if the state machine version is above 1.
 const LATER_VERSION: u16 = 2 << 12;
 const UPGRADE: u16 = 4 << 12;
+const SPLIT: u16 = 5 << 12;
+
+/// The first state machine version with splits.
+pub(crate) const SPLIT_VERSION: u16 = 3;
 
 pub const HEADER_BYTES: usize = 22;
 /// Encoding overhead per operation, in bytes.
@@ -44,10 +51,11 @@ fn kind_and_version(kind: u16, version: u16) -> u16 {
 }
 
 /// Splits the first field into the kind (normalized to its version 1 value) and the version.
-fn split(first: u16) -> Result<(u16, u16), Malformed> {
+fn parse_kind(first: u16) -> Result<(u16, u16), Malformed> {
     let (kind, version) = (first & !VERSION_BITS, first & VERSION_BITS);
     match kind {
         UPGRADE => Ok((UPGRADE, version)),
+        SPLIT if version >= SPLIT_VERSION => Ok((SPLIT, version)),
         OPERATIONS | DIGEST if version == MIN_MACHINE_VERSION => Ok((kind, version)),
         _ if version > MIN_MACHINE_VERSION
             && matches!(kind ^ LATER_VERSION, OPERATIONS | DIGEST) =>
@@ -101,7 +109,7 @@ impl EntryBody {
     /// If the input is truncated, has trailing bytes, or is another kind of entry.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         let short = |_| Malformed("truncated log entry");
-        let (OPERATIONS, version) = split(bytes.try_get_u16().map_err(short)?)? else {
+        let (OPERATIONS, version) = parse_kind(bytes.try_get_u16().map_err(short)?)? else {
             return Err(Malformed("unexpected log entry kind"));
         };
         let group_time_ms = bytes.try_get_u64().map_err(short)?;
@@ -123,7 +131,7 @@ impl EntryBody {
     }
 }
 
-/// The header of a control entry: a digest or a version upgrade.
+/// The header of a control entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ControlEntry {
     /// The state machine version under which the entry was proposed, or the target version of an upgrade.
@@ -163,13 +171,41 @@ impl ControlEntry {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Gives some of the group's shards to a new group.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SplitEntry {
+    pub header: ControlEntry,
+    /// The last entry that every voter had when the split was proposed. The split must directly follow it (S1).
+    pub after: u64,
+    pub command: v1::SplitGroup,
+}
+
+impl SplitEntry {
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let header = self.header.encode(SPLIT | (self.header.version & VERSION_BITS));
+        [&header[..], &self.after.to_be_bytes(), &self.command.encode_to_vec()].concat().into()
+    }
+
+    fn decode(version: u16, mut rest: Bytes) -> Result<Self, Malformed> {
+        if rest.len() < 24 {
+            return Err(Malformed("truncated log entry"));
+        }
+        let header = ControlEntry::decode(version, rest.split_to(16))?;
+        let after = rest.get_u64();
+        let command = v1::SplitGroup::decode(rest).map_err(|_| Malformed("invalid split entry"))?;
+        Ok(Self { header, after, command })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
 pub enum Decoded {
     Operations(EntryBody),
     /// Makes every replica compute a digest of its state (E5). Changes no data.
     Digest(ControlEntry),
     /// Upgrades the group to the entry's version (W8). Changes no data.
     Upgrade(ControlEntry),
+    Split(SplitEntry),
 }
 
 impl Decoded {
@@ -181,9 +217,10 @@ impl Decoded {
         let Some(first) = bytes.first_chunk().copied().map(u16::from_be_bytes) else {
             return Err(Malformed("truncated log entry"));
         };
-        match split(first)? {
+        match parse_kind(first)? {
             (OPERATIONS, _) => EntryBody::decode(bytes).map(Self::Operations),
             (DIGEST, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Digest),
+            (SPLIT, version) => SplitEntry::decode(version, bytes.slice(2..)).map(Self::Split),
             (_, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Upgrade),
         }
     }
@@ -194,6 +231,7 @@ impl Decoded {
         match self {
             Self::Operations(body) => body.version,
             Self::Digest(control) | Self::Upgrade(control) => control.version,
+            Self::Split(split) => split.header.version,
         }
     }
 }
@@ -279,6 +317,23 @@ mod tests {
               \0\0\0\0\0\0\0\x01\0\0\0\x03one"
         );
         assert_eq!(Decoded::read(bytes), Ok(Decoded::Operations(body)));
+    }
+
+    #[test]
+    fn encoding_of_a_split_entry_is_stable() {
+        let header = ControlEntry { version: 3, group_time_ms: 5, wall_ms: 6 };
+        let replicas = vec![v1::ReplicaPair { parent: 1, child: 2, node: 3 }];
+        let (keep, give) = (vec![10], vec![11]);
+        let command = v1::SplitGroup { child: 8, membership_index: 9, replicas, keep, give };
+        let split = SplitEntry { header, after: 7, command };
+        let bytes = split.encode();
+        assert_eq!(
+            bytes.as_ref(),
+            b"\x50\x03\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\
+              \x08\x08\x10\x09\x1a\x06\x08\x01\x10\x02\x18\x03\x22\x01\x0a\x2a\x01\x0b"
+        );
+        assert!((0..26).all(|end| Decoded::read(bytes.slice(..end)).is_err()));
+        assert_eq!(Decoded::read(bytes), Ok(Decoded::Split(split)));
     }
 
     #[test]

@@ -11,13 +11,16 @@
 //! - `storage`: openraft's log store and state machine, on top of the shared log and engine.
 //! - `transport`: Raft messages and snapshot transfers, over the links of `annulus-peers`.
 //! - `snapshot`: exporting, installing and retaining snapshots.
+//! - `copy_watch`: when a snapshot transfer or a digest comparison has stalled.
 //! - `replica`: the in-memory state that the components of one replica share.
 //! - [`group`]: reads, leadership transfer and replica comparison.
 //! - [`host`]: startup, opening replicas, and background tasks such as elections, polls and log purging.
 //! - [`membership`]: changing voters and destroying removed replicas.
 //! - [`cut`]: holding and capturing groups for a backup.
 //! - `upgrade`: state machine version upgrades.
+//! - `split`: giving some of a group's shards to a new group.
 
+mod copy_watch;
 pub mod cut;
 pub mod entry;
 mod error;
@@ -30,6 +33,7 @@ mod metrics;
 mod proposal;
 mod replica;
 mod snapshot;
+mod split;
 mod storage;
 #[cfg(test)]
 mod testing;
@@ -38,6 +42,7 @@ mod types;
 mod upgrade;
 mod weaken;
 
+pub use copy_watch::COPY_STALL_TIMEOUT;
 pub use entry::Operation;
 pub use error::HostError;
 pub use group::members::{MemberView, MembershipView};

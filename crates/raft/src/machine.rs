@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::{Batch, EngineError, Row};
-use annulus_types::GroupId;
+use annulus_types::{GroupId, ShardId};
 use annulus_wal::EntryId;
 use bytes::Bytes;
 
@@ -24,6 +24,8 @@ pub struct ApplyContext {
     pub group_time_ms: u64,
     /// The proposer's wall clock; informational only.
     pub wall_ms: u64,
+    /// Whether the group has ever given shards to another group (S7).
+    pub has_split: bool,
 }
 
 /// The part of a machine's state that goes into one snapshot file (E2).
@@ -82,6 +84,15 @@ pub trait Machine: Send + Sync + 'static {
     fn next_expiry_ms(&self) -> Option<u64> {
         None
     }
+
+    /// The group's shards, in ascending order. A machine without shards cannot be split.
+    fn hosted(&self) -> Vec<ShardId> {
+        Vec::new()
+    }
+
+    /// Removes hosted shards from the group (S6), and adds the changes to `batch` that make them the state of the new
+    /// group `to`. If `to` is `None`, this node has no use for them and they are deleted.
+    fn give(&self, _shards: &[ShardId], _to: Option<GroupId>, _batch: &mut Batch) {}
 
     /// The snapshot files that make up the current state.
     fn files(&self) -> Vec<FileSpec>;

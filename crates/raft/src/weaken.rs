@@ -63,6 +63,18 @@ pub(crate) enum Weaken {
     CutWithoutGrant,
     /// R6: capture a group under another leadership than the one that was held.
     CutUnderAnyLeader,
+    /// S1: apply a split without validating it.
+    SplitUnchecked,
+    /// S2: create a child's log before its base state is durable.
+    ChildBeforeDurable,
+    /// S3: write a child's base state even if the node has had that child before.
+    ChildCreatedAgain,
+    /// S4: propose a split although a voter lacks part of the log.
+    SplitWithoutAllVoters,
+    /// S4: change the membership before a majority has a checkpoint after the last split.
+    ChangeBeforeCheckpoint,
+    /// S5: do not create the child's replica on a node that skipped the split.
+    ForgetSkippedChild,
 }
 
 annulus_runtime::weakened!();

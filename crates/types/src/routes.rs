@@ -107,6 +107,15 @@ impl RoutingTable {
         self.groups.iter().find(|group| group.id == id)
     }
 
+    /// Copies the groups from `other` that host a shard of this table but are not listed in it (S9).
+    pub fn add_missing_groups(&mut self, other: &Self) {
+        for group in &other.groups {
+            if self.group(group.id).is_none() && self.shards.iter().any(|it| it.group == group.id) {
+                self.groups.push(group.clone());
+            }
+        }
+    }
+
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.iter().find(|node| node.id == id)

@@ -20,7 +20,7 @@
 //! # Failure
 //!
 //! If the caller disconnects, the command still runs until it completes or its deadline expires. The reports of the
-//! group's leader show whether it took effect.
+//! group's leader show whether it took effect. `seed` and `verify` have no deadline while they make progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use std::time::Duration;
 use annulus_peers::ManagerEpoch;
 use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
-use annulus_raft::{Change, Group, GroupSpec, Host, MembershipView};
+use annulus_raft::{COPY_STALL_TIMEOUT, Change, Group, GroupSpec, Host, MembershipView};
 use annulus_shard_manager::node_command::{CommandKind, IN_PROGRESS_PREFIX};
 use annulus_types::{Error, GroupId, NodeId, ReplicaId};
 use parking_lot::Mutex;
@@ -74,6 +74,7 @@ struct Outcome {
     membership: Option<MembershipView>,
     equal: bool,
     bytes: u64,
+    frozen: Option<v1::FrozenReplica>,
 }
 
 /// Executes a command. `timeout` is the time left until the caller's deadline, if it set one. Not cancel-safe.
@@ -106,11 +107,12 @@ pub(crate) async fn run(
     let limit = limit.unwrap_or_else(|| kind.timeout());
     let outcome = Box::pin(execute(node, &host, (id, fence), command, limit)).await?;
     tracing::info!(group = %id, act = %kind, era, term, generation, "executed a manager command");
+    let Outcome { membership, equal, bytes, frozen } = outcome;
     let report = host.group(id).map(|group| {
-        let membership = outcome.membership.unwrap_or_else(|| group.membership());
+        let membership = membership.unwrap_or_else(|| group.membership());
         node.report(&group, membership)
     });
-    Ok(v1::CommandReply { report, equal: outcome.equal, bytes: outcome.bytes, under_way: false })
+    Ok(v1::CommandReply { report, equal, bytes, frozen, under_way: false })
 }
 
 async fn accept(node: &Node, group: GroupId, received: Fence) -> Result<(), Error> {
@@ -153,7 +155,7 @@ async fn execute(
         }
         Command::Seed(wanted) => {
             let to = member_of(wanted.to, "to")?;
-            outcome.bytes = Box::pin(group()?.seed(to, limit)).await?;
+            outcome.bytes = Box::pin(group()?.seed(to, limit.min(COPY_STALL_TIMEOUT))).await?;
         }
         Command::Change(wanted) => {
             let index = wanted.membership_index;
@@ -163,6 +165,7 @@ async fn execute(
         }
         Command::Verify(wanted) => {
             let member = member_of(wanted.seat, "seat")?;
+            let limit = limit.min(COPY_STALL_TIMEOUT);
             outcome.equal = Box::pin(group()?.verify(member, limit)).await?;
         }
         Command::Transfer(wanted) => {
@@ -189,6 +192,15 @@ async fn execute(
         Command::Cancel(wanted) => {
             Box::pin(host.cancel(id, ReplicaId(wanted.replica))).await?;
             node.forget(host, id);
+        }
+        Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
+        Command::Freeze(wanted) => {
+            let frozen = Box::pin(node.freeze(host, id, ReplicaId(wanted.replica))).await?;
+            outcome.frozen = Some(frozen);
+        }
+        Command::Rebuild(wanted) => Box::pin(node.rebuild(host, id, &wanted)).await?,
+        Command::Discard(wanted) => {
+            Box::pin(node.discard(host, id, ReplicaId(wanted.replica))).await?;
         }
     }
     Ok(outcome)

@@ -1,4 +1,4 @@
-//! Opens this node's replicas, and creates the shards of a new cluster.
+//! Opens this node's replicas, including the children of splits, and creates the shards of a new cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,6 +64,18 @@ impl Node {
         host.open_group(spec, machine).await
     }
 
+    /// Opens the replicas of the groups that splits and recoveries have created. The caller must hold `change_lock`.
+    pub(crate) async fn open_children(self: &Arc<Self>, host: &Arc<Host>) {
+        for (group, replica) in host.claim_children() {
+            // A cached state machine was loaded before the child had its shards.
+            self.forget(host, group);
+            let spec = GroupSpec { group, replica, initial_members: BTreeMap::new() };
+            if let Err(error) = Box::pin(self.open_replica(host, spec)).await {
+                tracing::error!(%group, %replica, %error, "cannot open the replica of a new group");
+            }
+        }
+    }
+
     async fn open_manager(
         self: &Arc<Self>,
         host: &Arc<Host>,
@@ -126,6 +138,20 @@ impl Node {
     }
 }
 
+/// Opens each child as soon as a split has created it.
+pub(crate) async fn watch_children(node: Arc<Node>, host: Arc<Host>) {
+    loop {
+        host.wait_for_children().await;
+        let change_guard = node.change_lock.lock().await;
+        node.open_children(&host).await;
+        drop(change_guard);
+        if !host.pending_children().is_empty() {
+            // Do not spin on a replica that fails to open.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
 /// The era of the manager that the bootstrap creates.
 pub(crate) const FIRST_ERA: u64 = 1;
 
@@ -168,7 +194,8 @@ pub(crate) async fn create_shards(node: Arc<Node>) {
         let machines = node.machines.all();
         let mut all_exist = !machines.is_empty();
         for (id, machine) in machines {
-            if table.group(id).is_none() {
+            // A group splits only once it has all of its shards, and the table may not show the split yet (S7).
+            if table.group(id).is_none() || host.group(id).is_some_and(|it| it.last_split() > 0) {
                 continue;
             }
             // Listing the hosted shards can block while a log entry is being applied to disk.

@@ -5,16 +5,17 @@
 //! A closed replica is reported with the reason, so that the manager replaces it. The same applies to a replica that
 //! the routing table assigns to this node but that never existed here. Tables create replicas only during bootstrap
 //! ([`replicas::creates_initial_replicas`]), so a replica that missed the bootstrap, or was lost with a previous
-//! incarnation of the data directory, is replaced like a corrupt one.
+//! incarnation of the data directory, is replaced like a corrupt one. The replica of a child is not missing while a
+//! split can still create it (S9).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_peers::{Capabilities, ManagerEpoch, lease_ms};
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_raft::{Group, Host, MembershipView};
-use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable};
+use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable, ShardRoute};
 use annulus_wal::StreamId;
 
 use crate::Node;
@@ -30,7 +31,11 @@ impl Node {
             voter: member.voter,
             matched: member.matched,
         });
+        // Only a recovery needs the time, so the log is read only while the group is out of touch with a leader.
+        let is_cut_off = group.staleness_bound_us().is_none_or(|age_us| age_us > 1_000_000);
+        let shards = self.shard_epochs(status.group);
         v1::GroupReport {
+            last_write_ms: is_cut_off.then(|| group.last_entry_wall_ms()).flatten().unwrap_or(0),
             group: status.group.0,
             replica: status.replica.0,
             role: v1::Role::from(status.role).into(),
@@ -42,11 +47,30 @@ impl Node {
             last_index: status.last_index,
             applied_index: status.applied_index,
             gate_open: status.lease_valid,
-            bytes: self.sizes.of(status.group),
+            bytes: self.sizes.of(&shards),
+            shards,
             halted: status.halted.unwrap_or_default(),
             membership_committed: membership.committed,
+            copies: group.copies(),
             machine_version: group.machine_version().into(),
         }
+    }
+
+    /// The shards that a group has on this node.
+    pub(crate) fn shard_epochs(&self, group: GroupId) -> Vec<v1::ShardEpoch> {
+        let hosted = self.shards.all().into_iter().filter(|shard| shard.group == group);
+        hosted.map(|shard| v1::ShardEpoch { shard: shard.id.0, epoch: shard.epoch.0 }).collect()
+    }
+
+    /// The groups of `table` whose shards are still in a healthy local replica of another group.
+    fn unsplit_children(&self, host: &Host, table: &RoutingTable) -> BTreeSet<GroupId> {
+        let working = host.groups().into_iter().filter(|group| group.status().halted.is_none());
+        let working: BTreeSet<GroupId> = working.map(|group| group.id()).collect();
+        let local = self.shards.all().into_iter().filter(|shard| working.contains(&shard.group));
+        let epochs: BTreeMap<_, _> = local.map(|shard| (shard.id, shard.epoch)).collect();
+        let is_behind =
+            |route: &&ShardRoute| epochs.get(&route.id).is_some_and(|it| *it < route.epoch);
+        table.shards.iter().filter(is_behind).map(|route| route.group).collect()
     }
 
     /// Builds a heartbeat without replica reports, as sent by a node that has not joined yet.
@@ -66,6 +90,7 @@ impl Node {
             machine_version: Capabilities::OWN.machine_version.into(),
             features: Capabilities::OWN.features,
             lease_ms: Some(lease_ms(self.options.timing.lease)),
+            can_split: self.engine.is_crash_safe(),
         }
     }
 
@@ -75,12 +100,14 @@ impl Node {
         self.sizes.measure(&self.env, &self.shards, &groups).await;
         let reports = groups.iter().map(|group| self.report(group, group.membership()));
         let closed = host.absent();
-        let missing = match self.tables.current() {
-            Some(table) => {
-                missing_replicas(&table, self.info.id, &streams(host), self.fences.epoch().era)
-            }
-            None => Vec::new(),
-        };
+        let mut missing = Vec::new();
+        if let Some(table) = self.tables.current() {
+            // A child is first in its parent, then pending, then in the log. Looking in that order cannot miss it.
+            let unsplit = self.unsplit_children(host, &table);
+            missing =
+                missing_replicas(&table, self.info.id, &streams(host), self.fences.epoch().era);
+            missing.retain(|(group, _)| !unsplit.contains(group));
+        }
         let why = "the routing table assigns this replica to the node, but it never existed there";
         let missing = missing.into_iter().map(|(group, replica)| (group, replica, why.to_owned()));
         let absent = closed.into_iter().chain(missing).map(|(group, replica, halted)| {
@@ -95,9 +122,10 @@ impl Node {
     }
 }
 
-/// Returns the replicas that the write-ahead log knows, including destroyed ones.
+/// Returns the replicas that are about to open or that the write-ahead log knows, including destroyed ones.
 fn streams(host: &Host) -> BTreeSet<StreamId> {
-    host.wal().streams().into_iter().chain(host.wal().tombstones()).collect()
+    let pending = host.pending_children().into_iter().map(|(group, id)| stream(group, id));
+    pending.chain(host.wal().streams()).chain(host.wal().tombstones()).collect()
 }
 
 /// Returns the replicas that the table assigns to `node` but that were never stored here and will not be created.

@@ -68,6 +68,7 @@ impl Peer for PeerService {
             incarnation: identity.incarnation,
             features: annulus_peers::Capabilities::OWN.features,
             machine_version: annulus_peers::MAX_MACHINE_VERSION.into(),
+            can_split: self.0.engine.is_crash_safe(),
         }))
     }
 

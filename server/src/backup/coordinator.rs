@@ -64,7 +64,9 @@ impl Coordinator {
         let mut shards: Vec<_> = cuts.into_iter().flat_map(|cut| cut.shards).collect();
         shards.sort_unstable_by_key(|shard| shard.first_token);
         if !covers_all_tokens(&shards) {
-            return Err(Error::not_ready("some shards are still being created"));
+            return Err(Error::not_ready(
+                "some shards are being created or are moving to a new group",
+            ));
         }
         let cluster_id = cluster_bytes(self.serving.host.options().own.cluster);
         Ok(v1::TakeBackupReply { cluster_id, backup_id: self.id, write_pause_us, shards })

@@ -18,7 +18,7 @@ use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
 use annulus_runtime::blocking::in_place;
-use annulus_types::{Epoch, Revision, ShardId, Token, token_of};
+use annulus_types::{Revision, ShardId, Token, token_of};
 use bytes::Bytes;
 
 use super::{MachineState, ShardMachine, ShardState, records, shard_of, unreadable};
@@ -84,7 +84,7 @@ impl ShardMachine {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
         let mut applied = self.applied.lock();
-        let MachineState { states: shards, created, changed: heads, min_expiry_limit } =
+        let MachineState { states: shards, created, changed: heads, min_expiry_limit, .. } =
             &mut *applied;
         let decode = |operation| DecodedOp::decode(operation, at.version);
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
@@ -101,8 +101,11 @@ impl ShardMachine {
         let mut replies = Vec::with_capacity(steps.len());
         for DecodedOp { shard, mutation, op, keys } in steps {
             let outcome = match (op, shards.get_mut(&shard)) {
-                (Some(Op::Create(Create { first, count, epoch })), None) => {
-                    let state = self.create(first, count, epoch)?;
+                // After a split, a missing shard belongs to another group (S7).
+                (Some(Op::Create(Create { first, count, epoch })), None) if !at.has_split => {
+                    let head = self.shards.new_head(first, count, epoch)?;
+                    let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
+                    let state = ShardState { head, writers, deadlines };
                     created.push(shard_of(self.group, shard, &state.head));
                     changed.insert(shard);
                     let outcome = Outcome::done(Revision(0), state.point(at.group_time_ms));
@@ -166,22 +169,6 @@ impl ShardMachine {
             // A disk read may block while the engine syncs, so tell the runtime.
             None => in_place(|| engine.get(keys)),
         }
-    }
-
-    /// Creates an empty shard under a new engine key prefix.
-    fn create(&self, first: u16, count: u16, epoch: Epoch) -> Result<ShardState, EngineError> {
-        let prefix = self.shards.allocate_prefix()?;
-        let head = ShardHead {
-            prefix,
-            first,
-            count,
-            revision: Revision(0),
-            epoch,
-            time_offset_ms: 0,
-            keys: 0,
-            bytes: 0,
-        };
-        Ok(ShardState { head, writers: Writers::default(), deadlines: ExpiryIndex::default() })
     }
 
     /// Adds the changed shard metadata and writer rows to the engine batch.

@@ -7,6 +7,7 @@ mod expiry_model;
 mod incr_and_batch;
 mod purge_and_advance;
 mod reads;
+mod split;
 
 use annulus_engine::MemoryEngine;
 use annulus_types::{Epoch, ReplicaId, Revision};
@@ -27,6 +28,7 @@ struct Fixture {
     later_ms: u64,
     /// The state machine version of the next log entry.
     version: u16,
+    has_split: bool,
 }
 
 impl Fixture {
@@ -48,7 +50,7 @@ impl Fixture {
     fn over(engine: Arc<dyn Engine>, weakened: Weakened) -> Self {
         let shards = Shards::open_weakened(Arc::clone(&engine), weakened).unwrap();
         let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
-        Self { engine, shards, machine, index: 0, later_ms: 0, version: 3 }
+        Self { engine, shards, machine, index: 0, later_ms: 0, version: 3, has_split: false }
     }
 
     /// Simulates a restart on the same engine.
@@ -62,7 +64,14 @@ impl Fixture {
         self.index += 1;
         let id = annulus_raft::EntryId { term: 1, leader: ReplicaId(1), index: self.index };
         let group_time_ms = self.time_ms();
-        ApplyContext { group: GroupId(9), id, version: self.version, group_time_ms, wall_ms: 0 }
+        ApplyContext {
+            group: GroupId(9),
+            id,
+            version: self.version,
+            group_time_ms,
+            wall_ms: 0,
+            has_split: self.has_split,
+        }
     }
 
     /// The group's replicated clock at the last log entry.

@@ -22,6 +22,7 @@ use crate::machine::Machine;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::{Proposal, Proposed, refuse};
 use crate::replica::ReplicaState;
+use crate::snapshot::store::SnapshotStore;
 use crate::storage::state_machine::StateMachine;
 use crate::types::TypeConfig;
 use crate::weaken::{Weaken, Weakened};
@@ -38,6 +39,7 @@ pub struct Group {
     pub(crate) links: Arc<Links>,
     pub(crate) log: GroupLog,
     pub(crate) machine: Arc<dyn Machine>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) weaken: Weakened,
 }
 
@@ -295,7 +297,7 @@ impl Group {
         let pause_guard = self.batcher.pause();
         let ready = tokio::time::timeout(limit, async {
             self.batcher.idle().await;
-            self.wait_flushed(target.replica).await;
+            self.wait_flushed(target.replica, 0).await;
         });
         if ready.await.is_err() {
             return Err(Error::refused(ErrorKind::NoQuorum));
@@ -330,8 +332,8 @@ impl Group {
         }
     }
 
-    /// Waits until `replica` has flushed the leader's whole log. Cancel-safe.
-    async fn wait_flushed(&self, replica: ReplicaId) {
+    /// Waits until `replica` has flushed the leader's whole log, which reaches at least `min_index`. Cancel-safe.
+    pub(crate) async fn wait_flushed(&self, replica: ReplicaId, min_index: u64) {
         let mut metrics = self.raft.metrics();
         loop {
             let now = metrics.borrow_watched().clone();
@@ -340,7 +342,7 @@ impl Group {
                 .as_ref()
                 .and_then(|matched| matched.get(&replica.0).cloned().flatten())
                 .map_or(0, |id| id.index);
-            if now.last_log_index.is_some_and(|last| flushed == last)
+            if now.last_log_index.is_some_and(|last| flushed == last && last >= min_index)
                 || metrics.changed().await.is_err()
             {
                 return;

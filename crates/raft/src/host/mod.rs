@@ -1,8 +1,8 @@
 //! The Raft host of a process: its groups, log, engine and peer links.
 //!
 //! The storage and manager roles share one host, because separate logs would double every sync. `start` creates the
-//! host, `open` opens replicas and `membership::retire` destroys them. `ticker`, `polls`, `log_purge` and
-//! `checkpointer` are its background tasks.
+//! host, `open` opens replicas, `membership::retire` destroys them, and `recovery` rebuilds groups without a majority.
+//! `ticker`, `polls`, `log_purge` and `checkpointer` are its background tasks.
 
 mod checkpointer;
 mod disk_limits;
@@ -11,6 +11,7 @@ mod log_purge;
 pub(crate) mod open;
 pub(crate) mod options;
 mod polls;
+mod recovery;
 mod registry;
 mod replica_tasks;
 mod start;
@@ -33,6 +34,7 @@ use crate::metrics::work::WriteStats;
 use crate::proposal::batcher::QueueBudget;
 use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
+use crate::storage::children::Children;
 use crate::storage::long_work::LongWork;
 use crate::weaken::Weakened;
 
@@ -47,6 +49,7 @@ pub struct Host {
     pub(crate) long_work: Option<Arc<LongWork>>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) registry: Registry,
+    pub(crate) children: Arc<Children>,
     /// The state machine version in the manager's last heartbeat reply, or 0 before the first one.
     pub(crate) announced_version: AtomicU16,
     pub(crate) disk_space: NodeDiskSpace,

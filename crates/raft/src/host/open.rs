@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Host::open_group`] creates or opens a replica, on a manager command or at startup. A peer's message never
-//!   creates one (N1).
+//! - Only [`Host::open_group`] creates or opens a replica, on a manager command, after a split or at startup. A
+//!   peer's message never creates one (N1).
 //! - A replica's creation is durable in the log before its Raft instance is built. If the engine has lost purged
 //!   entries, it is rebuilt first, or the replica stays closed (E1).
 //! - A restarted replica neither votes nor campaigns for `timing.lease` (N3).
@@ -82,23 +82,46 @@ impl Host {
         }
         let existed = self.wal.streams().contains(&stream);
         self.check_no_conflict(stream, existed)?;
+        self.check_not_frozen(stream)?;
+        let campaigns = self.children.claim(stream)?;
         if !existed {
-            let (done, durable) = oneshot::channel();
-            self.wal.create(stream, Box::new(move |result| drop(done.send(result))));
-            durable.await.map_err(|_| WalError::Closed)??;
+            self.create_log(stream).await?;
         }
         self.check_log(stream)?;
-        let built = self.build(&spec, machine, existed).await;
+        let built = self.build(stream, machine, existed, campaigns).await;
         // Corruption in old entries is detected only when they are read.
         let group = built.or_else(|error| self.check_log(stream).and(Err(error)))?;
         self.registry.opened(&group);
         Seeded::scope(self.env.random.u64(), async { group.raft.run() }).await;
         self.spawn_replica_tasks(&group, existed);
         Self::initialise(&group, &spec).await?;
+        if campaigns {
+            // The ticker repeats this until there is a leader.
+            let _ = group.raft.trigger().elect(true).await;
+        }
         Ok(group)
     }
 
-    fn check_log(&self, stream: StreamId) -> Result<(), HostError> {
+    async fn create_log(&self, stream: StreamId) -> Result<(), HostError> {
+        // S2: a replay of the split drops the child's shards once its log exists, so they must be durable first.
+        let has_base =
+            ownership::owner(self.engine.as_ref(), stream.group)? == Some(stream.replica);
+        if has_base && !self.weaken.is(Weaken::ChildBeforeDurable) {
+            self.sync_engine().await?;
+        }
+        let (done, durable) = oneshot::channel();
+        self.wal.create(stream, Box::new(move |result| drop(done.send(result))));
+        self.children.remove(stream);
+        Ok(durable.await.map_err(|_| WalError::Closed)??)
+    }
+
+    /// Makes everything durable that the engine has applied.
+    pub(crate) async fn sync_engine(&self) -> io::Result<()> {
+        let engine = Arc::clone(&self.engine);
+        self.snapshots.run(move || engine.make_durable().map_err(io::Error::other)).await
+    }
+
+    pub(super) fn check_log(&self, stream: StreamId) -> Result<(), HostError> {
         let Some(Damage { file, offset, reason }) = self.wal.damage(stream) else { return Ok(()) };
         Err(HostError::Corrupt { file, offset, reason })
     }
@@ -119,17 +142,15 @@ impl Host {
         founded.map_err(|error| HostError::Raft(error.to_string()))
     }
 
-    async fn build(
+    /// Loads a replica's state and log, after repairing whichever of them is behind.
+    pub(super) async fn load(
         &self,
-        spec: &GroupSpec,
+        stream: StreamId,
         machine: Arc<dyn Machine>,
         existed: bool,
-    ) -> Result<Arc<Group>, HostError> {
-        let stream = StreamId { group: spec.group, replica: spec.replica };
+        campaigns: bool,
+    ) -> Result<StateMachine, HostError> {
         let log = self.wal.log(stream)?;
-        if let Some((begins_after, reason)) = self.registry.absent(stream) {
-            return Err(HostError::StateLost { begins_after, reason });
-        }
         self.claim(stream, existed, &machine).await?;
         let loaded =
             Box::pin(load_or_rebuild(&self.snapshots, &self.engine, stream, &log, &machine)).await;
@@ -143,43 +164,61 @@ impl Host {
         }
         let timing = self.options.own.timing;
         let lease_timing = LeaseTiming { promise: timing.lease, silence: timing.lease * 2 };
-        let lease = LeaderLease::new(LeaseState::new(spec.replica, lease_timing, self.weaken));
+        let lease = LeaderLease::new(LeaseState::new(stream.replica, lease_timing, self.weaken));
         let quarantined = existed && !self.weaken.is(Weaken::NoQuarantine);
-        let replica = ReplicaState::new(
-            spec.group,
-            spec.replica,
+        let mut replica = ReplicaState::new(
+            stream.group,
+            stream.replica,
             self.env.clock.clone(),
             lease,
             timing.lease,
             quarantined,
         );
+        replica.campaigns_first = campaigns;
         let replica = Arc::new(replica.with_meter(Arc::clone(&self.meter)));
         let base = state
             .membership
             .log_id()
             .as_ref()
             .map(|id| (id.index, state.membership.membership().clone()));
-        let store = LogStore::open(log.clone(), Arc::clone(&replica), base)?;
+        let store = LogStore::open(log, Arc::clone(&replica), base)?;
         if state.is_upgraded() {
             // Mark the log as upgraded. It already is, unless the engine's state came from another log.
             store.upgrade_version().await?;
         }
         let (engine, snapshots) = (Arc::clone(&self.engine), Arc::clone(&self.snapshots));
-        let (own, applying) = (Arc::clone(&replica), Arc::clone(&machine));
+        let children = Arc::clone(&self.children);
         let mut state_machine =
-            StateMachine::open(own, engine, applying, store.clone(), snapshots)?;
+            StateMachine::open(replica, engine, machine, store, snapshots, children)?;
         state_machine.newest = self.options.own.capabilities.machine_version;
         state_machine.long_work.clone_from(&self.long_work);
         state_machine.max_backlog_bytes = self.options.backlog_bytes;
         state_machine.lag = ApplyLag::of(self.options.slow_apply, &self.env.random);
+        Ok(state_machine)
+    }
+
+    async fn build(
+        &self,
+        stream: StreamId,
+        machine: Arc<dyn Machine>,
+        existed: bool,
+        campaigns: bool,
+    ) -> Result<Arc<Group>, HostError> {
+        let log = self.wal.log(stream)?;
+        if let Some((begins_after, reason)) = self.registry.absent(stream) {
+            return Err(HostError::StateLost { begins_after, reason });
+        }
+        let state_machine = self.load(stream, Arc::clone(&machine), existed, campaigns).await?;
+        let (replica, store) = (Arc::clone(&state_machine.replica), state_machine.log.clone());
+        let quarantined = existed && !self.weaken.is(Weaken::NoQuarantine);
         let network = NetworkFactory {
             snapshots: Arc::clone(&self.snapshots),
             links: Arc::clone(&self.links),
             replica: Arc::clone(&replica),
             streams: Arc::new(std::sync::atomic::AtomicU64::new(1)),
         };
-        let config = Arc::new(self.config(spec.group, quarantined)?);
-        let building = Raft::build(spec.replica.0, config, network, store, state_machine);
+        let config = Arc::new(self.config(stream.group, quarantined)?);
+        let building = Raft::build(stream.replica.0, config, network, store, state_machine);
         let raft = Seeded::scope(self.env.random.u64(), building)
             .await
             .map_err(|error| HostError::Raft(error.to_string()))?;
@@ -196,6 +235,7 @@ impl Host {
             links,
             log,
             machine,
+            snapshots: Arc::clone(&self.snapshots),
             weaken: self.weaken,
         }))
     }
@@ -214,10 +254,10 @@ impl Host {
             return Ok(());
         }
         // After the reset only the engine has these entries, so it must be durable first.
-        if !self.weaken.is(Weaken::ResetBeforeDurable) {
-            let engine = Arc::clone(&self.engine);
-            let sync = move || engine.make_durable().map_err(std::io::Error::other);
-            self.snapshots.run(sync).await?;
+        if !self.weaken.is(Weaken::ResetBeforeDurable)
+            && !self.weaken.is(Weaken::ChildBeforeDurable)
+        {
+            self.sync_engine().await?;
             if !self.engine.is_crash_safe() {
                 Box::pin(self.checkpoint_before_reset(stream, state, machine)).await?;
             }
@@ -249,6 +289,7 @@ impl Host {
             state_machine_channel_size: Some(1 << 16),
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
+            // Only passed to the transport, which times a snapshot out by its progress instead.
             install_snapshot_timeout: 60_000,
             ..Config::default()
         };
@@ -317,7 +358,7 @@ impl Host {
         HostError::StateLost { begins_after: 0, reason }
     }
 
-    /// Makes `stream` the owner of its group's engine rows. An existing replica keeps them; a new one starts empty.
+    /// Makes `stream` the owner of its group's engine rows. A new replica starts empty, unless it has a base state.
     pub(crate) async fn claim(
         &self,
         stream: StreamId,
@@ -329,7 +370,7 @@ impl Host {
             return Ok(());
         }
         match ownership::owner(self.engine.as_ref(), group)? {
-            Some(found) if existed && found == replica => return Ok(()),
+            Some(found) if found == replica => return Ok(()),
             Some(other) if existed => return Err(self.mark_superseded(stream, other)),
             _ => {}
         }

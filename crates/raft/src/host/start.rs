@@ -15,6 +15,7 @@ use crate::host::{checkpointer, log_purge, polls, ticker};
 use crate::proposal::batcher::QueueBudget;
 use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
+use crate::storage::children::Children;
 use crate::storage::long_work::LongWork;
 use crate::storage::ownership;
 use crate::weaken::{Weaken, Weakened};
@@ -59,6 +60,7 @@ impl Host {
         let mut own = options.own.clone();
         own.skips_boot_history |= weaken.is(Weaken::ForgetBootHistory);
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
+        let children = Arc::new(Children::open(Arc::clone(&engine), wal.clone(), weaken)?);
         let host = Arc::new(Self {
             env: env.clone(),
             disk_space: NodeDiskSpace::default(),
@@ -71,6 +73,7 @@ impl Host {
             long_work: (env.blocking == Blocking::Aside).then(|| Arc::new(LongWork::new())),
             meter: Arc::default(),
             registry: Registry::default(),
+            children,
             announced_version: 0.into(),
             weaken,
         });

@@ -6,6 +6,7 @@
 //!   every 50 ms until it accepts a leader's frame. After saving any vote it pauses for 300 ms, so that candidates do
 //!   not keep outbidding each other's terms. Both delays grow on slow links. openraft's current leader is not
 //!   consulted, because openraft keeps naming a dead one.
+//! - *First elections*. After a split, the child's replica on the leader's node campaigns in the same way, at once.
 //! - *Links*. Failure detection needs a link, so the node keeps one to every node with which it shares a group.
 //! - *Backoff*. openraft waits up to a second before it retries an unreachable follower. When a link comes up, leaders
 //!   retry immediately.
@@ -102,7 +103,13 @@ fn must_campaign(host: &Host, group: &Group) -> bool {
     if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
         return false;
     }
-    let Some(last_contact) = replica.promises.last_contact() else { return false };
+    let election = host.links.round_trip() * 2;
+    let voting =
+        replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
+    let Some(last_contact) = replica.promises.last_contact() else {
+        // Once the replica has led, it has applied an entry of a real term.
+        return replica.campaigns_first && replica.progress.applied().id.term == 0 && !voting;
+    };
     let members = replica.members.all();
     let Some(leader) = members.get(&last_contact.vote.leader) else { return false };
     let has_resigned =
@@ -112,11 +119,8 @@ fn must_campaign(host: &Host, group: &Group) -> bool {
     }
     let rivals = members.keys().filter(|id| **id != last_contact.vote.leader);
     let rank = rivals.take_while(|id| **id != replica.me).count();
-    let election = host.links.round_trip() * 2;
     let campaign_delay = host.options.own.timing.lease
         + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
-    let voting =
-        replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
     now.since(last_contact.at) >= campaign_delay && !voting
 }
 

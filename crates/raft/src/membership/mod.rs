@@ -25,6 +25,7 @@
 //!   leadership first, even if it would only finish another leader's change.
 //! - A change is reported as already done only for a committed membership and after a new heartbeat round, so a deposed
 //!   leader cannot report it.
+//! - No change overlaps a split, or follows one before a majority has applied it durably (S4).
 //! - The lease counts a membership's voters as soon as it is appended (R1 b); see `storage::log_store`.
 //!
 //! # Failure
@@ -158,6 +159,7 @@ impl Group {
         change: Change,
     ) -> Result<MembershipView, Error> {
         self.check_alive()?;
+        let _no_split = self.replica.split_lock.read().await;
         let vote = self.require_lease()?;
         let me = self.replica();
         let (stored, _) = self.effective_membership().await?;
@@ -168,6 +170,9 @@ impl Group {
         let found = id.map_or(0, |id| id.index);
         if found != expected_index && !self.weaken.is(Weaken::AnyMembership) {
             return Err(membership_mismatch(expected_index, id.as_ref()));
+        }
+        if found < self.last_split() && !self.weaken.is(Weaken::ChangeBeforeCheckpoint) {
+            self.wait_for_durable_split().await?;
         }
         let mut steps = 0;
         // A failure does not undo earlier steps, so the change may be partly applied.
@@ -328,6 +333,8 @@ impl Group {
             joint,
             seats: members.collect(),
             last_index: metrics.last_log_index,
+            splits: self.replica.splits.lock().clone(),
+            work: Some(self.work()),
         })
     }
 }

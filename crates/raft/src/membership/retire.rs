@@ -314,12 +314,15 @@ impl Host {
         node: NodeId,
     ) -> Result<u64, String> {
         let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
-        let request = Body::Membership(v1::MembershipRequest {});
+        let request = Body::Membership(v1::MembershipRequest::default());
         let pending_reply = self.links.request(node, route, request);
         match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, pending_reply).await {
             Ok(Ok(Body::MembershipReply(reply))) => {
                 let checked = check_proof(&reply, node, stream.replica, member_at);
-                checked.map(|()| reply.index).map_err(|why| why.to_string())
+                checked.map_err(|why| why.to_string())?;
+                // The replica will never apply the splits that it has missed (S5).
+                let added = self.children.add_skipped(&reply.splits, stream.replica);
+                added.map(|()| reply.index).map_err(|error| error.to_string())
             }
             Ok(Ok(_)) => Err("unexpected reply".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
@@ -329,7 +332,11 @@ impl Host {
 
     /// Destroys a replica in a separate task and waits for it. With `unless_member`, a replica that became a member
     /// before it was closed is kept.
-    async fn destroy(self: &Arc<Self>, stream: StreamId, unless_member: bool) -> Result<(), Error> {
+    pub(crate) async fn destroy(
+        self: &Arc<Self>,
+        stream: StreamId,
+        unless_member: bool,
+    ) -> Result<(), Error> {
         let (done, destroyed) = oneshot::channel();
         let host = Arc::clone(self);
         self.env.tasks.spawn("destroy replica", OnEnd::Ignore, async move {
@@ -354,6 +361,7 @@ impl Host {
 
     async fn take_down(&self, stream: StreamId, unless_member: bool) -> Result<(), DestroyError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
+        self.children.remove(stream);
         let mut closed = Box::pin(self.close(stream)).await;
         let is_member = |group: &Arc<Group>| group.replica.members.own_index().is_some();
         if unless_member && matches!(&closed, Ok(Some(group)) if is_member(group)) {

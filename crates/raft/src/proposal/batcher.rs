@@ -216,7 +216,7 @@ pub(crate) struct Batcher {
     replica: Arc<ReplicaState>,
     queue: Mutex<Queue>,
     wake: Notify,
-    /// The number of active pauses, for a leadership transfer (H3) or a version upgrade (W8).
+    /// The number of active pauses, for a leadership transfer (H3), a version upgrade (W8) or a split (S4).
     pauses: AtomicUsize,
     in_flight: watch::Sender<bool>,
     weaken: Weakened,

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_proto::v1;
 use annulus_runtime::Clock;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::{StreamId, Vote};
@@ -54,8 +55,14 @@ pub(crate) struct ReplicaState {
     /// The node's counters, or a private default until `with_meter` is called.
     pub(crate) meter: Arc<Meter>,
     pub(crate) catch_up: CatchUpBytes,
-    /// Held while proposing a digest or version upgrade, so that no entry of an older version follows an upgrade (W8).
+    /// Held while proposing a control entry, so that no entry of an older version follows an upgrade (W8).
     pub(crate) control_entry_lock: tokio::sync::Mutex<()>,
+    /// Held exclusively by a split and shared by membership changes, so that they never overlap (S4).
+    pub(crate) split_lock: tokio::sync::RwLock<()>,
+    /// The splits that the replica has applied.
+    pub(crate) splits: parking_lot::Mutex<Vec<v1::AppliedSplit>>,
+    /// Whether the replica of a new group campaigns without waiting for an election timeout.
+    pub(crate) campaigns_first: bool,
     promise_duration: Duration,
     /// The indexes of the entries sent to each replica.
     #[cfg(test)]
@@ -88,6 +95,9 @@ impl ReplicaState {
             meter: Arc::default(),
             catch_up: CatchUpBytes::default(),
             control_entry_lock: tokio::sync::Mutex::default(),
+            split_lock: tokio::sync::RwLock::default(),
+            splits: parking_lot::Mutex::default(),
+            campaigns_first: false,
             promise_duration,
             #[cfg(test)]
             sent: parking_lot::Mutex::default(),

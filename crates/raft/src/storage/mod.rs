@@ -1,5 +1,6 @@
 //! openraft's log store and state machine, implemented on the node's shared log and engine.
 
+pub(crate) mod children;
 pub(crate) mod log_store;
 pub(crate) mod long_work;
 pub(crate) mod ownership;

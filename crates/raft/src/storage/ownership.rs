@@ -4,7 +4,8 @@
 //! row names the replica that wrote them:
 //!
 //! ```text
-//! group | part 1      replica u64, big-endian
+//! group | part 1      the owner: replica u64, big-endian
+//! group | part 2      present only if the owner is frozen for a recovery (H8): replica u64, big-endian
 //! ```
 //!
 //! Rows outlive their replica: briefly after its tombstone is written, or indefinitely if it can never be opened again.
@@ -13,8 +14,8 @@
 //!
 //! # Invariants
 //!
-//! - A new replica starts empty: the batch that writes its owner row also deletes the group's other rows. An existing
-//!   replica is never opened on rows owned by another.
+//! - A new replica starts empty, unless a split or recovery wrote its state (`children`). The batch that writes its
+//!   owner row also deletes the group's other rows. An existing replica is never opened on rows owned by another.
 //! - No replica is created while another replica of its group is open or could be opened on this node. Only a destroyed
 //!   replica, or one with a corrupt log or lost state, can be superseded. A halted or distrusted replica is closed on
 //!   request and can then be superseded too.
@@ -36,15 +37,46 @@ use crate::machine::Machine;
 
 /// The key suffix of the row that names the replica owning a group's rows.
 const OWNER: u8 = 1;
+const FROZEN: u8 = 2;
 const PAGE_ROWS: usize = 256;
 
 pub(crate) fn owner_key(group: GroupId) -> Bytes {
     key::group(group, OWNER, &[])
 }
 
+pub(crate) fn frozen_key(group: GroupId) -> Bytes {
+    key::group(group, FROZEN, &[])
+}
+
 /// The replica whose state the engine holds for a group.
 pub(crate) fn owner(engine: &dyn Engine, group: GroupId) -> Result<Option<ReplicaId>, EngineError> {
-    let found = engine.get(&[&owner_key(group)])?.into_iter().next().flatten();
+    replica_in(engine, &owner_key(group))
+}
+
+/// The group's frozen replica, if it has one.
+pub(crate) fn frozen(
+    engine: &dyn Engine,
+    group: GroupId,
+) -> Result<Option<ReplicaId>, EngineError> {
+    replica_in(engine, &frozen_key(group))
+}
+
+/// The owners of all storage groups in the engine.
+pub(crate) fn owners(engine: &dyn Engine) -> Result<Vec<StreamId>, EngineError> {
+    let mut rest = key::group_range(GroupId::MANAGER).end..key::group_range(GroupId(u64::MAX)).end;
+    let mut found = Vec::new();
+    while let Some((row, _)) = engine.rows(rest.clone(), 1)?.into_iter().next()
+        && let Some(id) = row.get(1..).and_then(<[u8]>::first_chunk)
+    {
+        let group = GroupId(u64::from_be_bytes(*id));
+        found.extend(owner(engine, group)?.map(|replica| StreamId { group, replica }));
+        rest.start = key::group_range(group).end;
+    }
+    Ok(found)
+}
+
+fn replica_in(engine: &dyn Engine, row: &[u8]) -> Result<Option<ReplicaId>, EngineError> {
+    let found = engine.get(&[row])?.into_iter().next().flatten();
     let Some(bytes) = found else { return Ok(None) };
     match <[u8; 8]>::try_from(&bytes[..]) {
         Ok(id) => Ok(Some(ReplicaId(u64::from_be_bytes(id)))),

@@ -12,6 +12,7 @@
 //!   releases refuse to open the data directory (W8).
 
 mod install;
+mod split;
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -32,6 +33,7 @@ use crate::machine::{ApplyContext, Machine};
 use crate::replica::{AppliedAt, ReplicaState};
 use crate::snapshot::store::SnapshotStore;
 use crate::snapshot::{Builder, SnapshotContent, SnapshotView};
+use crate::storage::children::Children;
 use crate::storage::log_store::LogStore;
 use crate::storage::long_work::LongWork;
 use crate::types::group_state::GroupState;
@@ -67,7 +69,9 @@ enum DecodedPayload {
 
 impl DecodedPayload {
     fn is_long(&self) -> bool {
-        let Self::Ours(Decoded::Operations(body)) = self else { return false };
+        let Self::Ours(Decoded::Operations(body)) = self else {
+            return matches!(self, Self::Ours(Decoded::Split(_)));
+        };
         let operations = &body.operations;
         operations.len() >= LONG_OPERATIONS
             || operations.iter().map(|operation| operation.body.len()).sum::<usize>() >= LONG_BYTES
@@ -94,6 +98,7 @@ pub(crate) struct StateMachine {
     /// Notified of memberships that arrive in a snapshot instead of the log.
     pub(crate) log: LogStore,
     pub(crate) store: Arc<SnapshotStore>,
+    children: Arc<Children>,
     /// Set only in end-to-end tests.
     pub(crate) lag: Option<ApplyLag>,
     /// Runs large entries. If `None`, as in simulations, they run inline.
@@ -114,6 +119,7 @@ impl StateMachine {
         machine: Arc<dyn Machine>,
         log: LogStore,
         store: Arc<SnapshotStore>,
+        children: Arc<Children>,
     ) -> Result<Self, EngineError> {
         let state = GroupState::load(engine.as_ref(), replica.group)?;
         if let Some(applied) = &state.applied {
@@ -125,6 +131,8 @@ impl StateMachine {
             });
         }
         replica.progress.set_caught_up(state.caught_up);
+        replica.splits.lock().clone_from(&state.splits);
+        children.add_skipped(&state.splits, replica.me)?;
         Ok(Self {
             replica,
             engine,
@@ -132,6 +140,7 @@ impl StateMachine {
             state,
             log,
             store,
+            children,
             lag: None,
             long_work: None,
             max_backlog_bytes: usize::MAX,
@@ -188,6 +197,7 @@ impl StateMachine {
             version: body.version,
             group_time_ms: self.state.group_time_ms,
             wall_ms: body.wall_ms,
+            has_split: !self.state.splits.is_empty(),
         };
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }
@@ -235,6 +245,7 @@ impl StateMachine {
         let mut batch = Batch::default();
         let mut replies = Vec::new();
         let mut takes_digest = false;
+        let mut split = None;
         match opened {
             DecodedPayload::Blank => {}
             DecodedPayload::Membership(membership) => {
@@ -253,12 +264,19 @@ impl StateMachine {
                 let (group, version) = (self.replica.group, self.state.machine_version);
                 tracing::info!(%group, replica = %self.replica.me, version, "state machine version upgraded");
             }
+            DecodedPayload::Ours(Decoded::Split(entry)) => {
+                split = self.accept_split(id.index, entry)
+            }
         }
         self.state.applied = Some(id);
         self.state.caught_up |= self.replica.progress.catches_up_at(id.index);
         batch.put(GroupState::key(self.replica.group), self.state.encode());
         self.replica.meter.work.wrote(batch.changes.len());
-        self.engine.apply(batch).map_err(io::Error::other)?;
+        let written = match split {
+            Some(give) => self.write_split(&give, batch),
+            None => self.engine.apply(batch),
+        };
+        written.map_err(io::Error::other)?;
         self.machine.batch_visible(self.state.group_time_ms);
         if takes_digest {
             let (store, engine) = (&self.store, self.engine.as_ref());

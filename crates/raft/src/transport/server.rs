@@ -395,7 +395,12 @@ async fn answer(group: &Arc<Group>, body: Body) -> Body {
             };
             Body::ReadIndexReply(v1::ReadIndexReply { index })
         }
-        Body::Membership(v1::MembershipRequest {}) => group.membership_reply(),
+        Body::Membership(request) => {
+            if request.hurry {
+                group.snapshots.throttle.hurry();
+            }
+            group.membership_reply()
+        }
         Body::Digest(request) => group.digest_reply(request),
         _ => Body::Undeliverable(v1::Undeliverable { reason: "expected a request".into() }),
     }

@@ -3,15 +3,18 @@
 //! ```text
 //! version u8 = 1 | caught up u8 | group time ms u64 | applied log id | membership, as `codec` stores them
 //! version u8 = 2 | caught up u8 | group time ms u64 | state machine version u16 | applied log id | membership
+//! version u8 = 3 | as in 2 | count u16 | per split: `AppliedSplit` (length-delimited protobuf)
 //! ```
 //!
 //! Numbers are big-endian. Layout 2 is used once the group's state machine version is above 1; the first release
-//! rejects it. Snapshot manifests embed the same encoding.
+//! rejects it. Layout 3 is used once the group has split. Snapshot manifests embed the same encoding.
 
 use annulus_engine::{Engine, EngineError, key};
 use annulus_peers::MIN_MACHINE_VERSION;
+use annulus_proto::v1;
 use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message as _;
 
 use crate::types::codec;
 use crate::types::{LogId, Malformed, StoredMembership};
@@ -20,7 +23,8 @@ use crate::types::{LogId, Malformed, StoredMembership};
 const STATE: u8 = 0;
 /// The layout without a version field, which implies state machine version 1.
 const OLDEST_LAYOUT: u8 = 1;
-const NEWEST_LAYOUT: u8 = 2;
+const LAYOUT_WITH_VERSION: u8 = 2;
+const NEWEST_LAYOUT: u8 = 3;
 
 /// The engine key of a group's state row. Every log entry updates the row, so reading it atomically with data gives the
 /// replicated clock's time for exactly that data (R3).
@@ -54,6 +58,8 @@ pub(crate) struct GroupState {
     pub(crate) caught_up: bool,
     /// The state machine version that the last upgrade entry set (W8).
     pub(crate) machine_version: u16,
+    /// All splits of this group, oldest first (S5).
+    pub(crate) splits: Vec<v1::AppliedSplit>,
 }
 
 impl Default for GroupState {
@@ -64,6 +70,7 @@ impl Default for GroupState {
             group_time_ms: 0,
             caught_up: false,
             machine_version: MIN_MACHINE_VERSION,
+            splits: Vec::new(),
         }
     }
 }
@@ -80,7 +87,12 @@ impl GroupState {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(if self.is_upgraded() { NEWEST_LAYOUT } else { OLDEST_LAYOUT });
+        let layout = match (self.is_upgraded(), self.splits.is_empty()) {
+            (false, _) => OLDEST_LAYOUT,
+            (true, true) => LAYOUT_WITH_VERSION,
+            (true, false) => NEWEST_LAYOUT,
+        };
+        out.put_u8(layout);
         out.put_u8(u8::from(self.caught_up));
         out.put_u64(self.group_time_ms);
         if self.is_upgraded() {
@@ -88,6 +100,13 @@ impl GroupState {
         }
         codec::encode_log_id(self.applied.as_ref(), &mut out);
         codec::encode_stored(&self.membership, &mut out);
+        if layout == NEWEST_LAYOUT {
+            // Each split gives away at least one of at most 1,024 shards.
+            out.put_u16(u16::try_from(self.splits.len()).unwrap_or(u16::MAX));
+            for split in &self.splits {
+                out.put_slice(&split.encode_length_delimited_to_vec());
+            }
+        }
         out.freeze()
     }
 
@@ -105,7 +124,10 @@ impl GroupState {
         };
         let applied = codec::decode_log_id(&mut bytes)?;
         let membership = codec::decode_stored(&mut bytes)?;
-        Ok(Self { applied, membership, group_time_ms, caught_up, machine_version })
+        let count = if layout == NEWEST_LAYOUT { bytes.try_get_u16().map_err(short)? } else { 0 };
+        let splits = (0..count).map(|_| v1::AppliedSplit::decode_length_delimited(&mut bytes));
+        let splits = splits.collect::<Result<_, _>>().map_err(|_| Malformed("invalid split"))?;
+        Ok(Self { applied, membership, group_time_ms, caught_up, machine_version, splits })
     }
 
     pub(crate) fn load(engine: &dyn Engine, group: GroupId) -> Result<Self, EngineError> {
@@ -141,6 +163,19 @@ mod tests {
             assert!(GroupState::decode(Bytes::from(later)).is_err());
         }
         assert_eq!(group_time_of(None).unwrap(), 0);
+    }
+
+    #[test]
+    fn splits_are_appended_to_the_state_row() {
+        let replicas = vec![v1::ReplicaPair { parent: 1, child: 2, node: 3 }];
+        let splits = vec![v1::AppliedSplit { child: 8, index: 9, replicas }];
+        let split = GroupState { splits, ..state(3) };
+        let tail = b"\0\x01\x0c\x08\x08\x10\x09\x1a\x06\x08\x01\x10\x02\x18\x03";
+        let row = split.encode();
+        assert_eq!(row, [b"\x03", &state(3).encode()[1..], tail].concat());
+        assert!((0..row.len()).all(|end| GroupState::decode(row.slice(..end)).is_err()));
+        assert_eq!(group_time_of(Some(&row[..])).unwrap(), 77);
+        assert_eq!(GroupState::decode(row).unwrap(), split);
     }
 
     #[test]

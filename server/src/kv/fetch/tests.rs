@@ -71,7 +71,14 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
     let ops = std::iter::once(create).chain(keys.iter().map(put));
     let operations = ops.map(|op| Operation { shard: ShardId(3), body: op.encode() }).collect();
     let id = EntryId { term: 1, leader: ReplicaId(1), index: 1 };
-    let at = ApplyContext { group: GroupId(9), id, version: 1, group_time_ms: 10, wall_ms: 0 };
+    let at = ApplyContext {
+        group: GroupId(9),
+        id,
+        version: 1,
+        group_time_ms: 10,
+        wall_ms: 0,
+        has_split: false,
+    };
     let mut batch = Batch::default();
     machine.apply(&at, operations, &mut batch).unwrap();
     engine.apply(batch).unwrap();

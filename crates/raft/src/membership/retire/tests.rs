@@ -13,12 +13,14 @@ fn member(replica: u64, voter: bool) -> v1::MemberSeat {
 /// The reply of replica 12 on node 2 after replica 14 has replaced replica 11.
 fn reply() -> v1::MembershipReply {
     v1::MembershipReply {
+        splits: Vec::new(),
         replica: 12,
         index: 22,
         committed: true,
         joint: false,
         seats: vec![member(12, true), member(13, true), member(14, true)],
         last_index: Some(30),
+        work: None,
     }
 }
 

@@ -31,6 +31,10 @@ impl Batcher {
         }
         Some(HoldGuard { batcher: Arc::clone(self), since_us, until_us })
     }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.env.clock.monotonic_us() < self.queue.lock().held_until_us
+    }
 }
 
 impl HoldGuard {

@@ -28,7 +28,7 @@ impl StateMachine {
         retained::sync(&stored).await?;
         let (import, dir) = (Arc::clone(&self.machine).import(), stored.snapshot_dir().path());
         let period = self.store.throttle.begin();
-        let staged = stage(&self.store, &self.engine, dir, &manifest.files, import, period).await?;
+        let staged = stage(&self.store, &self.engine, dir, manifest, import, period).await?;
         let (group, replica) = (self.replica.group, self.replica.me);
         {
             let mut retained_index = self.replica.checkpoints.retained_index.lock().await;
@@ -36,6 +36,7 @@ impl StateMachine {
             retained::retain(&stored, StreamId { group, replica }).await?;
         }
 
+        self.children.add_skipped(&manifest.state.splits, replica).map_err(io::Error::other)?;
         let mut state = manifest.state.clone();
         state.caught_up |= self.state.caught_up || self.replica.progress.catches_up_at(last.index);
         // openraft purges the log up to this entry as soon as this function returns.
@@ -45,6 +46,7 @@ impl StateMachine {
         self.replica.catch_up.count_snapshot(bytes);
         self.log.membership_installed(last.index, &state.membership);
         self.replica.progress.set_caught_up(state.caught_up);
+        self.replica.splits.lock().clone_from(&state.splits);
         self.state = state;
         self.publish_applied(entry_id(&last));
         if !self.engine.is_crash_safe() {

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::lease::{LeaderLease, LeaseState, LeaseTiming};
 use crate::replica::ReplicaState;
 use crate::snapshot::store::SnapshotStore;
+use crate::storage::children::Children;
 use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::StateMachine;
 use crate::testing::support::disk::{DiskSwitch, drive};
@@ -78,7 +79,10 @@ impl Stores {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
         let registers = Arc::new(Registers(Arc::clone(&engine)));
         let snapshots = Arc::clone(&self.snapshots);
-        let machine = StateMachine::open(state, engine, registers, log.clone(), snapshots);
+        let children = Children::open(Arc::clone(&engine), self.wal.clone(), Weakened::default());
+        let children = Arc::new(children.expect("an empty engine"));
+        let machine =
+            StateMachine::open(state, engine, registers, log.clone(), snapshots, children);
         (log, machine.expect("an empty engine"))
     }
 }

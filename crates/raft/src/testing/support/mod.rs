@@ -1,5 +1,6 @@
 //! The simulated cluster, its fake peers and the test state machine.
 
+pub(crate) mod cells;
 pub(crate) mod cluster;
 pub(crate) mod disk;
 pub(crate) mod fake_client;

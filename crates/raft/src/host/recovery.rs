@@ -1,0 +1,160 @@
+//! One node's part in the recovery of a group whose majority is lost for good (H8).
+//!
+//! The manager *freezes* the surviving replicas and picks the newest. That one gives its shards to a new group with one
+//! voter, as in a split but without a log entry. The frozen replicas are then discarded.
+//!
+//! # Invariants
+//!
+//! - A frozen replica never opens again, and no other replica of its group replaces its rows.
+//! - It applies its whole log, because a lost leader may have acknowledged entries whose commit it never announced. The
+//!   frozen row precedes these entries in the engine, so a crash cannot leave them in a replica that still votes.
+//!
+//! # Failure
+//!
+//! Every step can be repeated, also after a restart.
+
+use std::io;
+use std::sync::Arc;
+
+use annulus_engine::{Batch, EngineError};
+use annulus_types::{Error, GroupId, ReplicaId};
+use annulus_wal::{EntryId, StreamId};
+use futures_util::TryStreamExt as _;
+use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
+
+use crate::entry::{Decoded, SPLIT_VERSION};
+use crate::error::HostError;
+use crate::group::Group;
+use crate::host::Host;
+use crate::machine::Machine;
+use crate::storage::children::base_state;
+use crate::storage::ownership;
+use crate::types::group_state::GroupState;
+use crate::types::{Payload, entry_from_log, entry_id};
+
+const FROZEN: &str = "frozen for a recovery";
+/// How many entries at the end of the log are searched for a timestamp. Elections and membership changes have none.
+const MAX_ENTRIES_SEARCHED: u64 = 16;
+
+impl Host {
+    /// Permanently closes a replica and keeps its state. Returns `false` if it has no state here. Not cancel-safe.
+    ///
+    /// # Errors
+    /// If the engine fails, or the replica does not stop in time.
+    pub async fn freeze(&self, group: GroupId, replica: ReplicaId) -> Result<bool, HostError> {
+        let _one_at_a_time = self.registry.lifecycle.lock().await;
+        let stream = StreamId { group, replica };
+        if ownership::owner(self.engine.as_ref(), group)? != Some(replica) {
+            return Ok(false);
+        }
+        let mut batch = Batch::default();
+        batch.put(ownership::frozen_key(group), replica.0.to_be_bytes().to_vec());
+        self.engine.apply(batch)?;
+        self.sync_engine().await?;
+        self.registry.set_absent(stream, 0, FROZEN);
+        Box::pin(self.close(stream)).await.map_err(io::Error::other)?;
+        Ok(true)
+    }
+
+    /// Applies the rest of a frozen replica's log, and returns its last entry. Not cancel-safe.
+    ///
+    /// # Errors
+    /// `StateLost` or `Corrupt` if the replica is unusable. Also if it is not frozen.
+    pub async fn apply_frozen(
+        &self,
+        group: GroupId,
+        machine: Arc<dyn Machine>,
+    ) -> Result<EntryId, HostError> {
+        let _one_at_a_time = self.registry.lifecycle.lock().await;
+        let stream = StreamId { group, replica: self.frozen_replica(group)? };
+        self.check_log(stream)?;
+        let mut state_machine = Box::pin(self.load(stream, machine, true, false)).await?;
+        let mut log = state_machine.log.clone();
+        let next = state_machine.state.applied.map_or(0, |id| id.index + 1);
+        let entries = log.entries_stream(next..).await.map_ok(|entry| (entry, None));
+        Box::pin(state_machine.apply(Box::pin(entries))).await?;
+        self.sync_engine().await?;
+        Ok(state_machine.state.applied.as_ref().map(entry_id).unwrap_or_default())
+    }
+
+    /// Writes the first state of a group whose only voter is `replica`, unless the node already knows that group. The
+    /// replica is then a [pending child](Self::pending_children). `fill` adds the shards, and `source` is the frozen
+    /// group that they come from.
+    ///
+    /// # Errors
+    /// If `source` is not frozen, or `fill` or the engine fails.
+    pub fn rebuild(
+        &self,
+        (group, replica): (GroupId, ReplicaId),
+        source: Option<GroupId>,
+        fill: impl FnOnce(&mut Batch) -> Result<(), EngineError>,
+    ) -> Result<(), HostError> {
+        let mut state = GroupState::default();
+        if let Some(source) = source {
+            self.frozen_replica(source)?;
+            state = GroupState::load(self.engine.as_ref(), source)?;
+        }
+        state.machine_version = state.machine_version.max(SPLIT_VERSION);
+        let base = base_state(&state, [(replica, self.options.own.info.id)]);
+        Ok(self.children.create(StreamId { group, replica }, &base, true, |is_new| {
+            let mut batch = Batch::default();
+            if is_new {
+                fill(&mut batch)?;
+            }
+            Ok(batch)
+        })?)
+    }
+
+    /// Whether `replica` is frozen.
+    #[must_use]
+    pub fn is_frozen(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.frozen_replica(group).is_ok_and(|frozen| frozen == replica)
+    }
+
+    /// Destroys a replica if it is frozen. The caller must then discard the state of its machine.
+    ///
+    /// # Errors
+    /// If the destruction has not finished; retry in that case.
+    pub async fn discard(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> Result<(), Error> {
+        if !self.is_frozen(group, replica) {
+            return Ok(());
+        }
+        self.destroy(StreamId { group, replica }, false).await
+    }
+
+    fn frozen_replica(&self, group: GroupId) -> Result<ReplicaId, HostError> {
+        let frozen = ownership::frozen(self.engine.as_ref(), group)?;
+        Ok(frozen.ok_or_else(|| io::Error::other(format!("group {group} is not frozen here")))?)
+    }
+
+    pub(super) fn check_not_frozen(&self, stream: StreamId) -> Result<(), HostError> {
+        let Some(frozen) = ownership::frozen(self.engine.as_ref(), stream.group)? else {
+            return Ok(());
+        };
+        if !self.wal.streams().contains(&stream) {
+            return Err(HostError::Occupied(frozen));
+        }
+        self.registry.set_absent(stream, 0, FROZEN);
+        Err(HostError::StateLost { begins_after: 0, reason: FROZEN.to_owned() })
+    }
+}
+
+impl Group {
+    /// The wall time at which the newest entry in the log was proposed, if that is known. May read from disk.
+    #[must_use]
+    pub fn last_entry_wall_ms(&self) -> Option<u64> {
+        let last = self.log.state().last?.index;
+        (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
+            let entry = self.log.entries(index..index + 1, 1).ok()?.pop()?;
+            let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
+            match Decoded::read(command.0).ok()? {
+                Decoded::Operations(body) => Some(body.wall_ms),
+                _ => None,
+            }
+        })
+    }
+}

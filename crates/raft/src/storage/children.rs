@@ -1,0 +1,174 @@
+//! Tracks the new groups that splits and recoveries create on this node, until their replicas are open (S3, S5).
+//!
+//! A child starts from a *base state*, which has the same log id on every node. Its log begins after that entry, so
+//! openraft reads the members from the state and holds an ordinary election. A replica that starts empty instead can
+//! vote, and receives a snapshot.
+//!
+//! # Invariants
+//!
+//! - A base state is written only if the node has no trace of the group: no rows, log, tombstone or corrupt log, and no
+//!   attempt to open or destroy a replica. One lock covers that check and the write.
+//! - Apply never waits for a child to open.
+//!
+//! # Failure
+//!
+//! A base state whose replica has no log is found at startup, and is pending again. An empty child is found again in its
+//! parent's state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use annulus_engine::{Batch, Engine, EngineError};
+use annulus_proto::v1;
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_wal::{EntryId, StreamId, Wal};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::error::HostError;
+use crate::storage::ownership;
+use crate::types::group_state::GroupState;
+use crate::types::{MemberNode, Membership, StoredMembership, log_id};
+use crate::weaken::{Weaken, Weakened};
+
+/// The log id of every base state. Index 0 would be mistaken for a group that the cluster's bootstrap creates.
+const BASE: EntryId = EntryId { term: 0, leader: ReplicaId(0), index: 1 };
+
+/// The base state of a group with these voters. It takes its clock, version and caught-up flag from `parent`.
+pub(crate) fn base_state(
+    parent: &GroupState,
+    voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
+) -> GroupState {
+    let voters: BTreeMap<u64, MemberNode> =
+        voters.into_iter().map(|(replica, node)| (replica.0, MemberNode { node })).collect();
+    let applied = Some(log_id(BASE));
+    let membership = StoredMembership::new(applied, Membership::from(voters));
+    GroupState { applied, membership, splits: Vec::new(), ..*parent }
+}
+
+/// The child's replica on the node of replica `parent`, if the split names one.
+pub(crate) fn child_of(split: &v1::AppliedSplit, parent: ReplicaId) -> Option<StreamId> {
+    let pair = split.replicas.iter().find(|pair| pair.parent == parent.0)?;
+    Some(StreamId { group: GroupId(split.child), replica: ReplicaId(pair.child) })
+}
+
+/// The replicas of new groups that are waiting to be opened.
+pub(crate) struct Children {
+    engine: Arc<dyn Engine>,
+    wal: Wal,
+    known: Mutex<Known>,
+    pub(crate) added: Notify,
+    pub(crate) weaken: Weakened,
+}
+
+#[derive(Default)]
+struct Known {
+    /// Each waiting replica, and whether it starts the first election.
+    pending: BTreeMap<GroupId, (ReplicaId, bool)>,
+    /// The groups of which this process has begun to open or destroy a replica.
+    claimed: BTreeSet<GroupId>,
+}
+
+impl Children {
+    pub(crate) fn open(
+        engine: Arc<dyn Engine>,
+        wal: Wal,
+        weaken: Weakened,
+    ) -> Result<Self, EngineError> {
+        let mut children =
+            Self { engine, wal, known: Mutex::default(), added: Notify::new(), weaken };
+        for child in ownership::owners(children.engine.as_ref())? {
+            if !children.has_log(child)
+                && GroupState::load(children.engine.as_ref(), child.group)?.applied
+                    == Some(log_id(BASE))
+            {
+                children.known.get_mut().pending.insert(child.group, (child.replica, false));
+            }
+        }
+        Ok(children)
+    }
+
+    /// Whether the log has, or may have had, a replica of the child's group.
+    fn has_log(&self, child: StreamId) -> bool {
+        let mut streams = self.wal.streams().into_iter().chain(self.wal.tombstones());
+        streams.any(|stream| stream.group == child.group) || self.wal.damage(child).is_some()
+    }
+
+    fn is_new(&self, known: &Known, child: StreamId) -> Result<bool, EngineError> {
+        Ok(!known.claimed.contains(&child.group)
+            && !self.has_log(child)
+            && ownership::owner(self.engine.as_ref(), child.group)?.is_none())
+    }
+
+    /// Applies the batch that `fill` returns. `fill` is told whether the child is new. Only then does the batch get the
+    /// `base` state, and must contain the child's other rows.
+    pub(crate) fn create(
+        &self,
+        child: StreamId,
+        base: &GroupState,
+        campaigns: bool,
+        fill: impl FnOnce(bool) -> Result<Batch, EngineError>,
+    ) -> Result<(), EngineError> {
+        let mut known = self.known.lock();
+        let is_new = self.is_new(&known, child)? || self.weaken.is(Weaken::ChildCreatedAgain);
+        let mut batch = fill(is_new)?;
+        if is_new {
+            batch.put(ownership::owner_key(child.group), child.replica.0.to_be_bytes().to_vec());
+            batch.put(GroupState::key(child.group), base.encode());
+        }
+        self.engine.apply(batch)?;
+        if is_new {
+            known.pending.insert(child.group, (child.replica, campaigns));
+            self.added.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Schedules an empty replica for each of the `splits` that replica `parent` has skipped (S5).
+    pub(crate) fn add_skipped(
+        &self,
+        splits: &[v1::AppliedSplit],
+        parent: ReplicaId,
+    ) -> Result<(), EngineError> {
+        let mut known = self.known.lock();
+        for child in splits.iter().filter_map(|split| child_of(split, parent)) {
+            if self.is_new(&known, child)? && !self.weaken.is(Weaken::ForgetSkippedChild) {
+                known.pending.insert(child.group, (child.replica, false));
+                self.added.notify_one();
+            }
+        }
+        Ok(())
+    }
+
+    /// The waiting replicas. With `claim`, their rows no longer change until they are open.
+    pub(crate) fn pending(&self, claim: bool) -> Vec<StreamId> {
+        let Known { pending, claimed } = &mut *self.known.lock();
+        if claim {
+            claimed.extend(pending.keys());
+        }
+        let streams = pending.iter();
+        streams.map(|(group, (replica, _))| StreamId { group: *group, replica: *replica }).collect()
+    }
+
+    /// Call this before a replica is opened. Returns whether it starts its group's first election.
+    ///
+    /// # Errors
+    /// `Occupied` if another replica of the group is waiting.
+    pub(crate) fn claim(&self, stream: StreamId) -> Result<bool, HostError> {
+        let mut known = self.known.lock();
+        known.claimed.insert(stream.group);
+        match known.pending.get(&stream.group) {
+            Some((other, _)) if *other != stream.replica => Err(HostError::Occupied(*other)),
+            pending => Ok(pending.is_some_and(|(_, campaigns)| *campaigns)),
+        }
+    }
+
+    /// Call this once a replica has a log, and before it is destroyed.
+    pub(crate) fn remove(&self, stream: StreamId) {
+        let mut known = self.known.lock();
+        known.claimed.insert(stream.group);
+        known
+            .pending
+            .retain(|group, (replica, _)| (*group, *replica) != (stream.group, stream.replica));
+    }
+}

@@ -1,0 +1,130 @@
+//! Gives shards to a new group, in a split or a recovery. Only their records move; the data keeps its prefix.
+//!
+//! # Invariants
+//!
+//! - The old group stops serving the shards before the batch is visible (S6).
+//! - In a split, revisions and writers are kept, so versions stay valid and a retry still takes effect once (W3).
+//! - In a recovery, writes may have been lost (H8). Revisions jump ahead, so that no lost version ever matches again,
+//!   and writers end, so that no mutation in doubt is repeated.
+
+use annulus_engine::{Batch, EngineError};
+use annulus_proto::v1;
+use annulus_types::token::MICRO_SLICES;
+use annulus_types::{Epoch, GroupId, Revision, ShardId};
+
+use super::{ShardMachine, ShardState, Shards, records};
+use crate::stored::ShardHead;
+use crate::weaken::Weaken;
+
+/// The increase of a revision in a recovery: more than a shard reaches in a year.
+const REVISION_JUMP: u64 = 1 << 40;
+/// The manager raises an epoch to the next multiple of this in a recovery.
+const EPOCH_JUMP: u64 = 1 << 20;
+
+impl ShardMachine {
+    /// Moves `shards` to group `to`, or drops them if there is none.
+    pub(super) fn split_off(&self, shards: &[ShardId], to: Option<GroupId>, batch: &mut Batch) {
+        for (shard, ShardState { head, writers, .. }) in self.remove(shards, to.is_none(), batch) {
+            let Some(to) = to else { continue };
+            let head = ShardHead { epoch: Epoch(head.epoch.0 + 1), ..head };
+            batch.put(records::head_key(to, shard), head.encode());
+            for (writer, row) in writers.rows() {
+                batch.put(records::writer_key(to, shard, writer), row);
+            }
+        }
+    }
+
+    /// Moves `shards` from this frozen group to group `to`.
+    ///
+    /// # Errors
+    /// If the group lacks one of the shards, or has it at the new epoch or above. Nothing has changed then.
+    pub fn recover_into(
+        &self,
+        to: GroupId,
+        shards: &[v1::RebuiltShard],
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let mut heads = Vec::new();
+        for wanted in shards {
+            let (shard, epoch) = (ShardId(wanted.shard), Epoch(wanted.epoch));
+            let head = self.applied.lock().states.get(&shard).map(|state| state.head);
+            let head = head.filter(|head| head.epoch < epoch).ok_or_else(|| invalid(wanted))?;
+            let revision = Revision(head.revision.0.saturating_add(jump(head.epoch, epoch)));
+            heads.push((shard, ShardHead { epoch, revision, ..head }));
+        }
+        self.remove(&heads.iter().map(|(shard, _)| *shard).collect::<Vec<_>>(), false, batch);
+        for (shard, head) in heads {
+            batch.put(records::head_key(to, shard), head.encode());
+        }
+        Ok(())
+    }
+
+    /// Hides `shards` from readers and deletes their records. Their data is deleted later, if `drops_data` is set.
+    fn remove(
+        &self,
+        shards: &[ShardId],
+        drops_data: bool,
+        batch: &mut Batch,
+    ) -> Vec<(ShardId, ShardState)> {
+        let mut applied = self.applied.lock();
+        let removed: Vec<_> =
+            shards.iter().filter_map(|id| applied.states.remove_entry(id)).collect();
+        for (shard, state) in &removed {
+            batch.delete(records::head_key(self.group, *shard));
+            for (writer, _) in state.writers.rows() {
+                batch.delete(records::writer_key(self.group, *shard, writer));
+            }
+        }
+        if !self.shards.weakened.is(Weaken::CacheGivenShards) {
+            self.cache.replace(applied.states.iter().map(|(shard, state)| (*shard, state.head)));
+        }
+        let mut by_first = self.shards.by_first.write();
+        let hidden =
+            by_first.extract_if(.., |_, it| it.group == self.group && shards.contains(&it.id));
+        applied.dropped.extend(hidden.map(|(_, shard)| shard).filter(|_| drops_data));
+        removed
+    }
+}
+
+impl Shards {
+    /// Creates `shards` without keys in the new group `to`, because no copy of them survives. The cluster has
+    /// `shards_total` shards.
+    ///
+    /// # Errors
+    /// If a slice is out of range, or the engine fails.
+    pub fn recreate(
+        &self,
+        to: GroupId,
+        shards: &[v1::RebuiltShard],
+        shards_total: u32,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        // The lost revisions are unknown. The other shards show how far a restore has advanced them.
+        let mut highest = 0;
+        for shard in self.all() {
+            highest = highest.max(self.head(&shard)?.map_or(0, |head| head.revision.0));
+        }
+        let count = MICRO_SLICES / shards_total.max(1);
+        for wanted in shards {
+            if wanted.slice >= shards_total || count == 0 {
+                return Err(invalid(wanted));
+            }
+            let epoch = Epoch(wanted.epoch);
+            let head = self.new_head((wanted.slice * count) as u16, count as u16, epoch)?;
+            let revision = Revision(highest.saturating_add(jump(Epoch(0), epoch)));
+            let head = ShardHead { revision, ..head };
+            batch.put(records::head_key(to, ShardId(wanted.shard)), head.encode());
+        }
+        Ok(())
+    }
+}
+
+/// The increase of a revision that covers all recoveries between two epochs, even those that this replica has missed.
+fn jump(from: Epoch, to: Epoch) -> u64 {
+    (to.0 / EPOCH_JUMP - from.0 / EPOCH_JUMP).max(1).saturating_mul(REVISION_JUMP)
+}
+
+fn invalid(wanted: &v1::RebuiltShard) -> EngineError {
+    let reason = format!("shard {} cannot be rebuilt with epoch {}", wanted.shard, wanted.epoch);
+    EngineError::Failed { action: "rebuild a group", reason }
+}
