@@ -14,12 +14,14 @@
 //!   commands from a deposed leader fail that check.
 //! - The history is bounded to [`MAX_HISTORY`] decisions and [`MAX_ENDED_MOVES`] finished moves.
 //!
-//! `nodes` handles admission and operators' node changes, `moves` the states of a move, and `groups` leaders' reports
-//! and leadership transfers.
+//! `nodes` handles admission and operators' node changes, `moves` the states of a move, `groups` leaders' reports and
+//! leadership transfers, and `splits` the growth of the cluster.
 
 pub mod groups;
 pub mod moves;
 pub mod nodes;
+mod recovery;
+pub mod splits;
 
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
@@ -61,7 +63,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    fn invalid(field: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn invalid(field: &'static str, message: impl Into<String>) -> Self {
         Self::Invalid { field, message: message.into() }
     }
 }
@@ -106,6 +108,8 @@ pub fn apply(
         Command::Observe(observed) => groups::observe(&mut change, observed),
         Command::Transfer(transfer) => groups::transfer(&mut change, *transfer)?,
         Command::BalanceLeaders(_) => groups::balance_leaders(&mut change),
+        Command::Recovery(wanted) => recovery::apply(&mut change, wanted)?,
+        Command::Growth(growth) => splits::apply(&mut change, growth)?,
         Command::Note(note) => {
             let about = Subject { node: note.node, group: note.group, move_id: note.move_id };
             change.decide(about, note.what.clone(), note.why.clone());
@@ -172,11 +176,11 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    fn node(node: u32) -> Self {
+    pub(crate) fn node(node: u32) -> Self {
         Self { node, ..Self::default() }
     }
 
-    fn group(group: u64) -> Self {
+    pub(crate) fn group(group: u64) -> Self {
         Self { group: Some(group), ..Self::default() }
     }
 }
@@ -185,7 +189,7 @@ impl Subject {
 pub(crate) struct Change {
     pub state: v1::ManagerState,
     pub now_ms: u64,
-    outcome: Outcome,
+    pub outcome: Outcome,
 }
 
 impl Change {
@@ -198,7 +202,7 @@ impl Change {
     /// The history is replicated state. Replicas of different releases must produce identical state, because their
     /// digests are compared (W8). Text that is generated while a command is applied must therefore never change, not
     /// even by one byte. Text that arrives inside a command, and the text of an error reply, may be reworded.
-    fn decide(&mut self, about: Subject, what: String, why: impl Into<String>) {
+    pub(crate) fn decide(&mut self, about: Subject, what: String, why: impl Into<String>) {
         self.outcome.decisions.push(v1::Decision {
             at_ms: self.now_ms,
             what,
@@ -210,7 +214,7 @@ impl Change {
     }
 
     /// Allocates the next value of the counter from which ids are built (H5).
-    fn count(&mut self) -> Result<u32, Rejection> {
+    pub(crate) fn count(&mut self) -> Result<u32, Rejection> {
         let Some(next) = self.state.counter.checked_add(1) else {
             return Err(Rejection::Stale("the manager's id counter is exhausted".to_owned()));
         };
@@ -218,11 +222,11 @@ impl Change {
         Ok(next)
     }
 
-    fn node_mut(&mut self, id: u32) -> Option<&mut v1::NodeRecord> {
+    pub(crate) fn node_mut(&mut self, id: u32) -> Option<&mut v1::NodeRecord> {
         self.state.nodes.iter_mut().find(|node| crate::state::id_of(node) == id)
     }
 
-    fn group_mut(&mut self, id: u64) -> Option<&mut v1::GroupRecord> {
+    pub(crate) fn group_mut(&mut self, id: u64) -> Option<&mut v1::GroupRecord> {
         let v1::ManagerState { groups, manager, .. } = &mut self.state;
         groups.iter_mut().chain(manager.as_mut()).find(|group| group.id == id)
     }

@@ -1,8 +1,9 @@
 //! The background task of the leader of group 0: a thin loop around the pure modules.
 //!
 //! Each round reconciles the stored state with the state observed in this term. It bootstraps the cluster, marks silent
-//! nodes down, advances moves ([`crate::executor`]), creates plans ([`crate::schedule`]), and pushes the table until
-//! every node confirms it. A new leader therefore needs nothing from the old leader's memory.
+//! nodes down, advances moves ([`crate::executor`]), splits groups ([`crate::growth`]), creates plans
+//! ([`crate::schedule`]), and pushes the table until every node confirms it. A new leader therefore needs nothing from
+//! the old leader's memory.
 //!
 //! Every outgoing message names the manager's era and term (H6) and the target's incarnation (N1). Nodes reject
 //! messages that are stale or meant for another incarnation.
@@ -19,14 +20,15 @@ use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
+use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, ErrorKind};
 
 use crate::dispatcher::Issuer;
 use crate::executor::{self, Action, Now};
+use crate::growth::{self, Splitter};
 use crate::machine::ManagerMachine;
 use crate::manager::Manager;
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
-use crate::schedule::Schedule;
 use crate::state::{StateExt, id_of, is_up};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +81,7 @@ impl Driver {
     pub async fn run(self) {
         let mut ticker = tokio::time::interval(ROUND_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut schedule = Schedule::default();
+        let mut splitter = Splitter::default();
         let mut led_in = 0;
         while !self.manager.env.tasks.is_stopping() {
             ticker.tick().await;
@@ -90,14 +92,14 @@ impl Driver {
                     continue;
                 }
                 led_in = term;
-                schedule = Schedule::default();
+                splitter = Splitter::default();
                 self.manager.forget_pushes();
             }
             match self.manager.machine.state() {
                 None => self.bootstrap().await,
                 Some(state) => {
                     self.manager.upgrade_version(term).await;
-                    self.round(&state, term, &mut schedule).await;
+                    self.round(&state, term, &mut splitter).await;
                 }
             }
         }
@@ -116,8 +118,8 @@ impl Driver {
         }
     }
 
-    async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, schedule: &mut Schedule) {
-        let Ok(round_work) = self.evaluate(state, term, schedule) else { return };
+    async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, splitter: &mut Splitter) {
+        let Ok(round_work) = self.evaluate(state, term, splitter) else { return };
         self.manager.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
             Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
@@ -138,7 +140,7 @@ impl Driver {
         }
         for command in round_work.proposals {
             if self.propose(command).await.is_err() {
-                schedule.mark_due();
+                splitter.schedule.mark_due();
                 return;
             }
         }
@@ -149,7 +151,7 @@ impl Driver {
         &self,
         state: &Arc<v1::ManagerState>,
         term: u64,
-        schedule: &mut Schedule,
+        splitter: &mut Splitter,
     ) -> Result<RoundWork, Error> {
         let (leader_state, now) = self.manager.leader_state(term)?;
         let reported = state
@@ -157,16 +159,32 @@ impl Driver {
             .iter()
             .filter_map(|node| Some((id_of(node), leader_state.observations.table_version(node)?)))
             .collect();
-        let silent = silent(state, &leader_state.observations, now.mono_ms);
-        let actions = executor::next(state, &leader_state.observations, now);
-        let quiet = silent.is_empty() && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
-        let proposals = if quiet {
-            let corrupt = leader_state.observations.corrupt(state);
-            schedule.next(state, &corrupt, now.group_ms)
-        } else {
-            // Postpone planning until these changes are applied.
-            silent
-        };
+        let observed = &leader_state.observations;
+        let can_record = self.manager.group.machine_version() >= growth::MIN_VERSION;
+        let record = growth::unrecorded(state, observed).filter(|_| can_record);
+        let lease = self.manager.host.options().own.timing.lease;
+        let mut actions = Vec::new();
+        // Record a new group first, or the executor would take its replicas for orphans.
+        if record.is_none() {
+            actions = crate::recovery::next(state, observed, now.mono_ms, lease);
+            actions.extend(executor::next(state, observed, now));
+            actions.retain(|action| !growth::is_premature_note(state, action));
+            actions.retain(|action| !crate::recovery::is_needless_note(state, action));
+            actions.extend(growth::advance(state, observed, now));
+        }
+        let mut proposals = silent(state, observed, now.mono_ms);
+        proposals.extend(record);
+        // Postpone planning until these changes are applied.
+        let quiet =
+            proposals.is_empty() && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
+        let turn = quiet.then(|| (splitter.turn(state, observed, now), observed.corrupt(state)));
+        // Planning can take a while, and heartbeats need the lock.
+        drop(leader_state);
+        if let Some((turn, corrupt)) = turn {
+            proposals = in_place(|| splitter.next(turn, state, &corrupt, now.group_ms));
+        }
+        let is_idle = quiet && proposals.is_empty();
+        self.manager.leader_state(term)?.0.idle_in = is_idle.then(|| Arc::clone(state));
         Ok(RoundWork { proposals, actions, reported, now })
     }
 

@@ -11,7 +11,7 @@
 //!
 //! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
 //! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`manager`], `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
+//! [`growth`] (splits), [`manager`], `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
 
 pub mod adopt;
 mod backoff;

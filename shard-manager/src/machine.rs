@@ -31,6 +31,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::command::nodes::outdated;
+use crate::command::splits::MIN_VERSION;
 use crate::command::{Outcome, Rejection, apply};
 
 const STATE_VERSION: u8 = 2;
@@ -68,8 +69,14 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
     Bytes::from(reply.encode_to_vec())
 }
 
-/// Rejects the admission of a node that does not support the current state machine version (W8).
+/// Rejects a command that is newer than the entry's state machine version, and the admission of a node that does not
+/// support that version (W8).
 fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
+    let is_new = matches!(command.command, Some(Command::Growth(_) | Command::Recovery(_)));
+    if is_new && version < MIN_VERSION {
+        let message = format!("the command needs state machine version {MIN_VERSION}");
+        return Err(Rejection::Stale(message));
+    }
     let Some(Command::Admit(admit)) = &command.command else { return Ok(()) };
     let node = admit.info.as_ref().map_or(0, |info| info.id);
     outdated(node, admit.machine_version, version).map_or(Ok(()), |why| Err(Rejection::Stale(why)))
@@ -246,7 +253,14 @@ mod tests {
 
     fn at(group_time_ms: u64, version: u16) -> ApplyContext {
         let id = EntryId { term: 1, leader: ReplicaId(1), index: 1 };
-        ApplyContext { group: GroupId::MANAGER, id, version, group_time_ms, wall_ms: 0 }
+        ApplyContext {
+            group: GroupId::MANAGER,
+            id,
+            version,
+            group_time_ms,
+            wall_ms: 0,
+            has_split: false,
+        }
     }
 
     /// Applies the commands as one log entry of state machine version 1.
@@ -320,6 +334,17 @@ mod tests {
             assert!(reason.contains("upgrade that node"), "{reason}");
         }
         assert!(results[2].is_ok());
+    }
+
+    #[test]
+    fn growth_command_needs_its_state_machine_version() {
+        let (engine, machine) = open_machine(true);
+        let command = Some(v1::growth_command::Command::Approve(true));
+        let approve =
+            [v1::ManagerCommand { command: Some(Command::Growth(v1::GrowthCommand { command })) }];
+        assert!(entry_of(&engine, &machine, &approve, MIN_VERSION - 1)[0].is_err());
+        assert_eq!(machine.state().unwrap().growth, None);
+        assert!(entry_of(&engine, &machine, &approve, MIN_VERSION)[0].is_ok());
     }
 
     #[test]

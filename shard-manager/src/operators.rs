@@ -12,14 +12,18 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::explain_request::About;
+use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
-use annulus_types::Error;
+use annulus_runtime::blocking::in_place;
+use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
 use crate::command::apply;
+use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
 use crate::planning::{WeightSource, plan};
+use crate::schedule::REBALANCE;
 use crate::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
@@ -51,7 +55,11 @@ impl Manager {
         Ok((term, self.state()?))
     }
 
-    pub(crate) async fn change(&self, command: Command, dry_run: bool) -> Result<v1::ChangeReply, Error> {
+    pub(crate) async fn change(
+        &self,
+        command: Command,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
         let outcome = if dry_run {
             let (term, state) = self.read().await?;
             let now_ms = self.leader_state(term)?.1.group_ms;
@@ -123,15 +131,59 @@ impl Manager {
         self.change(Command::Settings(settings), dry_run).await
     }
 
-    async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan), Error> {
+    /// The growth settings, the finished, running and planned splits, and whether the cluster is at rest.
+    pub async fn growth(&self) -> Result<v1::GrowthStatus, Error> {
+        let (term, state) = self.read().await?;
+        let (observed, now, is_idle) = {
+            let (leader_state, now) = self.leader_state(term)?;
+            let is_idle = leader_state.idle_in.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state));
+            (leader_state.observations.clone(), now, is_idle)
+        };
+        Ok(growth::status(&state, &observed, now, self.group.machine_version(), is_idle))
+    }
+
+    /// Changes whether the manager splits groups, or the size at which it does.
+    ///
+    /// # Errors
+    /// `BadRequest` if the upgrade to this release is not finished, or the size is too small.
+    pub async fn change_growth(
+        &self,
+        settings: v1::GrowthChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        self.read().await?;
+        let version = self.group.machine_version();
+        if version < MIN_VERSION {
+            let message = format!(
+                "splits need state machine version {MIN_VERSION}, but the cluster uses {version}; upgrade all \
+                    nodes and run `kvctl upgrade finish`"
+            );
+            return Err(Error::bad_request("growth", message));
+        }
+        self.change(growth_command(Growth::Settings(settings)), dry_run).await
+    }
+
+    /// The state, its plan, and whether splits come first. In that case the plan has only repairs and drains, and its
+    /// final loads are those after the splits and the rebalance that follows them.
+    async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan, bool), Error> {
         let (term, state) = self.read().await?;
         check_plannable(&state)?;
-        let (corrupt, now_ms) = {
+        let (observed, now) = {
             let (leader_state, now) = self.leader_state(term)?;
-            (leader_state.observations.corrupt(&state), now.group_ms)
+            (leader_state.observations.clone(), now)
         };
-        let planned = plan(&state, &corrupt, now_ms, WeightSource::Wanted);
-        Ok((state, planned))
+        let corrupt = observed.corrupt(&state);
+        let plan_for = |state: &v1::ManagerState| {
+            in_place(|| plan(state, &corrupt, now.group_ms, WeightSource::Wanted))
+        };
+        let mut planned = plan_for(&state);
+        let splits_first = growth::splits_come_first(&state, &observed, now);
+        if splits_first {
+            let (after, _) = growth::with_splits(&state, WeightSource::Wanted);
+            planned.after = plan_for(&after).after;
+            planned.steps.retain(|step| step.priority < REBALANCE);
+        }
+        Ok((state, planned, splits_first))
     }
 
     /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.
@@ -142,12 +194,12 @@ impl Manager {
         Ok(self.planned().await?.1)
     }
 
-    /// Starts the plan with this id.
+    /// Starts the plan with this id, including the splits that it needs.
     ///
     /// # Errors
     /// `BadRequest` if the plan is out of date; `NotReady` while every group has an unfinished move.
     pub async fn apply_plan(&self, plan: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
-        let (state, planned) = self.planned().await?;
+        let (state, planned, splits_first) = self.planned().await?;
         if planned.plan != plan {
             let message = format!(
                 "the cluster has changed since plan {plan} was shown; the current plan is {}",
@@ -162,7 +214,15 @@ impl Manager {
             why: "an operator applied the plan".to_owned(),
             applied: true,
         };
-        self.change(Command::AddMoves(moves), dry_run).await
+        let mut reply = self.change(Command::AddMoves(moves), dry_run).await?;
+        if splits_first && state.settings().rebalance_manual {
+            let approved = self.change(growth_command(Growth::Approve(true)), dry_run).await;
+            // The moves are committed, even if the approval is not.
+            let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
+            let approved = if dry_run { approved } else { approved.map_err(applied) };
+            reply.decisions.extend(approved?.decisions);
+        }
+        Ok(reply)
     }
 
     /// Lists the unfinished moves, plus the retained finished ones if `ended` is set.
@@ -211,6 +271,10 @@ impl Manager {
         let (_, state) = self.read().await?;
         explain(&state, about)
     }
+}
+
+fn growth_command(command: Growth) -> Command {
+    Command::Growth(v1::GrowthCommand { command: Some(command) })
 }
 
 /// Rejects planning while every group has an unfinished move.

@@ -114,6 +114,7 @@ mod tests {
             replication: 3,
             nodes: (1..=nodes).map(node).collect(),
             machine_version: 0,
+            growth: false,
         }
     }
 

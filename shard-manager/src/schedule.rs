@@ -10,7 +10,7 @@
 //!
 //! Joins, drains and repairs start automatically. Weight and zone changes do not, because automatic plans use the
 //! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains
-//! start. Nothing is planned while moves are paused.
+//! start. The same holds while [splits](crate::growth) are due. Nothing is planned while moves are paused.
 //!
 //! A failed move is planned again after 30 s, with growing delays (see `backoff`). Until then only the earlier steps of
 //! its group are planned, because later ones may depend on it. A move that an operator cancelled is not planned again
@@ -26,13 +26,14 @@ use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveState, NodeState};
 
 use crate::backoff::{Backoff, SUPERSEDED_REASON};
+use crate::command::splits::is_approved;
 use crate::executor::MOVE_TIMEOUT_MS;
 use crate::planning::{WeightSource, is_dead, plan};
 use crate::state::{StateExt, is_up};
 use crate::voters;
 
 /// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0 and drain is 1.
-const REBALANCE: u32 = 2;
+pub(crate) const REBALANCE: u32 = 2;
 
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {
@@ -45,6 +46,7 @@ struct PlanInputs {
     /// Each node's weight and zone, as of the last plan that an operator applied.
     weights_and_zones: Vec<(u32, String)>,
     settings: v1::ClusterSettings,
+    is_manual: bool,
     /// The id, preferred leader, lane and members of every group.
     groups: Vec<(u64, u32, u32, Vec<v1::MemberRoute>)>,
 }
@@ -82,6 +84,7 @@ impl PlanInputs {
             up: state.nodes.iter().map(is_up).collect(),
             weights_and_zones: state.nodes.iter().map(weights_and_zones).collect(),
             settings: state.settings(),
+            is_manual: is_manual(state),
             groups: state.all_groups().map(group).collect(),
         }
     }
@@ -100,6 +103,8 @@ pub struct Schedule {
     inputs: Option<PlanInputs>,
     is_due: bool,
     planned_ms: u64,
+    /// Whether rebalancing waits for splits.
+    is_splitting: bool,
     /// The groups that the last plan skipped and that have had unfinished moves ever since.
     left_out: BTreeSet<u64>,
 }
@@ -136,22 +141,26 @@ impl Schedule {
         if !self.is_due && !backoff.has_expired_since(self.planned_ms, now_ms) {
             return Vec::new();
         }
-        if !state.unfinished().all(|step| has_waited(state, step, now_ms)) {
+        if !is_unblocked(state, now_ms) {
             return Vec::new();
         }
         self.is_due = false;
         self.planned_ms = now_ms;
+        let voters = voters::next_due(state, corrupt, now_ms, &backoff);
+        let mut steps: Vec<v1::Move> =
+            voters.into_iter().filter(|step| !moving.contains(&step.group)).collect();
+        // Every split changes the table, and planning a large cluster after each one would be slow.
+        if self.is_splitting && steps.is_empty() && !may_need_repair(state, &inputs) {
+            return Vec::new();
+        }
         let planned = plan(state, corrupt, now_ms, WeightSource::Applied);
         for unmet in &planned.unmet {
             tracing::info!(%unmet, "the plan cannot satisfy all placement rules");
         }
-        let voters = voters::next_due(state, corrupt, now_ms, &backoff);
-        let mut steps: Vec<v1::Move> =
-            voters.into_iter().filter(|step| !moving.contains(&step.group)).collect();
         steps.extend(planned.steps);
         self.left_out = moving;
         backoff.remove_delayed(&mut steps, now_ms);
-        if state.settings().rebalance_manual {
+        if inputs.is_manual || self.is_splitting {
             steps.retain(|step| step.priority < REBALANCE);
         }
         if steps.is_empty() {
@@ -171,6 +180,50 @@ impl Schedule {
     pub fn mark_due(&mut self) {
         self.is_due = true;
     }
+
+    /// Holds back rebalancing while splits are running or about to start, and plans it once they are not.
+    pub(crate) fn wait_for_splits(&mut self, is_splitting: bool) {
+        self.is_due |= self.is_splitting && !is_splitting;
+        self.is_splitting = is_splitting;
+    }
+}
+
+/// Whether splits and rebalancing wait for an operator.
+pub(crate) fn is_manual(state: &v1::ManagerState) -> bool {
+    state.settings().rebalance_manual && !is_approved(state)
+}
+
+/// Whether no unfinished move blocks planning.
+pub(crate) fn is_unblocked(state: &v1::ManagerState, now_ms: u64) -> bool {
+    state.unfinished().all(|step| has_waited(state, step, now_ms))
+}
+
+/// Whether a move that has failed will start again once its backoff expires.
+pub(crate) fn has_delayed_moves(
+    state: &v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    now_ms: u64,
+) -> bool {
+    let backoff = Backoff::of(state);
+    if !backoff.has_expired_since(now_ms, u64::MAX) {
+        return false;
+    }
+    let voters = voters::next_due(state, corrupt, now_ms, &Backoff::default());
+    let steps = plan(state, corrupt, now_ms, WeightSource::Applied).steps;
+    let is_automatic = |step: &v1::Move| step.priority < REBALANCE || !is_manual(state);
+    voters.into_iter().chain(steps).any(|it| is_automatic(&it) && backoff.is_delayed(&it, now_ms))
+}
+
+/// Whether a member is corrupt or on a node that must be emptied, or a group has the wrong size.
+fn may_need_repair(state: &v1::ManagerState, inputs: &PlanInputs) -> bool {
+    let usable =
+        state.nodes.iter().zip(&inputs.dead).filter(|(node, dead)| !**dead && !node.draining);
+    let usable = usable.filter_map(|(node, _)| node.info.as_ref()).filter(|info| info.storage);
+    let usable: BTreeSet<u32> = usable.map(|info| info.id).collect();
+    let size = usable.len().min(state.replication as usize);
+    let is_sound =
+        |it: &v1::MemberRoute| usable.contains(&it.node) && !inputs.corrupt.contains(&it.replica);
+    !state.groups.iter().all(|it| it.members.len() == size && it.members.iter().all(is_sound))
 }
 
 /// Whether a move no longer blocks planning: it has no voter change left, or it is waiting and has been in its state

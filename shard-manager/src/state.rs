@@ -30,7 +30,8 @@ const COUNTER_BITS: u32 = 32;
 pub trait StateExt {
     /// The routing table: shards, groups, and the nodes that are not removed.
     fn table(&self) -> RoutingTable;
-    /// The admitted data directory id of each node in the table, where it is known (N1).
+    /// The admitted data directory id of each node in the table, where it is known, and the placeholder of each node
+    /// that a recovery removed (N1).
     fn admitted(&self) -> Vec<v1::AdmittedLife>;
     /// Finds a node, even a removed one.
     fn node(&self, id: u32) -> Option<&v1::NodeRecord>;
@@ -65,8 +66,9 @@ impl StateExt for v1::ManagerState {
     }
 
     fn admitted(&self) -> Vec<v1::AdmittedLife> {
-        let listed = self.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
-        listed
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(|node| node.state() != v1::NodeState::Removed || may_rejoin(self, node))
             .filter(|node| node.incarnation != 0)
             .map(|node| v1::AdmittedLife { node: id_of(node), incarnation: node.incarnation })
             .collect()
@@ -133,6 +135,19 @@ pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
 }
 
+/// Whether a recovery is running.
+pub(crate) fn is_recovering(state: &v1::ManagerState) -> bool {
+    state.recovery.as_ref().is_some_and(|recovery| recovery.phase() != v1::RecoveryPhase::Idle)
+}
+
+/// Whether a recovery removed the node, so that it may join again with an empty data directory. An ordinary removal
+/// instead rejects the node's current directory and admits no other.
+pub(crate) fn may_rejoin(state: &v1::ManagerState, node: &v1::NodeRecord) -> bool {
+    node.state() == v1::NodeState::Removed
+        && !node.former.contains(&node.incarnation)
+        && state.recovery.as_ref().is_some_and(|recovery| recovery.lost.contains(&id_of(node)))
+}
+
 /// Whether this is a final state.
 #[must_use]
 pub fn is_ended(state: v1::MoveState) -> bool {
@@ -194,6 +209,8 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         shards: table.shards.iter().map(v1::ShardRoute::from).collect(),
         moves: Vec::new(),
         history: Vec::new(),
+        growth: plan.growth.then(|| v1::Growth { enabled: true, ..Default::default() }),
+        recovery: None,
     })
 }
 

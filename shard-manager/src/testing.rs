@@ -29,6 +29,7 @@ pub fn plan_of(nodes: u32) -> v1::Plan {
         replication: 3,
         nodes: (1..=nodes).map(node).collect(),
         machine_version: 0,
+        growth: false,
     }
 }
 
