@@ -5,21 +5,23 @@
 //! the nodes disagree, the nodes win, because their data is committed.
 //!
 //! - *Members* come from the reported committed membership with the highest index, or else from the newest table.
-//! - *Shards* are merged from all tables; the higher epoch wins (H7).
+//! - *Shards* are merged from all tables and replica reports; the higher epoch wins (H7). A report thus reveals the
+//!   child of a split that no table lists yet (S9).
 //! - *Incarnations*: a responding node is admitted, unless others remember that its data directory was replaced.
 //!   Adoption then fails and names the node. A known node that does not respond is marked down and keeps its remembered
 //!   incarnation, so that another incarnation cannot pose as it (N1). If the nodes and the export remember different
 //!   incarnations, the source with the newest table wins. If none is remembered, the first incarnation to connect is
 //!   admitted, and any replica that it lacks is lost ([`nodes`](crate::command::nodes)).
-//! - *Lost replicas* are members whose node responds but does not hold them, open or closed. They vanished with a
-//!   previous incarnation and must not be recreated under the same id (N1). The lost replicas of a silent node are
-//!   unknown, but are not recreated either: nodes create replicas only from the bootstrap manager's table, and report
-//!   their missing replicas to later managers.
+//! - *Lost replicas* are members whose node responds but holds neither them, open or closed, nor a parent that has yet
+//!   to apply their split. They vanished with a previous incarnation and must not be recreated under the same id (N1).
+//!   The lost replicas of a silent node are unknown, but are not recreated either: nodes create replicas only from the
+//!   bootstrap manager's table, and report their missing replicas to later managers.
 //! - *Nodes* that are in the export but not in a newer table count as removed.
 //! - The *era* exceeds every era that a node has stored, which fences off old managers (H6). The manager's
 //!   *incarnation* is new, so no id is allocated twice (H5).
 //! - The *table version* jumps far beyond all known versions. A previous manager may have sent higher ones to silent
 //!   nodes, and a table replaces only lower versions.
+//! - *Growth* keeps the settings of the export. Without one it is off, because the cluster may have had fixed lanes.
 //! - *Moves* are dropped. Their leftover learners and replicas are cleaned up like any orphan. A replica is never
 //!   destroyed just because it is unknown (H4).
 //!
@@ -35,9 +37,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
+use crate::command::splits::{hosted_by, publish};
 use crate::plan::FIRST_COUNTER;
 use crate::state::{
-    DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, new_node,
+    DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, members_on, new_node,
     order_members,
 };
 
@@ -107,11 +110,10 @@ pub fn adopt(
     let tables: Vec<&RoutingTable> =
         surveys.iter().filter_map(|survey| survey.table.as_ref()).collect();
     let newest = tables.iter().max_by_key(|table| table.version).ok_or(AdoptError::NoTable)?;
-    let shards = shards_of(&tables)?;
-    let groups = groups_of(surveys, &tables, &shards);
+    let v1::ManagerState { groups, shards, .. } = layout_of(surveys, &tables)?;
     check_unused(surveys, &groups, from, incarnation)?;
 
-    let nodes = nodes_of(surveys, newest, &groups, from);
+    let nodes = nodes_of(surveys, newest, &groups, &shards, from);
     let up = nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
     let managers: Vec<NodeId> = up
         .filter_map(|node| node.info.as_ref())
@@ -139,9 +141,15 @@ pub fn adopt(
         nodes,
         groups,
         manager: Some(manager),
-        shards: shards.iter().map(v1::ShardRoute::from).collect(),
+        shards,
         moves: Vec::new(),
         history: from.map(|from| from.history.clone()).unwrap_or_default(),
+        growth: from.and_then(|from| from.growth.clone()).map(|growth| v1::Growth {
+            splits: Vec::new(),
+            approved: false,
+            ..growth
+        }),
+        recovery: None,
     };
     check(&state).map_err(|error| AdoptError::Inconsistent(error.to_string()))?;
     Ok(state)
@@ -170,6 +178,27 @@ fn cluster_of_all(surveys: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {
         Some(other) => Err(AdoptError::OtherCluster(reporter_of(other))),
         None => Ok(cluster.clone()),
     }
+}
+
+/// A state that has only groups and shards: those of the tables, updated from the replicas' reports.
+fn layout_of(
+    surveys: &[NodeSurvey],
+    tables: &[&RoutingTable],
+) -> Result<v1::ManagerState, AdoptError> {
+    let shards = shards_of(tables)?;
+    let mut layout = v1::ManagerState {
+        groups: groups_of(surveys, tables, &shards),
+        shards: shards.iter().map(v1::ShardRoute::from).collect(),
+        ..Default::default()
+    };
+    let reports = surveys.iter().flat_map(|survey| &survey.heartbeat.groups);
+    let mut reported: Vec<v1::HostedShards> = reports.filter_map(hosted_by).collect();
+    // A new group takes its members from the first report, so the newest membership goes first.
+    reported.sort_by_key(|hosted| (hosted.group, Reverse(hosted.membership_index)));
+    for hosted in &reported {
+        publish(&mut layout, hosted);
+    }
+    Ok(layout)
 }
 
 /// Merges the shards of all routing tables, in token order. The route with the higher epoch wins (H7).
@@ -333,6 +362,7 @@ fn nodes_of(
     surveys: &[NodeSurvey],
     newest: &RoutingTable,
     groups: &[v1::GroupRecord],
+    shards: &[v1::ShardRoute],
     from: Option<&v1::ManagerState>,
 ) -> Vec<v1::NodeRecord> {
     let mut nodes: BTreeMap<u32, v1::NodeRecord> = BTreeMap::new();
@@ -381,19 +411,31 @@ fn nodes_of(
         record.incarnation = heartbeat.incarnation;
         record.set_state(v1::NodeState::Up);
         record.down_since_ms = 0;
-        record.lost.extend(lost_by(heartbeat, info.id, groups));
+        let held = held_replicas(heartbeat, groups, shards);
+        let assigned = groups.iter().flat_map(|group| members_on(group, info.id));
+        record.lost.extend(assigned.map(|it| it.replica).filter(|it| !held.contains(it)));
         record.lost.sort_unstable();
         record.lost.dedup();
     }
     nodes.into_values().filter(|node| id_of(node) != 0).collect()
 }
 
-/// The replicas that are assigned to `node` but missing from its heartbeat.
-fn lost_by(heartbeat: &v1::HeartbeatRequest, node: u32, groups: &[v1::GroupRecord]) -> Vec<u64> {
-    let held: BTreeSet<u64> =
-        heartbeat.groups.iter().chain(&heartbeat.absent).map(|report| report.replica).collect();
-    let members = groups.iter().flat_map(|group| crate::state::members_on(group, node));
-    members.map(|member| member.replica).filter(|replica| !held.contains(replica)).collect()
+/// The replicas in a heartbeat, and those that the node will create when a healthy parent applies their split (S9).
+pub(crate) fn held_replicas(
+    heartbeat: &v1::HeartbeatRequest,
+    groups: &[v1::GroupRecord],
+    shards: &[v1::ShardRoute],
+) -> Vec<u64> {
+    let node = heartbeat.info.as_ref().map_or(0, |info| info.id);
+    let healthy = heartbeat.groups.iter().filter(|report| report.halted.is_empty());
+    let local: BTreeMap<u64, u64> =
+        healthy.flat_map(|report| &report.shards).map(|it| (it.shard, it.epoch)).collect();
+    let given = shards.iter().filter(|it| local.get(&it.id).is_some_and(|epoch| *epoch < it.epoch));
+    let children: BTreeSet<u64> = given.map(|shard| shard.group).collect();
+    let children = groups.iter().filter(|group| children.contains(&group.id));
+    let pending = children.flat_map(|group| members_on(group, node)).map(|member| member.replica);
+    let reported = heartbeat.groups.iter().chain(&heartbeat.absent).map(|report| report.replica);
+    reported.chain(pending).collect()
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use annulus_runtime::Env;
 use annulus_types::{Error, ErrorKind, NodeId, Role, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::adopt::held_replicas;
 use crate::command::Outcome;
 use crate::command::nodes::{Admission, admission, outdated};
 use crate::dispatcher::Dispatcher;
@@ -45,6 +46,8 @@ pub struct Manager {
 pub(crate) struct LeaderState {
     pub term: u64,
     pub observations: ObservedState,
+    /// The stored state of the driver's last round, if that round had nothing to propose.
+    pub idle_in: Option<Arc<v1::ManagerState>>,
     /// The last reading of the monotonic clock and the group's replicated clock.
     last: Now,
 }
@@ -98,7 +101,8 @@ impl Manager {
         }
         if leader_state.term < term {
             let last = Now { mono_ms, group_ms: 0 };
-            *leader_state = LeaderState { term, observations: ObservedState::new(mono_ms), last };
+            let observations = ObservedState::new(mono_ms);
+            *leader_state = LeaderState { term, observations, idle_in: None, last };
         }
         let now = leader_state.read(mono_ms, self.group.group_time_ms());
         Ok((leader_state, now))
@@ -164,8 +168,7 @@ impl Manager {
         let mut verdict = (check(&state), state);
         if verdict.0 == Admission::Enter {
             let (info, incarnation) = (Some(info.clone()), request.incarnation);
-            let reports = request.groups.iter().chain(&request.absent);
-            let held = reports.map(|report| report.replica).collect();
+            let held = held_replicas(request, &verdict.1.groups, &verdict.1.shards);
             let machine_version = request.machine_version;
             let admit = v1::AdmitNode { info, incarnation, former_silent, held, machine_version };
             self.propose(Command::Admit(admit)).await?;

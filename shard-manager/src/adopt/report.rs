@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 
 use super::NodeSurvey;
+use crate::command::splits::{is_enabled, max_group_bytes};
 use crate::state::{StateExt, id_of};
 
 /// Maximum number of differences listed per kind. The rest are only counted.
@@ -77,6 +78,9 @@ fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
         },
         format!("{} decisions in the history", from.history.len()),
     ];
+    if is_enabled(state) {
+        taken.push(format!("growth on, max_group_bytes {}", max_group_bytes(state)));
+    }
     let draining = state.nodes.iter().filter(|node| node.draining);
     taken.extend(draining.map(|node| format!("node {} is being drained", id_of(node))));
     taken

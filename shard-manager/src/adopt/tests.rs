@@ -352,3 +352,33 @@ fn replication_factor_is_inferred_from_the_most_common_voter_count() {
         assert_eq!(replication_of(&groups(&voters), nodes), expected, "{voters:?} on {nodes}");
     }
 }
+
+#[test]
+fn child_in_no_table_is_adopted_and_a_lagging_parent_keeps_its_replica_from_being_lost() {
+    let before = from_plan(&plan_of(3)).unwrap();
+    let mut all: Vec<NodeSurvey> = (1..=3).map(|id| survey_of(&before, id)).collect();
+    let shard = before.shards[0];
+    let parent = before.group(shard.group).unwrap();
+    let voter =
+        |node| v1::SeatReport { node, replica: 90 + u64::from(node), voter: true, matched: 0 };
+    // Node 1 has applied the split, node 2 has not, and the parent on node 3 never will.
+    all[0].heartbeat.groups.push(v1::GroupReport {
+        group: 90,
+        replica: 91,
+        membership_index: 1,
+        membership_committed: true,
+        seats: (1..=3).map(voter).collect(),
+        shards: vec![v1::ShardEpoch { shard: shard.id, epoch: 2 }],
+        ..Default::default()
+    });
+    for (survey, halted) in all[1..].iter_mut().zip(["", "corrupt"]) {
+        let report = survey.heartbeat.groups.iter_mut().find(|it| it.group == parent.id).unwrap();
+        report.shards = vec![v1::ShardEpoch { shard: shard.id, epoch: 1 }];
+        report.halted = halted.to_owned();
+    }
+    let after = adopt(&all, None, 4, 6).unwrap();
+    assert_eq!(after.shards[0], v1::ShardRoute { group: 90, epoch: 2, ..shard });
+    let child = after.group(90).unwrap();
+    assert_eq!((child.home, child.lane, child.members.len()), (parent.home, 4, 3));
+    assert_eq!([91, 92, 93].map(|replica| after.is_lost(replica)), [false, false, true]);
+}
