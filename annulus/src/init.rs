@@ -54,8 +54,9 @@ pub struct InitArgs {
     /// Number of shards, a power of two from 1 to 1024; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 128)]
     shards: u32,
-    /// Raft groups per node, 1 to 64; cannot be changed later
-    #[arg(long, value_name = "N", default_value_t = 4)]
+    /// A fixed number of Raft groups per node, 1 to 64. With 0, the cluster starts with one per node and splits them as
+    /// it grows; on sled, 0 means 4
+    #[arg(long, value_name = "N", default_value_t = 0)]
     lanes: u32,
     /// Replicas per group, 1 to 7, limited by the number of storage nodes [default: 3]. With --adopt, the default comes
     /// from the --from file. Without that file it is the most common number of voters per group (the smaller on a tie),
@@ -71,7 +72,7 @@ pub struct InitArgs {
 pub struct Settings {
     /// The number of shards, a power of two from 1 to 1,024.
     pub shards: u32,
-    /// Groups per node, 1 to 64.
+    /// A fixed number of groups per node, 1 to 64, or 0 to start with one and split groups as the cluster grows.
     pub lanes: u32,
     /// Replicas per group, 1 to 7.
     pub replication: u32,
@@ -105,9 +106,8 @@ pub async fn run(args: InitArgs) -> u8 {
             println!("{}", created.cluster);
             if created.now {
                 let Settings { shards, lanes, replication } = settings;
-                eprintln!(
-                    "created the cluster: {shards} shards, {lanes} lanes, replication {replication}"
-                );
+                let lanes = if lanes == 0 { String::new() } else { format!(" {lanes} lanes,") };
+                eprintln!("created the cluster: {shards} shards,{lanes} replication {replication}");
             } else {
                 eprintln!("the cluster already exists; nothing was changed");
             }

@@ -29,7 +29,7 @@ use annulus_proto::v1::peer_client::PeerClient;
 use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_raft::GroupSpec;
 use annulus_runtime::OnEnd;
-use annulus_shard_manager::{initial_replicas, table_of};
+use annulus_shard_manager::{growth, initial_replicas, table_of};
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{
     ClusterId, Error, ErrorKind, GroupId, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId,
@@ -42,6 +42,8 @@ use crate::control::replicas::FIRST_ERA;
 
 /// The timeout for connecting to a peer, and again for the call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default number of groups per node in a cluster that cannot split them. It leaves room for nodes to join.
+const FIXED_LANES: u32 = 4;
 
 /// Generates the random 21-bit id (incarnation) of a new manager (H5). Never returns 0, which means "unknown".
 pub(crate) fn random_incarnation(node: &Node) -> u32 {
@@ -120,6 +122,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
     let mut nodes = BTreeMap::from([(node.info.id.0, own)]);
     let newest = u32::from(MAX_MACHINE_VERSION);
     let mut machine_version = or(request.max_machine_version, newest).min(newest);
+    let mut can_split = node.engine.is_crash_safe() || !node.info.storage;
     for addr in &node.options.join {
         if *addr == node.info.peer_addr {
             continue;
@@ -134,6 +137,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         };
         // Older releases report 0, so a cluster that includes one starts at version 1.
         machine_version = machine_version.min(reply.machine_version);
+        can_split &= reply.can_split || !info.storage;
         let id = info.id;
         let planned = v1::PlannedNode { info: Some(info), incarnation: reply.incarnation };
         let duplicate = nodes
@@ -143,15 +147,18 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
             return Err(Error::bad_request("join", format!("two nodes have id {id}; change one")));
         }
     }
+    let growth =
+        request.lanes == 0 && can_split && machine_version >= u32::from(growth::MIN_VERSION);
     let plan = v1::Plan {
         cluster_id: cluster_bytes(ClusterId(node.env.random.identity())),
         era: FIRST_ERA,
         incarnation: random_incarnation(node),
         shards: or(request.shards, 128),
-        lanes: or(request.lanes, 4),
+        lanes: or(request.lanes, if growth { 1 } else { FIXED_LANES }),
         replication: or(request.replication, 3),
         nodes: nodes.into_values().collect(),
         machine_version,
+        growth,
     };
     // Validate the settings first: a persisted plan with invalid settings could never finish.
     table_of(&plan).map_err(|error| Error::bad_request("settings", error.to_string()))?;
