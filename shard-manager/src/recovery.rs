@@ -41,12 +41,10 @@ use annulus_types::Error;
 
 pub(crate) use self::steps::next;
 use self::survey::Survey;
+use crate::command::splits::MIN_VERSION;
 use crate::executor::Action;
 use crate::manager::Manager;
 use crate::state::is_recovering;
-
-/// The state machine version that introduced recovery.
-const MIN_VERSION: u16 = 3;
 
 /// Whether the action notes an orphan replica that a recovery takes care of.
 pub(crate) fn is_needless_note(state: &v1::ManagerState, action: &Action) -> bool {
