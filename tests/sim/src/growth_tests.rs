@@ -94,8 +94,9 @@ fn large_group_splits_without_sending_a_snapshot() {
         Box::pin(library.admin().change_growth(change, false)).await.unwrap();
         let group_of = |key: &String| world.initial_route(key.as_bytes()).group;
         let parent = group_of(&key_name(0));
+        // The size that the manager stores may be an eighth too low.
         let keys: Vec<_> =
-            (0..).map(key_name).filter(|it| group_of(it) == parent).take(18).collect();
+            (0..).map(key_name).filter(|it| group_of(it) == parent).take(20).collect();
         for key in &keys {
             library.put(key.clone(), vec![b'x'; VALUE_BYTES]).await.unwrap();
         }
