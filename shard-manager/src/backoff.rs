@@ -76,7 +76,8 @@ impl Backoff {
     }
 }
 
-fn delay_ms(failures: u32) -> u64 {
+/// The delay after this many consecutive failures.
+pub(crate) fn delay_ms(failures: u32) -> u64 {
     let doubled = 1u64.checked_shl(failures.saturating_sub(1)).unwrap_or(u64::MAX);
     INITIAL_BACKOFF_MS.saturating_mul(doubled).min(MAX_BACKOFF_MS)
 }
