@@ -109,6 +109,7 @@ const CONFIRMATION_TTL_MS: u64 = 3_000;
 
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "a round has few actions, and drops them at its end")]
 pub enum Action {
     /// Propose a command to group 0. Proposals must keep their order.
     Propose(v1::ManagerCommand),

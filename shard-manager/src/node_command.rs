@@ -146,6 +146,7 @@ impl NodeCommand {
 
 /// A node's response to a command.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most responses are `Done`")]
 pub enum Response {
     /// The command succeeded, now or earlier.
     Done(v1::CommandReply),
