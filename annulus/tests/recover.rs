@@ -77,8 +77,12 @@ async fn wait_for_three_copies(client: &Client) {
 #[tokio::test]
 async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_join() {
     let mut cluster = lose_two_of_three("recover").await;
-    let (code, error) = recover(&cluster, "--lost 2,3 --yes --timeout 3s");
-    assert!(code == 3 && error.to_string().contains("annulus init --adopt --force"), "{error}");
+    // The manager keeps answering until its lease expires.
+    let names_adoption = || {
+        let (code, error) = recover(&cluster, "--lost 2,3 --dry-run --timeout 3s");
+        std::future::ready(code == 3 && error.to_string().contains("annulus init --adopt --force"))
+    };
+    wait_until("the error names the adoption", READY, names_adoption).await.unwrap();
     adopt(&cluster);
 
     let (code, error) = recover(&cluster, "--lost 1,2 --yes --timeout 20s");

@@ -3,7 +3,7 @@
 //! - Each node stores exactly the shards that the manager's table assigns to it, with the same groups and epochs (S9).
 //! - No child of a split is still waiting to be opened (S3).
 //! - No engine has data that belongs to none of these shards (E3).
-//! - Every log is within its budget, so no replica pins it (E1).
+//! - No replica pins log segments beyond the budget (E1).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -70,11 +70,15 @@ fn check_node(process: &Process, state: &v1::ManagerState, log_budget: u64) -> a
         ensure!(records.is_empty(), "has shard records of group {}, which it has left", group.id);
     }
     check_data(node, &prefixes)?;
-    ensure!(
-        host.wal().oldest_segment_within(log_budget).is_none(),
-        "has {} bytes of log, above its budget of {log_budget}",
-        host.wal().stats().bytes_on_disk
-    );
+    let Some(segment) = host.wal().oldest_segment_within(log_budget) else { return Ok(()) };
+    let pins = |stream| {
+        let log = host.wal().log(stream).ok()?;
+        let is_pinning = log.last_below(segment).is_some() || log.keeps_dropped();
+        is_pinning.then(|| (stream, log.last_below(segment), log.state()))
+    };
+    let pinning: Vec<_> = host.wal().streams().into_iter().filter_map(pins).collect();
+    // The size is no criterion, because it includes a segment that is kept for recycling.
+    ensure!(pinning.is_empty(), "keeps log beyond its budget of {log_budget} for {pinning:?}");
     Ok(())
 }
 
