@@ -21,7 +21,9 @@
 //!   *incarnation* is new, so no id is allocated twice (H5).
 //! - The *table version* jumps far beyond all known versions. A previous manager may have sent higher ones to silent
 //!   nodes, and a table replaces only lower versions.
-//! - *Growth* keeps the settings of the export. Without one it is off, because the cluster may have had fixed lanes.
+//! - *Growth* keeps the settings of the export. Without one it is on only if a shard has been split off or rebuilt and
+//!   all responding nodes can split. Any other cluster may have had fixed lanes.
+//! - *Recoveries*: the export's lost nodes and abandoned groups are kept, but a running recovery is not resumed.
 //! - *Moves* are dropped. Their leftover learners and replicas are cleaned up like any orphan. A replica is never
 //!   destroyed just because it is unknown (H4).
 //!
@@ -37,11 +39,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
-use crate::command::splits::{hosted_by, publish};
+use crate::command::splits::{MIN_VERSION, hosted_by, publish};
 use crate::plan::FIRST_COUNTER;
 use crate::state::{
     DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, members_on, new_node,
-    order_members,
+    order_members, reported_members,
 };
 
 mod report;
@@ -128,6 +130,8 @@ pub fn adopt(
     let storage = nodes.iter().filter(|node| node.info.as_ref().is_some_and(|i| i.storage)).count();
     let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
     let known_version = from.map_or(0, |from| from.table_version);
+    let growth = growth_of(surveys, &shards, from);
+    let recovery = from.and_then(|from| from.recovery.as_ref()).map(|it| recovery_of(it, &groups));
     let state = v1::ManagerState {
         cluster_id,
         era,
@@ -144,15 +148,48 @@ pub fn adopt(
         shards,
         moves: Vec::new(),
         history: from.map(|from| from.history.clone()).unwrap_or_default(),
-        growth: from.and_then(|from| from.growth.clone()).map(|growth| v1::Growth {
-            splits: Vec::new(),
-            approved: false,
-            ..growth
-        }),
-        recovery: None,
+        growth,
+        recovery,
     };
     check(&state).map_err(|error| AdoptError::Inconsistent(error.to_string()))?;
     Ok(state)
+}
+
+/// The export's growth settings, or else the inferred ones. No split starts until the new manager's group has reached
+/// [`MIN_VERSION`].
+fn growth_of(
+    surveys: &[NodeSurvey],
+    shards: &[v1::ShardRoute],
+    from: Option<&v1::ManagerState>,
+) -> Option<v1::Growth> {
+    if let Some(from) = from {
+        return from.growth.clone().map(|it| v1::Growth {
+            splits: Vec::new(),
+            approved: false,
+            ..it
+        });
+    }
+    let can_grow = |it: &v1::HeartbeatRequest| {
+        let stores_data = it.info.as_ref().is_some_and(|info| info.storage);
+        it.machine_version >= u32::from(MIN_VERSION) && (it.can_split || !stores_data)
+    };
+    // Only splits and recoveries raise an epoch.
+    let enabled = shards.iter().any(|shard| shard.epoch > 1)
+        && surveys.iter().all(|it| can_grow(&it.heartbeat));
+    enabled.then(|| v1::Growth { enabled, ..Default::default() })
+}
+
+/// The export's record of past recoveries.
+fn recovery_of(exported: &v1::Recovery, groups: &[v1::GroupRecord]) -> v1::Recovery {
+    // An idle recovery destroys the abandoned replicas, which have the only copies until every shard is rebuilt.
+    let is_rebuilt = groups.iter().all(|group| !exported.abandoned.contains(&group.id));
+    let abandoned = if is_rebuilt { exported.abandoned.clone() } else { Vec::new() };
+    v1::Recovery {
+        lost: exported.lost.clone(),
+        abandoned,
+        round: exported.round,
+        ..Default::default()
+    }
 }
 
 /// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
@@ -256,12 +293,7 @@ fn groups_of(
             record.membership_index = route.membership_index;
         }
         if let Some(report) = report.filter(|r| r.membership_index >= record.membership_index) {
-            let to_route = |member: &v1::SeatReport| v1::MemberRoute {
-                node: member.node,
-                replica: member.replica,
-                learner: !member.voter,
-            };
-            record.members = report.seats.iter().map(to_route).collect();
+            record.members = reported_members(report);
             record.membership_index = report.membership_index;
             record.bytes = report.bytes;
         }

@@ -23,6 +23,7 @@ use annulus_runtime::Env;
 use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, ErrorKind};
 
+use crate::command::splits::{child_of, stored};
 use crate::dispatcher::Issuer;
 use crate::executor::{self, Action, Now};
 use crate::growth::{self, Splitter};
@@ -153,6 +154,9 @@ impl Driver {
         term: u64,
         splitter: &mut Splitter,
     ) -> Result<RoundWork, Error> {
+        let version = self.manager.group.machine_version();
+        // The split policy can take a while, so it runs before the lock is taken.
+        in_place(|| splitter.prepare(state, version));
         let (leader_state, now) = self.manager.leader_state(term)?;
         let reported = state
             .nodes
@@ -160,7 +164,7 @@ impl Driver {
             .filter_map(|node| Some((id_of(node), leader_state.observations.table_version(node)?)))
             .collect();
         let observed = &leader_state.observations;
-        let can_record = self.manager.group.machine_version() >= growth::MIN_VERSION;
+        let can_record = version >= growth::MIN_VERSION;
         let record = growth::unrecorded(state, observed).filter(|_| can_record);
         let lease = self.manager.host.options().own.timing.lease;
         let mut actions = Vec::new();
@@ -168,8 +172,7 @@ impl Driver {
         if record.is_none() {
             actions = crate::recovery::next(state, observed, now.mono_ms, lease);
             actions.extend(executor::next(state, observed, now));
-            actions.retain(|action| !growth::is_premature_note(state, action));
-            actions.retain(|action| !crate::recovery::is_needless_note(state, action));
+            actions.retain(|action| !is_needless_note(state, action));
             actions.extend(growth::advance(state, observed, now));
         }
         let mut proposals = silent(state, observed, now.mono_ms);
@@ -195,6 +198,19 @@ impl Driver {
             tracing::info!(%error, "a proposed cluster change failed");
         })
     }
+}
+
+/// Whether the action is a note about an unknown group that a split is creating or that a recovery takes care of.
+fn is_needless_note(state: &v1::ManagerState, action: &Action) -> bool {
+    let Action::Propose(v1::ManagerCommand { command: Some(Command::Note(note)) }) = action else {
+        return false;
+    };
+    let Some(group) = note.group else { return false };
+    let creates = |it: &v1::Split| it.state() != v1::SplitState::Done && child_of(it) == group;
+    let recovers = |it: &v1::Recovery| {
+        it.abandoned.contains(&group) || it.rebuilds.iter().any(|it| it.group == group)
+    };
+    stored(state).iter().any(creates) || state.recovery.as_ref().is_some_and(recovers)
 }
 
 /// The group that an action concerns, if any. A group has at most one move in progress.

@@ -86,7 +86,7 @@ use annulus_proto::v1::{MoveKind, MoveState};
 
 use crate::node_command::NodeCommand;
 use crate::observed::{CommandStatus, ObservedState, ReplicaObservation};
-use crate::state::{StateExt, find_member, is_up, members_on, order_members};
+use crate::state::{StateExt, find_member, is_up, members_on, order_members, reported_members};
 use health::Removable;
 
 /// Maximum number of concurrent replica replacements per node, incoming and outgoing.
@@ -477,12 +477,7 @@ fn involved_nodes(step: &v1::Move) -> impl Iterator<Item = u32> {
 }
 
 fn observation_of(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::GroupSighting {
-    let to_route = |member: &v1::SeatReport| v1::MemberRoute {
-        node: member.node,
-        replica: member.replica,
-        learner: !member.voter,
-    };
-    let mut members: Vec<v1::MemberRoute> = report.seats.iter().map(to_route).collect();
+    let mut members = reported_members(report);
     order_members(&mut members, record.home);
     v1::GroupSighting {
         group: record.id,

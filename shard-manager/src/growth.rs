@@ -28,8 +28,8 @@ use annulus_ring::{PlacementNode, first_nodes};
 use annulus_types::ids::allocated_id;
 
 pub use crate::command::splits::{DEFAULT_MAX_GROUP_BYTES, MIN_VERSION, is_enabled};
-pub(crate) use splitter::{Splitter, advance, is_premature_note, unrecorded};
-pub(crate) use status::{splits_come_first, status};
+pub(crate) use splitter::{Splitter, advance, unrecorded};
+pub(crate) use status::{leading_splits, status};
 
 use crate::command::splits::{lowest_free, max_group_bytes, publish, used_lanes};
 use crate::planner::{NodeState, PlanNode, Share, shares};

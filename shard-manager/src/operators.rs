@@ -22,8 +22,8 @@ use prost::Message as _;
 use crate::command::apply;
 use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
-use crate::planning::{WeightSource, plan};
-use crate::schedule::REBALANCE;
+use crate::planner::{Priority, Step};
+use crate::planning::{WeightSource, plan_where};
 use crate::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
@@ -139,7 +139,8 @@ impl Manager {
             let is_idle = leader_state.idle_in.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state));
             (leader_state.observations.clone(), now, is_idle)
         };
-        Ok(growth::status(&state, &observed, now, self.group.machine_version(), is_idle))
+        let version = self.group.machine_version();
+        Ok(in_place(|| growth::status(&state, &observed, now, version, is_idle)))
     }
 
     /// Changes whether the manager splits groups, or the size at which it does.
@@ -163,8 +164,8 @@ impl Manager {
         self.change(growth_command(Growth::Settings(settings)), dry_run).await
     }
 
-    /// The state, its plan, and whether splits come first. In that case the plan has only repairs and drains, and its
-    /// final loads are those after the splits and the rebalance that follows them.
+    /// The state, its plan, and whether splits come first. In that case the plan has only repairs and drains, and an
+    /// unmet goal names the splits and the plan id for clients that do not know about splits.
     async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan, bool), Error> {
         let (term, state) = self.read().await?;
         check_plannable(&state)?;
@@ -173,17 +174,19 @@ impl Manager {
             (leader_state.observations.clone(), now)
         };
         let corrupt = observed.corrupt(&state);
-        let plan_for = |state: &v1::ManagerState| {
-            in_place(|| plan(state, &corrupt, now.group_ms, WeightSource::Wanted))
-        };
-        let mut planned = plan_for(&state);
-        let splits_first = growth::splits_come_first(&state, &observed, now);
-        if splits_first {
-            let (after, _) = growth::with_splits(&state, WeightSource::Wanted);
-            planned.after = plan_for(&after).after;
-            planned.steps.retain(|step| step.priority < REBALANCE);
+        let version = self.group.machine_version();
+        let splits = in_place(|| growth::leading_splits(&state, &observed, now, version));
+        let keep = |step: &Step| splits == 0 || step.priority != Priority::Rebalance;
+        let mut planned =
+            in_place(|| plan_where(&state, &corrupt, now.group_ms, WeightSource::Wanted, keep));
+        if splits > 0 {
+            // `kvctl` recognizes this line by the text before the colon.
+            planned.unmet.push(format!(
+                "splits come first: {splits} due, followed by a rebalance; plan {} includes them",
+                planned.plan
+            ));
         }
-        Ok((state, planned, splits_first))
+        Ok((state, planned, splits > 0))
     }
 
     /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.

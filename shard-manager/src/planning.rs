@@ -51,12 +51,23 @@ pub fn plan(
     now_ms: u64,
     weight_source: WeightSource,
 ) -> v1::RebalancePlan {
+    plan_where(state, corrupt, now_ms, weight_source, |_| true)
+}
+
+/// Like [`plan`], but only with the steps that `keep` accepts. The final loads are those after these steps.
+pub(crate) fn plan_where(
+    state: &v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    now_ms: u64,
+    weight_source: WeightSource,
+    keep: impl Fn(&Step) -> bool,
+) -> v1::RebalancePlan {
     let nodes = nodes_of(state, now_ms, weight_source);
     let groups = groups_of(state, corrupt);
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     let mut planned = plan_steps(&nodes, &groups, &rules);
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
-    planned.steps.retain(|step| !moving.contains(&step.kind.group().0));
+    planned.steps.retain(|step| keep(step) && !moving.contains(&step.kind.group().0));
     let left_out = state.groups.iter().filter(|group| moving.contains(&group.id)).count();
     if left_out > 0 {
         let all = groups.len();

@@ -15,7 +15,8 @@
 //! # Invariants
 //!
 //! - Only an operator starts a recovery, and only with nodes that are down or have lost their data directory.
-//! - Copies are chosen only after every surviving member is frozen, so no survivor has a newer one.
+//! - Copies are chosen only after every surviving member is frozen, so no survivor has a newer one. A replica that
+//!   is reported open after its freeze is frozen again.
 //! - The choice is stored before it is executed, so each shard is rebuilt once, even if the manager's leader changes.
 //! - No replica is destroyed before every rebuilt group has committed an entry.
 //! - A shard is recreated without its keys only if the operator allowed it.
@@ -42,18 +43,8 @@ use annulus_types::Error;
 pub(crate) use self::steps::next;
 use self::survey::Survey;
 use crate::command::splits::MIN_VERSION;
-use crate::executor::Action;
 use crate::manager::Manager;
 use crate::state::is_recovering;
-
-/// Whether the action notes an orphan replica that a recovery takes care of.
-pub(crate) fn is_needless_note(state: &v1::ManagerState, action: &Action) -> bool {
-    let Action::Propose(v1::ManagerCommand { command: Some(Command::Note(note)) }) = action else {
-        return false;
-    };
-    let (Some(recovery), Some(group)) = (&state.recovery, note.group) else { return false };
-    recovery.abandoned.contains(&group) || recovery.rebuilds.iter().any(|it| it.group == group)
-}
 
 impl Manager {
     /// Starts a recovery or adds to the running one, and returns the remaining work. Changes nothing in a dry run, or

@@ -135,6 +135,16 @@ pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
 }
 
+/// The members that a replica reports.
+pub(crate) fn reported_members(report: &v1::GroupReport) -> Vec<v1::MemberRoute> {
+    let route = |it: &v1::SeatReport| v1::MemberRoute {
+        node: it.node,
+        replica: it.replica,
+        learner: !it.voter,
+    };
+    report.seats.iter().map(route).collect()
+}
+
 /// Whether a recovery is running.
 pub(crate) fn is_recovering(state: &v1::ManagerState) -> bool {
     state.recovery.as_ref().is_some_and(|recovery| recovery.phase() != v1::RecoveryPhase::Idle)

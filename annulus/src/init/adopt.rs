@@ -220,6 +220,11 @@ fn describe(reply: &v1::AdoptNodesReply, done: &str) -> String {
     for overruled in &reply.overruled {
         push_line(format_args!("overridden by the nodes: {overruled}"));
     }
+    if !reply.taken.iter().any(|taken| taken.starts_with("growth on")) {
+        push_line(format_args!(
+            "growth may be off: to let groups split as nodes join, run `kvctl settings set growth on`"
+        ));
+    }
     out
 }
 
@@ -251,6 +256,7 @@ mod tests {
             "replication: 3\n",
             "unreachable nodes, which may rejoin: 2\n",
             "manager group: nodes 1\n",
+            "run `kvctl settings set growth on`\n",
             "orphan replica kept: replica 70 of group 7 on node 3\n",
             "from the export: 12 recorded decisions\n",
             "overridden by the nodes: group 9: unknown to all nodes\n",

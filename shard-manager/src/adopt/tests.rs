@@ -382,3 +382,27 @@ fn child_in_no_table_is_adopted_and_a_lagging_parent_keeps_its_replica_from_bein
     assert_eq!((child.home, child.lane, child.members.len()), (parent.home, 4, 3));
     assert_eq!([91, 92, 93].map(|replica| after.is_lost(replica)), [false, false, true]);
 }
+
+#[test]
+fn growth_is_inferred_from_a_raised_epoch_if_all_nodes_support_it() {
+    for (epoch, version, expected) in [(1, 3, false), (2, 2, false), (2, 3, true)] {
+        let mut before = from_plan(&plan_of(1)).unwrap();
+        before.shards[0].epoch = epoch;
+        let mut survey = survey_of(&before, 1);
+        (survey.heartbeat.machine_version, survey.heartbeat.can_split) = (version, true);
+        let after = adopt(&[survey], None, 4, 6).unwrap();
+        assert_eq!(crate::growth::is_enabled(&after), expected, "epoch {epoch}, version {version}");
+    }
+}
+
+#[test]
+fn exported_recovery_is_kept_but_never_abandons_a_group_with_shards() {
+    let mut export = from_plan(&plan_of(1)).unwrap();
+    let surveys = [survey_of(&export, 1)];
+    for (abandoned, kept) in [(vec![9], vec![9]), (vec![9, export.groups[0].id], Vec::new())] {
+        let idle = v1::Recovery { lost: vec![2], abandoned: kept, ..Default::default() };
+        let phase = v1::RecoveryPhase::Freeze.into();
+        export.recovery = Some(v1::Recovery { abandoned, phase, table_version: 5, ..idle.clone() });
+        assert_eq!(adopt(&surveys, Some(&export), 4, 6).unwrap().recovery, Some(idle));
+    }
+}

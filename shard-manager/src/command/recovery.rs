@@ -37,10 +37,14 @@ fn start(
     }
     let mut has_changed = false;
     for &id in &wanted.lost {
-        let known = change.state.node(id);
-        let Some(node) = known.filter(|node| node.state() != v1::NodeState::Removed) else {
+        let Some(node) = change.state.node(id) else {
+            // An adoption forgot the node. Remember its id, so that the request stays valid once no group lists it.
+            insert_sorted(&mut recovery.lost, id);
             continue;
         };
+        if node.state() == v1::NodeState::Removed {
+            continue;
+        }
         if !is_up(node) {
             remove(change, id)?;
             // `Change::finish` increments the version.

@@ -13,7 +13,7 @@ use annulus_proto::v1::growth_command::Command;
 use annulus_types::ids::allocated_id;
 
 use super::{Change, Rejection, Subject};
-use crate::state::{StateExt, is_ended, main_node, order_members};
+use crate::state::{StateExt, is_ended, main_node, order_members, reported_members};
 
 /// The state machine version that introduced splits and recoveries.
 pub const MIN_VERSION: u16 = 3;
@@ -71,16 +71,11 @@ pub(crate) fn lowest_free(used: &BTreeSet<u32>) -> u32 {
 
 /// The shards and members in a replica's report, unless its membership is unknown or changing.
 pub(crate) fn hosted_by(report: &v1::GroupReport) -> Option<v1::HostedShards> {
-    let route = |member: &v1::SeatReport| v1::MemberRoute {
-        node: member.node,
-        replica: member.replica,
-        learner: !member.voter,
-    };
     let is_settled = report.membership_committed && !report.joint && !report.seats.is_empty();
     is_settled.then(|| v1::HostedShards {
         group: report.group,
         membership_index: report.membership_index,
-        members: report.seats.iter().map(route).collect(),
+        members: reported_members(report),
         shards: report.shards.clone(),
     })
 }

@@ -15,13 +15,13 @@ use annulus_proto::v1::manager_command::Command as Change;
 
 use super::needed;
 use super::readiness::{Obstacle, first_ready};
-use crate::command::splits::{child_of, hosted_by, is_approved, is_enabled, running, stored};
+use crate::command::splits::{MIN_VERSION, hosted_by, is_approved, is_enabled, running};
 use crate::executor::{Action, Now};
 use crate::node_command::NodeCommand;
 use crate::observed::{CommandStatus, ObservedState};
 use crate::planning::WeightSource;
 use crate::schedule::{Schedule, is_manual, is_unblocked};
-use crate::state::StateExt;
+use crate::state::{StateExt, is_recovering};
 
 /// How long a split may run before it fails.
 pub(super) const SPLIT_TIMEOUT_MS: u64 = 30_000;
@@ -45,15 +45,6 @@ pub(crate) fn unrecorded(
     let open = observed.reported(state).filter(|seen| !seen.absent && seen.report.group != 0);
     let mut newer = open.filter(|seen| seen.report.shards.iter().any(is_newer));
     newer.find_map(|seen| hosted_by(&seen.report)).map(|hosted| proposal(Growth::Record(hosted)))
-}
-
-/// Whether the action is a note about an unknown group that a split is just creating.
-pub(crate) fn is_premature_note(state: &v1::ManagerState, action: &Action) -> bool {
-    let Action::Propose(v1::ManagerCommand { command: Some(Change::Note(note)) }) = action else {
-        return false;
-    };
-    let mut pending = stored(state).iter().filter(|split| split.state() != v1::SplitState::Done);
-    pending.any(|split| note.group == Some(child_of(split)))
 }
 
 /// The next action for the running split, if any.
@@ -107,15 +98,29 @@ pub(crate) struct Splitter {
 pub(crate) enum Turn {
     /// No split is running or about to start.
     Rebalance,
+    /// Rebalancing may proceed, but a failed split will be retried, so an approval stays.
+    Backoff,
     Wait,
     Start(v1::Split),
 }
 
 impl Splitter {
-    /// Decides whether a split is next.
+    /// Runs the split policy unless no split may start, which can take a while. `version` is the manager group's state
+    /// machine version, which starts low after an adoption.
+    pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
+        let is_held = state.settings().paused || is_manual(state) || is_recovering(state);
+        if !is_enabled(state) || version < MIN_VERSION || is_held || running(state).is_some() {
+            (self.planned, self.planned_for) = (Vec::new(), None);
+        } else if !self.planned_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
+            self.planned = needed(state, WeightSource::Applied);
+            self.planned_for = Some(Arc::clone(state));
+        }
+    }
+
+    /// Decides whether a split is next. Call [`Self::prepare`] with the same state first.
     pub(crate) fn turn(
         &mut self,
-        state: &Arc<v1::ManagerState>,
+        state: &v1::ManagerState,
         observed: &ObservedState,
         now: Now,
     ) -> Turn {
@@ -123,19 +128,12 @@ impl Splitter {
         if running(state).is_some() {
             return Turn::Wait;
         }
-        let is_held = state.settings().paused || is_manual(state);
-        if !is_enabled(state) || is_held || crate::state::is_recovering(state) {
-            return Turn::Rebalance;
-        }
-        if !self.planned_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
-            self.planned = needed(state, WeightSource::Applied);
-            self.planned_for = Some(Arc::clone(state));
-        }
         if self.planned.is_empty() {
             return Turn::Rebalance;
         }
         match first_ready(state, observed, now, &self.planned) {
-            Err(Obstacle::Backoff | Obstacle::Down(_) | Obstacle::Engine(_)) => Turn::Rebalance,
+            Err(Obstacle::Backoff) => Turn::Backoff,
+            Err(Obstacle::Down(_) | Obstacle::Engine(_)) => Turn::Rebalance,
             _ if !is_unblocked(state, now.group_ms) => Turn::Wait,
             Ok(split) => Turn::Start(split),
             Err(Obstacle::Busy) => {
@@ -154,7 +152,7 @@ impl Splitter {
         corrupt: &BTreeSet<u64>,
         now_ms: u64,
     ) -> Vec<v1::ManagerCommand> {
-        self.schedule.wait_for_splits(!matches!(turn, Turn::Rebalance));
+        self.schedule.wait_for_splits(matches!(turn, Turn::Wait | Turn::Start(_)));
         let proposals = self.schedule.next(state, corrupt, now_ms);
         if !proposals.is_empty() {
             return proposals;
@@ -165,7 +163,7 @@ impl Splitter {
             Turn::Rebalance if is_approved(state) && has_finished => {
                 vec![proposal(Growth::Approve(false))]
             }
-            Turn::Rebalance | Turn::Wait => Vec::new(),
+            Turn::Rebalance | Turn::Backoff | Turn::Wait => Vec::new(),
         }
     }
 }

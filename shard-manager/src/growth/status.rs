@@ -40,6 +40,9 @@ pub(crate) fn status(
                 .to_owned()
         }
         _ if !is_enabled(state) => "growth is off; run `kvctl settings set growth on`".to_owned(),
+        _ if version < MIN_VERSION => {
+            "the manager runs an older state machine version; run `kvctl upgrade finish`".to_owned()
+        }
         _ if state.settings().paused => "moves are paused; run `kvctl rebalance resume`".to_owned(),
         Some(Obstacle::Down(node)) => {
             format!("node {node} is down; start it, or wait until its replicas are replaced")
@@ -69,18 +72,21 @@ pub(crate) fn status(
     }
 }
 
-/// Whether an operator's plan needs splits that can run before its rebalancing steps.
-pub(crate) fn splits_come_first(
+/// The number of splits that an operator's plan needs and that can run before its rebalancing steps.
+pub(crate) fn leading_splits(
     state: &v1::ManagerState,
     observed: &ObservedState,
     now: Now,
-) -> bool {
-    if !is_enabled(state) {
-        return false;
+    version: u16,
+) -> usize {
+    if !is_enabled(state) || version < MIN_VERSION {
+        return 0;
     }
     let planned = needed(state, WeightSource::Wanted);
-    !planned.is_empty()
-        && matches!(first_ready(state, observed, now, &planned), Ok(_) | Err(Obstacle::Busy))
+    match first_ready(state, observed, now, &planned) {
+        Ok(_) | Err(Obstacle::Busy) => planned.len(),
+        Err(_) => 0,
+    }
 }
 
 /// Whether no move or leadership transfer is running or due, and every node that is up has the table.

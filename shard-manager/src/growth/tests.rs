@@ -154,6 +154,7 @@ impl World {
                 }
                 _ => {
                     let state = Arc::new(self.state.clone());
+                    self.splitter.prepare(&state, MIN_VERSION);
                     let turn = self.splitter.turn(&state, &observed, now);
                     self.splitter.next(turn, &state, &observed.corrupt(&state), self.now_ms)
                 }
@@ -326,6 +327,25 @@ fn failed_split_backs_off_and_its_late_child_is_recorded() {
     world.run();
     assert_eq!(stored(&world.state)[0].state(), SplitState::Done);
     world.assert_balanced(4);
+}
+
+#[test]
+fn approval_outlasts_the_backoff_of_a_failed_split() {
+    let mut world = World::new(1);
+    let manual = v1::SettingsChange { rebalance_manual: Some(true), ..Default::default() };
+    world.put(Change::Settings(manual));
+    world.put(limit(1 << 20));
+    world.state.groups[0].bytes = 3 << 19;
+    world.put(growth(Growth::Approve(true)));
+    world.can_commit = false;
+    world.run();
+    world.now_ms += SPLIT_TIMEOUT_MS;
+    world.run();
+    assert_eq!(stored(&world.state)[0].state(), SplitState::Failed);
+    world.can_commit = true;
+    world.now_ms += INITIAL_BACKOFF_MS;
+    world.run();
+    assert_eq!((world.state.groups.len(), is_approved(&world.state)), (2, false));
 }
 
 #[test]

@@ -7,12 +7,10 @@
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use super::survey::Survey;
 use crate::state::{StateExt, id_of};
-
-/// Rebuilt shards get the next multiple of this as their epoch, which exceeds any epoch that only lost nodes knew.
-const EPOCH_GAP: u64 = 1 << 20;
 
 /// A frozen replica.
 pub(super) struct FrozenCopy<'a> {
@@ -41,7 +39,7 @@ pub(super) fn choose(
     let owners = survey.owners(copies.iter().map(|it| (it.group, it.state.shards.as_slice())));
     let void = recovery.rebuilds.iter().flat_map(|it| &it.command).flat_map(|it| &it.shards);
     let epochs = owners.values().map(|it| it.epoch).chain(void.map(|it| it.epoch));
-    let epoch = (epochs.max().unwrap_or(0) / EPOCH_GAP + 1) * EPOCH_GAP;
+    let epoch = (epochs.max().unwrap_or(0) / RECOVERY_EPOCH_GAP + 1) * RECOVERY_EPOCH_GAP;
 
     let mut newest: BTreeMap<u64, &FrozenCopy<'_>> = BTreeMap::new();
     for copy in copies.iter().filter(|it| !it.state.shards.is_empty()) {

@@ -181,6 +181,7 @@ impl<'a> Round<'a> {
         let incarnation = state.node(node).filter(|it| is_up(it))?.incarnation;
         let request = NodeCommand { node, incarnation, group, generation, command };
         let is_due = match observed.command_status(&request.key()) {
+            CommandStatus::Done(at_ms, _) if self.has_opened_since(&request, at_ms) => true,
             CommandStatus::Done(at_ms, reply) => return Some((at_ms, reply)),
             CommandStatus::New => true,
             CommandStatus::Busy => false,
@@ -190,6 +191,14 @@ impl<'a> Round<'a> {
             self.progress.actions.push(Action::NodeCommand(request));
         }
         None
+    }
+
+    /// Whether the command is a freeze whose replica was reported open after the reply at `at_ms`, which voids the
+    /// reply. A child does not exist until its parent applies the split, and that may happen after the child's freeze.
+    fn has_opened_since(&self, request: &NodeCommand, at_ms: u64) -> bool {
+        let Command::Freeze(freeze) = &request.command else { return false };
+        let seen = self.survey.observed.replica(request.node, freeze.replica, self.survey.now_ms);
+        seen.is_some_and(|seen| !seen.absent && seen.at_ms > at_ms)
     }
 
     fn propose(&mut self, change: Change) {

@@ -6,7 +6,7 @@ use annulus_proto::v1;
 use annulus_types::{Error, GroupId};
 
 use crate::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
-use crate::state::{StateExt, id_of, is_up, members_on};
+use crate::state::{StateExt, id_of, is_up, members_on, reported_members};
 
 /// The stored and the observed state at one moment.
 #[derive(Clone, Copy)]
@@ -60,7 +60,8 @@ impl<'a> Survey<'a> {
     fn check_lost(self, id: u32) -> Result<(), Error> {
         let Some(node) = self.state.node(id) else {
             // An adoption forgets removed nodes, but not their replicas.
-            if self.state.groups.iter().any(|group| members_on(group, id).next().is_some()) {
+            let is_member = |group| members_on(group, id).next().is_some();
+            if self.was_declared_lost(id) || self.state.groups.iter().any(is_member) {
                 return Ok(());
             }
             return Err(Error::bad_request("lost", format!("there is no node {id}")));
@@ -120,12 +121,7 @@ impl<'a> Survey<'a> {
         let Some(report) = newer.max_by_key(|it| it.membership_index) else {
             return (stored.map(|record| record.members.clone()).unwrap_or_default(), false);
         };
-        let member = |it: &v1::SeatReport| v1::MemberRoute {
-            node: it.node,
-            replica: it.replica,
-            learner: !it.voter,
-        };
-        (report.seats.iter().map(member).collect(), report.joint)
+        (reported_members(report), report.joint)
     }
 
     /// Whether the member's data directory is gone, given that the nodes in `lost` are about to be declared lost.

@@ -8,6 +8,7 @@ use annulus_types::ErrorKind;
 
 use super::*;
 use crate::command::nodes::{Admission, admission};
+use crate::executor::Action;
 use crate::node_command::{NodeCommand, Response};
 use crate::observed::ObservedState;
 use crate::state::{StateExt, from_plan, id_of, is_up};
@@ -34,6 +35,8 @@ struct World {
     now_ms: u64,
     /// The replicas of each node.
     nodes: BTreeMap<u32, Vec<Replica>>,
+    /// The children of unapplied splits, by the id of the replica whose freeze opens them.
+    unopened: BTreeMap<u64, Replica>,
     /// The table version that nodes report, if they lag behind.
     stale_table: Option<u64>,
     /// The commands that nodes have executed, with their times.
@@ -58,7 +61,9 @@ impl World {
             }
         }
         let (observed, executed) = (ObservedState::new(0), Vec::new());
-        let mut world = Self { state, observed, now_ms: 0, nodes, stale_table: None, executed };
+        let unopened = BTreeMap::new();
+        let mut world =
+            Self { state, observed, now_ms: 0, nodes, unopened, stale_table: None, executed };
         down.iter().for_each(|node| world.stop(*node));
         world.send_heartbeats();
         world
@@ -128,9 +133,12 @@ impl World {
         let mut reply = v1::CommandReply::default();
         match &request.command {
             NodeAction::Freeze(freeze) => {
-                let replica = replicas.iter_mut().find(|it| it.id == freeze.replica).unwrap();
-                replica.is_frozen = true;
-                reply.frozen = Some(replica.log.clone());
+                reply.frozen = Some(v1::FrozenReplica::default());
+                if let Some(replica) = replicas.iter_mut().find(|it| it.id == freeze.replica) {
+                    replica.is_frozen = true;
+                    reply.frozen = Some(replica.log.clone());
+                    replicas.extend(self.unopened.remove(&freeze.replica));
+                }
             }
             NodeAction::Rebuild(rebuild) => {
                 let given = rebuild.shards.iter();
@@ -364,4 +372,44 @@ fn choice_is_made_again_if_its_node_is_lost_too() {
     world.assert_recovered();
     assert!(world.sources().values().all(|(node, _)| *node == 1));
     assert!(world.state.shards.iter().all(|shard| shard.epoch == 2 << 20));
+}
+
+#[test]
+fn child_that_opens_after_its_freeze_is_frozen_again() {
+    for splits in 1..=3 {
+        let mut world = World::new(3, 3, &[2, 3]);
+        let (_, shard) = world.split_on(1);
+        let mut child = world.nodes.get_mut(&1).unwrap().pop().unwrap();
+        let mut parent = world.nodes[&1][0].id;
+        // Each child has a lower id than its parent, so it is frozen first.
+        for _ in 1..splits {
+            let mut next = Replica { group: child.group - 10, id: child.id - 10, ..child.clone() };
+            next.log.shards[0].epoch += 1;
+            child.log.shards.clear();
+            world.unopened.insert(std::mem::replace(&mut parent, child.id), child);
+            child = next;
+        }
+        let (group, epoch) = (child.group, child.log.shards[0].epoch);
+        let member =
+            |node| v1::MemberRoute { node, replica: group + u64::from(node), learner: false };
+        let members = (1..=3).map(member).collect();
+        world.state.groups.insert(0, v1::GroupRecord { id: group, members, ..Default::default() });
+        let route = world.state.shards.iter_mut().find(|it| it.id == shard).unwrap();
+        (route.group, route.epoch) = (group, epoch);
+        world.unopened.insert(parent, child);
+        world.recover(&[2, 3], true);
+        world.run();
+        world.assert_recovered();
+        assert_eq!(world.sources()[&shard], (1, group), "{splits} splits");
+    }
+}
+
+#[test]
+fn node_that_an_adoption_forgot_is_still_accepted_after_the_recovery() {
+    let mut world = World::new(3, 3, &[2, 3]);
+    world.state.nodes.retain(|node| id_of(node) != 2);
+    world.recover(&[2, 3], false);
+    world.run();
+    assert!(!is_recovering(&world.state));
+    assert!(world.recover(&[2, 3], false).is_empty());
 }

@@ -14,7 +14,7 @@ pub struct LostMajority {
     pub groups: Vec<u64>,
     /// The number of shards in these groups.
     pub shards: usize,
-    /// The nodes whose voters in these groups are not running.
+    /// The nodes that do not report their voters in these groups. A node with a frozen or corrupt replica is not lost.
     pub nodes: Vec<u32>,
     /// Whether the manager's group still has a majority.
     pub has_manager: bool,
@@ -38,11 +38,12 @@ impl Cluster<'_> {
         (!groups.is_empty()).then_some(LostMajority { groups, shards, nodes, has_manager })
     }
 
-    /// The nodes of the voters that are not running, if the group cannot have a leader without them.
+    /// The nodes that do not report their voters, if too few voters are running for the group to have a leader.
     fn missing_majority(&self, group: u64, members: &[v1::MemberRoute]) -> Option<Vec<u32>> {
         let voters = || members.iter().filter(|member| !member.learner);
-        let missing = voters().filter(|member| self.running(group, member).is_none());
-        let missing: Vec<u32> = missing.map(|member| member.node).collect();
-        (self.leader(group).is_none() && 2 * missing.len() >= voters().count()).then_some(missing)
+        let stopped = voters().filter(|member| self.running(group, member).is_none()).count();
+        let missing = voters().filter(|it| !self.replicas.contains_key(&(group, it.replica)));
+        (self.leader(group).is_none() && 2 * stopped >= voters().count())
+            .then(|| missing.map(|member| member.node).collect())
     }
 }

@@ -13,6 +13,9 @@ use crate::units::human_bytes;
 /// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
 const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
 
+/// The start of the unmet goal that announces splits to clients that cannot list them.
+const SPLITS_FIRST: &str = "splits come first:";
+
 /// The `kind` of a split among the moves.
 pub const SPLIT: &str = "split";
 
@@ -239,12 +242,14 @@ fn loads(loads: &[v1::NodeLoad]) -> BTreeMap<u32, LoadView> {
 
 impl PlanView {
     pub fn new(plan: &v1::RebalancePlan, growth: &v1::GrowthStatus) -> Self {
+        let lists_splits = growth.enabled && !growth.planned.is_empty();
+        let is_news = |goal: &&String| !(lists_splits && goal.starts_with(SPLITS_FIRST));
         Self {
             plan: plan.plan,
             steps: plan.steps.iter().map(StepView::from).collect(),
             before: loads(&plan.before),
             after: loads(&plan.after),
-            unmet: plan.unmet.clone(),
+            unmet: plan.unmet.iter().filter(is_news).cloned().collect(),
             growth: growth.enabled,
             splits: growth.planned.iter().map(PlannedSplitView::from).collect(),
             splits_blocked: growth.blocked.clone(),

@@ -34,7 +34,7 @@ struct Diagnosis {
 impl Diagnosis {
     fn of(cluster: &Cluster<'_>) -> Self {
         let (status, lost_majority) = (cluster.status(), cluster.lost_majority());
-        let advice = lost_majority.as_ref().map(|lost| {
+        let advice = lost_majority.as_ref().filter(|lost| !lost.nodes.is_empty()).map(|lost| {
             let is_live = |node: &&NodeView| {
                 matches!(node.state, "up" | "draining") && !lost.nodes.contains(&node.id)
             };
@@ -316,6 +316,16 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
             json["lost_majority"],
             serde_json::json!({"groups": [10, 11], "shards": 2, "nodes": [1, 2], "has_manager": false})
         );
+    }
+
+    #[test]
+    fn survivor_with_a_stopped_replica_is_not_called_lost() {
+        let mut reply = reply();
+        reply.nodes.drain(..2);
+        for replica in &mut reply.nodes[0].replicas {
+            replica.halted = "frozen".to_owned();
+        }
+        assert_eq!(Cluster::new(&reply).unwrap().lost_majority().unwrap().nodes, [1, 2]);
     }
 
     #[test]

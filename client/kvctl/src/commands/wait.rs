@@ -1,19 +1,20 @@
 //! `kvctl moves --wait`: shows the progress of splits and moves until the cluster is balanced.
 //!
 //! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
-//! with 1 if work remains that only an operator can start. Failed requests are retried for [`MAX_OUTAGE`], so the
-//! manager may change its leader meanwhile.
+//! with 1 if work remains that only an operator can start, or if a group has lost its majority. Failed requests are
+//! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile.
 
 mod progress;
 
 use std::time::Duration;
 
-use annulus_client::{Admin, Error};
+use annulus_client::{Admin, Client, Error};
 use annulus_proto::v1;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use self::progress::{Screen, Tally};
+use crate::cluster::Cluster;
 use crate::commands::plan::MoveView;
 use crate::commands::{Context, growth};
 use crate::errors::{exit, exit_code, nothing_applied};
@@ -24,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the manager may take to start work that is due.
 const START_GRACE: Duration = Duration::from_secs(2);
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
+/// The time between checks for a lost majority. Two in a row must find one, so that a quick restart is tolerated.
+const MAJORITY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
 struct WaitView {
@@ -108,6 +111,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
     let (mut screen, mut tally, mut names) =
         (Screen::new(), Tally::default(), GroupNames::default());
     let (mut answered, mut stuck_since) = (Instant::now(), None);
+    let (mut checked, mut had_no_majority) = (Instant::now(), false);
     let (balanced, notes) = loop {
         match Sample::take(&admin).await.map_err(nothing_applied) {
             Ok(sample) => {
@@ -134,11 +138,27 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
             }
             Err(error) => return Err(error),
         }
+        if checked.elapsed() >= MAJORITY_INTERVAL {
+            let has_no_majority = lacks_majority(&client).await;
+            if has_no_majority && had_no_majority {
+                break (
+                    false,
+                    vec!["a group has lost its majority; run `kvctl status`".to_owned()],
+                );
+            }
+            (checked, had_no_majority) = (Instant::now(), has_no_majority);
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let view = WaitView { balanced, splits: tally.splits.done, moves: tally.moves.done, notes };
     let code = if balanced { exit::DONE } else { exit::NO };
     Ok(Answer { code, ..Answer::one(context.format, &view, |view| names.shorten(&text(view))) })
+}
+
+/// Whether the status shows a data group without a majority. A failed request shows nothing.
+async fn lacks_majority(client: &Client) -> bool {
+    let Ok(reply) = client.status(false).await else { return false };
+    Cluster::new(&reply).is_ok_and(|cluster| cluster.lost_majority().is_some())
 }
 
 fn text(view: &WaitView) -> String {
