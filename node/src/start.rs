@@ -174,6 +174,8 @@ impl Node {
         self.options.log_driver.drive(&self.env, &wal, writer)?;
         let host =
             Host::start(&self.env, options, Arc::clone(&self.engine), wal, Arc::clone(&self.book))?;
+        // The host has deleted the shard records of any replica whose destruction a crash interrupted.
+        self.shards.find_orphans()?;
         if let Err(error) = Box::pin(self.remove_previous_managers(&host)).await {
             tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
         }

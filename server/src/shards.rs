@@ -159,6 +159,14 @@ impl Shards {
         Ok(Arc::new(Self { engine, by_first, cache, next_prefix, deletions, weakened }))
     }
 
+    /// Queues the data whose shard records were deleted since [`Shards::open`]. No group may be open yet.
+    pub fn find_orphans(&self) -> Result<(), EngineError> {
+        let orphans = gc::scan_prefixes(self.engine.as_ref())?.orphans;
+        drop(self.deletions.take_unpinned());
+        orphans.into_iter().for_each(|prefix| self.deletions.add(prefix, Weak::new()));
+        Ok(())
+    }
+
     /// The shard that owns `token`, if this node hosts it.
     #[must_use]
     pub fn find(&self, token: Token) -> Option<Arc<Shard>> {

@@ -74,6 +74,8 @@ pub const SHARDS: u32 = 1024;
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum deadline. Longer deadlines are clamped to it.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
+/// A recovery raises a shard's epoch to the next multiple of this, beyond any epoch that only lost nodes knew.
+pub const RECOVERY_EPOCH_GAP: u64 = 1 << 20;
 
 // Aliases that keep the names of earlier releases working.
 #[doc(hidden)]

@@ -14,36 +14,51 @@ fn failed(error: impl Into<HostError>) -> Error {
     Error::not_ready(error.into().to_string())
 }
 
+fn check_storage_group(group: GroupId) -> Result<(), Error> {
+    if group == GroupId::MANAGER {
+        return Err(Error::bad_request("group", "the manager group is recovered by an adoption"));
+    }
+    Ok(())
+}
+
 impl Node {
     /// Permanently stops a replica, applies its whole log and returns its final state. That has no shards if the
-    /// replica is missing or corrupt. Not cancel-safe.
+    /// replica has no state here. Not cancel-safe.
     pub(super) async fn freeze(
         self: &Arc<Self>,
         host: &Arc<Host>,
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<v1::FrozenReplica, Error> {
-        if group == GroupId::MANAGER {
-            return Err(Error::bad_request("group", "the manager group cannot be frozen"));
-        }
+        check_storage_group(group)?;
         let _change_guard = self.change_lock.lock().await;
         self.open_children(host).await;
-        if !Box::pin(host.freeze(group, replica)).await.map_err(failed)? {
+        let frozen = Box::pin(self.freeze_locked(host, group, replica)).await.map_err(failed)?;
+        let Some(EntryId { term, leader, index }) = frozen else {
             return Ok(v1::FrozenReplica::default());
-        }
-        // A halted machine may be ahead of the engine, so load it again.
-        self.forget(host, group);
-        let machine = self.machines.shard_machine(group, &self.shards).map_err(failed)?;
-        let EntryId { term, leader, index } =
-            match Box::pin(host.apply_frozen(group, machine)).await {
-                Err(HostError::StateLost { .. } | HostError::Corrupt { .. }) => {
-                    return Ok(v1::FrozenReplica::default());
-                }
-                applied => applied.map_err(failed)?,
-            };
+        };
         // The end of the log may have held a split.
         self.open_children(host).await;
         Ok(v1::FrozenReplica { term, leader: leader.0, index, shards: self.shard_epochs(group) })
+    }
+
+    async fn freeze_locked(
+        &self,
+        host: &Host,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> Result<Option<EntryId>, HostError> {
+        if !host.freeze(group, replica).await? {
+            return Ok(None);
+        }
+        // A machine that has failed to apply an entry may be ahead of the engine.
+        let reload = || {
+            self.forget(host, group);
+            self.machines.shard_machine(group, &self.shards)
+        };
+        let last = host.apply_frozen(group, reload()?).await?;
+        reload()?;
+        Ok(Some(last))
     }
 
     /// Creates and opens `group` with this node as its only voter. Not cancel-safe.
@@ -53,11 +68,9 @@ impl Node {
         group: GroupId,
         wanted: &v1::RebuildGroup,
     ) -> Result<(), Error> {
-        if group == GroupId::MANAGER || wanted.replica == 0 || wanted.shards.is_empty() {
-            return Err(Error::bad_request(
-                "rebuild",
-                "must name a new group, a replica and shards",
-            ));
+        check_storage_group(group)?;
+        if wanted.replica == 0 || wanted.shards.is_empty() {
+            return Err(Error::bad_request("rebuild", "must name a replica and shards"));
         }
         let _change_guard = self.change_lock.lock().await;
         let new = (group, ReplicaId(wanted.replica));
@@ -68,17 +81,16 @@ impl Node {
             let (shards, total) = (&wanted.shards, wanted.shards_total);
             let fill = |batch: &mut Batch| self.shards.recreate(group, shards, total, batch);
             in_place(|| host.rebuild(new, None, fill)).map_err(failed)?;
-        } else if host.is_frozen(source, ReplicaId(wanted.source_replica)) {
+        } else {
+            // An engine without checkpoints may have lost the freeze in a restart.
+            let replica = ReplicaId(wanted.source_replica);
+            let frozen =
+                Box::pin(self.freeze_locked(host, source, replica)).await.map_err(failed)?;
+            frozen
+                .ok_or_else(|| Error::not_ready(format!("replica {replica} has no state here")))?;
             let machine = self.machines.shard_machine(source, &self.shards).map_err(failed)?;
-            // An engine without checkpoints may have lost the end of the log in a restart.
-            Box::pin(host.apply_frozen(source, Arc::clone(&machine) as _)).await.map_err(failed)?;
             let fill = |batch: &mut Batch| machine.recover_into(group, &wanted.shards, batch);
             in_place(|| host.rebuild(new, Some(source), fill)).map_err(failed)?;
-        } else {
-            return Err(Error::not_ready(format!(
-                "replica {} is not frozen",
-                wanted.source_replica
-            )));
         }
         self.open_children(host).await;
         match host.group(group) {
@@ -87,20 +99,26 @@ impl Node {
         }
     }
 
-    /// Destroys a replica if it is frozen, with the shards that it still has. Not cancel-safe.
+    /// Destroys a replica unless it is open, with the shards that it still has. Not cancel-safe.
     pub(super) async fn discard(
         &self,
         host: &Arc<Host>,
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
+        check_storage_group(group)?;
         let _change_guard = self.change_lock.lock().await;
-        if host.is_frozen(group, replica) {
-            let machine = self.machines.shard_machine(group, &self.shards).map_err(failed)?;
-            Box::pin(host.discard(group, replica)).await?;
-            machine.destroy(&mut Batch::default());
-            self.forget(host, group);
+        let is_open = host.group(group).is_some_and(|open| open.replica() == replica);
+        if is_open || !host.stored_replicas().contains(&(group, replica)) {
+            return Ok(());
         }
+        let has_state = Box::pin(host.freeze(group, replica)).await.map_err(failed)?;
+        let machine = self.machines.shard_machine(group, &self.shards).map_err(failed)?;
+        Box::pin(host.discard(group, replica)).await?;
+        if has_state {
+            machine.destroy(&mut Batch::default());
+        }
+        self.forget(host, group);
         Ok(())
     }
 }

@@ -9,6 +9,7 @@
 
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::token::MICRO_SLICES;
 use annulus_types::{Epoch, GroupId, Revision, ShardId};
 
@@ -18,8 +19,6 @@ use crate::weaken::Weaken;
 
 /// The increase of a revision in a recovery: more than a shard reaches in a year.
 const REVISION_JUMP: u64 = 1 << 40;
-/// The manager raises an epoch to the next multiple of this in a recovery.
-const EPOCH_JUMP: u64 = 1 << 20;
 
 impl ShardMachine {
     /// Moves `shards` to group `to`, or drops them if there is none.
@@ -121,7 +120,7 @@ impl Shards {
 
 /// The increase of a revision that covers all recoveries between two epochs, even those that this replica has missed.
 fn jump(from: Epoch, to: Epoch) -> u64 {
-    (to.0 / EPOCH_JUMP - from.0 / EPOCH_JUMP).max(1).saturating_mul(REVISION_JUMP)
+    (to.0 / RECOVERY_EPOCH_GAP - from.0 / RECOVERY_EPOCH_GAP).max(1).saturating_mul(REVISION_JUMP)
 }
 
 fn invalid(wanted: &v1::RebuiltShard) -> EngineError {

@@ -359,3 +359,15 @@ fn snapshot_rows_omit_the_local_key_prefix_and_are_validated_on_import() {
     let foreign = key::record(GroupId(8), SHARD, 0, &[]);
     assert!(target.machine.export(3, (foreign, Bytes::new())).is_err());
 }
+
+#[test]
+fn data_of_records_that_startup_deletes_is_swept_without_another_restart() {
+    let mut fixture = Fixture::new();
+    fixture.one(put("a", "1"));
+    let shards = fixture.restarted().shards;
+    let mut batch = Batch::default();
+    batch.delete(records::head_key(GroupId(9), SHARD));
+    fixture.engine.apply(batch).unwrap();
+    shards.find_orphans().unwrap();
+    assert_eq!(shards.sweep().unwrap(), 1);
+}

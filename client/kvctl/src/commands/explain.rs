@@ -111,6 +111,10 @@ fn home_rule(
     let from = format!("the ring walk from token {start}, the start of slice {}", shard.slice);
     match walk.iter().position(|node| *node == group.home) {
         Some(0) => format!("home: node {} is the first on {from}", group.home),
+        Some(_) if shard.epoch.0 > 1 => format!(
+            "home: node {} is the home of the shard's group, which the planner placed as a whole",
+            group.home
+        ),
         Some(position) => {
             let (before, had) = match &walk[..position] {
                 [one] => (format!("node {one}"), "had reached its"),

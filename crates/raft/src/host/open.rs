@@ -160,12 +160,12 @@ impl Host {
         let state = loaded?;
         check_version(state.machine_version, self.options.own.capabilities.machine_version)?;
         if !self.weaken.is(Weaken::KeepLogBelowApplied) {
-            self.reset_log_if_behind(stream, &log, &state, &machine).await?;
+            self.reset_log_if_behind(stream, &log, &state, &machine, existed).await?;
         }
         let timing = self.options.own.timing;
         let lease_timing = LeaseTiming { promise: timing.lease, silence: timing.lease * 2 };
         let lease = LeaderLease::new(LeaseState::new(stream.replica, lease_timing, self.weaken));
-        let quarantined = existed && !self.weaken.is(Weaken::NoQuarantine);
+        let quarantined = self.is_quarantined(existed);
         let mut replica = ReplicaState::new(
             stream.group,
             stream.replica,
@@ -210,14 +210,13 @@ impl Host {
         }
         let state_machine = self.load(stream, Arc::clone(&machine), existed, campaigns).await?;
         let (replica, store) = (Arc::clone(&state_machine.replica), state_machine.log.clone());
-        let quarantined = existed && !self.weaken.is(Weaken::NoQuarantine);
         let network = NetworkFactory {
             snapshots: Arc::clone(&self.snapshots),
             links: Arc::clone(&self.links),
             replica: Arc::clone(&replica),
             streams: Arc::new(std::sync::atomic::AtomicU64::new(1)),
         };
-        let config = Arc::new(self.config(stream.group, quarantined)?);
+        let config = Arc::new(self.config(stream.group, self.is_quarantined(existed))?);
         let building = Raft::build(stream.replica.0, config, network, store, state_machine);
         let raft = Seeded::scope(self.env.random.u64(), building)
             .await
@@ -248,16 +247,18 @@ impl Host {
         log: &annulus_wal::GroupLog,
         state: &GroupState,
         machine: &Arc<dyn Machine>,
+        existed: bool,
     ) -> Result<(), HostError> {
         let Some(applied) = state.applied.as_ref().map(entry_id) else { return Ok(()) };
         if log.id_at(applied.index) == Some(applied) {
             return Ok(());
         }
         // After the reset only the engine has these entries, so it must be durable first.
-        if !self.weaken.is(Weaken::ResetBeforeDurable)
-            && !self.weaken.is(Weaken::ChildBeforeDurable)
-        {
-            self.sync_engine().await?;
+        if !self.weaken.is(Weaken::ResetBeforeDurable) {
+            // A new replica's base state was synced before its log was created.
+            if existed {
+                self.sync_engine().await?;
+            }
             if !self.engine.is_crash_safe() {
                 Box::pin(self.checkpoint_before_reset(stream, state, machine)).await?;
             }
@@ -266,6 +267,10 @@ impl Host {
         log.reset(applied, Box::new(move |result| drop(done.send(result))));
         durable.await.map_err(|_| WalError::Closed)??;
         Ok(())
+    }
+
+    fn is_quarantined(&self, existed: bool) -> bool {
+        existed && !self.weaken.is(Weaken::NoQuarantine)
     }
 
     fn config(&self, group: GroupId, quarantined: bool) -> Result<Config, HostError> {

@@ -56,10 +56,11 @@ impl Host {
         Ok(true)
     }
 
-    /// Applies the rest of a frozen replica's log, and returns its last entry. Not cancel-safe.
+    /// Applies the rest of a frozen replica's log, and returns the last applied entry. If the log is corrupt or an entry
+    /// cannot be applied, the state before that point is kept, and `machine` must be loaded again. Not cancel-safe.
     ///
     /// # Errors
-    /// `StateLost` or `Corrupt` if the replica is unusable. Also if it is not frozen.
+    /// If the replica is not frozen, or the engine fails.
     pub async fn apply_frozen(
         &self,
         group: GroupId,
@@ -67,14 +68,23 @@ impl Host {
     ) -> Result<EntryId, HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let stream = StreamId { group, replica: self.frozen_replica(group)? };
-        self.check_log(stream)?;
-        let mut state_machine = Box::pin(self.load(stream, machine, true, false)).await?;
-        let mut log = state_machine.log.clone();
-        let next = state_machine.state.applied.map_or(0, |id| id.index + 1);
-        let entries = log.entries_stream(next..).await.map_ok(|entry| (entry, None));
-        Box::pin(state_machine.apply(Box::pin(entries))).await?;
+        let failure = match Box::pin(self.load(stream, machine, true, false)).await {
+            Ok(mut state_machine) => {
+                let mut log = state_machine.log.clone();
+                let next = state_machine.state.applied.map_or(0, |id| id.index + 1);
+                let entries = log.entries_stream(next..).await.map_ok(|entry| (entry, None));
+                Box::pin(state_machine.apply(Box::pin(entries))).await.err().map(HostError::from)
+            }
+            Err(error @ HostError::StateLost { .. }) => Some(error),
+            Err(error) => Some(self.check_log(stream).err().ok_or(error)?),
+        };
         self.sync_engine().await?;
-        Ok(state_machine.state.applied.as_ref().map(entry_id).unwrap_or_default())
+        let applied = GroupState::load(self.engine.as_ref(), group)?.applied;
+        let last = applied.as_ref().map(entry_id).unwrap_or_default();
+        if let Some(error) = failure {
+            tracing::error!(%group, %error, index = last.index, "the log entries after this index cannot be recovered");
+        }
+        Ok(last)
     }
 
     /// Writes the first state of a group whose only voter is `replica`, unless the node already knows that group. The
@@ -105,13 +115,7 @@ impl Host {
         })?)
     }
 
-    /// Whether `replica` is frozen.
-    #[must_use]
-    pub fn is_frozen(&self, group: GroupId, replica: ReplicaId) -> bool {
-        self.frozen_replica(group).is_ok_and(|frozen| frozen == replica)
-    }
-
-    /// Destroys a replica if it is frozen. The caller must then discard the state of its machine.
+    /// Destroys a replica unless it is open. The caller must then discard the state of its machine.
     ///
     /// # Errors
     /// If the destruction has not finished; retry in that case.
@@ -120,7 +124,7 @@ impl Host {
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        if !self.is_frozen(group, replica) {
+        if self.group(group).is_some_and(|open| open.replica() == replica) {
             return Ok(());
         }
         self.destroy(StreamId { group, replica }, false).await

@@ -183,6 +183,10 @@ impl Host {
             let nodes: BTreeSet<NodeId> =
                 own.nodes.iter().chain(also).copied().filter(|node| *node != me).collect();
             self.prove(stream, member_at, &nodes, deadline).await?;
+            // Only this replica's removal proof names its skipped children, so they must get their logs first (S5).
+            if !self.children.pending(false).is_empty() {
+                return Err(Error::not_ready("the replica of a new group is being opened"));
+            }
         }
         let left = deadline.since(self.env.clock.boot());
         match tokio::time::timeout(left, self.destroy(stream, false)).await {

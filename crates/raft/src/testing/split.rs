@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_types::{Error, GroupId, NodeId, ReplicaId, ShardId};
+use annulus_wal::{Entry, EntryId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -280,7 +281,8 @@ async fn child_survives_a_skipped_split(is_removed: bool, weaken: Weakened) -> b
     if is_removed {
         family.remove_node_3().await.unwrap();
         family.restart(3, Rows::Kept).await;
-        family.0.host(3).retire(PARENT, replica(PARENT, 3), &[], 0, TIMEOUT).await.unwrap();
+        let retired = family.0.host(3).retire(PARENT, replica(PARENT, 3), &[], 0, TIMEOUT).await;
+        assert_eq!(retired.is_ok(), family.0.host(3).pending_children().is_empty(), "{retired:?}");
     } else {
         parent.raft.trigger().snapshot().await.unwrap();
         parent.raft.trigger().purge_log(parent.last_split()).await.unwrap();
@@ -345,4 +347,17 @@ async fn frozen_replica_applies_its_whole_log_and_seeds_a_new_group() {
     host.discard(PARENT, frozen).await.unwrap();
     assert_eq!(family.values(2, CHILD), [(1, 8), (2, 7)]);
     assert!(matches!(family.open(2, PARENT).await, Err(HostError::Tombstone(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_replica_with_a_corrupt_log_keeps_its_applied_state() {
+    let family = Box::pin(Family::new(1, Weakened::default())).await;
+    let (host, parent) = (family.0.host(1), family.group(1, PARENT));
+    let applied = parent.replica.progress.applied().id;
+    assert!(host.freeze(PARENT, parent.replica()).await.unwrap());
+    let id = EntryId { index: applied.index + 1, ..applied };
+    let garbage = Entry { id, membership: false, payload: Bytes::from_static(b"garbage") };
+    parent.log.append(vec![garbage], Box::new(drop));
+    assert_eq!(host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(), applied);
+    assert_eq!(family.values(1, PARENT), [(1, 1), (2, 1)]);
 }

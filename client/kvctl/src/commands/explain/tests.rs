@@ -125,6 +125,8 @@ fn explanation_of_the_preferred_leader_lists_nodes_skipped_for_a_full_quota() {
         let rule = home_rule(&table, shard, group, &walk);
         assert!(rule.ends_with(end), "{rule}");
     }
+    let split_off = ShardRoute { epoch: Epoch(2), ..shard.clone() };
+    assert!(home_rule(&table, &split_off, group, &nodes(&[3, 1, 2])).ends_with("as a whole"));
 }
 
 #[test]
