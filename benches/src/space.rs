@@ -142,6 +142,19 @@ impl Space {
         self.keys.load(Ordering::Relaxed)
     }
 
+    /// The size of every value.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        self.value_bytes
+    }
+
+    /// Adds unwritten keys until there are at least `keys`. Call it only between runs.
+    pub fn grow(&self, keys: u64) {
+        let mut inserts = self.inserts.lock();
+        inserts.next = inserts.next.max(keys);
+        self.keys.store(inserts.next, Ordering::Relaxed);
+    }
+
     /// Allocates the number of a new key. The caller must call [`Space::inserted`] afterwards.
     pub(crate) fn insert(&self) -> u64 {
         let mut inserts = self.inserts.lock();

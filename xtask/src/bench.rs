@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: benchmarks a release build against baselines and other stores.
 //!
 //! Builds `annulus` and the benchmark driver (`benches`, feature `compare`), and passes the arguments to the driver.
+//! With `--program PATH`, it measures that binary and does not build `annulus`.
 //! Data goes to the build directory, because the system's temporary directory may be in memory.
 
 use anyhow::Context as _;
@@ -15,14 +16,16 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
 #[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
 fn measure(args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
-    let program = ["--release", "--package", "annulus", "--bin", "annulus"];
-    step::run_cargo(&root, &[&["build"][..], &program].concat(), &[])?;
     let dir = root.join("target").join("bench");
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let program = root.join("target").join("release").join("annulus").display().to_string();
     let mut command = vec!["run", "--quiet", "--release", "--package", "annulus-benches"];
     command.extend(["--features", "compare", "--bin", "annulus-bench", "--"]);
     command.extend(args);
-    command.extend(["--program", &program]);
+    if !args.iter().any(|arg| arg.split('=').next() == Some("--program")) {
+        let build = ["build", "--release", "--package", "annulus", "--bin", "annulus"];
+        step::run_cargo(&root, &build, &[])?;
+        command.extend(["--program", &program]);
+    }
     step::run_cargo(&root, &command, &[("TMPDIR", &dir.display().to_string())])
 }

@@ -21,9 +21,11 @@ const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
   bench   benchmark a release build: compare [--rounds N] [--seconds S] [--in-flight N,...]
+          [--keys N,...] [--value-bytes N] [--systems NAME,...] [--workloads put,get] [--idle-seconds S]
           [--json FILE] [--etcd PATH] [--redis PATH]: against baselines, etcd and a Redis cluster;
           scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
           overload [--seconds S]: five times more writes than the nodes can handle
+          (with --program PATH, each measures that binary instead of building one)
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
   dist    build static binaries and the build context for container images

@@ -1,32 +1,52 @@
 //! Measures a three-node Annulus cluster through one shared client, and with direct and forwarded unary gRPC calls.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use annulus_benches::{Cluster, Meter, Workload};
+use annulus_benches::{Cluster, Meter, Space};
+use annulus_client::Client;
 use annulus_harness::cluster::Cluster as Nodes;
-use annulus_types::limits::DEFAULT_DEADLINE;
+use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use anyhow::Result;
 
-use crate::bench::{Round, Subject};
+use crate::round::{Round, Subject};
 use crate::routes::Routes;
 use crate::unary::Unary;
 
-pub async fn run(round: &mut Round<'_>, program: &Path) -> Result<()> {
-    let nodes = Nodes::start(program, 3, "bench").await?;
-    let meter = meter(&nodes);
-    let client = nodes.client().await?;
-    let routes = Routes::to_leaders(&nodes, &client).await?;
-    let space = round.space();
-    let cluster = Cluster { client: client.clone(), deadline: DEFAULT_DEADLINE };
-    round.fill(&cluster, &space).await?;
-    round.measure(Subject::Annulus, Workload::Put, &cluster, &space, &meter).await?;
-    round.measure(Subject::Annulus, Workload::Get, &cluster, &space, &meter).await?;
-    let unary: Unary<true> = Unary::open(&routes).await?;
-    round.measure(Subject::AnnulusUnary, Workload::Put, &unary, &space, &meter).await?;
-    round.measure(Subject::AnnulusUnary, Workload::Get, &unary, &space, &meter).await?;
-    let forwarded = unary.forwarded();
-    round.measure(Subject::AnnulusForwarded, Workload::Put, &forwarded, &space, &meter).await?;
-    round.measure(Subject::AnnulusForwarded, Workload::Get, &forwarded, &space, &meter).await
+/// Three nodes with default settings, which run until they are dropped.
+pub struct Annulus {
+    client: Client,
+    pub nodes: Nodes,
+}
+
+impl Annulus {
+    /// Starts a cluster, and waits until every group has its preferred leader.
+    pub async fn start(program: &Path) -> Result<Self> {
+        let nodes = Nodes::start(program, 3, "bench").await?;
+        let client = nodes.client().await?;
+        Routes::to_leaders(&nodes, &client).await?;
+        Ok(Self { client, nodes })
+    }
+
+    /// Returns a target with the longest deadline, so that one stall of the machine does not abort a preload.
+    pub fn patient(&self) -> Cluster {
+        Cluster { client: self.client.clone(), deadline: MAX_DEADLINE }
+    }
+
+    pub async fn measure(&self, round: &mut Round<'_>, space: &Arc<Space>) -> Result<()> {
+        let meter = meter(&self.nodes);
+        let cluster = Cluster { client: self.client.clone(), deadline: DEFAULT_DEADLINE };
+        round.measure_all(Subject::Annulus, &cluster, space, &meter).await?;
+        if round.args.includes(Subject::AnnulusUnary)
+            || round.args.includes(Subject::AnnulusForwarded)
+        {
+            let routes = Routes::to_leaders(&self.nodes, &self.client).await?;
+            let unary: Unary<true> = Unary::open(&routes).await?;
+            round.measure_all(Subject::AnnulusUnary, &unary, space, &meter).await?;
+            round.measure_all(Subject::AnnulusForwarded, &unary.forwarded(), space, &meter).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Returns a meter that reads the nodes' `/metrics` endpoints.

@@ -1,11 +1,20 @@
 //! The command line.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use annulus_benches::Workload;
 use annulus_benches::drive::MAX_IN_FLIGHT;
+use annulus_benches::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand, value_parser};
+
+use crate::round::{Subject, VALUE_BYTES};
+
+/// The load generator needs 24 bytes of memory per key and store to validate reads.
+const MAX_KEYS: u64 = 100_000_000;
 
 /// Benchmark Annulus against baselines and other stores on this machine
 #[derive(Debug, Parser)]
@@ -25,7 +34,11 @@ pub enum Action {
     Overload(Overload),
     /// Run the server for the `echo` and `stream` baselines
     #[command(hide = true)]
-    Echo { addr: SocketAddr },
+    Echo {
+        addr: SocketAddr,
+        #[arg(default_value_t = VALUE_BYTES, value_parser = value_bytes())]
+        value_bytes: usize,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -42,6 +55,22 @@ pub struct Compare {
     /// Numbers of concurrent operations to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64,256,1000", value_parser = in_flight)]
     pub in_flight: Vec<usize>,
+    /// Number of keys to preload; with several numbers, the stores grow and all rounds run at each
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "10000")]
+    #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
+    keys: Vec<u64>,
+    /// Size of each value
+    #[arg(long, value_name = "N", default_value_t = VALUE_BYTES, value_parser = value_bytes())]
+    pub value_bytes: usize,
+    /// Systems to measure [default: all that are installed]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub systems: Vec<Subject>,
+    /// Operations to measure: put, get or both
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "put,get", value_parser = workload)]
+    pub workloads: Vec<Workload>,
+    /// Duration of the measurement of each store's idle CPU time, in seconds
+    #[arg(long, value_name = "S", default_value = "2", value_parser = value_parser!(u64).range(1..=600))]
+    idle_seconds: u64,
     /// Write the results of all rounds to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -56,6 +85,29 @@ pub struct Compare {
 impl Compare {
     pub fn length(&self) -> Duration {
         Duration::from_secs(self.seconds)
+    }
+
+    pub fn idle(&self) -> Duration {
+        Duration::from_secs(self.idle_seconds)
+    }
+
+    /// The numbers of keys in ascending order, because a store only grows.
+    pub fn key_counts(&self) -> BTreeSet<u64> {
+        self.keys.iter().copied().collect()
+    }
+
+    pub fn includes(&self, subject: Subject) -> bool {
+        self.systems.is_empty() || self.systems.contains(&subject)
+    }
+
+    /// Whether this row was chosen and exists. Each baseline has only one workload.
+    pub fn measures(&self, subject: Subject, workload: Workload) -> bool {
+        let exists = match subject {
+            Subject::Echo | Subject::Stream => workload == Workload::Get,
+            Subject::Sync => workload == Workload::Put,
+            _ => true,
+        };
+        exists && self.includes(subject) && self.workloads.contains(&workload)
     }
 }
 
@@ -88,4 +140,59 @@ pub struct Overload {
 fn in_flight(text: &str) -> Result<usize, String> {
     let number = text.parse::<usize>().ok().filter(|number| (1..=MAX_IN_FLIGHT).contains(number));
     number.ok_or_else(|| format!("expected comma-separated integers from 1 to {MAX_IN_FLIGHT}"))
+}
+
+fn value_bytes() -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(MIN_VALUE_BYTES as u64..=MAX_VALUE_BYTES as u64)
+}
+
+fn workload(text: &str) -> Result<Workload, &'static str> {
+    match text {
+        "put" => Ok(Workload::Put),
+        "get" => Ok(Workload::Get),
+        _ => Err("expected put, get or put,get"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(flags: &str) -> Result<Compare, String> {
+        let line = format!("annulus-bench compare --program annulus {flags}");
+        match Cli::try_parse_from(line.split_whitespace())
+            .map_err(|error| error.to_string())?
+            .action
+        {
+            Action::Compare(args) => Ok(args),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn flags_choose_rows_and_sizes() {
+        let all = parse("").unwrap();
+        assert_eq!((all.key_counts(), all.value_bytes), ([10_000].into(), 100));
+        assert!(all.measures(Subject::RedisPipelined, Workload::Get));
+        assert!(!all.measures(Subject::Sync, Workload::Get));
+
+        let some = parse("--systems annulus-unary,etcd --workloads put --keys 30,10,30").unwrap();
+        assert_eq!(Vec::from_iter(some.key_counts()), [10, 30]);
+        assert!(some.measures(Subject::AnnulusUnary, Workload::Put));
+        assert!(!some.measures(Subject::Annulus, Workload::Put));
+        assert!(!some.measures(Subject::Etcd, Workload::Get));
+    }
+
+    #[test]
+    fn invalid_values_are_rejected_with_the_valid_ones() {
+        for (flags, valid) in [
+            ("--keys 5,0", "1..=100000000"),
+            ("--value-bytes 19", "20..=1048576"),
+            ("--systems mysql", "redis-pipelined"),
+            ("--workloads scan", "put, get"),
+        ] {
+            let error = parse(flags).unwrap_err();
+            assert!(error.contains(valid), "{error}");
+        }
+    }
 }

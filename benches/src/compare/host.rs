@@ -51,8 +51,28 @@ fn field(text: &str, name: &str) -> Option<String> {
 }
 
 /// Parses a `name: N kB` line from `/proc`.
-pub fn kib(text: &str, name: &str) -> Option<u64> {
+fn kib(text: &str, name: &str) -> Option<u64> {
     field(text, name)?.strip_suffix(" kB")?.parse().ok()
+}
+
+/// Reads a memory field of a process, such as `VmRSS`. Fails if the process has exited.
+pub fn memory_kib(process: u32, name: &str) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    kib(&status, name).with_context(|| format!("cannot read {name}: process {process} has exited"))
+}
+
+/// Checks that the temporary directory has room for the preloaded values.
+pub fn check_space(needed_bytes: u64) -> Result<()> {
+    let dir = std::env::temp_dir();
+    let system = rustix::fs::statvfs(&dir)
+        .with_context(|| format!("cannot inspect the temporary directory {}", dir.display()))?;
+    let (needed_mib, free_mib) = (needed_bytes >> 20, (system.f_bavail * system.f_frsize) >> 20);
+    ensure!(
+        needed_mib <= free_mib,
+        "the values need at least {needed_mib} MiB, but {} has {free_mib} MiB free; lower --keys or --value-bytes",
+        dir.display()
+    );
+    Ok(())
 }
 
 /// Checks that the temporary directory is on a disk, and raises the open file limit for this process and its children.

@@ -1,5 +1,5 @@
-//! The program behind `cargo xtask bench`. It starts Annulus, other stores and baselines on this machine, one at a
-//! time, and drives each with this package's load generator.
+//! The program behind `cargo xtask bench`. It starts Annulus, other stores and baselines on this machine, and
+//! drives them one at a time with this package's load generator.
 //!
 //! Guards stop every child process and remove its directory when the run finishes, fails or is interrupted.
 
@@ -10,13 +10,17 @@ mod bench;
 mod etcd;
 mod host;
 mod overload;
+mod preload;
 mod redis;
 mod resp;
+mod round;
 mod routes;
 mod scan;
+mod store;
 mod streams;
 mod table;
 mod unary;
+mod usage;
 
 use std::process::ExitCode;
 
@@ -34,9 +38,8 @@ fn main() -> ExitCode {
             .and_then(|()| runtime())
             .and_then(|runtime| runtime.block_on(scan::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
-        Action::Echo { addr } => {
-            runtime().and_then(|runtime| runtime.block_on(baselines::echo::serve(addr)))
-        }
+        Action::Echo { addr, value_bytes } => runtime()
+            .and_then(|runtime| runtime.block_on(baselines::echo::serve(addr, value_bytes))),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -25,8 +25,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::args::Overload;
-use crate::bench::{VALUE_BYTES, interrupted};
-use crate::host::{Host, kib};
+use crate::bench::interrupted;
+use crate::host::{Host, memory_kib};
+use crate::round::VALUE_BYTES;
 use crate::routes::Routes;
 use crate::streams::Streams;
 use crate::{annulus, runtime};
@@ -230,9 +231,7 @@ fn goodput(peak: f64, report: &Report) -> Verdict {
 fn memory(nodes: &Nodes, name: &str) -> Result<Vec<u64>> {
     let of = |node| {
         let id = nodes.process_id(node).with_context(|| format!("node {node} is not running"))?;
-        let status = std::fs::read_to_string(format!("/proc/{id}/status"))
-            .with_context(|| format!("cannot read the memory usage of node {node}"))?;
-        kib(&status, name).with_context(|| format!("the process status has no {name} field"))
+        memory_kib(id, name)
     };
     nodes.nodes().map(of).collect()
 }

@@ -4,9 +4,10 @@
 //! possibly only in memory. There are two client modes. *Pooled* uses one connection per operation in flight.
 //! *Pipelined* uses one connection per master and sends all queued operations together, with one `WAIT` for the batch.
 
+use std::path::Path;
 use std::sync::Arc;
 
-use annulus_benches::{Failure, Found, Meter, Target, Workload};
+use annulus_benches::{Failure, Found, Meter, Space, Target};
 use annulus_client::MayHaveApplied;
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
 use annulus_runtime::{Env, Network, OnEnd};
@@ -15,9 +16,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::bench::{Round, Subject};
 use crate::host::START_TIMEOUT;
+use crate::preload::Preload;
 use crate::resp::{Connection, Reply};
+use crate::round::{Round, Subject};
 
 pub const INSTALL_HINT: &str = "install it with `apt-get install redis-server`, or pass --redis";
 
@@ -113,7 +115,7 @@ struct Operation {
 }
 
 #[derive(Clone)]
-struct Pipelined(Arc<Vec<mpsc::Sender<Operation>>>);
+pub struct Pipelined(Arc<Vec<mpsc::Sender<Operation>>>);
 
 impl Pipelined {
     async fn open(env: &Env, addrs: &[String]) -> Result<Self> {
@@ -177,58 +179,66 @@ macro_rules! target {
 
 target!(Pooled, Pipelined);
 
-pub async fn run(round: &mut Round<'_>) -> Result<()> {
-    let mut dir = WorkDir::new("redis")?;
-    let measured = Box::pin(run_in(round, &dir)).await;
-    if measured.is_err() {
-        // Keep the directory, so that the server logs can explain the failure.
-        dir.keep();
-    }
-    measured
+impl Preload for Pipelined {}
+
+/// A cluster whose servers run until they are dropped.
+pub struct Redis {
+    pub pipelined: Pipelined,
+    pub servers: Vec<Process>,
+    masters: Vec<String>,
+    _ports: PortBlock,
 }
 
-async fn run_in(round: &mut Round<'_>, dir: &WorkDir) -> Result<()> {
-    let ports = PortBlock::reserve(2 * MASTERS)?;
-    let mut servers = Vec::new();
-    for id in 1..=ports.nodes() {
-        let name = format!("redis-{id}");
-        let (port, bus) = (ports.client(id).to_string(), ports.peer(id).to_string());
-        // All servers share one directory, so their files need distinct names.
-        let (nodes, log) = (format!("{name}.conf"), format!("{name}-aof"));
-        let dir_arg = dir.path().display().to_string();
-        // `WAIT` only guarantees a copy in memory, so replicas need not sync every write.
-        let sync = if id <= MASTERS { "always" } else { "everysec" };
-        let args = [
-            ["--port", &port],
-            ["--cluster-port", &bus],
-            ["--bind", "127.0.0.1"],
-            ["--dir", &dir_arg],
-            ["--cluster-enabled", "yes"],
-            ["--cluster-config-file", &nodes],
-            ["--appenddirname", &log],
-            ["--dbfilename", &format!("{name}.rdb")],
-            ["--appendonly", "yes"],
-            ["--appendfsync", sync],
-            ["--save", ""],
-            // By default, a master waits 5 s for more replicas before the initial sync.
-            ["--repl-diskless-sync-delay", "0"],
-        ];
-        servers.push(Process::spawn(&name, &round.args.redis, args.as_flattened(), dir.path())?);
+impl Redis {
+    /// Starts a cluster, and waits until its replicas are connected.
+    pub async fn start(env: &Env, program: &Path, dir: &WorkDir) -> Result<Self> {
+        let ports = PortBlock::reserve(2 * MASTERS)?;
+        let mut servers = Vec::new();
+        for id in 1..=ports.nodes() {
+            let name = format!("redis-{id}");
+            let (port, bus) = (ports.client(id).to_string(), ports.peer(id).to_string());
+            // All servers share one directory, so their files need distinct names.
+            let (nodes, log) = (format!("{name}.conf"), format!("{name}-aof"));
+            let dir_arg = dir.path().display().to_string();
+            // `WAIT` only guarantees a copy in memory, so replicas need not sync every write.
+            let sync = if id <= MASTERS { "always" } else { "everysec" };
+            let args = [
+                ["--port", &port],
+                ["--cluster-port", &bus],
+                ["--bind", "127.0.0.1"],
+                ["--dir", &dir_arg],
+                ["--cluster-enabled", "yes"],
+                ["--cluster-config-file", &nodes],
+                ["--appenddirname", &log],
+                ["--dbfilename", &format!("{name}.rdb")],
+                ["--appendonly", "yes"],
+                ["--appendfsync", sync],
+                ["--save", ""],
+                // By default, a master waits 5 s for more replicas before the initial sync.
+                ["--repl-diskless-sync-delay", "0"],
+            ];
+            servers.push(Process::spawn(&name, program, args.as_flattened(), dir.path())?);
+        }
+        let addrs: Vec<String> =
+            (1..=ports.nodes()).map(|id| format!("127.0.0.1:{}", ports.client(id))).collect();
+        join(env, &ports, &addrs).await?;
+        let masters = addrs[..usize::from(MASTERS)].to_vec();
+        Ok(Self {
+            pipelined: Pipelined::open(env, &masters).await?,
+            servers,
+            masters,
+            _ports: ports,
+        })
     }
-    let addrs: Vec<String> =
-        (1..=ports.nodes()).map(|id| format!("127.0.0.1:{}", ports.client(id))).collect();
-    join(&round.env, &ports, &addrs).await?;
-    let masters = &addrs[..usize::from(MASTERS)];
-    let meter = Meter { pages: Vec::new(), processes: servers.iter().map(Process::id).collect() };
-    let space = round.space();
-    let pipelined = Pipelined::open(&round.env, masters).await?;
-    round.fill(&pipelined, &space).await?;
-    let pooled = Pooled::new(&round.env, masters);
-    round.measure(Subject::Redis, Workload::Put, &pooled, &space, &meter).await?;
-    round.measure(Subject::Redis, Workload::Get, &pooled, &space, &meter).await?;
-    drop(pooled);
-    round.measure(Subject::RedisPipelined, Workload::Put, &pipelined, &space, &meter).await?;
-    round.measure(Subject::RedisPipelined, Workload::Get, &pipelined, &space, &meter).await
+
+    pub async fn measure(&self, round: &mut Round<'_>, space: &Arc<Space>) -> Result<()> {
+        let meter =
+            Meter { pages: Vec::new(), processes: self.servers.iter().map(Process::id).collect() };
+        let pooled = Pooled::new(&round.env, &self.masters);
+        round.measure_all(Subject::Redis, &pooled, space, &meter).await?;
+        drop(pooled);
+        round.measure_all(Subject::RedisPipelined, &self.pipelined, space, &meter).await
+    }
 }
 
 /// Forms a cluster from fresh servers. The first three get the slots, and the rest become their replicas. Returns once

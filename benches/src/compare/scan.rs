@@ -6,24 +6,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive, fill};
+use annulus_benches::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive};
 use annulus_client::KeyRange;
-use annulus_harness::cluster::Cluster as Nodes;
 use annulus_harness::process::WorkDir;
 use annulus_runtime::Env;
-use annulus_types::limits::MAX_DEADLINE;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
+use crate::annulus::Annulus;
 use crate::args::Scan;
-use crate::bench::{FILL_IN_FLIGHT, VALUE_BYTES, WARM_UP, interrupted};
-use crate::etcd::{self, Leader};
+use crate::bench::interrupted;
+use crate::etcd::{self, Etcd, Leader};
 use crate::host::{Host, version_of};
-use crate::routes::Routes;
+use crate::preload::preload;
+use crate::round::{PREFIX, VALUE_BYTES, WARM_UP};
 use crate::table::{markdown, median, thousands};
 
-const PREFIX: &str = "bench:";
 const TAGGED_PREFIX: &str = "{tag}:";
 const MAX_TAGGED_KEYS: u64 = 10_000;
 /// etcd counts the rest of the range for every page, so it needs large pages.
@@ -86,29 +85,27 @@ async fn measure(args: &Scan) -> Result<()> {
     let space = |prefix, keys| Arc::new(Space::new(prefix, keys, VALUE_BYTES, &env.random));
     let program = args.program.canonicalize();
     let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
-    let nodes = Nodes::start(&program, 3, "bench").await?;
-    // The preload takes minutes, and one stall of the machine should not abort it.
-    let cluster = Cluster { client: nodes.client().await?, deadline: MAX_DEADLINE };
-    Routes::to_leaders(&nodes, &cluster.client).await?;
+    let annulus = Annulus::start(&program).await?;
+    let cluster = annulus.patient();
     let mut listings = [
         ("with a {tag}", space(TAGGED_PREFIX, args.keys.min(MAX_TAGGED_KEYS)), Vec::new()),
         ("without a tag", space(PREFIX, args.keys), Vec::new()),
     ];
-    eprintln!("writing {} keys to Annulus", args.keys);
     for (_, space, _) in &listings {
-        fill(&cluster, space, FILL_IN_FLIGHT).await.context("cannot preload Annulus")?;
+        preload("Annulus", &cluster, space, 0).await?;
     }
 
     let (dir, etcd_version) = (WorkDir::new("etcd")?, version_of(&args.etcd).await);
     let etcd = match etcd_version {
-        Some(_) => Some(etcd::start(&args.etcd, &dir).await?),
+        Some(_) => {
+            let etcd = Etcd::start(&args.etcd, &dir).await?;
+            preload("etcd", &etcd.leader().await?, &space(PREFIX, args.keys), 0).await?;
+            Some((etcd.leader().await?, etcd))
+        }
         None => None,
     };
     let mut scans = vec![(Method::Ordered, Vec::new()), (Method::Unordered, Vec::new())];
-    if let Some((leader, ..)) = &etcd {
-        eprintln!("writing {} keys to etcd", args.keys);
-        let space = space(PREFIX, args.keys);
-        fill(leader, &space, FILL_IN_FLIGHT).await.context("cannot preload etcd")?;
+    if let Some((leader, _)) = &etcd {
         scans.extend(ETCD_PAGE_KEYS.map(|page_keys| (Method::Etcd { leader, page_keys }, vec![])));
     }
 

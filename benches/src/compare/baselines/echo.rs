@@ -16,30 +16,27 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::bench::VALUE_BYTES;
-
-static VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
-
 /// Serves until the process is killed.
-pub async fn serve(addr: SocketAddr) -> Result<()> {
+pub async fn serve(addr: SocketAddr, value_bytes: usize) -> Result<()> {
     let server = tonic::transport::Server::builder()
         .initial_stream_window_size(CLIENT_WINDOW_BYTES)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-        .add_service(KvServer::new(Echo));
+        .add_service(KvServer::new(Echo(vec![b'v'; value_bytes].leak())));
     server.serve(addr).await.with_context(|| format!("cannot run the echo server on {addr}"))
 }
 
-struct Echo;
+/// Holds the value. It is static, so that replies share no reference count.
+struct Echo(&'static [u8]);
 
-fn found() -> GetReply {
-    GetReply { found: true, value: Bytes::from_static(&VALUE), ..GetReply::default() }
+fn found(value: &'static [u8]) -> Answer {
+    Answer::Found(GetReply { found: true, value: Bytes::from_static(value), ..GetReply::default() })
 }
 
 type Reply<T> = Result<Response<T>, Status>;
 
 impl Echo {
     async fn reply<R: Pipelined<Reply: Default>>(&self, _: Request<R>) -> Reply<R::Reply> {
-        Ok(Response::new(R::reply(Answer::Found(found())).unwrap_or_default()))
+        Ok(Response::new(R::reply(found(self.0)).unwrap_or_default()))
     }
 }
 
@@ -53,9 +50,10 @@ impl Kv for Echo {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Reply<Self::PipelineStream> {
-        let replies = request.into_inner().map(|message| {
+        let value = self.0;
+        let replies = request.into_inner().map(move |message| {
             let calls = message?.sections.into_iter().flat_map(|section| section.calls);
-            let answer = |id| PipelineAnswer { id, answer: Some(Answer::Found(found())) };
+            let answer = |id| PipelineAnswer { id, answer: Some(found(value)) };
             Ok(PipelineReply { answers: calls.map(|call| answer(call.id)).collect() })
         });
         Ok(Response::new(replies.boxed()))

@@ -4,24 +4,41 @@
 pub mod echo;
 mod sync;
 
-use annulus_benches::{Meter, Workload};
+use std::sync::Arc;
+
+use annulus_benches::{Meter, Space, Workload};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
 use anyhow::{Context as _, Result};
 
-use crate::bench::{CONNECTIONS, Round, Subject};
+use crate::args::Compare;
 use crate::host::START_TIMEOUT;
+use crate::round::{CONNECTIONS, PREFIX, Round, Subject};
 use crate::routes::{Routes, connect};
 use crate::streams::Streams;
 use crate::unary::Unary;
 
+fn needs_echo_server(args: &Compare) -> bool {
+    args.measures(Subject::Echo, Workload::Get) || args.measures(Subject::Stream, Workload::Get)
+}
+
+pub fn any_chosen(args: &Compare) -> bool {
+    needs_echo_server(args) || args.measures(Subject::Sync, Workload::Put)
+}
+
+/// Starts and measures the chosen baselines.
 pub async fn run(round: &mut Round<'_>) -> Result<()> {
-    let dir = WorkDir::new("baselines")?;
-    let space = round.space();
-    {
+    let (args, dir) = (round.args, WorkDir::new("baselines")?);
+    let space = Arc::new(Space::new(PREFIX, round.keys, args.value_bytes, &round.env.random));
+    if needs_echo_server(args) {
         let ports = PortBlock::reserve(1)?;
         let addr = format!("127.0.0.1:{}", ports.client(1));
         let program = std::env::current_exe().context("cannot locate the current executable")?;
-        let server = Process::spawn("echo", &program, ["echo", &addr], dir.path())?;
+        let server = Process::spawn(
+            "echo",
+            &program,
+            ["echo", &addr, &args.value_bytes.to_string()],
+            dir.path(),
+        )?;
         let meter = Meter { pages: Vec::new(), processes: vec![server.id()] };
         wait_until("the echo server accepts connections", START_TIMEOUT, || async {
             connect(&addr).await.is_ok()
@@ -29,10 +46,13 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
         .await?;
         let routes = Routes::spread(&addr, CONNECTIONS);
         let echo: Unary<false> = Unary::open(&routes).await?;
-        round.measure(Subject::Echo, Workload::Get, &echo, &space, &meter).await?;
+        round.measure_all(Subject::Echo, &echo, &space, &meter).await?;
         let stream: Streams<false> = Streams::open(&round.env.tasks, &routes, 1).await?;
-        round.measure(Subject::Stream, Workload::Get, &stream, &space, &meter).await?;
+        round.measure_all(Subject::Stream, &stream, &space, &meter).await?;
     }
-    let log = sync::Log::start(&round.env, dir.path())?;
-    round.measure(Subject::Sync, Workload::Put, &log, &space, &Meter::default()).await
+    if args.measures(Subject::Sync, Workload::Put) {
+        let log = sync::Log::start(&round.env, dir.path())?;
+        round.measure_all(Subject::Sync, &log, &space, &Meter::default()).await?;
+    }
+    Ok(())
 }
