@@ -31,23 +31,30 @@ pub(crate) type LastChanges = BTreeMap<Bytes, Option<Bytes>>;
 /// order of two changes to one key would be undefined.
 pub(crate) fn last_changes(batch: Batch) -> Result<LastChanges, EngineError> {
     let mut last = LastChanges::new();
-    for change in batch.changes {
-        let (key, value) = match change {
-            Change::Put(key, value) => (key, Some(value)),
-            Change::Delete(key) => (key, None),
-        };
+    last.extend(validated(batch)?);
+    Ok(last)
+}
+
+/// Checks the lengths of all keys and values, then returns the changes in their original order; `None` deletes.
+pub(crate) fn validated(
+    batch: Batch,
+) -> Result<impl Iterator<Item = (Bytes, Option<Bytes>)>, EngineError> {
+    for change in &batch.changes {
+        let (Change::Put(key, _) | Change::Delete(key)) = change;
         if key.is_empty() || key.len() > MAX_KEY_BYTES {
             let reason =
                 format!("key length must be 1 to {MAX_KEY_BYTES} bytes, got {}", key.len());
             return Err(EngineError::failed(APPLY, reason));
         }
-        if value.as_ref().is_some_and(|value| value.len() > MAX_VALUE_BYTES) {
+        if matches!(change, Change::Put(_, value) if value.len() > MAX_VALUE_BYTES) {
             let reason = format!("value length exceeds {MAX_VALUE_BYTES} bytes");
             return Err(EngineError::failed(APPLY, reason));
         }
-        last.insert(key, value);
     }
-    Ok(last)
+    Ok(batch.changes.into_iter().map(|change| match change {
+        Change::Put(key, value) => (key, Some(value)),
+        Change::Delete(key) => (key, None),
+    }))
 }
 
 /// Reads all of `always`, then reads `keys` until their values total at least `max_bytes`.

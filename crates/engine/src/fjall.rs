@@ -13,9 +13,10 @@
 //! Consistent reads (R3): a reader captures the buffer and the matching tree snapshot under one lock. Rows that are
 //! only on disk are read afterwards from that snapshot.
 //!
-//! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`). Compactions
-//! are throttled so that they do not delay WAL syncs (`throttle`). The space of deleted keys is reclaimed in the
-//! background (`reclaim`).
+//! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
+//! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Compactions are
+//! throttled so that they do not delay WAL syncs (`throttle`). The space of deleted keys is reclaimed in the background
+//! (`reclaim`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -30,9 +31,11 @@ mod check;
 mod control;
 mod garbage;
 mod journal;
+mod layout;
 mod numbers;
 mod reader;
 mod reclaim;
+mod resident;
 mod throttle;
 mod view;
 mod writer;
@@ -45,11 +48,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use ::fjall::compaction::Leveled;
 use ::fjall::compaction::filter::Factory;
-use ::fjall::{
-    Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, Readable, Snapshot,
-};
+use ::fjall::{Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
@@ -62,8 +62,8 @@ use self::throttle::Throttle;
 use self::view::FjallView;
 use self::writer::{Latest, Shared};
 use crate::common::{
-    LastChanges, OPEN, READ, catch_open_panic, is_environment_error, last_changes, ordered,
-    read_within,
+    LastChanges, OPEN, READ, catch_open_panic, is_environment_error, ordered, read_within,
+    validated,
 };
 use crate::row_cache::RowCache;
 use crate::{
@@ -78,8 +78,10 @@ const MIN_JOURNAL_BYTES: u64 = 64 * 1024 * 1024;
 /// Smaller memtables produce too many tables; larger ones slow down startup.
 const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// Caps the table size, normally four memtables, because a compaction may hold a whole table in memory.
+/// Caps the table size, at most four memtables, because a compaction may hold a whole table in memory.
 const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// The write buffer is written at a quarter of the memtable size, and at most at this size.
+const MAX_GENERATION_BYTES: u64 = 4 * 1024 * 1024;
 /// fjall's worker threads. The first only flushes, and busy-waits while a compaction is waiting for another worker.
 const WORKERS: usize = 5;
 /// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
@@ -133,6 +135,11 @@ impl FjallOptions {
 
     fn table_bytes(self) -> u64 {
         (4 * self.memtable_bytes).min(MAX_TABLE_BYTES)
+    }
+
+    /// With a node's budget, this is at most an eighth of the backlog at which apply pauses.
+    fn generation_bytes(self) -> usize {
+        (self.memtable_bytes / 4).clamp(1, MAX_GENERATION_BYTES) as usize
     }
 }
 
@@ -196,13 +203,18 @@ impl FjallEngine {
                 check::clear_suspect(dir).map_err(unusable)?;
             }
             let shared = Arc::new(Shared {
-                latest: RwLock::new(Latest { buffer: Buffer::default(), tree: Arc::new(tree) }),
+                latest: RwLock::new(Latest {
+                    buffer: Buffer::default(),
+                    tree: Arc::new(tree),
+                    resident: None,
+                }),
                 rows: RowCache::new(options.row_cache_bytes),
                 control: WriterControl::default(),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 throttle,
                 table_bytes: options.table_bytes(),
+                generation_bytes: options.generation_bytes(),
                 dir: dir.to_owned(),
                 keyspace,
                 database,
@@ -271,7 +283,13 @@ fn open_database(
     options: FjallOptions,
     throttle: &Throttle,
 ) -> ::fjall::Result<(Database, Keyspace)> {
+    let lock = journal::lock(dir)?;
     journal::seal(dir)?;
+    if let Err(error) = layout::update_stored(dir) {
+        // The old options still work, and fjall reports corruption when it opens the same files.
+        tracing::warn!(%error, "could not update the engine's table options");
+    }
+    drop(lock);
     let filter: Arc<dyn Factory> = Arc::new(throttle.clone());
     let database = Database::builder(dir)
         .cache_size(options.cache_bytes)
@@ -281,10 +299,7 @@ fn open_database(
         .max_cached_files(Some(MAX_OPEN_TABLES))
         .open()?;
     let keyspace = database.keyspace(KEYSPACE, || {
-        let strategy = Arc::new(Leveled::default().with_table_target_size(options.table_bytes()));
-        KeyspaceCreateOptions::default()
-            .max_memtable_size(options.memtable_bytes)
-            .compaction_strategy(strategy)
+        layout::create_options(options.memtable_bytes, options.table_bytes())
     })?;
     throttle.sample(&keyspace);
     Ok((database, keyspace))
@@ -299,8 +314,7 @@ impl fmt::Debug for FjallEngine {
 
 impl Engine for FjallEngine {
     fn apply(&self, batch: Batch) -> Result<(), EngineError> {
-        let changes = last_changes(batch)?;
-        if changes.is_empty() { Ok(()) } else { self.shared.merge(changes) }
+        if batch.changes.is_empty() { Ok(()) } else { self.shared.merge(validated(batch)?) }
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -326,6 +340,20 @@ impl Engine for FjallEngine {
         let latest = self.shared.latest.read();
         let cached = |key: &[u8]| self.cached(&latest, key).ok_or(());
         Ok(read_within(always, keys, max_bytes, cached).ok())
+    }
+
+    fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Option<Bytes>>>, EngineError> {
+        let (resident, mut values) = {
+            let latest = self.shared.latest.read();
+            let values: Vec<_> = keys.iter().map(|key| self.cached(&latest, key)).collect();
+            (latest.resident.clone(), values)
+        };
+        if let Some(resident) = resident {
+            for (key, value) in keys.iter().zip(&mut values).filter(|(_, value)| value.is_none()) {
+                *value = resident.get(key);
+            }
+        }
+        Ok(values)
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {

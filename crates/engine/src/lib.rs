@@ -100,8 +100,8 @@ pub struct EngineStats {
 
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;
 
-/// An ordered map with atomic batches. All methods except [`Engine::get_cached`] and [`Engine::backlog`] may block on
-/// disk I/O. The engine serialises writers.
+/// An ordered map with atomic batches. All methods except [`Engine::get_cached`], [`Engine::peek`] and
+/// [`Engine::backlog`] may block on disk I/O. The engine serialises writers.
 pub trait Engine: Send + Sync + Debug {
     /// Applies a batch atomically. The batch is visible on return, and durable only after [`Engine::make_durable`].
     /// Keys must be 1 to 65,535 bytes long and values smaller than 4 GiB. An empty batch does nothing.
@@ -141,6 +141,17 @@ pub trait Engine: Send + Sync + Debug {
         _max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
         Ok(None)
+    }
+
+    /// Looks up each key without waiting for the disk. The result for a key is `None` if only [`Engine::get`] can tell,
+    /// and `Some(None)` if the key does not exist. All known results come from the same state.
+    ///
+    /// This may search more than [`Engine::get_cached`], such as memtables and filters, and it caches nothing.
+    fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Option<Bytes>>>, EngineError> {
+        Ok(match self.get_cached(&[], keys, usize::MAX)? {
+            Some(values) => values.into_iter().map(Some).collect(),
+            None => vec![None; keys.len()],
+        })
     }
 
     /// Returns up to `limit` rows of `range` in key order, all from the same state. See [`View::rows`].

@@ -27,7 +27,7 @@ impl Generation {
         &self.changes
     }
 
-    fn merge(&mut self, changes: LastChanges) {
+    fn merge(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         for (key, value) in changes {
             let key_bytes = key.len() + CHANGE_OVERHEAD_BYTES;
@@ -69,7 +69,7 @@ impl Buffer {
         self.closed + u64::from(!self.open.changes.is_empty())
     }
 
-    pub(super) fn merge(&mut self, changes: LastChanges) {
+    pub(super) fn merge(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         self.open.merge(changes);
     }
 

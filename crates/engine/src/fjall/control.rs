@@ -10,8 +10,9 @@ use parking_lot::{Condvar, Mutex};
 use crate::EngineError;
 use crate::common::APPLY;
 
-/// How long changes accumulate before they are written.
-const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How long changes accumulate before they are written. A longer delay merges more changes to the same rows, and only
+/// lengthens the log replay after a crash.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) type FailureCallback = Box<dyn FnOnce(&str) + Send>;

@@ -19,7 +19,7 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fs::{OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
@@ -33,13 +33,17 @@ const END: &[u8; 4] = b"FJL\x03";
 /// Bytes between an item's type byte and its key.
 const ITEM_HEADER: usize = 20;
 
+/// Takes fjall's lock on `dir`, if the database exists. The file must be dropped before fjall opens the directory.
+pub(super) fn lock(dir: &Path) -> ::fjall::Result<Option<File>> {
+    let file = OpenOptions::new().write(true).open(dir.join(LOCK)).ok();
+    match file.as_ref().map(File::try_lock) {
+        Some(Err(TryLockError::WouldBlock)) => Err(::fjall::Error::Locked),
+        _ => Ok(file),
+    }
+}
+
 /// Truncates the torn tail of the last used journal in `dir`, and ensures that an empty journal follows it.
 pub(super) fn seal(dir: &Path) -> ::fjall::Result<()> {
-    // The lock is released on return, so that fjall can take it.
-    let lock = OpenOptions::new().write(true).open(dir.join(LOCK));
-    if lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
-        return Err(::fjall::Error::Locked);
-    }
     let names = if RealDisk.exists(dir)? { RealDisk.list(dir)? } else { Vec::new() };
     let numbers = names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse::<u64>().ok());
     let numbers: BTreeSet<u64> = numbers.collect();

@@ -30,8 +30,8 @@ use super::cancel::Cancel;
 
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
-/// Compaction counts as behind at this many sorted runs in level 0. fjall compacts at 4 and slows writes at 20.
-const RUNS_BEHIND: usize = 12;
+/// Compaction counts as behind at this many sorted runs in level 0. It starts at 8, and fjall slows writes at 20.
+const RUNS_BEHIND: usize = 16;
 /// At this many sorted runs in level 0, our writer thread waits for compaction. fjall would block it at 30.
 const RUNS_STALLED: usize = 24;
 /// Only this many of the newest table files are checked for growth and synced.

@@ -17,20 +17,19 @@ use std::time::Duration;
 use std::{io, mem, thread};
 
 use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
+use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::buffer::{Buffer, Generation};
 use super::control::WriterControl;
 use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
+use super::resident::{MemtableMark, Resident};
 use super::throttle::Throttle;
 use super::{check, is_environmental};
 use crate::EngineError;
-use crate::common::LastChanges;
 use crate::row_cache::RowCache;
 
-/// Buffered changes are written without the batching delay once they reach this size.
-const GENERATION_BYTES: usize = 4 * 1024 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Seconds that the writer may spend on one batch without progress.
@@ -41,6 +40,8 @@ pub(super) struct Latest {
     pub(super) buffer: Buffer,
     /// A snapshot of the tree, which excludes the buffered changes.
     pub(super) tree: Arc<Snapshot>,
+    /// The memtables and filters of `tree`, if they are known.
+    pub(super) resident: Option<Arc<Resident>>,
 }
 
 /// State shared by the background threads and the engine's callers.
@@ -54,13 +55,18 @@ pub(super) struct Shared {
     pub(super) disk_bytes: AtomicU64,
     pub(super) throttle: Throttle,
     pub(super) table_bytes: u64,
+    /// Buffered changes are written without the batching delay once they reach this size.
+    pub(super) generation_bytes: usize,
     pub(super) dir: PathBuf,
     pub(super) keyspace: Keyspace,
     pub(super) database: Database,
 }
 
 impl Shared {
-    pub(super) fn merge(&self, changes: LastChanges) -> Result<(), EngineError> {
+    pub(super) fn merge(
+        &self,
+        changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
+    ) -> Result<(), EngineError> {
         self.control.check()?;
         let (before, after) = {
             let buffer = &mut self.latest.write().buffer;
@@ -68,7 +74,7 @@ impl Shared {
             buffer.merge(changes);
             (before, buffer.open_bytes())
         };
-        let is_full = before < GENERATION_BYTES && after >= GENERATION_BYTES;
+        let is_full = before < self.generation_bytes && after >= self.generation_bytes;
         if before == 0 || is_full {
             self.control.wake(is_full);
         }
@@ -78,7 +84,7 @@ impl Shared {
     /// Flushes everything applied so far to tables.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
         // fjall keeps all data that the readers' snapshot can see. Write a no-op batch to replace that snapshot.
-        self.merge(LastChanges::from([(numbers::unused_key(), None)]))?;
+        self.merge([(numbers::unused_key(), None)])?;
         self.drain()?;
         let rotated = self.keyspace.rotate_memtable();
         rotated.and_then(|_| self.wait_for_flush()).map_err(|error| self.reclaim_failed(&error))
@@ -183,6 +189,7 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         let _exit_guard = ExitGuard(&shared.control);
         while shared.control.wait_for_work() {
+            let mark = MemtableMark::new(&shared.keyspace.tree);
             match shared.make_room() {
                 Ok(()) => {}
                 // The first failure has already recorded the cause.
@@ -193,7 +200,7 @@ impl Writer {
                 let mut latest = shared.latest.write();
                 (latest.buffer.close(), latest.buffer.newest())
             };
-            if let Some(Err(error)) = closing.as_ref().map(|closing| self.write(closing)) {
+            if let Some(Err(error)) = closing.as_ref().map(|closing| self.write(closing, mark)) {
                 return shared.fail(&error);
             }
             // Update the size first, so that a caller waiting for this batch sees it counted.
@@ -205,7 +212,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, closing: &Generation) -> ::fjall::Result<()> {
+    fn write(&mut self, closing: &Generation, mark: MemtableMark) -> ::fjall::Result<()> {
         let shared = &self.shared;
         let mut batch = shared.database.batch();
         for (key, value) in closing.changes() {
@@ -215,16 +222,27 @@ impl Writer {
             }
         }
         self.numbers.stamp(&mut batch, &shared.keyspace);
+        let rows = batch.len();
         batch.commit()?;
+        let memtables = mark.memtables(&shared.keyspace.tree, rows);
         shared.activity.record(closing.changes());
         let next = Arc::new(shared.database.snapshot());
         self.numbers.written(&next);
+        let known = shared.latest.read().resident.clone();
+        let resident = memtables.map(|memtables| {
+            Arc::new(Resident::new(
+                &shared.keyspace.tree,
+                next.seqno(),
+                memtables,
+                known.as_deref(),
+            ))
+        });
         // The cache may be updated before the snapshot, because the write buffer still overrides these rows.
         shared.rows.update(closing.changes());
         let previous = {
             let mut latest = shared.latest.write();
             latest.buffer.mark_written();
-            mem::replace(&mut latest.tree, next)
+            (mem::replace(&mut latest.tree, next), mem::replace(&mut latest.resident, resident))
         };
         // Dropping a snapshot may run fjall's bookkeeping, so do it outside the lock that readers take.
         drop(previous);

@@ -76,6 +76,14 @@ pub fn reads_never_mix_batches(variant: Variant) {
                 got = cached;
             }
 
+            let known = engine.peek(&requested).expect("peek");
+            if let Some(values) = known.into_iter().collect::<Option<Vec<_>>>() {
+                let values: Vec<Bytes> = values.into_iter().flatten().collect();
+                let peeked = round_of(&values);
+                assert!(peeked >= got, "read batch {peeked} after batch {got}");
+                got = peeked;
+            }
+
             let rows = engine.rows(everything(), usize::MAX).expect("rows");
             let values: Vec<Bytes> = rows.into_iter().map(|(_, value)| value).collect();
             let listed = round_of(&values);
