@@ -333,8 +333,7 @@ pub(crate) async fn resume(node: &Arc<Node>) -> anyhow::Result<()> {
 /// Keeps probing the join addresses that have no working link, because nodes may have restarted with other addresses
 /// than the routing table lists.
 pub(crate) async fn discover(node: Arc<Node>) {
-    let mut ticker = tokio::time::interval(Duration::from_millis(300));
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = node.env.clock.interval(Duration::from_millis(300));
     while !node.env.tasks.is_stopping() {
         ticker.tick().await;
         let Some(host) = node.host() else { continue };

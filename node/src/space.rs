@@ -66,8 +66,11 @@ impl ReclaimSchedule {
 /// Monitors the disk until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
     let (mut level, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
+    // The replicas are still opening, so the size of the live data is not known yet.
+    tokio::time::sleep(CHECK_INTERVAL).await;
+    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
     while !node.env.tasks.is_stopping() {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        ticker.tick().await;
         let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
         let Ok(Ok(space)) = node.env.blocking.run(move || disk.space(&dir)).await else { continue };
         let now = classify(level, space.free, reserve(&node.options, space.total));

@@ -80,8 +80,7 @@ impl Driver {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut ticker = tokio::time::interval(ROUND_INTERVAL);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = self.manager.env.clock.interval(ROUND_INTERVAL);
         let mut splitter = Splitter::default();
         let mut led_in = 0;
         while !self.manager.env.tasks.is_stopping() {

@@ -5,6 +5,7 @@
 //! separately and rejects envelopes above the decode limit.
 
 use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
 use annulus_types::limits::{DECODE_BYTES, PEER_PIECE_BYTES};
 use annulus_types::{ClusterId, NodeId};
 use bytes::{Bytes, BytesMut};
@@ -81,6 +82,10 @@ impl FrameEncoder {
                 biased;
                 Some(envelope) = self.control.recv() => {
                     size += Self::put_control(&envelope, &mut pieces);
+                    if is_periodic(&envelope) && self.bulk.is_empty() {
+                        // The node's other timers fired at the same instant. Let their messages join this frame.
+                        tokio::task::yield_now().await;
+                    }
                 }
                 Some(envelope) = self.bulk.recv() => {
                     self.rest = Bytes::from(envelope.encode_to_vec());
@@ -109,6 +114,11 @@ impl FrameEncoder {
             pieces,
         })
     }
+}
+
+/// Whether a timer caused this message. Heartbeats do not count, because a strict read may be waiting for one.
+fn is_periodic(envelope: &v1::Envelope) -> bool {
+    matches!(envelope.body, Some(Body::Ping(_) | Body::Pong(_) | Body::Poll(_) | Body::Polled(_)))
 }
 
 /// The fragments of a message received so far.
@@ -183,7 +193,7 @@ mod tests {
     fn envelope(call: u64, bytes: usize) -> v1::Envelope {
         let entry = v1::LogEntry { id: None, payload: Bytes::from(vec![7; bytes]) };
         let append = v1::AppendRequest { entries: vec![entry], ..Default::default() };
-        let body = Some(v1::envelope::Body::Append(append));
+        let body = Some(Body::Append(append));
         v1::Envelope { call, body, ..Default::default() }
     }
 

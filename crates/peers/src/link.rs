@@ -359,8 +359,7 @@ impl Link {
         let mut assembler = Assembler::default();
         let mut incarnation = None;
         let connected = self.env.clock.boot();
-        let mut ticker = tokio::time::interval(self.options.timing.ping);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = self.env.clock.interval(self.options.timing.ping);
         loop {
             tokio::select! {
                 biased;

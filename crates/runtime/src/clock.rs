@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
 /// A reading of the boot-time clock, in microseconds. Valid only within one process run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootTime(pub u64);
@@ -36,13 +38,13 @@ pub struct Clock(Kind);
 
 #[derive(Clone, Debug)]
 enum Kind {
-    Real,
+    Real { start: Instant },
     Simulated(Arc<SimulatedClock>),
 }
 
 #[derive(Debug)]
 struct SimulatedClock {
-    start: tokio::time::Instant,
+    start: Instant,
     wall_start_ms: u64,
     /// The clock rate in thousandths of the simulation's rate.
     rate_per_mille: u64,
@@ -60,14 +62,14 @@ impl Clock {
     /// Returns the operating system's clocks.
     #[must_use]
     pub fn real() -> Self {
-        Self(Kind::Real)
+        Self(Kind::Real { start: Instant::now() })
     }
 
     /// Creates a clock that starts now and runs at `rate_per_mille` / 1000 times the speed of tokio's time.
     #[must_use]
     pub fn simulated(rate_per_mille: u64, wall_start_ms: u64) -> Self {
         Self(Kind::Simulated(Arc::new(SimulatedClock {
-            start: tokio::time::Instant::now(),
+            start: Instant::now(),
             wall_start_ms,
             rate_per_mille,
             slept_us: AtomicU64::new(0),
@@ -78,7 +80,7 @@ impl Clock {
     #[must_use]
     pub fn monotonic_us(&self) -> u64 {
         match &self.0 {
-            Kind::Real => kernel_us(os::MONOTONIC),
+            Kind::Real { .. } => kernel_us(os::MONOTONIC),
             Kind::Simulated(clock) => clock.awake_us(),
         }
     }
@@ -86,7 +88,7 @@ impl Clock {
     #[must_use]
     pub fn boot(&self) -> BootTime {
         BootTime(match &self.0 {
-            Kind::Real => kernel_us(os::BOOT),
+            Kind::Real { .. } => kernel_us(os::BOOT),
             Kind::Simulated(clock) => clock.awake_us() + clock.slept_us.load(Ordering::Relaxed),
         })
     }
@@ -95,12 +97,31 @@ impl Clock {
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         match &self.0 {
-            Kind::Real => kernel_us(os::WALL) / 1000,
+            Kind::Real { .. } => kernel_us(os::WALL) / 1000,
             Kind::Simulated(clock) => {
                 clock.wall_start_ms
                     + (clock.awake_us() + clock.slept_us.load(Ordering::Relaxed)) / 1000
             }
         }
+    }
+
+    /// Returns a timer that ticks at once, and then at every multiple of `period` since this clock was created. Timers
+    /// with related periods therefore fire together and wake the process only once. Missed ticks are skipped.
+    ///
+    /// # Panics
+    /// If `period` is zero, or outside a tokio runtime.
+    #[must_use]
+    pub fn interval(&self, period: Duration) -> Interval {
+        let start = match &self.0 {
+            Kind::Real { start } => *start,
+            Kind::Simulated(clock) => clock.start,
+        };
+        let now = Instant::now();
+        let phase_ns = now.duration_since(start).as_nanos() % period.as_nanos();
+        let phase = Duration::from_nanos(u64::try_from(phase_ns).unwrap_or(0));
+        let mut interval = tokio::time::interval_at(now - phase, period);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        interval
     }
 
     /// The name of [`Self::simulate_suspend`] in earlier releases.
@@ -169,6 +190,18 @@ mod tests {
         slow.simulate_suspend(Duration::from_secs(10));
         assert_eq!((slow.monotonic_us(), slow.boot().0), (3_000_000, 13_000_000));
         assert_eq!(exact.wall_ms(), 4_005);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interval_ticks_at_once_and_then_on_multiples_of_its_period() {
+        let clock = Clock::simulated(1000, 0);
+        tokio::time::advance(Duration::from_millis(130)).await;
+        let mut interval = clock.interval(Duration::from_millis(100));
+        for (busy_ms, expected_ms) in [(0, 130), (0, 200), (250, 450), (0, 500)] {
+            tokio::time::advance(Duration::from_millis(busy_ms)).await;
+            interval.tick().await;
+            assert_eq!(clock.monotonic_us() / 1000, expected_ms);
+        }
     }
 
     #[test]

@@ -111,8 +111,7 @@ impl Node {
 /// Until the node stops, enters any later manager epoch that peers report and removes previous managers' replicas.
 pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
     let mut peer_epoch = host.options().own.watch_peer_epoch();
-    let mut ticker = tokio::time::interval(CHECK_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
     while !node.env.tasks.is_stopping() {
         tokio::select! {
             changed = peer_epoch.changed() => {

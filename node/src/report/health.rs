@@ -68,6 +68,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
     let mut published = None;
     let is_restart = node.is_catching_up.load(Ordering::Relaxed);
     let mut catch_up = None;
+    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
     while !node.env.tasks.is_stopping() {
         if is_restart && let Some(host) = node.host() {
             let is_pending = catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host);
@@ -78,6 +79,6 @@ pub(crate) async fn watch(node: Arc<Node>) {
         if published.replace(is_ready) != Some(is_ready) {
             set_status(&node, is_ready).await;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        ticker.tick().await;
     }
 }

@@ -43,9 +43,9 @@ type RequestedPurges = BTreeMap<StreamId, u64>;
 
 pub(crate) fn spawn(host: &Arc<Host>) {
     let weak = Arc::downgrade(host);
+    let clock = host.env.clock.clone();
     host.env.tasks.spawn_until_stop("log purger", async move {
-        let mut ticker = tokio::time::interval(CHECK_INTERVAL);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = clock.interval(CHECK_INTERVAL);
         let mut purger = Purger::default();
         loop {
             ticker.tick().await;

@@ -2,10 +2,11 @@
 //!
 //! The storage and manager roles share one host, because separate logs would double every sync. `start` creates the
 //! host, `open` opens replicas, `membership::retire` destroys them, and `recovery` rebuilds groups without a majority.
-//! `ticker`, `polls`, `log_purge` and `checkpointer` are its background tasks.
+//! `ticker`, `polls`, `log_purge` and `checkpointer` are its background tasks, and `heartbeats` runs per replica.
 
 mod checkpointer;
 mod disk_limits;
+mod heartbeats;
 mod leadership;
 mod log_purge;
 pub(crate) mod open;

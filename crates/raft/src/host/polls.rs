@@ -116,9 +116,9 @@ impl Host {
 pub(crate) fn spawn(host: &Arc<Host>) {
     let asking = Arc::downgrade(host);
     let every = host.options.own.timing.poll;
+    let clock = host.env.clock.clone();
     host.env.tasks.spawn_until_stop("polls", async move {
-        let mut ticker = tokio::time::interval(every);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = clock.interval(every);
         let mut windows = Windows::default();
         loop {
             ticker.tick().await;

@@ -8,8 +8,8 @@ use annulus_wal::StreamId;
 use futures_util::FutureExt as _;
 
 use crate::group::Group;
-use crate::host::Host;
 use crate::host::leadership::log_leadership_changes;
+use crate::host::{Host, heartbeats};
 use crate::proposal::batcher::ExpiryPacer;
 use crate::replica::digest::DigestWorker;
 use crate::weaken::Weaken;
@@ -39,6 +39,16 @@ impl Host {
             tokio::select! {
                 () = log_leadership_changes(leading) => {}
                 () = replica.health.until_ended() => {}
+            }
+        });
+
+        let heartbeats = heartbeats::run(Arc::clone(group), self.options.own.timing);
+        let replica = Arc::clone(&group.replica);
+        self.env.tasks.spawn("heartbeats", OnEnd::Ignore, async move {
+            tokio::select! {
+                biased;
+                () = replica.health.until_ended() => {}
+                () = heartbeats => {}
             }
         });
 

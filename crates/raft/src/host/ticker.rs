@@ -34,9 +34,9 @@ const VOTE_PAUSE: Duration = Duration::from_millis(300);
 
 pub(crate) fn spawn(host: &Arc<Host>) {
     let weak = Arc::downgrade(host);
+    let clock = host.env.clock.clone();
     host.env.tasks.spawn_until_stop("ticker", async move {
-        let mut ticker = tokio::time::interval(TICK);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = clock.interval(TICK);
         let mut turn = 0u64;
         let mut linked = BTreeSet::new();
         loop {

@@ -2,5 +2,6 @@
 
 mod boot_history;
 mod commit_index;
+mod idle;
 mod ping_replies;
 mod validation;
