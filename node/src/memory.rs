@@ -8,6 +8,8 @@
 pub struct MemoryBudget {
     /// The engine's caches and memtables.
     pub engine: u64,
+    /// The metadata of recently written keys.
+    pub key_cache: usize,
     /// Changes that the engine has not written yet.
     pub backlog: usize,
     /// Recent log entries, cached for replication to followers.
@@ -25,6 +27,7 @@ impl MemoryBudget {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX);
         Self {
             engine: bytes / 4,
+            key_cache: eighth,
             backlog: eighth,
             log_tail: eighth,
             queues: eighth,

@@ -86,7 +86,7 @@ impl Node {
         let is_only_copy = stores::is_only_copy(&tables, &log.0);
         let engine = stores::open_engine(&env, &options, is_only_copy)?;
         let engine_ms = lap_ms();
-        let shards = Shards::open(Arc::clone(&engine))?;
+        let shards = Shards::open(Arc::clone(&engine), options.memory.key_cache)?;
         let shards_ms = lap_ms();
         let fences = Arc::new(Fences::open(Arc::clone(&env.disk), &dir)?);
         let book = Arc::new(AddressBook::default());
@@ -280,8 +280,7 @@ fn sibling_addr(advertised_addr: &str, bound: SocketAddr) -> String {
 
 /// Periodically deletes data left behind by replaced shard copies and interrupted snapshot installations (E3, E6).
 async fn sweep(env: Env, shards: Arc<Shards>) {
-    let mut ticker = tokio::time::interval(SWEEP_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = env.clock.interval(SWEEP_INTERVAL);
     while !env.tasks.is_stopping() {
         ticker.tick().await;
         let shards = Arc::clone(&shards);

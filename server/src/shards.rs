@@ -2,8 +2,8 @@
 //!
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
 //! `apply` applies log entries, `records` stores shard metadata in the engine, `head_cache` caches it for readers,
-//! `snapshot` exports and imports shards, `split` gives them to another group, and `gc` tracks unreferenced data until it
-//! is deleted.
+//! and `key_cache` caches the metadata of keys for writes. `snapshot` exports and imports shards, `split` gives them to
+//! another group, and `gc` tracks unreferenced data until it is deleted.
 //!
 //! # Invariants
 //!
@@ -23,6 +23,7 @@
 mod apply;
 mod gc;
 mod head_cache;
+mod key_cache;
 mod records;
 mod scan;
 pub(crate) mod snapshot;
@@ -42,6 +43,7 @@ use parking_lot::{Mutex, RwLock};
 
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
+use self::key_cache::KeyCache;
 pub(crate) use self::scan::Scanned;
 use crate::expiry::ExpiryIndex;
 use crate::stored::{ShardHead, Value, unreadable};
@@ -118,6 +120,7 @@ pub struct Shards {
     engine: Arc<dyn Engine>,
     by_first: RwLock<BTreeMap<(u16, Epoch, GroupId), Arc<Shard>>>,
     cache: RwLock<BTreeMap<GroupId, Arc<HeadCache>>>,
+    keys: KeyCache,
     next_prefix: Mutex<u64>,
     deletions: PendingDeletions,
     weakened: Weakened,
@@ -136,12 +139,13 @@ struct RawRead {
 impl Shards {
     /// Opens the node-wide state. Shards are added later, as their groups are opened. Data that a crash left
     /// unreferenced is queued for [`Shards::sweep`].
-    pub fn open(engine: Arc<dyn Engine>) -> Result<Arc<Self>, EngineError> {
-        Self::open_weakened(engine, Weakened::default())
+    pub fn open(engine: Arc<dyn Engine>, key_cache_bytes: usize) -> Result<Arc<Self>, EngineError> {
+        Self::open_weakened(engine, key_cache_bytes, Weakened::default())
     }
 
     fn open_weakened(
         engine: Arc<dyn Engine>,
+        key_cache_bytes: usize,
         weakened: Weakened,
     ) -> Result<Arc<Self>, EngineError> {
         let stored = engine.get(&[&key::node(NEXT_PREFIX)])?.into_iter().next().flatten();
@@ -156,7 +160,8 @@ impl Shards {
         let next_prefix = Mutex::new(next.max(scan.next));
         let deletions = PendingDeletions::new(scan.orphans);
         let (by_first, cache) = (RwLock::default(), RwLock::default());
-        Ok(Arc::new(Self { engine, by_first, cache, next_prefix, deletions, weakened }))
+        let keys = KeyCache::new(key_cache_bytes);
+        Ok(Arc::new(Self { engine, by_first, cache, keys, next_prefix, deletions, weakened }))
     }
 
     /// Queues the data whose shard records were deleted since [`Shards::open`]. No group may be open yet.

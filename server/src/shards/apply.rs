@@ -1,6 +1,7 @@
 //! Applies one log entry to the shards of a group (W8, W9).
 //!
-//! 1. Load the current state of all keys in the entry.
+//! 1. Load the current state of all keys in the entry: from the key cache, then from the engine's memory, which also
+//!    knows most absent keys. Only the rest is read from disk, which moves the runtime's other tasks to another thread.
 //! 2. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
 //!    or twice the number of keys in its operations if that is more. The rest stay visible until a later entry. An
 //!    entry without operations does only this step.
@@ -125,6 +126,9 @@ impl ShardMachine {
             replies.push(outcome.encode());
         }
         self.store(shards, &changed, entry.batch);
+        for (row_key, state) in entry.key_states {
+            self.shards.keys.set(&row_key, state);
+        }
         heads.extend(changed.iter().filter_map(|id| Some((*id, shards.get(id)?.head))));
         Ok(replies)
     }
@@ -150,6 +154,11 @@ impl ShardMachine {
         keys.sort_unstable();
         keys.dedup();
         let mut key_states = HashMap::with_capacity(keys.len());
+        keys.retain(|row_key| {
+            let cached = self.shards.keys.get(row_key).filter(|_| !numeric.contains(row_key));
+            key_states.extend(cached.map(|state| (row_key.clone(), Some(state))));
+            cached.is_none()
+        });
         // Only metadata is kept, so few values are in memory at a time.
         for keys in keys.chunks(VALUES_PER_READ) {
             let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
@@ -164,11 +173,13 @@ impl ShardMachine {
 
     fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         let engine = &self.shards.engine;
-        match engine.get_cached(&[], keys, usize::MAX)? {
-            Some(values) => Ok(values),
-            // A disk read may block while the engine syncs, so tell the runtime.
-            None => in_place(|| engine.get(keys)),
-        }
+        let known = engine.peek(keys)?;
+        let unknown = keys.iter().zip(&known).filter(|(_, value)| value.is_none());
+        let unknown: Vec<&[u8]> = unknown.map(|(key, _)| *key).collect();
+        // A disk read may block while the engine syncs, so tell the runtime.
+        let read = if unknown.is_empty() { Vec::new() } else { in_place(|| engine.get(&unknown))? };
+        let mut read = read.into_iter();
+        Ok(known.into_iter().map(|value| value.or_else(|| read.next()).flatten()).collect())
     }
 
     /// Adds the changed shard metadata and writer rows to the engine batch.

@@ -48,7 +48,7 @@ impl Fixture {
     }
 
     fn over(engine: Arc<dyn Engine>, weakened: Weakened) -> Self {
-        let shards = Shards::open_weakened(Arc::clone(&engine), weakened).unwrap();
+        let shards = Shards::open_weakened(Arc::clone(&engine), 1 << 20, weakened).unwrap();
         let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
         Self { engine, shards, machine, index: 0, later_ms: 0, version: 3, has_split: false }
     }

@@ -58,8 +58,8 @@ impl ApplyLag {
 }
 
 /// An entry with this many operations or bytes takes a millisecond or more to apply.
-const LONG_OPERATIONS: usize = 32;
-const LONG_BYTES: usize = 64 * 1024;
+const LONG_OPERATIONS: usize = 512;
+const LONG_BYTES: usize = 512 * 1024;
 
 enum DecodedPayload {
     Blank,

@@ -60,7 +60,7 @@ impl Engine for PartlyCached {
 /// Creates one shard in which each key has itself as its value.
 fn shards(keys: &[&'static str]) -> Arc<Shards> {
     let engine = Arc::new(PartlyCached::default());
-    let shards = Shards::open(Arc::clone(&engine) as Arc<dyn Engine>).unwrap();
+    let shards = Shards::open(Arc::clone(&engine) as Arc<dyn Engine>, 0).unwrap();
     let machine = ShardMachine::open(GroupId(9), Arc::clone(&shards)).unwrap();
     let create = Op::Create(op::Create { first: 0, count: 1024, epoch: Epoch(1) });
     let put = |key: &&'static str| {

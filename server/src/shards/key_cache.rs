@@ -1,0 +1,149 @@
+//! Caches the version, length and deadline of recently written keys, which is all that a write needs of the old row.
+//!
+//! A key takes 32 bytes, so the cache holds far more keys than the engine's caches. It stores a 96-bit fingerprint
+//! instead of the key. The hash is keyed with a secret of this process, so clients cannot aim for a collision, and the
+//! chance of one is below 2^-70 per lookup.
+//!
+//! The table is set-associative: a fingerprint selects a bucket, and a full bucket drops its oldest key. It is divided
+//! into stripes, which are locked and doubled one at a time, so a small data set uses little memory.
+//!
+//! # Invariants
+//!
+//! - Every log entry stores the new state of all keys that it changes. Nothing else changes the rows of a live shard.
+//! - An engine key includes the shard's prefix, which is never reused. A snapshot or a destroyed replica therefore needs
+//!   no invalidation.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use annulus_types::Revision;
+use parking_lot::Mutex;
+use siphasher::sip128::SipHasher13;
+
+use crate::txn::KeyState;
+
+const STRIPES: usize = 256;
+const WAYS: usize = 8;
+
+type Fingerprint = [u32; 3];
+
+#[derive(Clone, Copy, Default)]
+struct Slot {
+    fingerprint: Fingerprint,
+    value_bytes: u32,
+    /// 0 in an empty slot. Versions start at 1.
+    version: u64,
+    deadline_ms: u64,
+}
+
+/// The used slots come first, newest first.
+type Bucket = [Slot; WAYS];
+
+pub(super) struct KeyCache {
+    hasher: SipHasher13,
+    stripes: Vec<Mutex<Vec<Bucket>>>,
+    max_buckets_per_stripe: usize,
+}
+
+/// The bucket of a fingerprint in a stripe. Doubling a stripe spreads each bucket over two.
+fn bucket_of(stripe: &mut [Bucket], fingerprint: Fingerprint) -> &mut Bucket {
+    &mut stripe[((u64::from(fingerprint[1]) * stripe.len() as u64) >> 32) as usize]
+}
+
+impl KeyCache {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        let secret = RandomState::new();
+        Self {
+            hasher: SipHasher13::new_with_keys(secret.hash_one(0), secret.hash_one(1)),
+            stripes: (0..STRIPES).map(|_| Mutex::new(vec![Bucket::default()])).collect(),
+            max_buckets_per_stripe: max_bytes / STRIPES / size_of::<Bucket>(),
+        }
+    }
+
+    fn locate(&self, row_key: &[u8]) -> (Fingerprint, &Mutex<Vec<Bucket>>) {
+        let hash = self.hasher.hash(row_key).as_u128();
+        let fingerprint = [hash as u32, (hash >> 32) as u32, (hash >> 64) as u32];
+        (fingerprint, &self.stripes[(hash >> 96) as usize % STRIPES])
+    }
+
+    /// The state of an existing key, without its number. `None` means that the engine must be asked.
+    pub(super) fn get(&self, row_key: &[u8]) -> Option<KeyState> {
+        let (fingerprint, stripe) = self.locate(row_key);
+        let mut stripe = stripe.lock();
+        let mut used = bucket_of(&mut stripe, fingerprint).iter().take_while(|it| it.version != 0);
+        used.find(|slot| slot.fingerprint == fingerprint).map(|slot| KeyState {
+            version: Revision(slot.version),
+            value_bytes: slot.value_bytes.into(),
+            number: None,
+            deadline_ms: slot.deadline_ms,
+        })
+    }
+
+    /// Stores the current state of a key, which is `None` if the key does not exist.
+    pub(super) fn set(&self, row_key: &[u8], state: Option<KeyState>) {
+        let (fingerprint, stripe) = self.locate(row_key);
+        let mut stripe = stripe.lock();
+        let bucket = bucket_of(&mut stripe, fingerprint);
+        if let Some(at) = bucket.iter().position(|slot| slot.fingerprint == fingerprint) {
+            bucket.copy_within(at + 1.., at);
+            bucket[WAYS - 1] = Slot::default();
+        }
+        let Some(KeyState { version, value_bytes, deadline_ms, .. }) = state else { return };
+        let Ok(value_bytes) = u32::try_from(value_bytes) else { return };
+        if bucket[WAYS - 1].version != 0 && stripe.len() < self.max_buckets_per_stripe {
+            let buckets = (stripe.len() * 2).min(self.max_buckets_per_stripe);
+            let old = std::mem::replace(&mut *stripe, vec![Bucket::default(); buckets]);
+            let oldest_first = old.into_iter().flatten().rev().filter(|slot| slot.version != 0);
+            oldest_first.for_each(|slot| insert(&mut stripe, slot));
+        }
+        insert(&mut stripe, Slot { fingerprint, value_bytes, version: version.0, deadline_ms });
+    }
+}
+
+fn insert(stripe: &mut [Bucket], slot: Slot) {
+    let bucket = bucket_of(stripe, slot.fingerprint);
+    bucket.copy_within(..WAYS - 1, 1);
+    bucket[0] = slot;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use annulus_runtime::Random;
+
+    use super::*;
+
+    /// Writes and deletes random keys, and returns the share of the existing ones that the cache knows.
+    fn hit_rate(cache: &KeyCache, keys: u64) -> f64 {
+        let (random, mut model) = (Random::seeded(1), HashMap::new());
+        for step in 1..=4 * keys {
+            let key = random.below(keys).to_be_bytes();
+            let known = model.get(&key).copied().flatten();
+            assert!(cache.get(&key).is_none_or(|cached| Some(cached) == known), "step {step}");
+            let (value_bytes, deadline_ms) = (random.below(1 << 20), random.u64());
+            let state =
+                KeyState { version: Revision(step), value_bytes, number: None, deadline_ms };
+            let state = (random.below(5) > 0).then_some(state);
+            cache.set(&key, state);
+            assert_eq!(cache.get(&key), state);
+            model.insert(key, state);
+        }
+        model.retain(|_, state| state.is_some());
+        model.keys().filter(|key| cache.get(*key).is_some()).count() as f64 / model.len() as f64
+    }
+
+    fn bytes(cache: &KeyCache) -> usize {
+        cache.stripes.iter().map(|stripe| size_of_val(&stripe.lock()[..])).sum()
+    }
+
+    #[test]
+    fn cache_grows_with_the_keys_up_to_its_limit_and_is_never_stale() {
+        let roomy = KeyCache::new(64 << 20);
+        assert!(hit_rate(&roomy, 10_000) > 0.99);
+        assert!(bytes(&roomy) < 2 << 20, "{}", bytes(&roomy));
+
+        let small = KeyCache::new(3 << 16);
+        assert!((0.3..0.5).contains(&hit_rate(&small, 20_000)));
+        assert_eq!(bytes(&small), 3 << 16);
+    }
+}
