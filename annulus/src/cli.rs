@@ -137,7 +137,7 @@ pub fn main() -> ExitCode {
     match cli.command {
         Command::Start(flags) => match load(*flags) {
             Ok(config) => {
-                allocator::tune();
+                allocator::tune(config.memory.0);
                 let code = block_on(start(config));
                 stderr::flush();
                 code

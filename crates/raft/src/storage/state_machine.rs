@@ -59,7 +59,9 @@ impl ApplyLag {
 
 /// An entry with this many operations or bytes takes a millisecond or more to apply.
 const LONG_OPERATIONS: usize = 512;
-const LONG_BYTES: usize = 512 * 1024;
+const LONG_BYTES: usize = 128 * 1024;
+/// The fixed cost of an entry equals that of this many bytes of operations.
+const ENTRY_COST_BYTES: usize = 1024;
 
 enum DecodedPayload {
     Blank,
@@ -321,8 +323,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if let Some(pause) = pause {
             tokio::time::sleep(pause).await;
         }
+        let mut bytes_since_yield = 0;
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            // Nothing else here waits, so a backlog of small entries would starve the heartbeats on this thread.
+            if bytes_since_yield >= LONG_BYTES {
+                bytes_since_yield = 0;
+                tokio::task::yield_now().await;
+            }
+            if let Payload::Normal(command) = &entry.payload {
+                bytes_since_yield += ENTRY_COST_BYTES + command.0.len();
+            }
             let id = entry.log_id();
             self.make_room().await?;
             let applied = match self.decode_entry(entry.payload).await {

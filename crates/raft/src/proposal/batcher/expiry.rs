@@ -19,6 +19,8 @@ const MIN_IDLE_US: u64 = 10_000;
 const MAX_IDLE_US: u64 = 500_000;
 /// The pause before any entry when the write buffer is full.
 const MAX_PAUSE_US: f64 = 1_000_000.0;
+/// A healthy engine lets its write buffer fill up to this fraction before it writes.
+const NORMAL_FILL: f64 = 0.125;
 
 /// The earliest times for a leader's next entry, on the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +32,7 @@ pub(super) struct NotBefore {
 impl NotBefore {
     /// The schedule after an entry that took `took_us`, with the write buffer filled to the fraction `fill`.
     fn paced(now_us: u64, took_us: u64, fill: f64) -> Self {
-        let fill = fill.min(1.0);
+        let fill = ((fill - NORMAL_FILL) / (1.0 - NORMAL_FILL)).clamp(0.0, 1.0);
         let pause_us = (MAX_PAUSE_US * fill * fill) as u64;
         let idle_us = (IDLE_FACTOR * took_us).clamp(MIN_IDLE_US, MAX_IDLE_US);
         Self { operations_us: now_us + pause_us, time_entry_us: now_us + pause_us + idle_us }
@@ -61,7 +63,7 @@ mod tests {
 
     #[test]
     fn writes_wait_longer_as_the_buffer_fills_and_empty_entries_wait_longest() {
-        let paced = [0.0, 0.25, 0.5, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
+        let paced = [0.125, 0.343_75, 0.562_5, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
         assert_eq!(paced.map(|next| next.operations_us), [0, 62_500, 250_000, 1_000_000]);
         assert!(paced.iter().all(|next| next.time_entry_us == next.operations_us + 18_000));
     }
