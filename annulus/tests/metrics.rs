@@ -27,9 +27,10 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     let cluster = Cluster::start(program, 1, "metrics").await.unwrap();
     let client = cluster.client().await.unwrap();
-    // Retries during the first election count too, so they must happen before the first scrape.
+    // Retries count too, so the first election and the catch-up must end before the first scrape.
     client.put("key", "1").await.unwrap();
     client.get("key").await.unwrap();
+    client.get("key").consistency(Consistency::Any).await.unwrap();
     let before = scrape(&cluster);
 
     client.put("key", "2").await.unwrap();

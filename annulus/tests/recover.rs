@@ -27,7 +27,9 @@ fn annulus(cluster: &Cluster, line: &str) -> Output {
 fn recover(cluster: &Cluster, flags: &str) -> (i32, Value) {
     let output = annulus(cluster, &format!("kvctl recover -o json {flags}"));
     let text = if output.status.success() { &output.stdout } else { &output.stderr };
-    (output.status.code().unwrap(), serde_json::from_slice(text).unwrap())
+    // Without `--yes`, the consequences precede the error.
+    let last_line = String::from_utf8_lossy(text).lines().last().unwrap().to_owned();
+    (output.status.code().unwrap(), serde_json::from_str(&last_line).unwrap())
 }
 
 /// Starts three nodes, writes keys that node 1 also has, and takes away the other two data directories.
