@@ -5,14 +5,15 @@
 //! - No engine has data that belongs to none of these shards (E3).
 //! - No replica pins log segments beyond the budget (E1).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::key::{self, Prefix};
 use annulus_node::Node;
 use annulus_proto::v1;
 use annulus_shard_manager::state::{StateExt as _, members_on};
-use annulus_types::GroupId;
+use annulus_types::{GroupId, NodeId};
 use anyhow::{Context as _, ensure};
 use tokio::time::Instant;
 
@@ -28,7 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Waits until nothing is left over, and records a violation if that takes too long.
 pub(crate) async fn check(world: &World) {
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
-    while let Err(error) = check_nodes(world) {
+    // Even an idle log advances, so only the segments that are beyond the budget now must be released.
+    let oldest_kept = |process: &Arc<Process>| {
+        let budget = world.machine(process.id).plan.log_budget();
+        Some((process.id, process.node()?.host()?.wal().oldest_segment_within(budget)?))
+    };
+    let oldest_kept: BTreeMap<NodeId, u64> =
+        world.processes().iter().filter_map(oldest_kept).collect();
+    while let Err(error) = check_nodes(world, &oldest_kept) {
         if Instant::now() >= deadline {
             return world.violation(Violation::new("nothing is left over", format!("{error:#}")));
         }
@@ -36,16 +44,20 @@ pub(crate) async fn check(world: &World) {
     }
 }
 
-fn check_nodes(world: &World) -> anyhow::Result<()> {
+fn check_nodes(world: &World, oldest_kept: &BTreeMap<NodeId, u64>) -> anyhow::Result<()> {
     let state = idle::manager(world).context("the manager has no leader")?.1.state()?;
     for process in world.processes() {
-        let budget = world.machine(process.id).plan.log_budget();
-        check_node(&process, &state, budget).with_context(|| format!("node {}", process.id))?;
+        let segment = oldest_kept.get(&process.id).copied();
+        check_node(&process, &state, segment).with_context(|| format!("node {}", process.id))?;
     }
     Ok(())
 }
 
-fn check_node(process: &Process, state: &v1::ManagerState, log_budget: u64) -> anyhow::Result<()> {
+fn check_node(
+    process: &Process,
+    state: &v1::ManagerState,
+    oldest_kept: Option<u64>,
+) -> anyhow::Result<()> {
     let (node, host) = process.node().zip(process.host()).context("has not started")?;
     let pending = host.pending_children();
     ensure!(pending.is_empty(), "has not opened the replicas {pending:?}");
@@ -70,7 +82,7 @@ fn check_node(process: &Process, state: &v1::ManagerState, log_budget: u64) -> a
         ensure!(records.is_empty(), "has shard records of group {}, which it has left", group.id);
     }
     check_data(node, &prefixes)?;
-    let Some(segment) = host.wal().oldest_segment_within(log_budget) else { return Ok(()) };
+    let Some(segment) = oldest_kept else { return Ok(()) };
     let pins = |stream| {
         let log = host.wal().log(stream).ok()?;
         let is_pinning = log.last_below(segment).is_some() || log.keeps_dropped();
@@ -78,7 +90,7 @@ fn check_node(process: &Process, state: &v1::ManagerState, log_budget: u64) -> a
     };
     let pinning: Vec<_> = host.wal().streams().into_iter().filter_map(pins).collect();
     // The size is no criterion, because it includes a segment that is kept for recycling.
-    ensure!(pinning.is_empty(), "keeps log beyond its budget of {log_budget} for {pinning:?}");
+    ensure!(pinning.is_empty(), "keeps log beyond its budget for {pinning:?}");
     Ok(())
 }
 
