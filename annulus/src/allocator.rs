@@ -1,8 +1,8 @@
 //! Tunes mimalloc, the allocator of the `annulus` binary, so that it returns free memory to the system in time.
 //!
-//! By default mimalloc keeps free memory for four seconds, in which a node with large values frees far more than a small
-//! budget. A short delay causes page faults instead, which cost a quarter of the put rate at 40 ms. Transparent huge pages
-//! are turned off by a cargo feature, because one live allocation keeps 2 MiB resident.
+//! By default mimalloc keeps free memory for four seconds, in which a node with large values frees far more than a
+//! small budget. A short delay causes page faults instead, which cost a quarter of the put rate at 40 ms. Transparent
+//! huge pages are turned off by a cargo feature, because one live allocation keeps 2 MiB resident.
 
 use std::env;
 use std::ffi::c_long;

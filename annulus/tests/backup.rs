@@ -153,8 +153,8 @@ async fn assert_restored(client: &Client, data: std::ops::Range<u64>) -> u64 {
     sequence.len() as u64
 }
 
-/// Runs a restore in short slices until the cluster has a key. The restore is stopped during each count, because it could
-/// otherwise finish while a slow count waits behind its puts.
+/// Runs a restore in short slices until the cluster has a key. The restore is stopped during each count, because it
+/// could otherwise finish while a slow count waits behind its puts.
 async fn pause_after_first_key(restore: &mut Process, client: &Client) {
     loop {
         restore.pause().unwrap();

@@ -184,7 +184,8 @@ impl Admin {
         self.call(Access::Read, message, rpc!(explain)).await
     }
 
-    /// Returns the cluster's state machine version, the versions that its nodes support, and the groups that lag behind.
+    /// Returns the cluster's state machine version, the versions that its nodes support, and the groups that lag
+    /// behind.
     ///
     /// # Errors
     /// `Unimplemented` if all reachable nodes run a release without this call.

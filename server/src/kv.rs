@@ -136,8 +136,8 @@ impl Serving {
         Some((shard, group))
     }
 
-    /// Returns `NotReady` if the routing table assigns the shard to a local group that is not open yet, or that does not
-    /// have the shard: it has yet to apply its creation, or has just split.
+    /// Returns `NotReady` if the routing table assigns the shard to a local group that is not open yet, or that does
+    /// not have the shard: it has yet to apply its creation, or has just split.
     fn not_ready_yet(&self, token: Token) -> Option<Error> {
         let id = self.tables.current()?.shard_of(token)?.group;
         let Some(group) = self.host.group(id) else {

@@ -15,8 +15,8 @@
 //! - The data, revision, epoch and shard time of a read come from one state (R3).
 //! - A reader pins its [`Shard`] until it finishes, and pinned data is not deleted (E6). If the shard's prefix has
 //!   changed, a snapshot replaced the shard during the read, and the read must start over.
-//! - If several local groups have a shard, the one with the highest epoch serves it (S8). The others have yet to apply a
-//!   split.
+//! - If several local groups have a shard, the one with the highest epoch serves it (S8). The others have yet to apply
+//!   a split.
 //! - Only applied entries expire keys (W5). Reads never check the time, so a key past its deadline stays visible until
 //!   the same entry on every replica.
 

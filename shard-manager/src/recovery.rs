@@ -1,4 +1,4 @@
-//! Recovery of groups that have lost their majority for good: `kvctl recover`, the exception to H4 and H8.
+//! Recovery of groups that have lost their majority for good: `kvctl recover`, the exception to H4 (see H8).
 //!
 //! A lost group is never revived. It is *abandoned*, and the newest surviving copy of each of its shards becomes a new
 //! group with one voter. Ordinary repair then adds members. Writes that no survivor has are lost.

@@ -1,7 +1,7 @@
 //! Caches the version, length and deadline of recently written keys, which is all that a write needs of the old row.
 //!
 //! A key takes 32 bytes, so the cache holds far more keys than the engine's caches. It stores a 96-bit fingerprint
-//! instead of the key. The hash is keyed with a secret of this process, so clients cannot aim for a collision, and the
+//! instead of the key. The hash is keyed with a per-process secret, so clients cannot aim for a collision, and the
 //! chance of one is below 2^-70 per lookup.
 //!
 //! The table is set-associative: a fingerprint selects a bucket, and a full bucket drops its oldest key. It is divided
@@ -10,8 +10,8 @@
 //! # Invariants
 //!
 //! - Every log entry stores the new state of all keys that it changes. Nothing else changes the rows of a live shard.
-//! - An engine key includes the shard's prefix, which is never reused. A snapshot or a destroyed replica therefore needs
-//!   no invalidation.
+//! - An engine key includes the shard's prefix, which is never reused. A snapshot or a destroyed replica therefore
+//!   needs no invalidation.
 
 use std::hash::{BuildHasher as _, RandomState};
 

@@ -5,7 +5,7 @@
 //! - The old group stops serving the shards before the batch is visible (S6).
 //! - In a split, revisions and writers are kept, so versions stay valid and a retry still takes effect once (W3).
 //! - In a recovery, writes may have been lost (H8). Revisions jump ahead, so that no lost version ever matches again,
-//!   and writers end, so that no mutation in doubt is repeated.
+//!   and writers expire, so that no mutation with an unknown outcome is repeated.
 
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;

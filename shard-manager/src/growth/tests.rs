@@ -1,4 +1,4 @@
-//! Tests of the split policy and the splitter, with the real planner and nodes that obey at once.
+//! Tests of the split policy and the splitter, with the real planner and nodes that execute commands at once.
 
 use std::sync::Arc;
 

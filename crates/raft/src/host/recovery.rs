@@ -1,7 +1,7 @@
 //! One node's part in the recovery of a group whose majority is lost for good (H8).
 //!
-//! The manager *freezes* the surviving replicas and picks the newest. That one gives its shards to a new group with one
-//! voter, as in a split but without a log entry. The frozen replicas are then discarded.
+//! The manager *freezes* the surviving replicas and picks the newest. That replica gives its shards to a new group with
+//! one voter, as in a split but without a log entry. All replicas of the abandoned group are then discarded.
 //!
 //! # Invariants
 //!
@@ -56,8 +56,9 @@ impl Host {
         Ok(true)
     }
 
-    /// Applies the rest of a frozen replica's log, and returns the last applied entry. If the log is corrupt or an entry
-    /// cannot be applied, the state before that point is kept, and `machine` must be loaded again. Not cancel-safe.
+    /// Applies the rest of a frozen replica's log, and returns the last applied entry. If the log is corrupt or an
+    /// entry cannot be applied, the state before that point is kept, and `machine` must be loaded again. Not
+    /// cancel-safe.
     ///
     /// # Errors
     /// If the replica is not frozen, or the engine fails.

@@ -12,8 +12,8 @@
 //!
 //! # Failure
 //!
-//! A base state whose replica has no log is found at startup, and is pending again. An empty child is found again in its
-//! parent's state or removal proof, because the parent is destroyed only after it has a log.
+//! A base state whose replica has no log is found at startup, and is pending again. An empty child is found again in
+//! its parent's state or removal proof, because the parent is destroyed only after it has a log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

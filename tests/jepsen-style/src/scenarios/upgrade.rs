@@ -18,7 +18,8 @@
 //! - Every node received a leadership while the binaries were mixed. Otherwise the run proves nothing.
 //! - Until `kvctl upgrade finish`, every group keeps its state machine version, a node can be rolled back, and a range
 //!   delete fails with an error that names the command. The command is refused while a node runs the old binary.
-//! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear error.
+//! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear
+//!   error.
 //! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
 
 mod finish;

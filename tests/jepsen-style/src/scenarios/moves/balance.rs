@@ -114,8 +114,8 @@ async fn measure(client: &Client, nodes: &[u32]) -> Result<Balance> {
     Balance::of(&status, nodes)
 }
 
-/// Waits up to [`MOVES_TIMEOUT`] until `nodes` are up, no split or move is running or due, and every group is led by its
-/// home. The result may still be unbalanced. The error says what is missing.
+/// Waits up to [`MOVES_TIMEOUT`] until `nodes` are up, no split or move is running or due, and every group is led by
+/// its home. The result may still be unbalanced. The error says what is missing.
 pub(in crate::scenarios) async fn wait_settled(client: &Client, nodes: &[u32]) -> Result<Balance> {
     let last = Mutex::new(Err(anyhow!("no node responds")));
     let waited = wait_until("the cluster has settled", MOVES_TIMEOUT, || async {

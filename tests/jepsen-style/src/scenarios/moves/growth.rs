@@ -1,7 +1,8 @@
 //! Grows and drains a cluster with default settings under load, so that the manager has to split groups.
 //!
-//! The cluster starts with the first of the given sizes. In each later step, nodes join together, or the newest ones are
-//! drained together, removed and stopped. Clients put, get and increment throughout each step. The pass criteria are:
+//! The cluster starts with the first of the given sizes. In each later step, nodes join together, or the newest ones
+//! are drained together, removed and stopped. Clients put, get and increment throughout each step. The pass criteria
+//! are:
 //!
 //! - No request fails within its 5 s deadline.
 //! - After each step, no key is lost, no increment is applied twice, and no node holds an orphan replica.
