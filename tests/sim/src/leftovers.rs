@@ -3,7 +3,7 @@
 //! - Each node stores exactly the shards that the manager's table assigns to it, with the same groups and epochs (S9).
 //! - No child of a split is still waiting to be opened (S3).
 //! - No engine has data that belongs to none of these shards (E3).
-//! - No replica pins log segments beyond the budget (E1).
+//! - No replica pins log segments beyond the budget (E1), if all engines survive restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,8 +34,12 @@ pub(crate) async fn check(world: &World) {
         let budget = world.machine(process.id).plan.log_budget();
         Some((process.id, process.node()?.host()?.wal().oldest_segment_within(budget)?))
     };
-    let oldest_kept: BTreeMap<NodeId, u64> =
+    let mut oldest_kept: BTreeMap<NodeId, u64> =
         world.processes().iter().filter_map(oldest_kept).collect();
+    if !world.machines().iter().all(|machine| machine.plan.keeps_engine) {
+        // Those nodes take a checkpoint only for their own logs, so the others may lack a majority's (E1).
+        oldest_kept.clear();
+    }
     while let Err(error) = check_nodes(world, &oldest_kept) {
         if Instant::now() >= deadline {
             return world.violation(Violation::new("nothing is left over", format!("{error:#}")));
