@@ -343,6 +343,8 @@ impl RouteCache {
         match leader {
             Some(leader) if leader != target.node => {
                 self.leaders.insert(target.group, Some(leader));
+                // A node that has joined since the last refresh has no address yet.
+                self.stale |= self.table.as_ref().is_some_and(|table| table.node(leader).is_none());
                 self.is_usable(leader, now_us)
             }
             _ => {

@@ -106,7 +106,9 @@ impl Driver {
     }
 
     async fn bootstrap(&self) {
-        let Some(first) = &self.first else { return };
+        // An adoption may have destroyed this replica while it was the leader, which also clears its state.
+        let is_running = self.manager.group.status().halted.is_none();
+        let Some(first) = self.first.as_ref().filter(|_| is_running) else { return };
         let bootstrapped = async {
             // Upgrade first: once the cluster exists, nothing would retry an upgrade that a crash interrupted.
             self.manager.group.upgrade_version(first.machine_version, || Ok(())).await?;

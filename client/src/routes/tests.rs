@@ -151,6 +151,15 @@ fn redirect_to_a_down_or_unknown_node_is_not_followed() {
 }
 
 #[test]
+fn redirect_to_an_unknown_node_refreshes_the_table() {
+    let mut cache = cache(Some(1));
+    cache.redirected(&target(1), Some(NodeId(3)), 0);
+    assert!(!cache.refresh_due(0));
+    cache.redirected(&target(3), Some(NodeId(77)), 0);
+    assert!(cache.refresh_due(0));
+}
+
+#[test]
 fn down_nodes_are_tried_last_for_a_limited_time() {
     let mut cache = cache(Some(2));
     cache.mark_down(&target(2), 0);
