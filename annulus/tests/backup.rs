@@ -156,7 +156,9 @@ async fn assert_restored(client: &Client, data: std::ops::Range<u64>) -> u64 {
 /// Runs a restore in short slices until the cluster has a key. The restore is stopped during each count, because it
 /// could otherwise finish while a slow count waits behind its puts.
 async fn pause_after_first_key(restore: &mut Process, client: &Client) {
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(120);
     loop {
+        assert!(tokio::time::Instant::now() < deadline, "the restore has written no key");
         restore.pause().unwrap();
         if client.count(KeyRange::all()).await.unwrap().count > 0 {
             return;
