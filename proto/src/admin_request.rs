@@ -29,12 +29,14 @@ admin_requests!(
     ApplyRebalanceRequest,
     BalanceLeadersRequest,
     CancelMoveRequest,
+    ChangeAuthRequest,
     ChangeGrowthRequest,
     ChangeNodeRequest,
     ChangeSettingsRequest,
     ExplainRequest,
     ExportManagerRequest,
     FinishUpgradeRequest,
+    GetAuthRequest,
     GetGrowthRequest,
     GetSettingsRequest,
     GetUpgradeRequest,
@@ -46,6 +48,7 @@ admin_requests!(
     RecoverRequest,
     VerifyRequest,
     WhatIfRequest,
+    WhoAmIRequest,
 );
 
 impl v1::UpgradeStatus {

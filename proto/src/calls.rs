@@ -6,7 +6,7 @@
 //!
 //! This module is shared by our client and server. It is not part of the stable interface.
 
-use annulus_types::{Token, token_of};
+use annulus_types::{LeaseId, Token, token_of};
 use bytes::Bytes;
 
 use crate::v1;
@@ -17,7 +17,7 @@ use crate::v1::pipeline_call::Call;
 ///
 /// A row has the RPC with its request and reply, their variants of `PipelineCall` and `PipelineAnswer`, and then the
 /// [`Effect`], the [`Routing`], the minimum state machine version and the request fields that hold keys. The first
-/// field selects the shard; it may be a token instead of a key. The rows after the `;` cannot be pipelined.
+/// field selects the shard; it may be a token or a lease id instead of a key. The rows after the `;` cannot be pipelined.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! for_each_call {
@@ -35,6 +35,10 @@ macro_rules! for_each_call {
                 { Mutation, Leader, 1, key }
             incr(IncrRequest) -> IncrReply, Incr -> Counted
                 { Mutation, Leader, 1, key }
+            incr_with_ttl(IncrWithTtlRequest) -> IncrReply, IncrWithTtl -> Counted
+                { Mutation, Leader, 3, key }
+            append(AppendRequest) -> IncrReply, Append -> Counted
+                { Mutation, Leader, 3, prefix }
             batch(BatchRequest) -> BatchReply, Batch -> BatchWritten
                 { Mutation, Leader, 1, keys, guard_keys }
             purge(PurgeRequest) -> PurgeReply, Purge -> Purged
@@ -47,6 +51,14 @@ macro_rules! for_each_call {
                 { Control, Leader, 1, token }
             op_status(OpStatusRequest) -> OpStatusReply, OpStatus -> OpStatus
                 { Control, Leader, 1, token }
+            grant_lease(GrantLeaseRequest) -> LeaseReply, GrantLease -> Lease
+                { Control, Leader, 3, token }
+            keep_alive(KeepAliveRequest) -> LeaseReply, KeepAlive -> Lease
+                { Read, Leader, 3, lease }
+            inspect_lease(InspectLeaseRequest) -> LeaseReply, InspectLease -> Lease
+                { Read, Leader, 3, lease }
+            revoke_lease(RevokeLeaseRequest) -> LeaseReply, RevokeLease -> Lease
+                { Control, Leader, 3, lease }
             ;
             multi_get(MultiGetRequest) -> MultiGetReply
                 { Read, Consistency, 1, keys }
@@ -186,6 +198,17 @@ impl KeyField for u32 {
     }
 }
 
+/// A lease id. A malformed one is rejected wherever it is routed.
+impl KeyField for String {
+    fn keys(&self) -> &[Bytes] {
+        &[]
+    }
+
+    fn token(&self) -> Token {
+        self.parse().map(|lease: LeaseId| lease.token()).unwrap_or_default()
+    }
+}
+
 macro_rules! specs {
     ($($rpc:ident $request:ident { $effect:ident, $routing:ident, $version:literal, $($field:ident),+ })+) => {
         #[expect(clippy::enum_variant_names, reason = "named after the request types")]
@@ -296,6 +319,7 @@ impl Answer {
             Self::WriterOpened(reply) => reply.receipt.as_ref(),
             Self::WriterClosed(reply) => reply.receipt.as_ref(),
             Self::OpStatus(reply) => reply.receipt.as_ref(),
+            Self::Lease(reply) => reply.receipt.as_ref(),
             Self::Error(_) => None,
         }
     }

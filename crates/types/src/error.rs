@@ -217,7 +217,7 @@ impl fmt::Display for ErrorKind {
             Self::Unauthenticated => f.write_str("the caller is not authenticated"),
             Self::Forbidden => f.write_str("permission denied"),
             Self::Unimplemented => f.write_str(
-                "not implemented in this version; upgrade all nodes, and for range deletes and restores then run `kvctl upgrade finish`",
+                "not implemented in this version; upgrade all nodes, and then run `kvctl upgrade finish`",
             ),
             Self::Internal { id } => write!(f, "internal error {id}; see the node's log"),
         }

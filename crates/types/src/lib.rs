@@ -6,6 +6,7 @@
 
 pub mod error;
 pub mod ids;
+pub mod lease;
 pub mod limits;
 pub mod range;
 pub mod receipt;
@@ -17,6 +18,7 @@ pub use error::{Error, ErrorKind, MayHaveApplied};
 pub use ids::{
     ClusterId, Epoch, GroupId, NamespaceId, NodeId, ReplicaId, Revision, ShardId, TableVersion,
 };
+pub use lease::{Fence, LeaseId, Owner};
 pub use range::KeyRange;
 pub use receipt::{Consistency, Mode, Receipt, Role, ServedBy};
 pub use routes::{GroupRoute, MemberRole, MemberRoute, NodeInfo, RoutingTable, ShardRoute};

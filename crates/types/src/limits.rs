@@ -47,6 +47,13 @@ pub const SCAN_REPLY_BYTES: usize = KEY_BYTES + VALUE_BYTES + SCAN_ENTRY_OVERHEA
 /// a write before it retries.
 pub const DEFAULT_HOLD_MS: u32 = 250;
 pub const MAX_HOLD_MS: u32 = 1_000;
+/// The range of a lease's TTL.
+pub const MIN_LEASE_TTL_MS: u64 = 1_000;
+pub const MAX_LEASE_TTL_MS: u64 = 24 * 60 * 60 * 1_000;
+/// The maximum number of leases per shard. Changing it requires a new state machine version (W8).
+pub const SHARD_LEASES: usize = 8 * 1024;
+/// The number of digits that an append adds to its prefix.
+pub const APPEND_DIGITS: usize = 20;
 /// The maximum number of keys in a purge.
 pub const PURGE_KEYS: usize = 1_000;
 /// The highest revision that a shard can be advanced to. It leaves 2^52 revisions below the limit of 2^53.

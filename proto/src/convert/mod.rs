@@ -21,8 +21,9 @@ mod tests;
 
 use std::time::Duration;
 
+use annulus_types::limits::KEY_BYTES;
 use annulus_types::{
-    ClusterId, Consistency, Error, ErrorKind, NamespaceId, SessionToken, TableVersion,
+    ClusterId, Consistency, Error, Fence, NamespaceId, Revision, SessionToken, TableVersion,
 };
 use bytes::Bytes;
 
@@ -92,6 +93,12 @@ pub struct Header {
     pub yielding: bool,
     /// Requests an explanation of how the call was served.
     pub explain: bool,
+    /// The lock that a mutation depends on.
+    pub fence: Option<Fence>,
+    /// The user for whom a node forwards the call, or empty.
+    pub on_behalf_of: String,
+    /// With `on_behalf_of`: whether the operation id belongs to a writer of the forwarding node.
+    pub node_writer: bool,
 }
 
 impl From<&Header> for v1::RequestHeader {
@@ -113,9 +120,12 @@ impl From<&Header> for v1::RequestHeader {
             bound_us,
             session_token: header.session.as_ref().map(SessionToken::encode).unwrap_or_default(),
             strict: header.strict,
-            fence: None,
+            fence: (header.fence.as_ref())
+                .map(|fence| v1::Fence { key: fence.key.clone(), token: fence.token.0 }),
             priority: u32::from(header.yielding),
             explain: header.explain,
+            on_behalf_of: header.on_behalf_of.clone(),
+            node_writer: header.node_writer,
         }
     }
 }
@@ -124,8 +134,7 @@ impl From<&Header> for v1::RequestHeader {
 /// later whether a session token belongs to its cluster.
 ///
 /// # Errors
-/// `BadRequest` with the field's name, also for an operation id. `Unimplemented` for a fence, because ignoring it
-/// would break the caller's expectation.
+/// `BadRequest` with the field's name, also for an operation id or a fence.
 pub fn header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
     let header = shared_header_of(wire)?;
     op_for(Effect::Read, &header, wire.and_then(|wire| wire.op.as_ref()))?;
@@ -145,8 +154,8 @@ pub fn mutation_of(wire: Option<&v1::RequestHeader>) -> Result<(Header, Option<O
 /// Validates the operation id of one call, and checks that the header is allowed for this kind of call.
 ///
 /// # Errors
-/// `BadRequest` for an operation id on anything but a mutation, and for a session token on a mutation, which always
-/// sees the newest state.
+/// `BadRequest` for an operation id or a fence on anything but a mutation, and for a session token on a mutation,
+/// which always sees the newest state.
 #[doc(hidden)]
 pub fn op_for(
     effect: Effect,
@@ -161,6 +170,9 @@ pub fn op_for(
         Effect::Read | Effect::Control if op.is_some() => {
             Err(Error::bad_request("op", "is only allowed on mutations"))
         }
+        Effect::Read | Effect::Control if header.fence.is_some() => {
+            Err(Error::bad_request("fence", "is only allowed on mutations"))
+        }
         Effect::Mutation | Effect::Read | Effect::Control => Ok(op),
     }
 }
@@ -174,9 +186,6 @@ const TOKEN_FIELD: &str = "session_token";
 #[doc(hidden)]
 pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Error> {
     let Some(wire) = wire else { return Ok(Header::default()) };
-    if wire.fence.is_some() {
-        return Err(Error::refused(ErrorKind::Unimplemented));
-    }
     let cluster =
         if wire.cluster_id.is_empty() { None } else { Some(cluster_of(&wire.cluster_id)?) };
     if wire.namespace != 0 {
@@ -202,7 +211,18 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
         strict: wire.strict,
         yielding: wire.priority == 1,
         explain: wire.explain,
+        fence: wire.fence.as_ref().map(fence_of).transpose()?,
+        on_behalf_of: wire.on_behalf_of.clone(),
+        node_writer: wire.node_writer,
     })
+}
+
+fn fence_of(wire: &v1::Fence) -> Result<Fence, ConvertError> {
+    if wire.key.is_empty() || wire.key.len() > KEY_BYTES {
+        let problem = format!("must have 1 to {KEY_BYTES} bytes, has {}", wire.key.len());
+        return Err(ConvertError { field: "fence.key", problem });
+    }
+    Ok(Fence::new(wire.key.clone(), Revision(number_of("fence.token", wire.token)?)))
 }
 
 /// The advice in the error message for a staleness bound of zero.

@@ -1,0 +1,1 @@
+//! TLS for Annulus nodes and clients.
