@@ -7,9 +7,8 @@ use annulus_proto::v1::explain_request::About;
 use annulus_proto::{AdminRequest, v1};
 use annulus_types::{MayHaveApplied, limits};
 use tonic::Request;
-use tonic::transport::Channel;
 
-use crate::channels::{Limits, ReplyFuture, timed};
+use crate::channels::{Channel, Limits, ReplyFuture, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::retry::Access;
@@ -49,6 +48,14 @@ impl Client {
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin { client: self.clone(), deadline: None }
+    }
+
+    /// Returns the identity and permissions that a node sees for this client.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the credentials are invalid.
+    pub async fn who_am_i(&self) -> Result<v1::WhoAmIReply, Error> {
+        self.admin().call(Access::Read, v1::WhoAmIRequest::default(), rpc!(who_am_i)).await
     }
 }
 
@@ -220,6 +227,22 @@ impl Admin {
     ) -> Result<v1::ChangeReply, Error> {
         let message = v1::ChangeGrowthRequest { header: None, settings: Some(settings), dry_run };
         self.call(access(dry_run), message, rpc!(change_growth)).await
+    }
+
+    /// Returns the access policy, and the version of it that each node enforces.
+    pub async fn auth(&self) -> Result<v1::AuthStatus, Error> {
+        self.call(Access::Read, v1::GetAuthRequest::default(), rpc!(get_auth)).await
+    }
+
+    /// Changes the access policy. Nodes enforce the change shortly afterwards.
+    pub async fn change_auth(
+        &self,
+        change: v1::auth_change::Change,
+        dry_run: bool,
+    ) -> Result<v1::AuthStatus, Error> {
+        let change = Some(v1::AuthChange { change: Some(change) });
+        let message = v1::ChangeAuthRequest { header: None, change, dry_run };
+        self.call(access(dry_run), message, rpc!(change_auth)).await
     }
 
     /// Runs the planner on a hypothetical cluster.

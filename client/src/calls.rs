@@ -12,7 +12,7 @@ use annulus_proto::convert::{ConvertError, Header};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, limits};
+use annulus_types::{Error, Fence, Receipt, limits};
 
 use crate::retry::Access;
 use crate::routes::Selector;
@@ -41,10 +41,26 @@ macro_rules! awaitable {
     )*};
 }
 
+/// Implements `fence` for the builder `$call`, which needs the field `fence`.
+macro_rules! fenceable {
+    ($($call:ident),+) => {$(
+        impl $call {
+            /// Applies the mutation only while a lock is held. Otherwise the call fails with
+            /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced). The lock's key must have the same `{tag}`.
+            pub fn fence(mut self, fence: annulus_types::Fence) -> Self {
+                self.fence = Some(fence);
+                self
+            }
+        }
+    )+};
+}
+
 mod advance;
+mod append;
 mod batch;
 mod forwarded;
 mod incr;
+pub(crate) mod lease;
 mod multi;
 mod read;
 mod scan_slices;
@@ -52,6 +68,7 @@ mod status;
 mod write;
 mod writer;
 
+pub use append::{Append, Appended};
 pub use batch::{Batch, BatchWritten};
 pub use incr::{Counted, Incr};
 pub use multi::{KeyError, MultiGet};
@@ -84,7 +101,11 @@ pub(crate) trait Call: Sync {
     }
     /// Adds the call's own fields to the client's header.
     fn header(&self, header: Header) -> Header {
-        header
+        Header { fence: self.fence().cloned(), ..header }
+    }
+    /// The lock that a mutation depends on.
+    fn fence(&self) -> Option<&Fence> {
+        None
     }
     /// For a forwarded call, the operation id that its original caller assigned.
     fn op(&self) -> Option<v1::OpId> {
@@ -129,7 +150,7 @@ impl<'a, C: Call> Prepared<'a, C> {
             Message::Put(_) | Message::Delete(_) | Message::Cas(_) => {
                 Answer::Written(v1::WriteReply { receipt, version })
             }
-            Message::Incr(_) => {
+            Message::Incr(_) | Message::IncrWithTtl(_) | Message::Append(_) => {
                 let result = v1::IncrResult::Done.into();
                 Answer::Counted(v1::IncrReply { receipt, result, value: status.value?, version })
             }
@@ -147,6 +168,10 @@ impl<'a, C: Call> Prepared<'a, C> {
             | Message::Advance(_)
             | Message::OpenWriter(_)
             | Message::CloseWriter(_)
+            | Message::GrantLease(_)
+            | Message::KeepAlive(_)
+            | Message::InspectLease(_)
+            | Message::RevokeLease(_)
             | Message::OpStatus(_) => return None,
         };
         self.call.decode(answer, attempts).ok()

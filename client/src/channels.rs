@@ -17,6 +17,7 @@ mod connect;
 mod connection;
 mod limits;
 mod probe;
+mod token;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -28,17 +29,19 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_runtime::{Clock, Env, OnEnd, Tasks};
+use annulus_tls::TLS_REQUIRED;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
-use tonic::transport::Channel;
+use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status, TimeoutExpired};
 
-use self::connect::{Dialer, REDIAL_INTERVAL, was_not_sent};
+use self::connect::{Dialer, REDIAL_INTERVAL, needs_tls, was_not_sent};
 pub(crate) use self::connection::Connection;
 pub(crate) use self::limits::{Deadline, Limits, timed};
 use self::probe::{Identity, probe};
+pub(crate) use self::token::{Bearer, TokenSource};
 use crate::pipeline::{Outcome, Pipeline};
 use crate::retry::Failure;
 use crate::wire;
@@ -46,8 +49,14 @@ use crate::wire;
 /// When a node is unresponsive, this many other nodes are asked whether they can reach it.
 const WITNESSES: usize = 4;
 
+/// A client with invalid credentials reconnects to a node at most this often.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Larger calls are sent as unary RPCs.
 const MAX_PIPELINED_BYTES: usize = 256 * 1024;
+
+/// A connection that adds the client's token to each request.
+pub(crate) type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
 /// A pending reply.
 pub(crate) type ReplyFuture<T> = BoxFuture<'static, Result<Response<T>, Status>>;
@@ -65,18 +74,22 @@ impl<'a> Destination<'a> {
         Self { addr, cluster: None, node: None }
     }
 
-    fn check(&self, found: &Result<Identity, String>) -> Result<(), String> {
+    fn check(&self, found: &Result<Identity, Failure>) -> Result<(), Failure> {
         let addr = self.addr;
-        let found = found.as_ref().map_err(|why| format!("handshake with {addr} failed: {why}"))?;
-        if self.cluster != Some(found.cluster) {
-            return Err(format!("{addr} belongs to a different cluster, {}", found.cluster));
-        }
-        match self.node.zip(found.node) {
-            Some((wanted, found)) if wanted != found => {
-                Err(format!("expected node {wanted} at {addr}, found node {found}"))
+        let why = match found {
+            Err(Failure::Unreachable(why)) => format!("handshake with {addr} failed: {why}"),
+            Err(denied) => return Err(denied.clone()),
+            Ok(found) if self.cluster != Some(found.cluster) => {
+                format!("{addr} belongs to a different cluster, {}", found.cluster)
             }
-            _ => Ok(()),
-        }
+            Ok(found) => match self.node.zip(found.node) {
+                Some((wanted, found)) if wanted != found => {
+                    format!("expected node {wanted} at {addr}, found node {found}")
+                }
+                _ => return Ok(()),
+            },
+        };
+        Err(Failure::Unreachable(why))
     }
 }
 
@@ -126,10 +139,15 @@ pub(crate) struct CallRequest {
 
 impl Channels {
     /// Creates an empty pool. `is_node` means that the client runs inside a node and connects to peer ports.
-    pub(crate) fn new(env: &Env, is_node: bool) -> Arc<Self> {
+    pub(crate) fn new(env: &Env, is_node: bool, bearer: Bearer) -> Arc<Self> {
         Arc::new(Self {
             clock: env.clock.clone(),
-            dialer: Dialer { network: Arc::clone(&env.network), is_node },
+            dialer: Dialer {
+                network: Arc::clone(&env.network),
+                is_node,
+                bearer,
+                tls_failures: Arc::default(),
+            },
             tasks: env.tasks.clone(),
             witnesses: Mutex::default(),
             slots: Mutex::default(),
@@ -159,9 +177,17 @@ impl Channels {
                 }
             };
             if !status.details().is_empty() {
-                return Err(Failure::Reported(error_of(&status)));
+                let error = error_of(&status);
+                if self.renews_credentials(&error, id, &connection) {
+                    continue;
+                }
+                return Err(Failure::Reported(error));
             }
             self.forget(addr, id);
+            if needs_tls(&status) {
+                self.dialer.tls_failures.lock().insert(addr.to_owned(), TLS_REQUIRED.to_owned());
+                return Err(Failure::Unreachable(format!("{addr}: {TLS_REQUIRED}")));
+            }
             if !was_not_sent(&status) {
                 tracing::debug!(addr, %status, "call ended without a reply");
                 return Err(Failure::NoReply(lost(addr, &status)));
@@ -189,7 +215,10 @@ impl Channels {
                 .get_or_init(|| Pipeline::new(&self.clock, &self.tasks, &link.connection));
             match pipeline.call(request, bytes, limits).await {
                 Ok(Outcome::Answered(Answer::Error(detail))) => {
-                    return Err(Failure::Reported(Error::from(detail)));
+                    let error = Error::from(detail);
+                    if !self.renews_credentials(&error, link.id, &link.connection) {
+                        return Err(Failure::Reported(error));
+                    }
                 }
                 Ok(Outcome::Answered(answer)) => return Ok(answer),
                 Ok(Outcome::Unsupported) => {
@@ -266,6 +295,13 @@ impl Channels {
             .any(|it| it.addr == addr && it.identified().is_some_and(|it| it.is_legacy))
     }
 
+    /// The error to report if TLS failed at every one of `addrs`, so that retrying is pointless.
+    pub(crate) fn tls_failure(&self, addrs: &[String]) -> Option<Error> {
+        let failures = self.dialer.tls_failures.lock();
+        let first = addrs.first().filter(|_| addrs.iter().all(|it| failures.contains_key(it)))?;
+        Some(Error::bad_request("tls", format!("{first}: {}", failures.get(first)?)))
+    }
+
     pub(crate) fn has_fast_connection(&self) -> bool {
         self.working().iter().any(|it| it.identified().is_some() && !it.is_slow())
     }
@@ -319,8 +355,9 @@ impl Channels {
     ) -> Result<Link, Failure> {
         let ChannelSlot { id, connecting, pipeline } = self.slot(to);
         let ready = async {
-            let connection =
-                connecting.await.map_err(|why| format!("cannot connect to {}: {why}", to.addr))?;
+            let connection = connecting.await.map_err(|why| {
+                Failure::Unreachable(format!("cannot connect to {}: {why}", to.addr))
+            })?;
             if to.cluster.is_some() {
                 match connection.identity.peek() {
                     Some(found) => to.check(found)?,
@@ -330,7 +367,7 @@ impl Channels {
             Ok(Link { id, connection, pipeline })
         };
         let ready = tokio::time::timeout(patience, ready).await;
-        ready.map_err(|_| unconnected(to.addr))?.map_err(Failure::Unreachable)
+        ready.map_err(|_| unconnected(to.addr))?
     }
 
     fn slot(self: &Arc<Self>, to: Destination<'_>) -> ChannelSlot {
@@ -360,6 +397,17 @@ impl Channels {
         let slot = ChannelSlot { id: slots.made, connecting, pipeline: Arc::default() };
         slots.by_addr.insert(to.addr.to_owned(), slot.clone());
         slot
+    }
+
+    /// Whether to repeat a refused request on a new connection, because its certificate or token may have been replaced
+    /// since `connection` was opened. If so, discards that connection.
+    fn renews_credentials(&self, error: &Error, id: u64, connection: &Connection) -> bool {
+        let renews = *error == Error::refused(ErrorKind::Unauthenticated)
+            && connection.opened.elapsed() >= MIN_RENEWAL_INTERVAL;
+        if renews {
+            self.forget(&connection.addr, id);
+        }
+        renews
     }
 
     /// Removes a connection from the pool, unless it has already been replaced.

@@ -45,6 +45,12 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         annulus_types::Error::refused(self.kind.clone()).is_retryable()
     }
+
+    /// Whether the call needed a lease that has expired or was revoked.
+    #[must_use]
+    pub fn is_lease_ended(&self) -> bool {
+        self.kind.is_lease_ended()
+    }
 }
 
 impl From<annulus_types::Error> for Error {

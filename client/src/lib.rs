@@ -64,6 +64,16 @@
 //! A key written with [`Put::ttl`] stays readable until its shard deletes it, which can happen late but never early.
 //! See "Time to live" in `docs/protocol.md`.
 //!
+//! # Watches, leases and locks
+//!
+//! [`Client::watch`] streams changes, a [`Lease`] deletes its keys when its owner is gone, and [`Client::lock`] gives a
+//! fencing token for [`Put::fence`]. See `docs/watches.md` and `docs/leases.md`.
+//!
+//! # TLS and authentication
+//!
+//! Pass a [`ClientTls`] to [`Builder::tls`]. The client authenticates with the certificate in it, or with
+//! [`Builder::token`]. Certificate and token files can be replaced while the client runs.
+//!
 //! # Errors and retries
 //!
 //! [`Error::may_have_applied`] reports whether any attempt of a failed call may have changed data. The client retries
@@ -90,7 +100,7 @@
 //!
 //! The client does not cache values, and it verifies the checksum of every value that it reads. It refreshes routes and
 //! opens writers only on demand. One background task per connection reads replies, one per unreachable node probes that
-//! node, and one per [`Backup`] keeps it alive.
+//! node, and one per [`Backup`] or [`Lease`] keeps it alive.
 
 #![deny(missing_docs)]
 
@@ -101,6 +111,8 @@ mod channels;
 mod client;
 mod delete_range;
 mod error;
+mod lease;
+mod lock;
 mod op_id;
 mod pipeline;
 mod retry;
@@ -108,6 +120,7 @@ mod routes;
 mod scan;
 mod session;
 mod stats;
+mod watch;
 mod wire;
 mod writers;
 
@@ -121,17 +134,21 @@ pub use annulus_proto::v1::node_change::Change as NodeChangeKind;
 pub use annulus_proto::v1::{
     Move, MoveKind, MoveState, NodeChange, NodeOverview, NodeState, OverviewReply, SettingsChange,
 };
+pub use annulus_tls::{ClientTls, TlsError};
 pub use annulus_types::{
-    ClusterId, Consistency, ErrorKind, KeyRange, MayHaveApplied, Mode, NodeId, Receipt, Revision,
-    Role, RoutingTable, ServedBy, ShardId, Token,
+    ClusterId, Consistency, ErrorKind, Fence, KeyRange, LeaseId, MayHaveApplied, Mode, NodeId,
+    Receipt, Revision, Role, RoutingTable, ServedBy, ShardId, Token,
 };
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
 pub use calls::*;
 pub use client::{Builder, Client};
 pub use delete_range::{DeleteRange, RangeDeleted};
 pub use error::Error;
+pub use lease::*;
+pub use lock::*;
 pub use op_id::{OpIdText, ParseOpIdError};
 pub use routes::ring_walk;
 pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
 pub use stats::Stats;
+pub use watch::*;

@@ -21,7 +21,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use annulus_proto::convert::error_of;
 use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_runtime::{Clock, OnEnd, Tasks};
 use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::Stream;
@@ -32,7 +34,7 @@ use tonic::{Code, Status};
 pub(crate) use self::calls::Outcome;
 use self::calls::{Calls, MAX_PERMITS, Outgoing, permits_for};
 use crate::channels::{CallRequest, Connection, Limits};
-use crate::retry::{Failure, MAX_STATUS_RESERVE};
+use crate::retry::{Failure, MAX_STATUS_RESERVE, is_denial};
 use crate::wire::kv;
 
 /// Whether the pipeline accepts calls.
@@ -189,6 +191,16 @@ impl Shared {
         state.mode != Mode::Open && !state.calls.has_in_flight()
     }
 
+    /// Fails all calls with the node's error if it refused to open the stream, and therefore read none of them.
+    fn refuse(&self, status: &Status) {
+        let error = error_of(status);
+        if !status.details().is_empty() && is_denial(&error) {
+            let mut state = self.state.lock();
+            state.mode = Mode::Closed;
+            state.calls.end(|_| Outcome::Answered(Answer::Error((&error).into())));
+        }
+    }
+
     /// Fails all remaining calls after the stream has ended.
     fn end(&self, status: Option<&Status>) {
         let is_unsupported = status.is_some_and(|status| status.code() == Code::Unimplemented);
@@ -233,7 +245,8 @@ async fn run_stream(shared: Arc<Shared>) {
     let requests = Requests(Arc::clone(&shared));
     let mut kv = kv(shared.connection.channel.clone());
     let talking = async {
-        let mut replies = kv.pipeline(requests).await?.into_inner();
+        let opened = kv.pipeline(requests).await;
+        let mut replies = opened.inspect_err(|status| shared.refuse(status))?.into_inner();
         while let Some(reply) = replies.message().await? {
             shared.state.lock().calls.on_reply(reply);
         }

@@ -154,6 +154,11 @@ impl Failure {
     }
 }
 
+/// Whether a node rejected the caller's credentials or permissions.
+pub(crate) fn is_denial(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Unauthenticated | ErrorKind::Forbidden)
+}
+
 /// Exponential backoff with jitter, so that callers that failed together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff(Duration);
@@ -278,7 +283,9 @@ impl Retry {
         if self.access == Access::WriteWithId && error.may_have_applied == MayHaveApplied::No {
             match error.kind {
                 // Every attempt gets the operation's stored result, so this also resolves earlier unknown outcomes.
-                ErrorKind::PreconditionFailed { .. } => return Step::Fail(error),
+                ErrorKind::PreconditionFailed { .. } | ErrorKind::Fenced { .. } => {
+                    return Step::Fail(error);
+                }
                 ErrorKind::WriterExpired if !self.in_doubt() => {
                     self.last = Some(error);
                     return Step::NewWriter(self.hop(true, roll).unwrap_or_default());

@@ -5,9 +5,8 @@ use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits;
-use tonic::transport::Channel;
 
-use crate::channels::{Limits, ReplyFuture, timed};
+use crate::channels::{Channel, Limits, ReplyFuture, timed};
 
 /// A `Kv` client that accepts the largest allowed messages.
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {

@@ -41,6 +41,8 @@ const EDGES: &[(&str, Allowed)] = &[
     ("annulus-wal", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-engine", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-proto", Allowed::Only(&["annulus-types"])),
+    ("annulus-tls", Allowed::Only(&["annulus-runtime"])),
+    ("annulus-auth", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-proto"])),
     (
         "annulus-peers",
         Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-wal", "annulus-proto"]),
@@ -58,15 +60,25 @@ const EDGES: &[(&str, Allowed)] = &[
     ),
     (
         "annulus-client",
-        Allowed::Only(&["annulus-types", "annulus-ring", "annulus-runtime", "annulus-proto"]),
+        Allowed::Only(&[
+            "annulus-types",
+            "annulus-ring",
+            "annulus-runtime",
+            "annulus-proto",
+            "annulus-tls",
+        ]),
     ),
     ("annulus-server", Allowed::Only(ROLE)),
     ("annulus-shard-manager", Allowed::Only(ROLE)),
     ("annulus-node", Allowed::Only(NODE)),
-    ("annulus-harness", Allowed::Only(&["annulus-client", "annulus-runtime", "annulus-types"])),
+    (
+        "annulus-harness",
+        Allowed::Only(&["annulus-client", "annulus-runtime", "annulus-tls", "annulus-types"]),
+    ),
     (
         "annulus-kvctl",
         Allowed::Only(&[
+            "annulus-auth",
             "annulus-benches",
             "annulus-client",
             "annulus-proto",
@@ -99,6 +111,7 @@ const ROLE: &[&str] = &[
     "annulus-engine",
     "annulus-peers",
     "annulus-raft",
+    "annulus-auth",
 ];
 
 /// Allowed dependencies of `annulus-node`.
@@ -114,6 +127,8 @@ const NODE: &[&str] = &[
     "annulus-server",
     "annulus-shard-manager",
     "annulus-client",
+    "annulus-auth",
+    "annulus-tls",
 ];
 
 /// Packages that nothing may depend on, not even tests.

@@ -16,10 +16,9 @@ use annulus_types::{ErrorKind, NodeId, Revision};
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 
 use super::BackupShard;
-use crate::channels::{Deadline, Limits, ReplyFuture, timed};
+use crate::channels::{Channel, Deadline, Limits, ReplyFuture, timed};
 use crate::retry::{Access, Backoff, Failure};
 use crate::{Client, Error};
 

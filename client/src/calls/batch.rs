@@ -11,7 +11,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, KEY_BYTES};
-use annulus_types::{Error, Receipt, Revision, routing_key};
+use annulus_types::{Error, Fence, Receipt, Revision, routing_key};
 use bytes::Bytes;
 
 use super::{Call, check_ttl, receipt, ttl_ms, unexpected_answer};
@@ -24,7 +24,13 @@ impl Client {
     /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
     /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values.
     pub fn batch(&self) -> Batch {
-        Batch { client: self.clone(), deadline: None, changes: Vec::new(), guards: Vec::new() }
+        Batch {
+            client: self.clone(),
+            deadline: None,
+            changes: Vec::new(),
+            guards: Vec::new(),
+            fence: None,
+        }
     }
 }
 
@@ -57,6 +63,7 @@ pub struct Batch {
     deadline: Option<Duration>,
     changes: Vec<Change>,
     guards: Vec<Guard>,
+    fence: Option<Fence>,
 }
 
 #[derive(Clone, Debug)]
@@ -75,6 +82,7 @@ struct Guard {
 }
 
 awaitable!(Batch => BatchWritten);
+fenceable!(Batch);
 
 impl Batch {
     /// Sets a key. A batch may change each key only once.
@@ -193,6 +201,10 @@ impl Call for Batch {
     fn check(&self) -> Result<(), Error> {
         self.check_amounts()?;
         self.check_keys()
+    }
+
+    fn fence(&self) -> Option<&Fence> {
+        self.fence.as_ref()
     }
 
     fn message(&self) -> Message {

@@ -26,8 +26,10 @@ impl Client {
         deadline: Duration,
     ) -> Result<Answer, crate::Error> {
         let wire = call.header_mut().take();
-        let header = shared_header_of(wire.as_ref())?;
+        let mut header = shared_header_of(wire.as_ref())?;
         let op = wire.and_then(|wire| wire.op);
+        header.node_writer =
+            op.is_none() && call.spec().effect.is_mutation() && !header.on_behalf_of.is_empty();
         op_for(call.spec().effect, &header, op.as_ref())?;
         Ok(self.run(&Forwarded { header, op, message: call }, Some(deadline)).await?.0)
     }

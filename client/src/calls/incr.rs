@@ -6,10 +6,10 @@ use annulus_proto::convert::{ConvertError, IncrResult, incr_result_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Revision};
+use annulus_types::{Error, Fence, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, receipt, unexpected_answer};
+use super::{Call, check_key, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 use crate::session::Session;
 
@@ -20,7 +20,16 @@ impl Client {
     /// Nothing changes if the value is not a number, or if the sum overflows an `i64` or violates [`Incr::min`] or
     /// [`Incr::max`]. [`Counted::result`] reports these cases; they are not errors.
     pub fn incr(&self, key: impl Into<Bytes>, delta: i64) -> Incr {
-        Incr { client: self.clone(), deadline: None, key: key.into(), delta, min: None, max: None }
+        Incr {
+            client: self.clone(),
+            deadline: None,
+            key: key.into(),
+            delta,
+            min: None,
+            max: None,
+            ttl: None,
+            fence: None,
+        }
     }
 }
 
@@ -65,11 +74,21 @@ pub struct Incr {
     delta: i64,
     min: Option<i64>,
     max: Option<i64>,
+    ttl: Option<Duration>,
+    fence: Option<Fence>,
 }
 
 awaitable!(Incr => Counted);
+fenceable!(Incr);
 
 impl Incr {
+    /// Makes the key expire after `ttl`, unless it already has a TTL or a lease. Later increments therefore do not
+    /// extend its life, which suits a rate limiter with a fixed window.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
     /// Applies the increment only if the sum is at least `min`.
     pub fn min(mut self, min: i64) -> Self {
         self.min = Some(min);
@@ -88,6 +107,7 @@ impl Call for Incr {
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
+        check_ttl("ttl_ms", self.ttl)?;
         match (self.min, self.max) {
             (Some(min), Some(max)) if min > max => {
                 let message = format!("must be at least min ({min}), got {max}");
@@ -97,15 +117,24 @@ impl Call for Incr {
         }
     }
 
+    fn fence(&self) -> Option<&Fence> {
+        self.fence.as_ref()
+    }
+
     fn message(&self) -> Message {
-        let message = v1::IncrRequest {
-            header: None,
-            key: self.key.clone(),
-            delta: self.delta,
-            min: self.min,
-            max: self.max,
-        };
-        Message::Incr(message)
+        let Self { delta, min, max, .. } = *self;
+        let (header, key) = (None, self.key.clone());
+        match self.ttl.map(ttl_ms) {
+            None => Message::Incr(v1::IncrRequest { header, key, delta, min, max }),
+            Some(ttl_ms) => Message::IncrWithTtl(v1::IncrWithTtlRequest {
+                header,
+                key,
+                delta,
+                min,
+                max,
+                ttl_ms,
+            }),
+        }
     }
 
     fn decode(&self, answer: Answer, attempts: u32) -> Result<Counted, ConvertError> {

@@ -8,12 +8,11 @@ use annulus_proto::v1;
 use annulus_types::Consistency;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tonic::transport::Channel;
 
 use super::batch::display_key;
 use super::check_key;
 use super::read::{Found, selector_for};
-use crate::channels::{Limits, ReplyFuture, timed};
+use crate::channels::{Channel, Limits, ReplyFuture, timed};
 use crate::client::Client;
 use crate::error::Error;
 use crate::routes::Selector;

@@ -6,7 +6,7 @@ use annulus_proto::convert::ConvertError;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Receipt, Revision};
+use annulus_types::{Error, Fence, LeaseId, Receipt, Revision};
 use bytes::Bytes;
 
 use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unexpected_answer};
@@ -18,7 +18,16 @@ impl Client {
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
         let (key, value) = (key.into(), value.into());
         let crc32 = crc32fast::hash(&value);
-        Put { client: self.clone(), deadline: None, key, value, crc32, ttl: None }
+        Put {
+            client: self.clone(),
+            deadline: None,
+            key,
+            value,
+            crc32,
+            ttl: None,
+            lease: None,
+            fence: None,
+        }
     }
 
     /// Compare-and-swap: sets `key` to `value` only if the key is at version `expected`. Pass `None` to require that
@@ -34,12 +43,28 @@ impl Client {
     ) -> Cas {
         let (key, value) = (key.into(), value.into());
         let crc32 = crc32fast::hash(&value);
-        Cas { client: self.clone(), deadline: None, key, value, crc32, expected, ttl: None }
+        Cas {
+            client: self.clone(),
+            deadline: None,
+            key,
+            value,
+            crc32,
+            expected,
+            ttl: None,
+            lease: None,
+            fence: None,
+        }
     }
 
     /// Deletes a key. Deleting a missing key is not an error.
     pub fn delete(&self, key: impl Into<Bytes>) -> Delete {
-        Delete { client: self.clone(), deadline: None, key: key.into(), expected: None }
+        Delete {
+            client: self.clone(),
+            deadline: None,
+            key: key.into(),
+            expected: None,
+            fence: None,
+        }
     }
 }
 
@@ -86,6 +111,8 @@ pub struct Put {
     value: Bytes,
     crc32: u32,
     ttl: Option<Duration>,
+    lease: Option<LeaseId>,
+    fence: Option<Fence>,
 }
 
 /// A compare-and-swap, created by [`Client::cas`].
@@ -99,6 +126,8 @@ pub struct Cas {
     crc32: u32,
     expected: Option<Revision>,
     ttl: Option<Duration>,
+    lease: Option<LeaseId>,
+    fence: Option<Fence>,
 }
 
 /// A deletion of one key, created by [`Client::delete`].
@@ -109,9 +138,11 @@ pub struct Delete {
     deadline: Option<Duration>,
     key: Bytes,
     expected: Option<Revision>,
+    fence: Option<Fence>,
 }
 
 awaitable!(Put => Written, Cas => Written, Delete => Written);
+fenceable!(Put, Cas, Delete);
 
 impl Put {
     /// Makes the key expire after `ttl`, which must be between 1 ms and 100 years. A put without a TTL clears the key's
@@ -122,12 +153,28 @@ impl Put {
         self.ttl = Some(ttl);
         self
     }
+
+    /// Attaches the key to a lease, so that it is deleted when the lease ends. Cannot be combined with a TTL. A put
+    /// without a lease detaches the key.
+    ///
+    /// If the lease has ended, the call fails with an error for which
+    /// [`Error::is_lease_ended`](crate::Error::is_lease_ended) is true.
+    pub fn lease(mut self, lease: LeaseId) -> Self {
+        self.lease = Some(lease);
+        self
+    }
 }
 
 impl Cas {
     /// Makes the key expire after `ttl`. See [`Put::ttl`].
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
+        self
+    }
+
+    /// Attaches the key to a lease. See [`Put::lease`].
+    pub fn lease(mut self, lease: LeaseId) -> Self {
+        self.lease = Some(lease);
         self
     }
 }
@@ -140,8 +187,8 @@ impl Delete {
     }
 }
 
-/// The reply handling that `Put`, `Cas` and `Delete` share.
-macro_rules! decode_written {
+/// The part of [`Call`] that `Put`, `Cas` and `Delete` share.
+macro_rules! write_call {
     () => {
         type Output = Written;
 
@@ -151,6 +198,10 @@ macro_rules! decode_written {
             Ok(Written { version: Revision(reply.version), receipt, attempts })
         }
 
+        fn fence(&self) -> Option<&Fence> {
+            self.fence.as_ref()
+        }
+
         fn receipt(output: &Written) -> &Receipt {
             &output.receipt
         }
@@ -158,7 +209,7 @@ macro_rules! decode_written {
 }
 
 impl Call for Put {
-    decode_written!();
+    write_call!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
@@ -173,13 +224,14 @@ impl Call for Put {
             value: self.value.clone(),
             value_crc32: Some(self.crc32),
             ttl_ms: self.ttl.map(ttl_ms),
+            lease: self.lease.map(|lease| lease.to_string()).unwrap_or_default(),
         };
         Message::Put(message)
     }
 }
 
 impl Call for Cas {
-    decode_written!();
+    write_call!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
@@ -195,13 +247,14 @@ impl Call for Cas {
             value_crc32: Some(self.crc32),
             expected_version: self.expected.map(|version| version.0),
             ttl_ms: self.ttl.map(ttl_ms),
+            lease: self.lease.map(|lease| lease.to_string()).unwrap_or_default(),
         };
         Message::Cas(message)
     }
 }
 
 impl Call for Delete {
-    decode_written!();
+    write_call!();
 
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)

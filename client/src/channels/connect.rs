@@ -1,5 +1,6 @@
 //! Creates a channel that holds exactly one connection.
 
+use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::future::{Ready, ready};
 use std::io;
@@ -9,14 +10,17 @@ use std::time::Duration;
 
 use annulus_proto::metadata::NODE_AGENT;
 use annulus_runtime::{Network, Stream};
+use annulus_tls::{TLS_REQUIRED_HEADER, handshake_failure};
 use annulus_types::limits::CLIENT_WINDOW_BYTES;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tonic::{ConnectError, Status};
 use tower_service::Service;
 
 use super::traffic::{Metered, Traffic};
+use super::{Bearer, Channel};
 
 /// Half of the maximum deadline. After a slower connect, no call would have time for its own round trip.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,12 +32,24 @@ pub(super) const REDIAL_INTERVAL: Duration = Duration::from_millis(1_500);
 pub(super) struct Dialer {
     pub(super) network: Arc<dyn Network>,
     pub(super) is_node: bool,
+    pub(super) bearer: Bearer,
+    /// Why TLS failed, for each address whose latest connection attempt failed because of it.
+    pub(super) tls_failures: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
 impl Dialer {
     pub(super) async fn connect(&self, addr: &str) -> Result<(Channel, Arc<Traffic>), Arc<str>> {
         match timeout(CONNECT_TIMEOUT, Box::pin(self.channel(addr))).await {
-            Ok(made) => made.map_err(|error| explain(&*error)),
+            Ok(made) => {
+                let cause = made.as_ref().err().and_then(|error| handshake_failure(&**error));
+                match cause {
+                    Some(cause) => {
+                        self.tls_failures.lock().insert(addr.to_owned(), cause.to_string())
+                    }
+                    None => self.tls_failures.lock().remove(addr),
+                };
+                made.map_err(|error| explain(&*error))
+            }
             Err(_) => Err(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()).into()),
         }
     }
@@ -65,7 +81,8 @@ impl Dialer {
         };
         let traffic = Arc::<Traffic>::default();
         let stream = Box::new(Metered(stream, Arc::clone(&traffic)));
-        Ok((endpoint.connect_with_connector(OneConnection(Some(stream))).await?, traffic))
+        let channel = endpoint.connect_with_connector(OneConnection(Some(stream))).await?;
+        Ok((Channel::new(channel, self.bearer.clone()), traffic))
     }
 }
 
@@ -104,4 +121,9 @@ fn explain(error: &(dyn StdError + 'static)) -> Arc<str> {
 /// Whether [`OneConnection`] rejected the request before it was sent.
 pub(super) fn was_not_sent(status: &Status) -> bool {
     chain(status).any(|cause| cause.is::<ConnectError>())
+}
+
+/// Whether a port that requires TLS turned a plain-text request away.
+pub(super) fn needs_tls(status: &Status) -> bool {
+    status.metadata().contains_key(TLS_REQUIRED_HEADER)
 }

@@ -22,12 +22,11 @@ use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::transport::Channel;
 
 use super::probe::{Identity, id_from_status, probe};
 use super::traffic::Traffic;
-use super::{Channels, Limits, late};
-use crate::retry::Failure;
+use super::{Channel, Channels, Limits, late};
+use crate::retry::{Failure, is_denial};
 
 /// Silence is counted in ticks instead of elapsed time, so that a pause of the client is not mistaken for a dead node.
 const TICK: Duration = Duration::from_millis(50);
@@ -50,7 +49,8 @@ pub(crate) struct Connection {
     pub(super) addr: String,
     pub(super) traffic: Arc<Traffic>,
     /// The handshake, which continues even if the calls that wait for it are cancelled.
-    pub(super) identity: Shared<BoxFuture<'static, Result<Identity, String>>>,
+    pub(super) identity: Shared<BoxFuture<'static, Result<Identity, Failure>>>,
+    pub(super) opened: Instant,
     pool: Weak<Channels>,
     /// The estimated round-trip time. Set by the handshake, raised after a harmless silence, lowered by faster calls.
     round_trip_us: Arc<AtomicU64>,
@@ -67,14 +67,21 @@ fn micros(span: Duration) -> u64 {
 }
 
 /// Identifies the node and measures the round trip.
-async fn handshake(channel: Channel, round_trip_us: Arc<AtomicU64>) -> Result<Identity, String> {
+async fn handshake(channel: Channel, round_trip_us: Arc<AtomicU64>) -> Result<Identity, Failure> {
     let began = Instant::now();
     let probed = timeout(HANDSHAKE_TIMEOUT, probe(channel.clone())).await;
-    let mut identity = probed.map_err(|_| "no reply")?.map_err(|error| error.to_string())?;
+    let silent = |_| Failure::Unreachable("no reply".to_owned());
+    let mut identity = probed.map_err(silent)?.map_err(|error| {
+        if is_denial(&error) {
+            Failure::Reported(error)
+        } else {
+            Failure::Unreachable(error.to_string())
+        }
+    })?;
     round_trip_us.store(micros(began.elapsed()), Relaxed);
     if identity.node.is_none() {
         identity.node =
-            timeout(HANDSHAKE_TIMEOUT, id_from_status(channel)).await.map_err(|_| "no reply")?;
+            timeout(HANDSHAKE_TIMEOUT, id_from_status(channel)).await.map_err(silent)?;
     }
     Ok(identity)
 }
@@ -102,6 +109,7 @@ impl Connection {
             addr,
             traffic,
             identity,
+            opened: Instant::now(),
             pool,
             round_trip_us,
             request_bytes: AtomicUsize::new(0),

@@ -4,11 +4,14 @@ use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_proto::{metadata, v1};
+use annulus_tls::TLS_REQUIRED;
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, NodeId};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
+
+use super::Channel;
+use super::connect::needs_tls;
 
 /// The reply to a probe.
 #[derive(Clone, Debug)]
@@ -27,7 +30,9 @@ pub(super) async fn probe(channel: Channel) -> Result<Identity, Error> {
     let mut request = Request::new(v1::GetRoutesRequest::default());
     request.metadata_mut().insert(metadata::PROBE, MetadataValue::from_static("1"));
     let mut routes = RoutesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
-    let reply = Box::pin(routes.get(request)).await.map_err(|status| error_of(&status))?;
+    let reply = Box::pin(routes.get(request)).await.map_err(|status| {
+        if needs_tls(&status) { Error::not_ready(TLS_REQUIRED) } else { error_of(&status) }
+    })?;
     let ids = |key: &'static str| {
         let text = reply.metadata().get(key).and_then(|value| value.to_str().ok());
         text.unwrap_or_default().split(',').filter_map(|id| id.parse().ok().map(NodeId))

@@ -59,7 +59,7 @@ fn channels() -> (Arc<Pipes>, Arc<Channels>) {
         tasks: Tasks::new(),
         blocking: Blocking::Inline,
     };
-    let channels = Channels::new(&env, false);
+    let channels = Channels::new(&env, false, super::Bearer::default());
     (pipes, channels)
 }
 

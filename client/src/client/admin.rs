@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_types::{ErrorKind, limits};
-use tonic::transport::Channel;
 
 use super::{Client, Inner};
-use crate::channels::{Deadline, Limits, ReplyFuture};
+use crate::channels::{Channel, Deadline, Limits, ReplyFuture};
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 

@@ -5,10 +5,9 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_runtime::Env;
 use annulus_types::NodeId;
-use tonic::transport::Channel;
 
 use super::Client;
-use crate::channels::{Limits, ReplyFuture};
+use crate::channels::{Channel, Limits, ReplyFuture};
 use crate::retry::Failure;
 
 impl Client {

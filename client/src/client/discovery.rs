@@ -9,11 +9,10 @@ use annulus_proto::v1::routes_client::RoutesClient;
 use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, NodeId, RoutingTable, limits};
 use futures_util::future::BoxFuture;
-use tonic::transport::Channel;
 
 use super::Inner;
 use super::hedge::first_reply;
-use crate::channels::{Deadline, Destination, Limits, ReplyFuture, timed};
+use crate::channels::{Channel, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::retry::{Backoff, Failure};
 use crate::routes::RouteCache;
 
@@ -39,6 +38,9 @@ impl Inner {
                 // An attempt that the deadline cut short is less informative than the previous one.
                 Err(_) if failure.is_some() && deadline.left().is_none() => break,
                 Err(next) => failure = Some(next),
+            }
+            if let Some(error) = self.channels.tls_failure(&self.sources()) {
+                return Err(error);
             }
             let pause = backoff.pause(self.env.random.u64());
             tokio::time::sleep(pause.min(deadline.left().unwrap_or_default())).await;

@@ -245,7 +245,9 @@ async fn invalid_key_or_value_is_rejected_before_sending() {
 
 #[test]
 fn endpoints_must_have_the_form_host_and_port() {
-    let of = |endpoint: &str| addresses(&[endpoint.to_owned()]).map(|mut all| all.remove(0));
+    let of = |endpoint: &str| {
+        super::builder::addresses(&[endpoint.to_owned()]).map(|mut all| all.remove(0))
+    };
     for (endpoint, address) in [
         ("127.0.0.1:7400", "127.0.0.1:7400"),
         (" http://db.example:1/ ", "db.example:1"),
@@ -256,5 +258,5 @@ fn endpoints_must_have_the_form_host_and_port() {
     for bad in ["", "host", ":7400", "host:", "host:70000", "https://host"] {
         assert!(of(bad).is_err(), "{bad:?}");
     }
-    assert!(addresses(&[]).is_err());
+    assert!(super::builder::addresses(&[]).is_err());
 }

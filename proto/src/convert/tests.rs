@@ -356,7 +356,7 @@ fn error_for_an_invalid_header_names_the_field() {
     assert_eq!(bad(&|h| h.consistency = 9), "consistency");
     assert_eq!(bad(&|h| h.op = Some((&op_id(7, 3)).into())), "op");
     assert_eq!(bad(&|h| h.op = Some(v1::OpId::default())), "op.writer");
-    assert_eq!(bad(&|h| h.fence = Some(v1::Fence::default())), "Unimplemented");
+    assert_eq!(bad(&|h| h.fence = Some(v1::Fence::default())), "fence.key");
     assert_eq!(bad(&|h| h.consistency = v1::Consistency::Bounded.into()), "bound_us");
     let sessions = v1::Consistency::Session.into();
     assert_eq!(bad(&|h| h.session_token = session().encode()), "session_token");

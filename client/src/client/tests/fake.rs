@@ -261,6 +261,15 @@ impl Node {
     }
 }
 
+/// Implements `Kv` methods that the fake node does not have, with the signature that `async_trait` would give them.
+macro_rules! unimplemented_calls {
+    ($($rpc:ident($request:ident) -> $reply:ident,)+) => {$(
+        fn $rpc<'s: 'f, 'f>(&'s self, _: Request<v1::$request>) -> futures_util::future::BoxFuture<'f, Answer<v1::$reply>> {
+            Box::pin(async { Err(Status::unimplemented(stringify!($rpc))) })
+        }
+    )+};
+}
+
 #[tonic::async_trait]
 impl Kv for Node {
     type PipelineStream = Replies;
@@ -424,19 +433,16 @@ impl Kv for Node {
         }
     }
 
-    async fn delete_range(
-        &self,
-        _: Request<v1::DeleteRangeRequest>,
-    ) -> Answer<v1::DeleteRangeReply> {
-        Err(Status::unimplemented("the fake node has no DeleteRange"))
-    }
-
-    async fn purge(&self, _: Request<v1::PurgeRequest>) -> Answer<v1::PurgeReply> {
-        Err(Status::unimplemented("the fake node has no Purge"))
-    }
-
-    async fn advance(&self, _: Request<v1::AdvanceRequest>) -> Answer<v1::AdvanceReply> {
-        Err(Status::unimplemented("the fake node has no Advance"))
+    unimplemented_calls! {
+        delete_range(DeleteRangeRequest) -> DeleteRangeReply,
+        purge(PurgeRequest) -> PurgeReply,
+        advance(AdvanceRequest) -> AdvanceReply,
+        incr_with_ttl(IncrWithTtlRequest) -> IncrReply,
+        append(AppendRequest) -> IncrReply,
+        grant_lease(GrantLeaseRequest) -> LeaseReply,
+        keep_alive(KeepAliveRequest) -> LeaseReply,
+        inspect_lease(InspectLeaseRequest) -> LeaseReply,
+        revoke_lease(RevokeLeaseRequest) -> LeaseReply,
     }
 
     async fn open_writer(&self, _: Request<v1::OpenWriterRequest>) -> Answer<v1::OpenWriterReply> {

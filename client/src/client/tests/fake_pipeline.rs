@@ -40,27 +40,17 @@ async fn answered(
     call: v1::PipelineCall,
 ) -> v1::PipelineAnswer {
     let header = Some(v1::RequestHeader { op: call.op, ..header });
-    macro_rules! served {
-        ($method:ident, $message:ident, $answer:ident) => {{
-            let mut message = $message;
-            message.header = header;
-            node.$method(Request::new(message)).await.map(Response::into_inner).map(Answer::$answer)
-        }};
+    macro_rules! dispatch {
+        ($($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {
+            match call.call.expect("the call is set") {
+                $(Message::$call(mut message) => {
+                    message.header = header;
+                    node.$rpc(Request::new(message)).await.map(Response::into_inner).map(Answer::$answer)
+                })+
+            }
+        };
     }
-    let done = match call.call.expect("the call is set") {
-        Message::Put(message) => served!(put, message, Written),
-        Message::Get(message) => served!(get, message, Found),
-        Message::ScanSlices(message) => served!(scan_slices, message, Scanned),
-        Message::Delete(message) => served!(delete, message, Written),
-        Message::Cas(message) => served!(cas, message, Written),
-        Message::Incr(message) => served!(incr, message, Counted),
-        Message::Batch(message) => served!(batch, message, BatchWritten),
-        Message::Purge(message) => served!(purge, message, Purged),
-        Message::Advance(message) => served!(advance, message, Advanced),
-        Message::OpenWriter(message) => served!(open_writer, message, WriterOpened),
-        Message::CloseWriter(message) => served!(close_writer, message, WriterClosed),
-        Message::OpStatus(message) => served!(op_status, message, OpStatus),
-    };
+    let done = annulus_proto::for_each_call!(dispatch);
     let answer = done.unwrap_or_else(|status| Answer::Error((&error_of(&status)).into()));
     v1::PipelineAnswer { id: call.id, answer: Some(answer) }
 }
