@@ -1,1 +1,31 @@
-//! TLS for Annulus nodes and clients.
+//! TLS for Annulus nodes and clients. It wraps the byte streams of [`annulus_runtime::Network`], so gRPC and HTTP run
+//! on it unchanged.
+//!
+//! - [`ClientTls`] verifies nodes, and may present a client certificate.
+//! - [`NodeTls`] accepts connections on the three ports, dials other nodes, and reloads its files.
+//! - [`issue`] creates a CA and certificates.
+//!
+//! Invariants:
+//! - A client certificate never passes as a node's.
+//! - A failed handshake never falls back to plain text.
+//! - A node's connection stops working once the remote certificate expires or is no longer trusted.
+//! - Files that fail to load leave the previous ones in use.
+
+mod client;
+mod dial;
+mod error;
+pub mod issue;
+mod node;
+mod pem;
+mod refuse;
+mod stream;
+mod trust;
+
+pub use client::ClientTls;
+pub use error::{TlsError, handshake_failure};
+pub use node::{NodeTls, NodeTlsOptions, Port, TlsMode};
+pub use refuse::{TLS_REQUIRED, TLS_REQUIRED_HEADER};
+pub use trust::Remote;
+
+#[cfg(test)]
+mod tests;
