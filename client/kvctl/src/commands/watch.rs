@@ -1,0 +1,259 @@
+//! `watch`: prints changes as they happen, one line each.
+//!
+//! A position is saved only after its events were written, so a command that is killed may repeat some events when it
+//! resumes, but never skips one.
+
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use annulus_client::{Change, ChangeKind, Error, Position, WatchEvent, Watcher};
+use clap::Args;
+use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::commands::Context;
+use crate::output::{Answer, Format, json_line};
+use crate::values::{json_forms, read_file_if_any, replace_file};
+
+pub const HELP: &str = "\
+Runs until Ctrl-C, and follows leader changes and restarts without losing or repeating a change. Changes
+are ordered within a shard, so keys with the same {tag} have one order. JSON output has one document per
+line. --timeout applies only to the start.
+
+Examples:
+  kvctl watch config/mode
+  kvctl watch --prefix user: --initial -o jsonl
+  kvctl watch --prefix '{jobs}/' --position-file jobs.position
+  kvctl watch deploy/done --limit 1";
+
+const FILE_FIELD: &str = "position-file";
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+pub struct Watch {
+    /// The key to watch
+    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
+    key: Option<String>,
+    /// Watch all keys that start with this text; it is not a pattern
+    #[arg(long, value_name = "P")]
+    prefix: Option<String>,
+    /// First list the existing keys
+    #[arg(long, conflicts_with = "from")]
+    initial: bool,
+    /// Resume after a position that an earlier watch of the same key or prefix printed
+    #[arg(long, value_name = "TOKEN", conflicts_with = "position_file")]
+    from: Option<String>,
+    /// Keep the position in this file. If the file has one, resume from it and ignore --initial
+    #[arg(long, value_name = "FILE")]
+    position_file: Option<PathBuf>,
+    /// Add the position to every line of JSON
+    #[arg(long)]
+    show_position: bool,
+    /// Stop after this many changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+}
+
+/// JSON output of one line.
+#[derive(Debug, Default, Serialize)]
+struct LineView {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u128>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    initial: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<String>,
+}
+
+pub async fn watch(context: &Context, args: &Watch) -> Result<Answer, Error> {
+    let mut watcher = Box::pin(start(context, args)).await?;
+    let mut output = Output { context, args, saved: None };
+    let mut stop = pin!(interrupted(args.position_file.is_some()));
+    output.save(&watcher).await?;
+    let mut is_open = output.notice("ready", "watching; press Ctrl-C to stop", &watcher)?;
+    let mut saves = tokio::time::interval(SAVE_INTERVAL);
+    let mut left = args.limit.unwrap_or(u64::MAX);
+    while is_open && left > 0 {
+        let event = tokio::select! {
+            biased;
+            () = &mut stop => break,
+            _ = saves.tick(), if args.position_file.is_some() => None,
+            event = watcher.next() => Some(event),
+        };
+        match event {
+            None => output.save(&watcher).await?,
+            Some(Ok(WatchEvent::Change(change))) => {
+                is_open = output.change(&change, &watcher)?;
+                left -= 1;
+            }
+            Some(Ok(WatchEvent::Synced)) => {
+                is_open = output.notice("synced", "all existing keys were listed", &watcher)?;
+            }
+            Some(Ok(_)) => {}
+            Some(Err(error)) => {
+                output.save(&watcher).await?;
+                return Err(error);
+            }
+        }
+    }
+    // The position is past a line that nobody read if the output is closed.
+    if !is_open {
+        return Ok(Answer::default());
+    }
+    output.save(&watcher).await?;
+    let position = watcher.position().to_string();
+    let err = match context.format {
+        _ if args.position_file.is_some() => String::new(),
+        Format::Json | Format::Jsonl => json_line(&serde_json::json!({ "position": position })),
+        Format::Table => format!("to continue, use --from {position}\n"),
+        Format::Value => String::new(),
+    };
+    Ok(Answer { err, ..Answer::default() })
+}
+
+async fn start(context: &Context, args: &Watch) -> Result<Watcher, Error> {
+    let target = match &args.prefix {
+        Some(prefix) => context.encoding.decode("prefix", prefix)?,
+        None => context.encoding.decode_key(args.key.as_deref().unwrap_or_default())?,
+    };
+    let position = match (&args.from, &args.position_file) {
+        (Some(text), _) => Some(text.parse::<Position>()?),
+        (None, Some(path)) => {
+            let content = read_file_if_any(FILE_FIELD, path, MAX_FILE_BYTES).await?;
+            let text = String::from_utf8_lossy(&content);
+            let is_blank = text.trim_start_matches('\u{feff}').trim().is_empty();
+            let parsed = (!is_blank).then(|| text.parse::<Position>()).transpose();
+            parsed.map_err(|_| {
+                let why = format!("{} holds no position; use a new file", path.display());
+                Error::bad_request(FILE_FIELD, why)
+            })?
+        }
+        (None, None) => None,
+    };
+    let client = context.connect_for_bulk().await?;
+    let watch =
+        if args.prefix.is_some() { client.watch_prefix(target) } else { client.watch(target) };
+    match position {
+        Some(position) => watch.resume(position).await,
+        None if args.initial => watch.initial().await,
+        None => watch.await,
+    }
+}
+
+/// Listens for Ctrl-C from now on, and for SIGTERM too if there is a position to save.
+fn interrupted(has_file: bool) -> impl Future<Output = ()> {
+    let interrupt = signal(SignalKind::interrupt()).ok();
+    let terminate = has_file.then(|| signal(SignalKind::terminate()).ok()).flatten();
+    let received = |listener: Option<tokio::signal::unix::Signal>| async move {
+        match listener {
+            Some(mut listener) => listener.recv().await,
+            None => std::future::pending().await,
+        }
+    };
+    async move {
+        tokio::select! {
+            _ = received(interrupt) => {}
+            _ = received(terminate) => {}
+        }
+    }
+}
+
+/// Writes lines and saves positions. Writing returns whether the output is still open.
+struct Output<'a> {
+    context: &'a Context,
+    args: &'a Watch,
+    saved: Option<Position>,
+}
+
+impl Output<'_> {
+    async fn save(&mut self, watcher: &Watcher) -> Result<(), Error> {
+        let Some(path) = &self.args.position_file else { return Ok(()) };
+        let position = watcher.position();
+        if self.saved.as_ref() != Some(&position) {
+            replace_file(FILE_FIELD, path, format!("{position}\n").into()).await?;
+            self.saved = Some(position);
+        }
+        Ok(())
+    }
+
+    fn notice(&self, kind: &'static str, text: &str, watcher: &Watcher) -> Result<bool, Error> {
+        match self.context.format {
+            Format::Json | Format::Jsonl => {
+                self.json(LineView { kind, ..LineView::default() }, watcher)
+            }
+            Format::Table => {
+                // A failure to write to standard error cannot be reported anywhere.
+                let _ = writeln!(io::stderr(), "{text}");
+                Ok(true)
+            }
+            Format::Value => Ok(true),
+        }
+    }
+
+    fn change(&self, change: &Change, watcher: &Watcher) -> Result<bool, Error> {
+        let is_put = change.kind == ChangeKind::Put;
+        match self.context.format {
+            Format::Json | Format::Jsonl => {
+                let (key, key_base64) = json_forms(&change.key);
+                let (value, value_base64) =
+                    if is_put { json_forms(&change.value) } else { (None, None) };
+                let view = LineView {
+                    kind: change.kind.as_str(),
+                    key,
+                    key_base64,
+                    value,
+                    value_base64,
+                    version: Some(change.version.0),
+                    expires_in_ms: change.expires_in.map(|left| left.as_millis()),
+                    initial: change.is_initial,
+                    position: None,
+                };
+                self.json(view, watcher)
+            }
+            Format::Table => {
+                let (kind, key) = (change.kind.as_str(), self.cell(&change.key));
+                let value =
+                    if is_put { format!("  {}", self.cell(&change.value)) } else { String::new() };
+                print(format!("{kind:<6}  {key}{value}\n").as_bytes())
+            }
+            // A deleted key has an empty line.
+            Format::Value => print(&[&change.value[..], b"\n"].concat()),
+        }
+    }
+
+    fn json(&self, view: LineView, watcher: &Watcher) -> Result<bool, Error> {
+        let position = self.args.show_position.then(|| watcher.position().to_string());
+        print(json_line(&LineView { position, ..view }).as_bytes())
+    }
+
+    /// Keeps a key or value on one line, so that it cannot pass for another change.
+    fn cell(&self, bytes: &[u8]) -> String {
+        let (text, is_base64) = self.context.encoding.show(bytes);
+        let marker = if is_base64 { "base64:" } else { "" };
+        format!("{marker}{}", text.replace('\n', "\\n").replace('\r', "\\r"))
+    }
+}
+
+fn print(line: &[u8]) -> Result<bool, Error> {
+    let mut out = io::stdout().lock();
+    match out.write_all(line).and_then(|()| out.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Error::bad_request("output", format!("cannot write: {error}"))),
+    }
+}

@@ -1,0 +1,71 @@
+//! Routes one part of a watch to the leader of its shards. [`crate::watch`] decides when to retry.
+
+use annulus_proto::convert::Header;
+use annulus_proto::v1;
+use annulus_types::limits::DEFAULT_DEADLINE;
+use annulus_types::{Error, ErrorKind, GroupId, Token};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::watch;
+
+use super::Client;
+use crate::channels::Deadline;
+use crate::retry::Failure;
+use crate::routes::{Selector, Target};
+use crate::watch::Part;
+
+impl Client {
+    /// The group that hosts `token`, according to the cached routes.
+    pub(crate) fn group_of(&self, token: Token) -> Option<GroupId> {
+        Some(self.inner.cache.lock().table()?.shard_of(token)?.group)
+    }
+
+    /// Makes one attempt to open a part. `target` holds the target of the previous attempt, and then that of this one.
+    /// Of the request's header, only `on_behalf_of` is kept.
+    pub(crate) async fn open_part(
+        &self,
+        request: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+        target: &mut Option<Target>,
+    ) -> Result<Part, Failure> {
+        let inner = &*self.inner;
+        let token = Token(request.tokens.first().copied().unwrap_or_default());
+        let (last, deadline) = (target.take(), Deadline::after(&inner.env.clock, DEFAULT_DEADLINE));
+        let resolved = inner.resolve_target(token, Selector::Leader, last.as_ref(), &deadline);
+        let target = &*target.insert(Box::pin(resolved).await?);
+        let to = inner.cache.lock().destination(target);
+        let link = inner.watch_links.get(&inner.channels, &inner.env.tasks, to).await?;
+        let on_behalf_of = request.header.map(|header| header.on_behalf_of).unwrap_or_default();
+        let header = Header { on_behalf_of, ..inner.header_for(target) };
+        Ok(link.open(v1::WatchPart { header: Some((&header).into()), ..request }, progress))
+    }
+
+    /// Updates the routes after a part has failed. Also returns whether the failure pointed to a better target.
+    pub(crate) fn part_failed(&self, target: Option<&Target>, failure: Failure) -> (Failure, bool) {
+        let Some(target) = target else { return (failure, false) };
+        // A relaying node cannot divide a part, so this client must learn of a split itself.
+        if let Failure::Reported(Error { kind: ErrorKind::StaleRoute { routes }, .. }) = &failure
+            && target.is_detour
+        {
+            self.inner.cache.lock().rerouted(routes.as_deref());
+        }
+        self.inner.update_routes(target, Selector::Leader, failure, DEFAULT_DEADLINE)
+    }
+
+    /// Relays another caller's part, without retrying. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_watch_part(
+        &self,
+        request: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+    ) -> Result<BoxStream<'static, Result<v1::WatchUpdate, Error>>, Error> {
+        let mut target = None;
+        let opened = self.open_part(request, progress, &mut target).await;
+        let client = self.clone();
+        let report =
+            move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();
+        let next =
+            |mut part: Part| async move { part.next().await.map(|update| Some((update, part))) };
+        let updates = stream::try_unfold(opened.map_err(&report)?, next);
+        Ok(updates.map(move |update| update.map_err(&report)).boxed())
+    }
+}

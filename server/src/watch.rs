@@ -1,0 +1,207 @@
+//! The `Watch` service, which streams the history that [`crate::history`] records.
+//!
+//! A client divides a watch into *parts*, one per group, and sends each to the group's leader. A `session` carries all
+//! parts between one client and this node. A `part` is a task that reads its shards from its own `cursor`s, and a `feed`
+//! per shard wakes only the parts that a change concerns. For a caller without a routing table, the node runs the
+//! client's side through [`Forward`](crate::kv::Forward).
+//!
+//! # Invariants
+//!
+//! - A cursor never passes an event that was not sent. If the history may lack one, the part fails with `Compacted`.
+//! - A part has no queue of events. It pauses while its client is a window behind, and holds no lock meanwhile.
+//! - A stream ends as soon as its caller loses read access.
+//!
+//! A part ends when this node stops leading one of its shards. The client then resumes it elsewhere.
+
+mod cursor;
+mod feed;
+mod part;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_auth::Caller;
+use annulus_proto::convert::{Header, header_of, standard_status_of};
+use annulus_proto::v1;
+use annulus_proto::v1::watch_server::Watch;
+use annulus_runtime::Blocking;
+use annulus_types::{Error, ErrorKind};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::{FutureExt as _, TryStreamExt as _};
+use prometheus::{IntCounter, IntGauge, Registry};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tonic::{Request, Response, Status, Streaming};
+
+use self::cursor::Filter;
+use self::feed::Feeds;
+use crate::kv::{Serving, ServingCell, caller_of};
+
+/// The capacity of a node, in shard cursors. A cursor takes a few hundred bytes.
+const MAX_CURSORS: usize = 1024 * 1024;
+/// The memory of a part besides its cursors, in cursors.
+const PART_CURSORS: u32 = 16;
+/// The memory of a whole watch that this node runs for its caller, in cursors.
+const FORWARDED_CURSORS: u32 = 128;
+const FULL_RETRY_MS: u32 = 1_000;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The implementation of the `Watch` gRPC service.
+#[derive(Clone)]
+pub struct WatchService {
+    serving: Arc<ServingCell>,
+    feeds: Arc<Feeds>,
+    capacity: Arc<Semaphore>,
+    parts: IntGauge,
+    events: IntCounter,
+}
+
+/// A watch or part that has passed all checks. It counts towards the node's limit until it is dropped.
+struct Admitted {
+    serving: Arc<Serving>,
+    header: Header,
+    caller: Caller,
+    filter: Filter,
+    parts: IntGauge,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Admitted {
+    /// The header with which this node asks others on behalf of the caller.
+    fn forwarded_header(&self) -> Option<v1::RequestHeader> {
+        Some(v1::RequestHeader { on_behalf_of: self.caller.forwarded_as(), ..Default::default() })
+    }
+
+    /// Resolves when the caller may no longer read the keys.
+    async fn revoked(&self) -> Error {
+        self.caller.revoked(|caller| self.filter.check_access(caller)).await
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.parts.dec();
+    }
+}
+
+impl WatchService {
+    /// Creates a service that returns `NotReady` until the node belongs to a cluster.
+    pub fn new(
+        serving: Arc<ServingCell>,
+        blocking: Blocking,
+        registry: &Registry,
+    ) -> prometheus::Result<Self> {
+        let parts = IntGauge::new("annulus_watch_parts", "Open watches, counted once per group.")?;
+        let events = IntCounter::new("annulus_watch_events_total", "Events sent to watchers.")?;
+        registry.register(Box::new(parts.clone()))?;
+        registry.register(Box::new(events.clone()))?;
+        let capacity = Arc::new(Semaphore::new(MAX_CURSORS));
+        Ok(Self { serving, feeds: Arc::new(Feeds::new(blocking)), capacity, parts, events })
+    }
+
+    fn admit(
+        &self,
+        caller: &Caller,
+        header: Option<&v1::RequestHeader>,
+        filter: Filter,
+        cursors: u32,
+    ) -> Result<Admitted, Error> {
+        let header = header_of(header)?;
+        let caller = caller.on_behalf_of(&header.on_behalf_of)?.into_owned();
+        filter.check_access(&caller)?;
+        caller.throttle("watch", 1)?;
+        let serving = Arc::clone(self.serving.get(&header)?);
+        let permit = Arc::clone(&self.capacity).try_acquire_many_owned(PART_CURSORS + cursors);
+        let full = Error { retry_after_ms: FULL_RETRY_MS, ..Error::refused(ErrorKind::Overloaded) };
+        let permit = permit.map_err(|_| full)?;
+        self.parts.inc();
+        Ok(Admitted { serving, header, caller, filter, parts: self.parts.clone(), _permit: permit })
+    }
+
+    /// Runs a whole watch for a caller without a routing table.
+    async fn forward(
+        &self,
+        caller: &Caller,
+        mut requests: Streaming<v1::WatchRequest>,
+    ) -> Result<BoxStream<'static, Result<v1::WatchReply, Error>>, Error> {
+        let first = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
+        let Ok(Ok(Some(first))) = first else {
+            let message =
+                format!("must arrive in the first request, within {FIRST_REQUEST_TIMEOUT:?}");
+            return Err(Error::bad_request("key", message));
+        };
+        let filter = Filter::new(&first.key, first.prefix)?;
+        let admitted = self.admit(caller, first.header.as_ref(), filter, FORWARDED_CURSORS)?;
+        let (progress, requested) = watch::channel(first.progress);
+        let first = v1::WatchRequest { header: admitted.forwarded_header(), ..first };
+        let replies = admitted.serving.forward.watch(first, requested).await?;
+        let end = async move {
+            let later_requests = async {
+                while let Ok(Some(request)) = requests.message().await {
+                    if !request.key.is_empty() && !admitted.filter.is(&request.key, request.prefix)
+                    {
+                        return Error::bad_request(
+                            "key",
+                            "cannot change; use one stream per watch",
+                        );
+                    }
+                    progress.send_modify(|latest| *latest = request.progress.max(*latest));
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                error = admitted.revoked() => error,
+                error = later_requests => error,
+                _ = admitted.serving.env.tasks.stop_requested() => stopping(),
+            }
+        };
+        let end = end.map(Err).boxed().into_stream();
+        // Poll `end` first, so that nothing is sent after a revocation.
+        let prefer_end = |(): &mut ()| stream::PollNext::Left;
+        Ok(until_error(stream::select_with_strategy(end, replies, prefer_end).boxed()))
+    }
+}
+
+/// Ends a stream after its first error.
+fn until_error<T: Send + 'static>(
+    items: BoxStream<'static, Result<T, Error>>,
+) -> BoxStream<'static, Result<T, Error>> {
+    let next = |mut items: BoxStream<'static, Result<T, Error>>| async move {
+        Ok(items.try_next().await?.map(|item| (item, items)))
+    };
+    stream::try_unfold(items, next).boxed()
+}
+
+fn stopping() -> Error {
+    Error::not_ready("the node is shutting down")
+}
+
+#[tonic::async_trait]
+impl Watch for WatchService {
+    type WatchStream = BoxStream<'static, Result<v1::WatchReply, Status>>;
+    type WatchShardsStream = BoxStream<'static, Result<v1::WatchShardsReply, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<v1::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let caller = caller_of(&request);
+        let status = |error: Error| standard_status_of(&error);
+        let replies = self.forward(&caller, request.into_inner()).await.map_err(status)?;
+        Ok(Response::new(replies.map_err(status).boxed()))
+    }
+
+    async fn watch_shards(
+        &self,
+        request: Request<Streaming<v1::WatchShardsRequest>>,
+    ) -> Result<Response<Self::WatchShardsStream>, Status> {
+        let caller = caller_of(&request);
+        let status = |error: Error| standard_status_of(&error);
+        let env = &self.serving.get(&Header::default()).map_err(status)?.env;
+        let replies = session::serve(self.clone(), env, caller, request.into_inner());
+        Ok(Response::new(replies.map_err(status).boxed()))
+    }
+}

@@ -1,0 +1,131 @@
+//! Tests of cursors, and of how a feed wakes its listeners.
+
+use std::sync::Arc;
+
+use annulus_engine::key::Prefix;
+use annulus_proto::v1;
+use annulus_types::{Epoch, Revision, token_of};
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::cursor::{BLOCK_SLICES, Cursor, Filter};
+use super::feed::{FeedState, Interest, Signal};
+use crate::history::{Change, Commit, Event};
+use crate::shards::HistoryRead;
+use crate::stored::ShardHead;
+
+fn commit(revision: u64, keys: &[impl AsRef<str>]) -> Commit {
+    let key = |key: &str| Bytes::copy_from_slice(key.as_bytes());
+    let events = keys.iter().map(|it| Event { key: key(it.as_ref()), change: Change::Delete });
+    Commit { revision: Revision(revision), time_ms: 0, events: events.collect() }
+}
+
+fn prefix(prefix: &str) -> Filter {
+    Filter::new(prefix.as_bytes(), true).unwrap()
+}
+
+fn all_events(cursor: v1::WatchCursor, filter: &Filter, commit: &Commit) -> Vec<v1::WatchEvent> {
+    let (mut cursor, mut room) = (Cursor::new(cursor, filter, Revision(0)).unwrap(), usize::MAX);
+    cursor.advance(filter, [commit].into_iter(), commit.revision, 1_000, &mut room)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn cursor_that_stops_anywhere_delivers_each_event_once(
+        keys in vec(vec("[ab][0-9]", 1..6), 0..12),
+        room in 1_usize..200,
+    ) {
+        let commits: Vec<_> = keys.iter().zip(1..).map(|(keys, n)| commit(3 * n, keys)).collect();
+        let (filter, end) = (prefix("a"), Revision(40));
+        let mut expected = Vec::new();
+        for commit in &commits {
+            let keys: Vec<_> = commit.events.iter().filter(|it| it.key[0] == b'a').collect();
+            let event = |(n, it): (usize, &&Event)| (commit.revision.0, it.key.clone(), n + 1 < keys.len());
+            expected.extend(keys.iter().enumerate().map(event));
+        }
+        let (mut saved, mut delivered) = (v1::WatchCursor::default(), Vec::new());
+        while saved.revision != Some(end.0) {
+            let mut cursor = Cursor::new(saved, &filter, Revision(0)).unwrap();
+            let events = cursor.advance(&filter, commits.iter(), end, 0, &mut { room });
+            delivered.extend(events.into_iter().map(|it| (it.version, it.key, it.more)));
+            saved = cursor.to_wire();
+        }
+        prop_assert_eq!(delivered, expected);
+    }
+}
+
+#[test]
+fn listing_selects_only_the_keys_that_were_listed() {
+    let block = u32::from(token_of(b"t").micro_slice() / BLOCK_SLICES);
+    let commit = commit(1, &["{t}1", "{t}2", "{t}3"]);
+    for (block, after, expected) in [(block, "", 0), (block, "{t}2", 2), (block + 1, "", 3)] {
+        let listing = Some(v1::WatchListing { block, after: after.into() });
+        let cursor = v1::WatchCursor { listing, ..Default::default() };
+        assert_eq!(all_events(cursor, &prefix("{"), &commit).len(), expected, "{after:?}");
+    }
+    let listing = Some(v1::WatchListing { block, after: "other".into() });
+    let foreign = v1::WatchCursor { listing, ..Default::default() };
+    assert!(Cursor::new(foreign, &prefix("{"), Revision(0)).is_err());
+}
+
+#[test]
+fn key_watch_ignores_longer_keys_and_reports_the_remaining_ttl() {
+    let put = |key: &'static str, deadline_ms| Event {
+        key: key.into(),
+        change: Change::Put { value: Bytes::new(), crc: 0, deadline_ms },
+    };
+    let filter = Filter::new(b"k", false).unwrap();
+    for (deadline_ms, expected) in [(0, 0), (1_500, 500), (900, 1)] {
+        let events = vec![put("k", deadline_ms), put("k2", 0)];
+        let commit = Commit { revision: Revision(1), time_ms: 0, events };
+        let events = all_events(v1::WatchCursor::default(), &filter, &commit);
+        let events: Vec<_> = events.iter().map(|it| (it.expires_in_ms, it.more)).collect();
+        assert_eq!(events, [(expected, false)]);
+    }
+    assert!(filter.range().contains(b"k") && !filter.range().contains(b"k\0"));
+}
+
+/// A read without any subscription.
+fn read(through: u64, commits: Vec<Commit>) -> HistoryRead {
+    let head = ShardHead {
+        prefix: Prefix(1),
+        first: 0,
+        count: 8,
+        revision: Revision(through),
+        epoch: Epoch(1),
+        time_offset_ms: 0,
+        keys: 0,
+        bytes: 0,
+    };
+    HistoryRead {
+        head,
+        shard_time_ms: 0,
+        trimmed: Revision(0),
+        subscriptions: Arc::default(),
+        commits: commits.into_iter().map(Arc::new).collect(),
+        through: Revision(through),
+    }
+}
+
+#[test]
+fn feed_skips_a_listener_only_past_history_that_certainly_does_not_concern_it() {
+    let (mut state, signal) = (FeedState::default(), Arc::<Signal>::default());
+    for (index, (watched, at)) in [("a", 5), ("b", 5), ("b", 2)].into_iter().enumerate() {
+        let mut interest = Interest::new(&prefix(watched), &signal, index);
+        interest.quiet_until = Revision(at);
+        state.listeners.insert(interest);
+    }
+    let quiet = |state: &FeedState| [0, 1, 2].map(|slot| state.listeners[slot].quiet_until.0);
+    state.dispatch(Revision(5), &read(7, vec![commit(6, &["a1"])]), true);
+    state.dispatch(Revision(7), &read(9, vec![commit(8, &["a2"])]), true);
+    assert_eq!(*signal.woken.lock(), [0, 2], "a match and a lagging cursor wake once each");
+    assert_eq!(quiet(&state), [5, 9, 2]);
+
+    state.dispatch(Revision(9), &read(12, Vec::new()), false);
+    assert_eq!(*signal.woken.lock(), [0, 2, 1], "the subscription is gone");
+    assert_eq!(quiet(&state), [5, 9, 2]);
+}
