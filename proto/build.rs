@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 12] = [
     "annulus/v1/common.proto",
     "annulus/v1/kv.proto",
-    "annulus/v1/lease.proto",
     "annulus/v1/watch.proto",
     "annulus/v1/auth.proto",
     "annulus/v1/routes.proto",

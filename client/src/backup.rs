@@ -190,7 +190,9 @@ impl Reader {
             let expires_in = (expires_in_ms > 0).then(|| Duration::from_millis(expires_in_ms));
             Ok(BackupEntry { key, version: Revision(version), value_crc32, expires_in, value })
         };
-        let entries = reply.entries.into_iter().map(entry).collect::<Result<_, _>>()?;
+        // Version 0 marks a key with a lease.
+        let entries = reply.entries.into_iter().filter(|entry| entry.version != 0);
+        let entries = entries.map(entry).collect::<Result<_, _>>()?;
         Ok(Some((BackupPage { entries }, self)))
     }
 }

@@ -13,6 +13,7 @@ mod drive;
 mod exactly_once;
 mod hedge;
 mod multi_get;
+mod watch_part;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -68,6 +69,7 @@ struct Inner {
     /// Whether mutations get operation ids.
     exactly_once: bool,
     writer_pool: WriterPool,
+    watch_links: crate::watch::Links,
     counters: Counters,
 }
 

@@ -37,7 +37,7 @@ macro_rules! for_each_call {
                 { Mutation, Leader, 1, key }
             incr_with_ttl(IncrWithTtlRequest) -> IncrReply, IncrWithTtl -> Counted
                 { Mutation, Leader, 3, key }
-            append(AppendRequest) -> IncrReply, Append -> Counted
+            append(AppendValueRequest) -> IncrReply, Append -> Counted
                 { Mutation, Leader, 3, prefix }
             batch(BatchRequest) -> BatchReply, Batch -> BatchWritten
                 { Mutation, Leader, 1, keys, guard_keys }

@@ -108,7 +108,7 @@ impl Call for Append {
     }
 
     fn message(&self) -> Message {
-        Message::Append(v1::AppendRequest {
+        Message::Append(v1::AppendValueRequest {
             header: None,
             prefix: self.prefix.clone(),
             value: self.value.clone(),

@@ -170,6 +170,7 @@ impl Builder {
             refreshing: Arc::default(),
             turn: AtomicUsize::new(usize::try_from(start).unwrap_or(0)),
             exactly_once: self.exactly_once,
+            watch_links: crate::watch::Links::default(),
             writer_pool: WriterPool::default(),
             counters: Counters::default(),
             env,

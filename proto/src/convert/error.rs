@@ -190,7 +190,8 @@ fn code_of(kind: &ErrorKind) -> Code {
         | ErrorKind::Lagged { .. }
         | ErrorKind::WrongCluster { .. } => Code::FailedPrecondition,
         ErrorKind::BadRequest { .. } => Code::InvalidArgument,
-        ErrorKind::Unauthenticated | ErrorKind::Forbidden => Code::PermissionDenied,
+        ErrorKind::Unauthenticated => Code::Unauthenticated,
+        ErrorKind::Forbidden => Code::PermissionDenied,
         ErrorKind::Unimplemented | ErrorKind::UnsupportedVersion => Code::Unimplemented,
         ErrorKind::ShardHalted { .. } | ErrorKind::Internal { .. } => Code::Internal,
     }

@@ -438,7 +438,7 @@ impl Kv for Node {
         purge(PurgeRequest) -> PurgeReply,
         advance(AdvanceRequest) -> AdvanceReply,
         incr_with_ttl(IncrWithTtlRequest) -> IncrReply,
-        append(AppendRequest) -> IncrReply,
+        append(AppendValueRequest) -> IncrReply,
         grant_lease(GrantLeaseRequest) -> LeaseReply,
         keep_alive(KeepAliveRequest) -> LeaseReply,
         inspect_lease(InspectLeaseRequest) -> LeaseReply,
