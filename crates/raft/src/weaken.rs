@@ -31,6 +31,8 @@ pub(crate) enum Weaken {
     ProposeWithoutLease,
     /// W5: advance an idle group's clock only when something expires, not periodically.
     NoTimeSteps,
+    /// W5: let a new leader's clock start at the last applied time, which loses the time since then.
+    ClockStopsBetweenLeaders,
     /// L7: do not reset a log that ends before the applied entry.
     KeepLogBelowApplied,
     /// L7: reset the log before the engine is synced.

@@ -408,6 +408,14 @@ impl Group {
         self.replica.progress.applied().group_time_ms
     }
 
+    /// The time that the next log entry would get on the group's replicated clock. `None` unless this replica leads and
+    /// has applied an entry of its term.
+    #[must_use]
+    pub fn clock_ms(&self) -> Option<u64> {
+        let view = self.replica.lease.view();
+        view.leading.filter(|_| view.own_entry_applied).map(|vote| self.batcher.group_time(vote))
+    }
+
     /// Halts the replica if openraft has stopped with a fatal error.
     pub(crate) fn halt_on_fatal_error(&self) {
         let state = self.raft.metrics().borrow_watched().running_state.clone();

@@ -19,14 +19,16 @@
 //! # Time entries
 //!
 //! Group time advances only with entries (W5). An idle leader therefore proposes an empty entry when something is due
-//! to expire. While anything has a deadline it also proposes one every 8 s, because time not recorded in an entry is
-//! lost in a leader change. So expiry is never early, and is late by at most 10 s plus the time without a leader. These
-//! periodic entries are aligned to the wall clock, so that all groups share log writes. An idle group without deadlines
-//! proposes nothing. A failed time entry is retried.
+//! to expire. While anything has a deadline it also proposes one every 8 s. These periodic entries are aligned to the
+//! wall clock, so that all groups share log writes. An idle group without deadlines proposes nothing. A failed time
+//! entry is retried.
+//!
+//! The clock keeps running through a leader change (`clock`).
 //!
 //! An entry's time is read after its operations are dequeued, so a TTL never starts before its request. Entries are
 //! paced while a backlog of keys expires (`expiry`).
 
+mod clock;
 mod expiry;
 mod hold;
 
@@ -45,6 +47,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use self::clock::GroupClock;
 pub(crate) use self::expiry::ExpiryPacer;
 use self::expiry::NotBefore;
 pub(crate) use self::hold::HoldGuard;
@@ -219,15 +222,8 @@ pub(crate) struct Batcher {
     /// The number of active pauses, for a leadership transfer (H3), a version upgrade (W8) or a split (S4).
     pauses: AtomicUsize,
     in_flight: watch::Sender<bool>,
+    clock: Mutex<Option<GroupClock>>,
     weaken: Weakened,
-}
-
-/// The leader's source for the group's replicated clock (W5), started at the beginning of each term.
-struct GroupClock {
-    vote: Vote,
-    base_ms: u64,
-    started_us: u64,
-    last_ms: u64,
 }
 
 /// The delay until an idle leader must propose an empty entry to advance the replicated clock, which reads `now_ms`;
@@ -274,6 +270,7 @@ impl Batcher {
             wake: Notify::new(),
             pauses: AtomicUsize::new(0),
             in_flight: watch::Sender::new(false),
+            clock: Mutex::new(None),
             weaken,
         }
     }
@@ -382,13 +379,9 @@ impl Batcher {
     }
 
     /// Dequeues the operations for one log entry, then reads its timestamp, which therefore follows all their arrivals.
-    fn take_timed(
-        &self,
-        clock: &mut Option<GroupClock>,
-        vote: Vote,
-    ) -> (Vec<QueuedOperation>, u64) {
+    fn take_timed(&self, vote: Vote) -> (Vec<QueuedOperation>, u64) {
         let taken = self.take();
-        let group_time_ms = self.group_time(clock, vote);
+        let group_time_ms = self.group_time(vote);
         (taken, group_time_ms)
     }
 
@@ -408,7 +401,6 @@ impl Batcher {
     ) {
         let _close_on_exit = CloseOnExit(&self);
         let mut lease = self.replica.lease.watch();
-        let mut clock: Option<GroupClock> = None;
         let mut not_before = NotBefore::default();
         loop {
             let view = *lease.borrow_and_update();
@@ -416,7 +408,7 @@ impl Batcher {
             match view.leading {
                 None => self.reject_all(),
                 Some(vote) if !self.is_paused() && self.may_propose() => {
-                    let time_ms = self.group_time(&mut clock, vote);
+                    let time_ms = self.group_time(vote);
                     let now_us = self.env.clock.monotonic_us();
                     let until = |at_us: u64| Duration::from_micros(at_us.saturating_sub(now_us));
                     // Every new expiry time comes from a log entry proposed by this loop, so none is missed.
@@ -437,7 +429,7 @@ impl Batcher {
                         // A pauser sets `pauses` and then reads `in_flight`. This task does the reverse, so at least
                         // one of them sees the other's write.
                         if !self.is_paused() {
-                            let (taken, time_ms) = self.take_timed(&mut clock, vote);
+                            let (taken, time_ms) = self.take_timed(vote);
                             if is_due || !taken.is_empty() {
                                 let is_applied =
                                     self.propose_one(&raft, taken, time_ms, &mut lease).await;
@@ -476,24 +468,6 @@ impl Batcher {
 
     fn step_ms(&self) -> u64 {
         if self.weaken.is(Weaken::NoTimeSteps) { u64::MAX } else { TIME_ENTRY_INTERVAL_MS }
-    }
-
-    fn group_time(&self, clock: &mut Option<GroupClock>, vote: Vote) -> u64 {
-        let now_us = self.env.clock.monotonic_us();
-        let applied = self.replica.progress.applied().group_time_ms;
-        let clock = match clock {
-            Some(clock) if clock.vote == vote => clock,
-            // The lease is valid, so an entry of this term is applied. The clock continues from the applied time.
-            _ => clock.insert(GroupClock {
-                vote,
-                base_ms: applied,
-                started_us: now_us,
-                last_ms: applied,
-            }),
-        };
-        let elapsed_ms = now_us.saturating_sub(clock.started_us) / 1000;
-        clock.last_ms = clock.last_ms.max(clock.base_ms + elapsed_ms);
-        clock.last_ms
     }
 
     /// Proposes one log entry, without operations if `taken` is empty. Returns whether it is known to be applied.

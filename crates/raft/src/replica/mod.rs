@@ -15,6 +15,7 @@ mod retries;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -64,6 +65,8 @@ pub(crate) struct ReplicaState {
     /// Whether the replica of a new group campaigns without waiting for an election timeout.
     pub(crate) campaigns_first: bool,
     promise_duration: Duration,
+    /// A moment on the monotonic clock that is no earlier than the stamping of any applied entry of operations or time.
+    timed_at_us: AtomicU64,
     /// The indexes of the entries sent to each replica.
     #[cfg(test)]
     sent: parking_lot::Mutex<BTreeMap<ReplicaId, Vec<u64>>>,
@@ -83,6 +86,7 @@ impl ReplicaState {
             group,
             me,
             promises: Promises::new(clock.clone(), quarantine),
+            timed_at_us: AtomicU64::new(clock.monotonic_us()),
             clock,
             lease,
             members: Members::default(),
@@ -169,6 +173,17 @@ impl ReplicaState {
             self.catch_up.votes(&self.meter);
         }
         self.members.set(members, learners);
+    }
+
+    /// Call this before publishing a group time that comes from a leader's clock, a snapshot or the engine (W5).
+    pub(crate) fn note_group_time(&self) {
+        self.timed_at_us.store(self.clock.monotonic_us(), Ordering::SeqCst);
+    }
+
+    /// A lower bound on the age of the applied group time. Read that time first.
+    pub(crate) fn group_time_age_ms(&self) -> u64 {
+        let timed_at_us = self.timed_at_us.load(Ordering::SeqCst);
+        self.clock.monotonic_us().saturating_sub(timed_at_us) / 1000
     }
 
     pub(crate) fn entry_applied(&self, at: AppliedAt) {

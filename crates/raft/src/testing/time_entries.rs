@@ -1,7 +1,7 @@
 //! Tests that an idle group's replicated clock advances while anything is waiting to expire (W5).
 //!
-//! Only log entries carry the time, and time that a leader has not put into an entry is lost with that leader. Without
-//! periodic empty entries, a leader change would delay an expiry by the leader's whole idle period.
+//! Only log entries carry the time, and a new leader makes up for at most 10 s since the last one. Without periodic
+//! empty entries, a leader change would delay an expiry by the rest of the leader's idle period.
 
 use std::time::Duration;
 
@@ -146,9 +146,25 @@ async fn the_leader_dies_before_the_deadline(weaken: Weakened) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn leader_change_delays_key_expiry_only_slightly() {
     let lifetime = Box::pin(the_leader_dies_before_the_deadline(Weakened::default())).await;
-    // Expiry is late by at most 10 s plus the time without a leader.
-    assert!(lifetime >= ms(40_000) && lifetime < ms(52_000), "{lifetime:?}");
+    // Expiry is late by at most the time without a leader.
+    assert!(lifetime >= ms(40_000) && lifetime < ms(43_000), "{lifetime:?}");
     let weaken = Weakened::by(Weaken::NoTimeSteps);
     let lifetime = Box::pin(the_leader_dies_before_the_deadline(weaken)).await;
-    assert!(lifetime >= ms(70_000), "{lifetime:?}");
+    assert!(lifetime >= ms(64_000), "{lifetime:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_keeps_running_through_a_leader_change() {
+    let stopping = Weakened::by(Weaken::ClockStopsBetweenLeaders);
+    for (weaken, expected) in
+        [(Weakened::default(), ms(7_000)..ms(8_000)), (stopping, ms(8_500)..Duration::MAX)]
+    {
+        let mut cluster = Box::pin(TestCluster::new(3, 309, weaken)).await;
+        let started = expire_after(&cluster, 7_000).await;
+        // No periodic entry follows within this time.
+        pass(ms(1_800)).await;
+        cluster.stop(1, Crash::Kill).await;
+        until("the register has expired", || has_expired(&cluster, &[2, 3])).await;
+        assert!(expected.contains(&started.elapsed()), "{:?}", started.elapsed());
+    }
 }

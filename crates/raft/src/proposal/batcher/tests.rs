@@ -62,18 +62,28 @@ fn queues_of_all_groups_share_one_byte_budget_and_release_their_part() {
 
 #[tokio::test(start_paused = true)]
 async fn log_entry_is_timestamped_after_its_operations_are_dequeued() {
-    let (batcher, mut clock) = (batcher(), None);
+    let batcher = batcher();
     let vote = Vote { term: 1, leader: ME, committed: true };
     assert_eq!(
-        batcher.group_time(&mut clock, vote),
+        batcher.group_time(vote),
         0,
         "the clock starts at the time of the last applied entry"
     );
     tokio::time::advance(Duration::from_millis(7)).await;
     queue(&batcher);
-    let (taken, time_ms) = batcher.take_timed(&mut clock, vote);
+    let (taken, time_ms) = batcher.take_timed(vote);
     assert_eq!((taken.len(), time_ms), (1, 7));
-    assert_eq!(batcher.group_time(&mut clock, vote), 7);
+    assert_eq!(batcher.group_time(vote), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_adds_the_age_of_the_applied_time_up_to_a_limit() {
+    let batcher = batcher();
+    for (term, age_ms, expected_ms) in [(1, 3_000, 3_000), (2, 3_600_000, 10_000)] {
+        batcher.replica.note_group_time();
+        tokio::time::advance(Duration::from_millis(age_ms)).await;
+        assert_eq!(batcher.group_time(Vote { term, leader: ME, committed: true }), expected_ms);
+    }
 }
 
 #[test]
