@@ -3,6 +3,7 @@
 //! ```text
 //! data     0x01 | prefix u64 | namespace u32 | micro-slice u16 | key
 //! deadline 0x01 | prefix u64 | 0xffffffff | shard time ms u64 | namespace u32 | micro-slice u16 | key
+//! table    0x01 | prefix u64 | 0xfffffffa to 0xfffffffe | rest      see `Table`
 //! record   0x02 | group u64 | shard u64 | part u8 [| rest]     part 0 is the head
 //! group    0x03 | group u64 | part u8 [| rest]                 applied id, membership, group time
 //! node     0x04 | name                                         node metadata, such as the next prefix
@@ -11,7 +12,8 @@
 //!
 //! The first byte separates the four key families. A prefix is a node-local number that is never reused. A shard's
 //! record names its prefix and its range of micro-slices. Deadline rows index a shard's keys by expiry time (W5). They
-//! use a reserved namespace at the end of the shard's data range, so they are copied and deleted with the data.
+//! and the tables use reserved namespaces at the end of the shard's data range, so they are copied and deleted with the
+//! data.
 
 use std::ops::Range;
 
@@ -26,9 +28,20 @@ const NODE: u8 = 4;
 /// The reserved namespace of deadline rows, which index keys by expiry time.
 const DEADLINES: u32 = u32::MAX;
 /// Length of the part of a data key before its namespace.
-const PREFIX_BYTES: usize = 9;
+pub const PREFIX_BYTES: usize = 9;
 /// Length of the part of an expiry index key before the namespace of the key that expires.
 const DEADLINE_HEADER: usize = 21;
+
+/// The reserved namespaces for a shard's leases and watch history. The server defines their rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Table {
+    LeasedKeys = 0xffff_fffa,
+    Leases = 0xffff_fffb,
+    HistoryHead = 0xffff_fffc,
+    Subscriptions = 0xffff_fffd,
+    History = 0xffff_fffe,
+}
 
 /// Identifies the key range of one copy of a shard on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,11 +69,42 @@ pub fn slice(prefix: Prefix, namespace: NamespaceId, slice: u16, range: &KeyRang
 /// Length of the part of a data key before the user's key.
 pub const DATA_HEADER: usize = 15;
 
-/// Extracts the user's key from a data key. Returns `None` for expiry index and metadata keys.
+/// Extracts the user's key from a data key. Returns `None` for all other keys.
 #[must_use]
 pub fn user_key(physical: &[u8]) -> Option<&[u8]> {
-    let is_data = physical.first() == Some(&DATA) && !is_deadline(physical);
+    let is_data = physical.first() == Some(&DATA) && !is_reserved(physical);
     if is_data { physical.get(DATA_HEADER..) } else { None }
+}
+
+/// Whether `row` belongs to a shard's expiry index or to one of its [tables](Table).
+#[must_use]
+pub fn is_reserved(row: &[u8]) -> bool {
+    let lowest = (Table::LeasedKeys as u32).to_be_bytes();
+    let namespace = row.get(PREFIX_BYTES..TABLE_HEADER);
+    row.first() == Some(&DATA) && namespace >= Some(&lowest[..])
+}
+
+/// Length of the part of a table's key before `rest`.
+pub const TABLE_HEADER: usize = 13;
+
+#[must_use]
+pub fn table_row(prefix: Prefix, table: Table, rest: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(TABLE_HEADER + rest.len());
+    out.put_u8(DATA);
+    out.put_u64(prefix.0);
+    out.put_u32(table as u32);
+    out.put_slice(rest);
+    out.freeze()
+}
+
+/// The rows of a table whose `rest` begins with `start`.
+#[must_use]
+pub fn table_range(prefix: Prefix, table: Table, start: &[u8]) -> Range<Bytes> {
+    let start = table_row(prefix, table, start);
+    // Trailing 0xff bytes would carry, and leave zeros that extend the range to the next shorter key.
+    let kept = start.iter().rposition(|byte| *byte != 0xff).map_or(0, |last| last + 1);
+    let end = successor_range(start[..kept].into()).end;
+    start..end
 }
 
 fn is_deadline(row: &[u8]) -> bool {
@@ -241,6 +285,20 @@ mod tests {
         assert!(!all.contains(&deadline(&data(Prefix(8), NamespaceId(0), Token(0), b"k"), 0)));
         let until = all.start..deadlines_from(Prefix(7), 259);
         assert!(until.contains(&row) && !until.contains(&later));
+    }
+
+    #[test]
+    fn tables_lie_between_the_keys_and_the_expiry_index() {
+        let row = table_row(Prefix(7), Table::History, b"r");
+        assert_eq!(row.as_ref(), b"\x01\0\0\0\0\0\0\0\x07\xff\xff\xff\xfer");
+        let key = data(Prefix(7), NamespaceId(0), Token(u32::MAX), b"k");
+        for table in [Table::LeasedKeys, Table::History] {
+            let row = table_row(Prefix(7), table, &[1, 255, 255]);
+            assert!(key < row && row < deadlines_range(Prefix(7)).start);
+            assert!(is_reserved(&row) && !is_reserved(&key) && user_key(&row).is_none());
+            let range = table_range(Prefix(7), table, &[1, 255]);
+            assert!(range.contains(&row) && !range.contains(&table_row(Prefix(7), table, &[2])));
+        }
     }
 
     #[test]
