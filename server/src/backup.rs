@@ -6,7 +6,7 @@
 //! - `peers` reaches the other nodes.
 //!
 //! Every request names the node that it is for, and any other node relays it. One reachable node is therefore enough.
-//! The manager takes no part.
+//! The manager takes no part. The first node checks the caller's rights, and relays with its own.
 
 mod coordinator;
 mod copies;
@@ -16,6 +16,7 @@ mod peers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::{Caller, Requirement};
 use annulus_proto::convert::{header_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::backup_server::Backup;
@@ -33,7 +34,7 @@ use self::copies::Copies;
 pub use self::peers::Dial;
 use self::peers::Peers;
 use crate::deadline::{deadline_of, working_limit};
-use crate::kv::{ReplyBudget, Serving, ServingCell};
+use crate::kv::{ReplyBudget, Serving, ServingCell, caller_of};
 
 /// The size of the largest page: a chunk of a file, plus a value that crosses its end.
 const PAGE_BYTES: usize = 2 * VALUE_BYTES;
@@ -160,6 +161,14 @@ fn deadline<T>(request: &Request<T>) -> Instant {
     Instant::now() + working_limit(limit.min(MAX_DEADLINE))
 }
 
+/// Returns the identity whose rights apply to a request, if it may read all keys.
+fn authorize(sender: &Caller, header: Option<&v1::RequestHeader>) -> Result<Caller, Status> {
+    let user = header.map_or("", |header| header.on_behalf_of.as_str());
+    let caller = sender.on_behalf_of(user).map_err(|error| status_of(&error))?;
+    caller.check("backup", Requirement::ReadAll).map_err(|error| status_of(&error))?;
+    Ok(caller.into_owned())
+}
+
 #[tonic::async_trait]
 impl Backup for BackupService {
     async fn take(
@@ -167,7 +176,9 @@ impl Backup for BackupService {
         request: Request<v1::TakeBackupRequest>,
     ) -> Result<Response<v1::TakeBackupReply>, Status> {
         let deadline = deadline(&request);
+        let caller = authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
         let taken = self.serve_take(request.into_inner(), deadline).await;
+        caller.audit("backup", "", taken.as_ref().err());
         taken.map(Response::new).map_err(|error| status_of(&error))
     }
 
@@ -176,6 +187,7 @@ impl Backup for BackupService {
         request: Request<v1::ReadBackupRequest>,
     ) -> Result<Response<v1::ReadBackupReply>, Status> {
         let deadline = deadline(&request);
+        authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
         let budget = request.extensions().get().cloned();
         let budget =
             budget.ok_or_else(|| Status::internal("the connection has no reply budget"))?;
@@ -188,6 +200,13 @@ impl Backup for BackupService {
         request: Request<v1::ControlBackupRequest>,
     ) -> Result<Response<v1::ControlBackupReply>, Status> {
         let deadline = deadline(&request);
+        let caller = authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
+        // Only a coordinator may pause writes.
+        if caller.is_enforced()
+            && matches!(request.get_ref().action(), v1::BackupAction::Hold | v1::BackupAction::Cut)
+        {
+            caller.check("backup", Requirement::Node).map_err(|error| status_of(&error))?;
+        }
         let done = self.serve_control(request.into_inner(), deadline).await;
         done.map(Response::new).map_err(|error| status_of(&error))
     }

@@ -1,8 +1,9 @@
 //! The `Kv` service. Every call takes the same path:
 //!
 //! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`metrics`).
-//! 2. `admit` checks it with its `Context`, and its module in [`crate::operation`] validates it.
+//! 2. `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
 //! 3. `write` proposes it to its group, or `multi` and `read` read its keys, or `scan` reads its range.
+//!    `lease` answers keep-alives, and checks the lease of a write first.
 //! 4. If another node must execute it and the caller cannot route, `forward` sends it there.
 //!
 //! # Invariants
@@ -12,11 +13,13 @@
 //! - The group owns the work, so a caller that disconnects loses only the reply.
 //! - A value is checked against the client's checksum before it is proposed, and again when it is read back.
 
+mod access;
 mod admit;
 mod budget;
 mod fetch;
 mod forward;
 mod freshness;
+mod lease;
 mod metrics;
 mod multi;
 mod pipeline;
@@ -28,21 +31,24 @@ mod write;
 
 use std::sync::{Arc, OnceLock};
 
+use annulus_auth::{Authority, Caller};
 use annulus_proto::calls::Pipelined;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv;
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Env};
-use annulus_types::{Error, ErrorKind, NodeId, SessionToken, Token};
+use annulus_types::{ClusterId, Error, ErrorKind, NodeId, SessionToken, Token};
 use prometheus::Registry;
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::budget::{ReplyBudget, Unsent};
-pub use self::forward::Forward;
+pub(crate) use self::forward::should_forward;
+pub use self::forward::{Forward, Updates};
 use self::metrics::RequestMetrics;
 use self::pipeline::Pipeline;
-use self::readers::Readers;
+pub(crate) use self::readers::Readers;
+use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
 
@@ -55,6 +61,9 @@ pub struct Serving {
     pub node: NodeId,
     /// Forwards the calls that this node cannot serve.
     pub forward: Arc<dyn Forward>,
+    /// Decides what each caller may do.
+    pub authority: Arc<Authority>,
+    pub leases: Leases,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster.
@@ -82,7 +91,7 @@ impl ServingCell {
             let reason = "this node belongs to no cluster yet; run annulus init".to_owned();
             return Err(Error::not_ready(reason));
         };
-        let actual = serving.host.options().own.cluster;
+        let actual = serving.cluster();
         let session = header.session.as_ref().map(SessionToken::cluster);
         if [header.cluster, session].into_iter().flatten().any(|expected| expected != actual) {
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
@@ -129,8 +138,12 @@ impl KvService {
 }
 
 impl Serving {
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.host.options().own.cluster
+    }
+
     /// The shard that owns the key hash `token`, and its group, if this node hosts them. Does no disk I/O (R3).
-    fn find(&self, token: Token) -> Option<(Arc<Shard>, Arc<Group>)> {
+    pub(crate) fn find(&self, token: Token) -> Option<(Arc<Shard>, Arc<Group>)> {
         let shard = self.shards.find(token).filter(|shard| shard.owns(token))?;
         let group = self.host.group(shard.group)?;
         Some((shard, group))
@@ -152,25 +165,34 @@ impl Serving {
         }))
     }
 
-    fn locate(&self, token: Token) -> Result<(Arc<Shard>, Arc<Group>), Error> {
+    pub(crate) fn locate(&self, token: Token) -> Result<(Arc<Shard>, Arc<Group>), Error> {
         self.find(token)
             .ok_or_else(|| self.not_ready_yet(token).unwrap_or_else(|| self.stale_route()))
     }
 
-    fn stale_route(&self) -> Error {
+    pub(crate) fn stale_route(&self) -> Error {
         let routes = self.tables.annotated(&self.host).map(Box::new);
         Error::refused(ErrorKind::StaleRoute { routes })
     }
 
     /// Logs an internal error under a random id, and returns an error with that id for the caller.
-    fn internal_error(&self, what: &'static str, error: &dyn std::error::Error) -> Error {
+    pub(crate) fn internal_error(
+        &self,
+        what: &'static str,
+        error: &dyn std::error::Error,
+    ) -> Error {
         let id = format!("{:016x}", self.env.random.u64());
         tracing::error!(id, what, error = %error, "internal error");
         Error::unknown(ErrorKind::Internal { id })
     }
 }
 
-fn budget_of<T>(request: &Request<T>) -> ReplyBudget {
+/// The authenticated sender of a request, who may be a node that acts for a user.
+pub(crate) fn caller_of<T>(request: &Request<T>) -> Caller {
+    request.extensions().get().cloned().expect("every request has been authenticated")
+}
+
+pub(crate) fn budget_of<T>(request: &Request<T>) -> ReplyBudget {
     request.extensions().get().cloned().expect("every connection has a reply budget")
 }
 
@@ -213,7 +235,8 @@ impl Kv for KvService {
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<Pipeline>, Status> {
         let (budget, unsent) = (budget_of(&request), Unsent::default());
-        let pipeline = Pipeline::new(self, request.into_inner(), budget, unsent.clone());
+        let caller = caller_of(&request);
+        let pipeline = Pipeline::new(self, caller, request.into_inner(), budget, unsent.clone());
         let mut response = Response::new(pipeline);
         response.extensions_mut().insert(unsent);
         Ok(response)

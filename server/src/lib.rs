@@ -1,22 +1,28 @@
 //! The storage layer of a node: shards on top of Raft groups, and the gRPC services for clients.
 //!
-//! - [`kv`], [`routes`] and [`backup`] are the gRPC services, and [`tables`] persists the routing table.
+//! - [`kv`], [`watch`], [`routes`] and [`backup`] are the gRPC services, and [`tables`] persists the routing table.
 //! - [`shards`] is the replicated state machine. It owns the shards of all groups on this node.
 //! - [`operation`] defines the operations in the log, and [`outcome`] their results.
 //! - [`stored`] defines the rows in the engine.
 //! - [`writers`] deduplicates retried mutations.
+//! - [`history`] records changes for watches.
+//! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
 //!
 //! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
 pub mod backup;
 pub mod deadline;
+pub mod history;
 pub mod kv;
+pub mod lease_table;
+pub mod leases;
 pub mod operation;
 pub mod outcome;
 pub mod routes;
 pub mod shards;
 pub mod stored;
 pub mod tables;
+pub mod watch;
 pub mod writers;
 
 mod expiry;
@@ -28,3 +34,4 @@ pub use kv::KvService;
 pub use routes::RoutesService;
 pub use shards::{ShardMachine, Shards};
 pub use tables::Tables;
+pub use watch::WatchService;

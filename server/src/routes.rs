@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use annulus_auth::Requirement;
 use annulus_proto::convert::{cluster_bytes, header_of, status_of};
 use annulus_proto::v1::routes_server::Routes;
 use annulus_proto::{metadata, v1};
 use annulus_types::Error;
 use tonic::{Request, Response, Status};
 
-use crate::kv::{Serving, ServingCell};
+use crate::kv::{Serving, ServingCell, caller_of};
 
 /// The implementation of the `Routes` gRPC service.
 #[derive(Clone)]
@@ -32,6 +33,9 @@ impl Routes for RoutesService {
     ) -> Result<Response<v1::RoutingTable>, Status> {
         let header =
             header_of(request.get_ref().header.as_ref()).map_err(|error| status_of(&error))?;
+        (caller_of(&request).on_behalf_of(&header.on_behalf_of))
+            .and_then(|caller| caller.check("routes", Requirement::User))
+            .map_err(|error| status_of(&error))?;
         let serving = self.serving.get(&header).map_err(|error| status_of(&error))?;
         if request.metadata().contains_key(metadata::PROBE) {
             return Ok(probe_reply(serving));

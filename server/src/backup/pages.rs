@@ -1,6 +1,11 @@
 //! Turns the snapshot rows of a cut into the messages of the `Backup` service.
 //!
-//! Only keys and their values are returned. Writers belong to the cluster, and the expiry index follows from the TTLs.
+//! Only keys and their values are returned. Writers, leases and history belong to the cluster, and the expiry index
+//! follows from the TTLs.
+//!
+//! A key with a lease would outlive its owner after a restore, so backups leave it out. The shard's key count includes
+//! it, and clients check that count, so it is still sent, marked with version 0. Clients that do not know the mark
+//! restore it with a TTL of 1 ms.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -58,12 +63,13 @@ impl ShardReader {
         for (name, stored) in rows {
             let Some(key) = exported_key(&name) else { continue };
             let found = Value::decode(stored).map_err(io::Error::other)?;
+            let is_leased = found.lease.is_some();
             entries.push(v1::BackupEntry {
                 key,
-                version: found.revision.0,
+                version: if is_leased { 0 } else { found.revision.0 },
                 value_crc32: found.crc,
-                expires_in_ms: found.ttl_ms(self.time_ms),
-                value: (found.revision.0 > omit_up_to).then_some(found.value),
+                expires_in_ms: if is_leased { 1 } else { found.ttl_ms(self.time_ms) },
+                value: (is_leased || found.revision.0 > omit_up_to).then_some(found.value),
             });
         }
         let next = next.map(|at| v1::BackupCursor { offset: at.offset, crc32: at.crc });

@@ -1,32 +1,40 @@
-//! Admission: the checks that every call passes before it is executed, however it arrived. Pure.
+//! Admission: the checks that every call passes before it is executed, however it arrived.
 //!
 //! # Invariants
 //!
 //! - A rejection names the field and its limit, and reports that nothing was applied (W4).
+//! - Every call is checked against the current access policy, and counts against the caller's rate limit.
 //! - An admitted write shares no buffer with the request, so it does not pin the message that it arrived in.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::calls::{CallSpec, KvRequest};
+use annulus_auth::{Access, Caller};
+use annulus_proto::calls::{CallSpec, KvRequest as _};
 use annulus_proto::convert::{Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits::{DEFAULT_DEADLINE, KEY_BYTES, MAX_DEADLINE};
-use annulus_types::{Error, ShardId, Token};
+use annulus_types::{ClusterId, Error, LeaseId, Owner, ShardId, Token};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::access::Restricted;
 use crate::deadline::working_limit;
+use crate::leases::Query;
 use crate::operation::scan_slices::SliceScan;
 use crate::operation::{self, BuildAnswer, Work};
 use crate::writers::OpId;
 
-/// The header and deadline of a call.
+/// The header, caller and deadline of a call.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     /// The request header, shared by the calls in one section of a pipeline message.
     pub(super) header: Arc<Header>,
+    /// The identity whose rights apply. For a forwarded call this is the user, not the forwarding node.
+    pub(super) caller: Caller,
+    /// The owner that the writer of an operation id must have.
+    writer_owner: Option<Owner>,
     /// When the node must stop waiting and reply.
     pub(super) deadline: Instant,
 }
@@ -34,9 +42,24 @@ pub(super) struct Context {
 impl Context {
     pub(super) fn new(
         header: Option<&v1::RequestHeader>,
+        sender: &Caller,
         deadline: Instant,
     ) -> Result<Self, Error> {
-        Ok(Self { header: Arc::new(shared_header_of(header)?), deadline })
+        let header = Arc::new(shared_header_of(header)?);
+        let caller = sender.on_behalf_of(&header.on_behalf_of)?.into_owned();
+        // Only a node can differ from the caller, so `node_writer` gains a user nothing.
+        let writer_owner = if header.node_writer { sender.owner() } else { caller.owner() };
+        Ok(Self { header, caller, writer_owner, deadline })
+    }
+
+    /// The owner that a lease must have for this caller to use it. `None` permits every lease.
+    pub(super) fn lease_owner(&self) -> Option<Owner> {
+        self.caller.owner().filter(|_| !self.caller.is_node())
+    }
+
+    /// The same context with another deadline.
+    pub(super) fn until(&self, deadline: Instant) -> Self {
+        Self { deadline, ..self.clone() }
     }
 
     pub(super) fn remaining(&self) -> Duration {
@@ -53,6 +76,7 @@ pub(super) fn deadline_for(now: Instant, timeout: Option<Duration>) -> Instant {
 pub(super) enum Admitted {
     Read(Bytes),
     Scan(Box<SliceScan>),
+    Lease(Query),
     Write(Write),
 }
 
@@ -66,16 +90,23 @@ pub(super) struct Write {
     pub(super) shard: Option<ShardId>,
     /// Whether the operation needs disk space (N4).
     pub(super) grows: bool,
+    /// The lease that the write attaches its key to.
+    pub(super) lease: Option<LeaseId>,
+    /// The lowest state machine version that can apply `body` (W8).
+    pub(super) version: u16,
+    /// The caller, if the shard may refuse it as the owner of a writer or lease. Used for the audit log.
+    pub(super) claimant: Option<Caller>,
     /// The encoded operation.
     pub(super) body: Bytes,
     pub(super) answer: BuildAnswer,
 }
 
-/// Validates the operation id and key lengths, which all calls have in common. Returns the operation id, if any.
+/// Checks what all calls have in common: the operation id, the key lengths, and the caller's rights and rate limit.
+/// Returns the operation id, if any.
 pub(super) fn check(
     context: &Context,
     op: Option<&v1::OpId>,
-    request: &impl KvRequest,
+    request: &impl Restricted,
 ) -> Result<Option<OpId>, Error> {
     let id = op_for(request.spec().effect, &context.header, op)?;
     request.try_for_each_key(|field, key| {
@@ -85,28 +116,60 @@ pub(super) fn check(
         }
         Ok(())
     })?;
+    let (caller, name) = (&context.caller, request.spec().name);
+    if caller.is_enforced() {
+        request.authorize(caller)?;
+        if let Some(fence) = &context.header.fence {
+            caller.check_key(name, Access::Read, &fence.key)?;
+        }
+        caller.throttle(name, 1)?;
+    }
     Ok(id.map(|id| OpId { writer: id.writer, seq: id.seq, lowest_unacked: id.lowest_unacked }))
 }
 
 /// Runs [`check`] and the operation's own validation, and encodes a write for the log.
 pub(super) fn admit(
     context: &Context,
+    cluster: ClusterId,
     op: Option<&v1::OpId>,
     call: Call,
 ) -> Result<Admitted, Error> {
     let id = check(context, op, &call)?;
     let spec = call.spec();
     let token = spec.effect.uses_log().then(|| call.token());
-    Ok(match operation::validate(call, context.header.namespace)? {
+    let list_revoked = matches!(&call, Call::InspectLease(inspect) if inspect.list_revoked);
+    let owner = match &call {
+        _ if id.is_some() => context.writer_owner,
+        Call::RevokeLease(_) if context.caller.is_admin() => None,
+        _ => context.caller.owner(),
+    };
+    Ok(match operation::validate(call, &context.header, cluster)? {
         Work::Read(key) => Admitted::Read(key),
         Work::Scan(scan) => Admitted::Scan(scan),
+        Work::Lease { lease, renew: true } => Admitted::Lease(Query::KeepAlive(lease)),
+        Work::Lease { lease, renew: false } => {
+            Admitted::Lease(Query::Inspect { lease, list_revoked })
+        }
         Work::Propose { op, shard, answer } => {
             // Clients decide whether to retry from `spec.effect`, so a wrong value could apply a mutation twice.
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
             let token = token.expect("the call spec and the operation agree on `is_mutation`");
-            let body = id.map_or_else(|| op.encode(), |id| op.encode_with_id(id, token));
+            let (body, version) = op.encode_for(id, token, owner);
+            let claimant = owner.map(|_| context.caller.clone());
+            let lease = op.attached_lease().map(|lease| lease.id(cluster));
             let (scattered, grows) = (op.scattered_tokens(), op.grows());
-            Admitted::Write(Write { spec, token, scattered, shard, grows, body, answer })
+            Admitted::Write(Write {
+                spec,
+                token,
+                scattered,
+                shard,
+                grows,
+                lease,
+                version,
+                claimant,
+                body,
+                answer,
+            })
         }
     })
 }

@@ -2,7 +2,8 @@
 //!
 //! The Annulus client sends its routing table version in the header and follows redirects. A client built from stock
 //! gRPC stubs has no table, so any node serves it: locally if possible, otherwise through the right node. That node
-//! admits the call like any other and never forwards it again.
+//! admits the call like any other, with the rights of the user in `on_behalf_of`, and never forwards it again. Scans,
+//! counts and range deletes are authorized only here, and then run with the node's own rights.
 //!
 //! Invariant (W4): a call is forwarded only after a local rejection that proves it was not applied.
 
@@ -14,6 +15,8 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, Receipt, Revision};
 use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::BoxStream;
+use tokio::sync::watch;
 
 use super::Serving;
 use super::admit::Context;
@@ -22,6 +25,9 @@ use super::multi::{value_bytes, value_room};
 
 /// The number of keys of a multi-get that are forwarded concurrently. This bounds the memory for their values.
 const MAX_CONCURRENT_FORWARDS: usize = 8;
+
+/// The replies of a forwarded watch.
+pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
 
 /// Sends calls to the nodes that can serve them.
 pub trait Forward: Send + Sync {
@@ -48,10 +54,24 @@ pub trait Forward: Send + Sync {
         request: v1::DeleteRangeRequest,
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>>;
+
+    /// Runs a watch over all its shards. `progress` holds the caller's latest request for progress.
+    fn watch(
+        &self,
+        request: v1::WatchRequest,
+        progress: watch::Receiver<u64>,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchReply>, Error>>;
+
+    /// Relays a part of a watch to the leader of its shards.
+    fn watch_part(
+        &self,
+        part: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>>;
 }
 
 /// Whether another node may be able to serve a call that this node rejected with `error`.
-pub(super) fn should_forward(error: &Error) -> bool {
+pub(crate) fn should_forward(error: &Error) -> bool {
     let concerns_node = matches!(
         error.kind,
         ErrorKind::NotLeader { .. }
@@ -63,14 +83,17 @@ pub(super) fn should_forward(error: &Error) -> bool {
     concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
-/// Forwards a call, and counts any value that it returns against the reply memory budget.
+/// Forwards a call for its caller, and counts any value that it returns against the reply memory budget.
 pub(super) async fn forward(
     serving: &Serving,
-    call: Call,
+    context: &Context,
+    mut call: Call,
     limit: Duration,
     charge: &Charge<'_>,
 ) -> Result<Answer, Error> {
     charge.add(0)?;
+    let header = call.header_mut().get_or_insert_default();
+    (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
     let answer = serving.forward.forward(call, limit).await?;
     match &answer {
         Answer::Found(found) => charge.add(found.value.len())?,
@@ -107,7 +130,13 @@ pub(super) async fn forward_missing(
         let is_full = bytes >= room || charge.add(0).is_err();
         let calls = chunk.iter().filter(|_| !is_full).filter_map(|position| {
             let (header, key) = (request.header.clone(), request.keys.get(*position)?.clone());
-            Some(forward(serving, Call::Get(v1::GetRequest { header, key }), limit, charge))
+            Some(forward(
+                serving,
+                context,
+                Call::Get(v1::GetRequest { header, key }),
+                limit,
+                charge,
+            ))
         });
         let mut answers = join_all(calls).await.into_iter();
         for position in chunk {

@@ -260,7 +260,7 @@ impl ItemsBuilder {
         self.0.receipts.push(receipt);
         for (position, value) in positions.iter().zip(values) {
             let item = match value {
-                Some(Value { revision: version, deadline_ms, crc, value }) => {
+                Some(Value { revision: version, deadline_ms, crc, value, .. }) => {
                     Item::Found { receipt: here, version, crc, value, deadline_ms }
                 }
                 None => Item::Absent { receipt: here },

@@ -1,8 +1,8 @@
 //! Serves many calls over one stream (`Kv.Pipeline`).
 //!
 //! Polling the reply stream does all the work. Each poll admits the calls that have arrived, proposes their writes in
-//! one batch per group, starts their reads, and returns the answers that are ready. No call has a task or timer of
-//! its own. A client that does not read its answers is not read from.
+//! one batch per group, starts their reads, and returns the answers that are ready. Only a call that waits for a
+//! disk or a lease gets a task. A client that does not read its answers is not read from.
 //!
 //! # Invariants
 //!
@@ -13,15 +13,17 @@
 //! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
+mod leases;
 mod outbox;
 mod reads;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{self, Poll, ready};
 use std::time::Duration;
 
+use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -35,13 +37,14 @@ use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Status, Streaming};
 
+use self::leases::{HeldWrite, LeaseJobs, LeaseResult};
 use self::outbox::WriteOutbox;
-use self::reads::{Reads, Results};
-use super::KvService;
+use self::reads::Reads;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{ReplyBudget, Reservation, Unsent, overloaded};
 use super::metrics::Timer;
 use super::write::{PendingWrite, Routed};
+use super::{KvService, Serving};
 
 /// The stream takes no new requests while its unsent replies exceed this size.
 const MAX_UNSENT_BYTES: usize = 4 * 1024 * 1024;
@@ -65,17 +68,32 @@ struct WriteBatch {
     proposals: Vec<(Arc<Group>, Vec<Proposal>)>,
     /// The key hashes of rejected writes. Later writes with the same hash must not overtake them.
     blocked: Vec<Token>,
+    /// The writes that wait for a lease check, by key hash.
+    held: BTreeMap<Token, Vec<HeldWrite<OpenCall>>>,
+}
+
+impl WriteBatch {
+    fn check_order(&self, token: Option<Token>) -> Result<(), Error> {
+        if token.is_some_and(|token| self.blocked.contains(&token)) {
+            let reason = "an earlier write to this key in the same message was rejected";
+            return Err(Error::not_ready(reason));
+        }
+        Ok(())
+    }
 }
 
 /// The reply stream of one `Kv.Pipeline` RPC.
 pub struct Pipeline {
     service: KvService,
+    /// The identity that opened the stream. Its rights are checked again for each call.
+    sender: Caller,
     requests: Option<Streaming<v1::PipelineRequest>>,
     /// Why the request stream failed.
     failure: Option<Status>,
     outbox: Arc<WriteOutbox>,
     writes: Slab<(OpenCall, PendingWrite)>,
     reads: Reads<OpenCall>,
+    leases: LeaseJobs<OpenCall>,
     open_calls: usize,
     open_bytes: usize,
     /// The unsent replies. The last reply of a read job carries the memory reservation for all of the job's values.
@@ -89,17 +107,20 @@ pub struct Pipeline {
 impl Pipeline {
     pub(super) fn new(
         service: &KvService,
+        sender: Caller,
         requests: Streaming<v1::PipelineRequest>,
         budget: ReplyBudget,
         unsent: Unsent,
     ) -> Self {
         Self {
             service: service.clone(),
+            sender,
             requests: Some(requests),
             failure: None,
             outbox: Arc::default(),
             writes: Slab::new(),
             reads: Reads::new(service.clone(), budget),
+            leases: LeaseJobs::new(),
             open_calls: 0,
             open_bytes: 0,
             answers: VecDeque::new(),
@@ -115,24 +136,55 @@ impl Pipeline {
         for section in message.sections {
             self.start_section(section, &mut batch);
         }
+        self.submit(batch);
+    }
+
+    fn submit(&mut self, batch: WriteBatch) {
         for (group, proposals) in batch.proposals {
             group.propose_all(proposals);
         }
+        if let Some(serving) = self.service.serving.peek() {
+            for writes in batch.held.into_values() {
+                self.leases.check(Arc::clone(serving), writes);
+            }
+        }
+    }
+
+    /// Proposes writes with one routing key whose leases have been checked.
+    fn release(&mut self, writes: Vec<(HeldWrite<OpenCall>, Result<(), Error>)>) {
+        let Some(serving) = self.service.serving.peek().cloned() else { return };
+        let mut batch = WriteBatch::default();
+        for (HeldWrite { call, context, write }, checked) in writes {
+            let token = write.token;
+            let added = batch.check_order(Some(token)).and(checked).and_then(|()| {
+                self.add_write(&serving, context.remaining(), call, write, &mut batch)
+            });
+            if let Err(error) = added {
+                batch.blocked.push(token);
+                self.finish([(call, Err(error))]);
+            }
+        }
+        self.submit(batch);
     }
 
     /// Starts calls that share a header.
     fn start_section(&mut self, section: v1::PipelineSection, batch: &mut WriteBatch) {
         let (now, header) = (Instant::now(), section.header.as_ref());
-        let mut context = Context::new(header, now);
+        let mut shared = Context::new(header, &self.sender, now).and_then(|context| {
+            Ok((Arc::clone(self.service.serving.get(&context.header)?), context))
+        });
         let (mut reads, mut read_deadline) = ((Vec::new(), Vec::new()), now);
         for v1::PipelineCall { id, limit_ms, op, call } in section.calls {
-            let Some(call) = call else {
+            let Some(mut call) = call else {
                 self.push_answer(
                     id,
                     Answer::Error((&Error::refused(ErrorKind::Unimplemented)).into()),
                 );
                 continue;
             };
+            if let Ok((serving, _)) = &shared {
+                serving.place_lease(&mut call);
+            }
             let (spec, bytes) = (call.spec(), call.encoded_len());
             let open = OpenCall { id, bytes, timer: self.service.metrics.start(spec, header, now) };
             let is_full =
@@ -142,63 +194,60 @@ impl Pipeline {
             // Use the call's own operation id for a write, and the one in the shared header for a read.
             let token = spec.effect.uses_log().then(|| call.token());
             let op = if token.is_some() { op } else { header.and_then(|header| header.op) };
-            let started = match &mut context {
-                _ if is_full => Err(overloaded()),
-                _ if token.is_some_and(|token| batch.blocked.contains(&token)) => {
-                    Err(Error::not_ready(
-                        "an earlier write to this key in the same message was rejected",
-                    ))
+            let room = if is_full { Err(overloaded()) } else { batch.check_order(token) };
+            let started = room.and_then(|()| {
+                let (serving, context) = shared.as_mut().map_err(|error| error.clone())?;
+                let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
+                context.deadline = admit::deadline_for(now, timeout);
+                match admit::admit(context, serving.cluster(), op.as_ref(), call)? {
+                    Admitted::Read(key) => {
+                        reads.extend([(open, key)]);
+                        read_deadline = read_deadline.max(context.deadline);
+                    }
+                    Admitted::Scan(scan) => self.reads.start_scan(open, context.clone(), *scan),
+                    Admitted::Lease(query) => {
+                        self.leases.query(Arc::clone(serving), open, context.clone(), query);
+                    }
+                    Admitted::Write(write)
+                        if write.lease.is_some() || batch.held.contains_key(&write.token) =>
+                    {
+                        let held = batch.held.entry(write.token).or_default();
+                        held.push(HeldWrite { call: open, context: context.clone(), write });
+                    }
+                    Admitted::Write(write) => {
+                        self.add_write(serving, context.deadline - now, open, write, batch)?;
+                    }
                 }
-                Err(error) => Err(error.clone()),
-                Ok(context) => {
-                    let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
-                    context.deadline = admit::deadline_for(now, timeout);
-                    admit::admit(context, op.as_ref(), call).and_then(|admitted| match admitted {
-                        Admitted::Read(key) => {
-                            reads.extend([(open, key)]);
-                            read_deadline = read_deadline.max(context.deadline);
-                            Ok(())
-                        }
-                        Admitted::Scan(scan) => {
-                            self.reads.start_scan(open, context.clone(), *scan);
-                            Ok(())
-                        }
-                        Admitted::Write(write) => self.add_write(context, now, open, write, batch),
-                    })
-                }
-            };
+                Ok(())
+            });
             if let Err(error) = started {
                 batch.blocked.extend(token);
                 self.finish([(open, Err(error))]);
             }
         }
-        if let Ok(context) = context
+        if let Ok((serving, mut context)) = shared
             && !reads.0.is_empty()
         {
             // The reads run together under the latest deadline. Callers with earlier ones time out on their own.
-            let context = Context { deadline: read_deadline, ..context };
-            let rejected: Results<OpenCall> = match self.service.serving.get(&context.header) {
-                Ok(serving) => self.reads.start(Arc::clone(serving), context, reads),
-                Err(error) => reads.0.into_iter().map(|open| (open, Err(error.clone()))).collect(),
-            };
+            context.deadline = read_deadline;
+            let rejected = self.reads.start(serving, context, reads);
             self.finish(rejected);
         }
     }
 
     fn add_write(
         &mut self,
-        context: &Context,
-        now: Instant,
+        serving: &Serving,
+        limit: Duration,
         open: OpenCall,
         write: Write,
         batch: &mut WriteBatch,
     ) -> Result<(), Error> {
-        let Routed { group, body, pending } =
-            self.service.serving.get(&context.header)?.route(write)?;
+        let Routed { group, body, pending } = serving.route(write)?;
         let shard = pending.shard;
         let ticket = self.writes.insert((open, pending)) as u64;
         let answer = annulus_raft::Answer::to_outbox(Arc::clone(&self.outbox) as _, ticket);
-        let proposal = Proposal { shard, body, limit: context.deadline - now, answer };
+        let proposal = Proposal { shard, body, limit, answer };
         match batch.proposals.iter_mut().find(|(known, _)| known.id() == group.id()) {
             Some((_, proposals)) => proposals.push(proposal),
             None => batch.proposals.push((group, vec![proposal])),
@@ -262,6 +311,12 @@ impl Pipeline {
     }
 
     fn poll_answers(&mut self, cx: &mut task::Context<'_>) {
+        for result in self.leases.take(cx) {
+            match result {
+                LeaseResult::Answered(call, answer) => self.finish([(call, answer)]),
+                LeaseResult::Checked(writes) => self.release(writes),
+            }
+        }
         let mut results = Vec::new();
         for (ticket, result) in self.outbox.take(cx.waker()) {
             let write = usize::try_from(ticket).ok().and_then(|key| self.writes.try_remove(key));

@@ -34,7 +34,7 @@ const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
 /// Limits the concurrency of disk reads.
-pub(super) struct Readers {
+pub(crate) struct Readers {
     blocking: Blocking,
     running: Arc<Semaphore>,
     admitted: Arc<Semaphore>,
@@ -49,7 +49,7 @@ impl Readers {
         )
     }
 
-    pub(super) fn for_scans(blocking: Blocking) -> Self {
+    pub(crate) fn for_scans(blocking: Blocking) -> Self {
         Self::bounded(blocking, MAX_RUNNING_SCANS, MAX_ADMITTED)
     }
 
@@ -62,7 +62,7 @@ impl Readers {
     ///
     /// # Errors
     /// `Overloaded`, `DeadlineExceeded`, or `NotReady` during shutdown.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         deadline: Instant,
         max_bytes: usize,

@@ -36,6 +36,8 @@ impl KvService {
         let proven =
             proven.ok_or_else(|| serving.internal_error("scan failed", &MissingResult))??;
 
+        // The count of a whole shard includes keys outside the range that the caller was permitted.
+        let hides_count = scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced();
         let shards = Arc::clone(&serving.shards);
         let job = move || shards.scan(&shard, &scan);
         let scanned = self.scanners.run(context.deadline, 0, job).await?.map_err(|error| {
@@ -55,6 +57,7 @@ impl KvService {
         let (epoch, revision) = (head.epoch, head.revision);
         let receipt =
             Receipt { epoch, revision, staleness_bound_us, shard_time_ms, ..proven.receipt };
-        Ok(v1::ScanSlicesReply { receipt: Some((&receipt).into()), ..reply })
+        let count = if hides_count { 0 } else { reply.count };
+        Ok(v1::ScanSlicesReply { receipt: Some((&receipt).into()), count, ..reply })
     }
 }

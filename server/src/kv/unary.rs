@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::{standard_status_of, status_of};
 use annulus_proto::v1;
@@ -12,19 +13,21 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::access::Restricted;
 use super::admit::{self, Admitted, Context};
 use super::budget::{Charge, ReplyBudget, Unsent};
 use super::forward::{Forward, forward, forward_missing, should_forward};
 use super::metrics::Timer;
 use super::multi::reply_within;
 use super::write::Routed;
-use super::{KvService, budget_of};
+use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
 use crate::operation::multi_get;
 
 /// The state of one unary RPC.
 struct Rpc {
     timer: Timer,
+    sender: Caller,
     deadline: Instant,
     budget: ReplyBudget,
     /// Whether the caller has a routing table. If not, the node forwards for it and uses standard gRPC error details.
@@ -36,13 +39,16 @@ impl KvService {
         &self,
         request: Request<Call>,
     ) -> Result<Response<Answer>, Status> {
-        let (rpc, call) = self.start(request);
+        let (rpc, mut call) = self.start(request);
+        if let Some(serving) = self.serving.peek() {
+            serving.place_lease(&mut call);
+        }
         let charge = rpc.budget.charge();
         let attempt = || async {
-            let context = Context::new(call.header(), rpc.deadline)?;
+            let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
             match (self.execute(&context, call.clone(), &charge).await, self.serving.peek()) {
                 (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
-                    forward(serving, call.clone(), context.remaining(), &charge).await
+                    forward(serving, &context, call.clone(), context.remaining(), &charge).await
                 }
                 (local, _) => local,
             }
@@ -59,7 +65,7 @@ impl KvService {
         let (rpc, request) = self.start(request);
         let charge = rpc.budget.charge();
         let attempt = || async {
-            let context = Context::new(request.header(), rpc.deadline)?;
+            let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             admit::check(&context, op_of(&request).as_ref(), &request)?;
             multi_get::validate(&request)?;
             let serving = self.serving.get(&context.header)?;
@@ -68,7 +74,7 @@ impl KvService {
             }
             // Use only half the time locally, so that a group without a quorum leaves time to forward other keys.
             let deadline = context.deadline - context.remaining() / 2;
-            let local = Context { deadline, ..context.clone() };
+            let local = context.until(deadline);
             let items = self.read_many(serving, &local, &request, &charge).await;
             Ok(forward_missing(serving, &context, &request, items, &charge).await)
         };
@@ -77,7 +83,7 @@ impl KvService {
     }
 
     /// Serves a read across all shards, which `run` executes through the node's own client.
-    pub(super) async fn serve_range<R: KvRequest + Clone, T: prost::Message>(
+    pub(super) async fn serve_range<R: Restricted + Clone, T: prost::Message>(
         &self,
         request: Request<R>,
         run: impl Fn(&dyn Forward, R, Duration) -> BoxFuture<'_, Result<T, Error>>,
@@ -85,7 +91,7 @@ impl KvService {
         let (rpc, request) = self.start(request);
         let charge = rpc.budget.charge();
         let attempt = || async {
-            let context = Context::new(request.header(), rpc.deadline)?;
+            let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             admit::check(&context, op_of(&request).as_ref(), &request)?;
             let serving = self.serving.get(&context.header)?;
             let reply = run(&*serving.forward, request.clone(), context.remaining()).await?;
@@ -102,10 +108,14 @@ impl KvService {
     ) -> Result<Response<v1::DeleteRangeReply>, Status> {
         let (rpc, request) = self.start(request);
         let attempt = async {
-            let context = Context::new(request.header(), rpc.deadline)?;
+            let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             if admit::check(&context, op_of(&request).as_ref(), &request)?.is_some() {
                 let message = "is not allowed on DeleteRange; set `as_of` to make retries safe";
                 return Err(Error::bad_request("op", message));
+            }
+            if context.header.fence.is_some() {
+                let message = "is not allowed on DeleteRange, which is not atomic; use a batch";
+                return Err(Error::bad_request("fence", message));
             }
             let serving = self.serving.get(&context.header)?;
             serving.forward.delete_range(request, context.remaining()).await
@@ -120,16 +130,18 @@ impl KvService {
         call: Call,
         charge: &Charge<'_>,
     ) -> Result<Answer, Error> {
-        let admitted = admit::admit(context, op_of(&call).as_ref(), call)?;
         let serving = self.serving.get(&context.header)?;
-        match admitted {
+        match admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)? {
             Admitted::Read(key) => {
                 self.read_one(serving, context, key, charge).await.map(Answer::Found)
             }
             Admitted::Scan(scan) => {
                 self.read_slices(context, *scan, charge).await.map(Answer::Scanned)
             }
+            Admitted::Lease(query) => serving.query_lease(context, query).await,
             Admitted::Write(write) => {
+                let (token, lease) = (write.token, write.lease);
+                serving.check_lease(context, token, lease).await?;
                 let Routed { group, body, pending } = serving.route(write)?;
                 let applied = group.propose(pending.shard, body, context.remaining()).await?;
                 pending.finish(serving, applied)
@@ -138,12 +150,12 @@ impl KvService {
     }
 
     fn start<R: KvRequest>(&self, request: Request<R>) -> (Rpc, R) {
-        let (now, budget) = (Instant::now(), budget_of(&request));
+        let (now, budget, sender) = (Instant::now(), budget_of(&request), caller_of(&request));
         let deadline = admit::deadline_for(now, deadline_of(request.metadata()));
         let request = request.into_inner();
         let timer = self.metrics.start(request.spec(), request.header(), now);
         let has_routes = request.header().is_some_and(|header| header.table_version != 0);
-        (Rpc { timer, deadline, budget, has_routes }, request)
+        (Rpc { timer, sender, deadline, budget, has_routes }, request)
     }
 
     /// Builds the response, which counts against the reply memory budget until it is sent.

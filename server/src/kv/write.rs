@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use annulus_auth::Caller;
 use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
@@ -16,8 +17,8 @@ use super::admit::Write;
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 
-/// How long a client should wait before retrying when a shard cannot hold more writers (client sessions).
-const WRITERS_FULL_RETRY_MS: u32 = 1_000;
+/// How long a client should wait before retrying when a shard cannot hold more writers or leases.
+const SHARD_FULL_RETRY_MS: u32 = 1_000;
 
 /// A write that is ready to be proposed.
 pub(super) struct Routed {
@@ -31,6 +32,7 @@ pub(super) struct PendingWrite {
     pub(super) shard: ShardId,
     replica: ReplicaId,
     spec: &'static CallSpec,
+    claimant: Option<Caller>,
     answer: BuildAnswer,
 }
 
@@ -41,7 +43,18 @@ struct MismatchedOutcome;
 impl Serving {
     /// Finds the group for a write, and checks that the group can take it.
     pub(super) fn route(&self, write: Write) -> Result<Routed, Error> {
-        let Write { spec, token, scattered, shard: expected, grows, body, answer } = write;
+        let Write {
+            spec,
+            token,
+            scattered,
+            shard: expected,
+            grows,
+            version,
+            claimant,
+            body,
+            answer,
+            ..
+        } = write;
         let (shard, group) = self.locate(token)?;
         if let Some(index) = scattered.iter().position(|token| !shard.owns(*token)) {
             let message = format!(
@@ -50,11 +63,7 @@ impl Serving {
             );
             return Err(Error::bad_request("keys", message));
         }
-        // Some replicas might not understand a newer operation (W8). Most calls have version 1 and skip the lookup.
-        let required = spec.min_machine_version;
-        if required > 1 && group.machine_version() < required {
-            return Err(version_error(required, group.role().0, self.host.cluster_version()));
-        }
+        self.check_version(&group, version)?;
         if grows {
             group.check_growth()?;
         }
@@ -62,8 +71,18 @@ impl Serving {
             let message = format!("token {token} belongs to shard {}, not to {expected}", shard.id);
             return Err(Error::bad_request("shard", message));
         }
-        let pending = PendingWrite { shard: shard.id, replica: group.replica(), spec, answer };
+        let pending =
+            PendingWrite { shard: shard.id, replica: group.replica(), spec, claimant, answer };
         Ok(Routed { group, body, pending })
+    }
+
+    /// Fails if some replicas of the group might not understand an operation of version `required` (W8).
+    pub(crate) fn check_version(&self, group: &Group, required: u16) -> Result<(), Error> {
+        // Most calls have version 1 and skip the lookup.
+        if required > 1 && group.machine_version() < required {
+            return Err(version_error(required, group.role().0, self.host.cluster_version()));
+        }
+        Ok(())
     }
 }
 
@@ -125,9 +144,15 @@ impl PendingWrite {
                 "cannot be looked up: the writer id is newer than any that this shard has issued, or the writer has \
                     too many status requests for unapplied mutations",
             ),
-            Outcome::WritersFull => {
+            Outcome::Fenced => Error::refused(ErrorKind::Fenced { current: None }),
+            Outcome::Forbidden => match &self.claimant {
+                Some(caller) => caller.refuse_ownership(self.spec.name),
+                None => Error::refused(ErrorKind::Forbidden),
+            },
+            Outcome::LeaseEnded => Error::lease_ended(),
+            Outcome::WritersFull | Outcome::LeasesFull => {
                 let full = Error::refused(ErrorKind::Overloaded);
-                Error { retry_after_ms: WRITERS_FULL_RETRY_MS, ..full }
+                Error { retry_after_ms: SHARD_FULL_RETRY_MS, ..full }
             }
             Outcome::Done { .. }
             | Outcome::Counted { .. }

@@ -2,7 +2,9 @@
 
 use std::num::NonZeroU64;
 
+use annulus_auth::{Authority, Options};
 use annulus_proto::calls::Pipelined;
+use annulus_runtime::Clock;
 use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MAX_TTL_MS, MULTI_GET_KEYS, VALUE_BYTES};
 use annulus_types::{ErrorKind, MayHaveApplied, NamespaceId, Revision, token_of};
 
@@ -10,13 +12,18 @@ use super::*;
 use crate::operation::{self as op, Expect, Guard, Item, Op};
 use crate::outcome::{Outcome, Point};
 
+fn context(header: Option<&v1::RequestHeader>) -> Result<Context, Error> {
+    let authority = Authority::new(Clock::simulated(1000, 0), Options::default());
+    Context::new(header, &authority.caller(&Default::default(), None), Instant::now())
+}
+
 /// Validates and encodes a write, as a unary RPC does.
 fn write(request: impl Pipelined) -> Result<Write, Error> {
     let call = request.into_call();
     let id = call.header().and_then(|header| header.op);
-    match admit(&Context::new(call.header(), Instant::now())?, id.as_ref(), call)? {
+    match admit(&context(call.header())?, ClusterId([1; 16]), id.as_ref(), call)? {
         Admitted::Write(write) => Ok(write),
-        Admitted::Read(_) | Admitted::Scan(_) => panic!("not a write"),
+        Admitted::Read(_) | Admitted::Scan(_) | Admitted::Lease(_) => panic!("not a write"),
     }
 }
 
@@ -26,7 +33,7 @@ fn rejected(request: impl Pipelined) -> (String, String) {
 
 fn multi_get(request: &v1::MultiGetRequest) -> Result<(), Error> {
     let id = request.header().and_then(|header| header.op);
-    check(&Context::new(request.header(), Instant::now())?, id.as_ref(), request)?;
+    check(&context(request.header())?, id.as_ref(), request)?;
     op::multi_get::validate(request)
 }
 
@@ -86,13 +93,8 @@ fn multi_get_keys_are_validated() {
 
 #[test]
 fn operation_id_is_validated_and_encoded() {
-    let request = |header| v1::PutRequest {
-        header,
-        key: text("k"),
-        value: text("v"),
-        value_crc32: None,
-        ttl_ms: None,
-    };
+    let request =
+        |header| v1::PutRequest { header, key: text("k"), value: text("v"), ..Default::default() };
     let plain = write(request(None)).unwrap();
     let op = Op::decode(plain.body.clone()).unwrap();
     assert!(

@@ -1,0 +1,92 @@
+//! The rights that each call needs. The caller's rights come from the current policy, so a revocation also applies to
+//! streams that are already open.
+//!
+//! # Invariants
+//!
+//! - A call is refused as a whole if one of its keys is not permitted, and nothing is applied (W4).
+//! - A write whose result depends on the stored state also needs read access.
+//! - A range must be permitted entirely. Page tokens and `next_key` stay within the range, so they need no check.
+
+use annulus_auth::{Access, Caller, Requirement};
+use annulus_proto::calls::KvRequest;
+use annulus_proto::convert::range_of;
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::Error;
+use bytes::Bytes;
+
+/// A request that names the rights that it needs.
+pub(super) trait Restricted: KvRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error>;
+}
+
+impl Restricted for Call {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        let name = self.spec().name;
+        let key = |access, key: &[u8]| caller.check_key(name, access, key);
+        let keys = |access, keys: &[Bytes]| keys.iter().try_for_each(|one| key(access, one));
+        match self {
+            Self::Get(get) => key(Access::Read, &get.key),
+            Self::ScanSlices(scan) => check_range(caller, name, Access::Read, &scan.range),
+            Self::Put(put) => key(Access::Write, &put.key),
+            Self::Delete(delete) => match delete.expected_version {
+                Some(_) => key(Access::ReadWrite, &delete.key),
+                None => key(Access::Write, &delete.key),
+            },
+            Self::Cas(cas) => key(Access::ReadWrite, &cas.key),
+            Self::Incr(incr) => key(Access::ReadWrite, &incr.key),
+            Self::IncrWithTtl(incr) => key(Access::ReadWrite, &incr.key),
+            // The counter is a prefix of the new key, so a grant that covers it covers both.
+            Self::Append(append) => {
+                key(Access::Write, append.prefix.strip_suffix(b"/").unwrap_or(&append.prefix))
+            }
+            Self::Batch(batch) => {
+                keys(Access::Write, &batch.keys)?;
+                keys(Access::Read, &batch.guard_keys)
+            }
+            Self::Purge(purge) => keys(Access::ReadWrite, &purge.keys),
+            Self::Advance(_) => caller.check(name, Requirement::WriteAll),
+            // The shard checks who owns the writer or the lease.
+            Self::OpenWriter(_)
+            | Self::CloseWriter(_)
+            | Self::OpStatus(_)
+            | Self::GrantLease(_)
+            | Self::KeepAlive(_)
+            | Self::InspectLease(_)
+            | Self::RevokeLease(_) => caller.check(name, Requirement::AnyWrite),
+        }
+    }
+}
+
+impl Restricted for v1::MultiGetRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        self.keys.iter().try_for_each(|key| caller.check_key(self.spec().name, Access::Read, key))
+    }
+}
+
+impl Restricted for v1::ScanRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        check_range(caller, self.spec().name, Access::Read, &self.range)
+    }
+}
+
+impl Restricted for v1::CountRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        check_range(caller, self.spec().name, Access::Read, &self.range)
+    }
+}
+
+impl Restricted for v1::DeleteRangeRequest {
+    fn authorize(&self, caller: &Caller) -> Result<(), Error> {
+        check_range(caller, self.spec().name, Access::ReadWrite, &self.range)
+    }
+}
+
+fn check_range(
+    caller: &Caller,
+    name: &str,
+    access: Access,
+    range: &Option<v1::KeyRange>,
+) -> Result<(), Error> {
+    caller.check_range(name, access, &range_of(range.clone())?)
+}
