@@ -18,10 +18,11 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::Host;
 use annulus_runtime::{Env, Listener, Network, Stream, Tasks};
 use annulus_server::Tables;
-use annulus_server::kv::Forward;
+use annulus_server::kv::{Forward, Updates};
+use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, NodeId};
 use futures_util::future::{BoxFuture, OptionFuture};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{OnceCell, Semaphore, watch};
 
 use crate::relay;
 
@@ -195,6 +196,28 @@ impl Forward for Forwarder {
                 }
                 _ => error,
             })
+        })
+    }
+
+    fn watch(
+        &self,
+        request: v1::WatchRequest,
+        progress: watch::Receiver<u64>,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchReply>, Error>> {
+        Box::pin(async move {
+            let client = self.client(DEFAULT_DEADLINE).await.map_err(without_op)?;
+            client.forward_watch(request, progress).await
+        })
+    }
+
+    fn watch_part(
+        &self,
+        part: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>> {
+        Box::pin(async move {
+            let client = self.client(DEFAULT_DEADLINE).await.map_err(without_op)?;
+            client.forward_watch_part(part, progress).await
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use annulus_auth::Authority;
 use annulus_engine::Engine;
 use annulus_peers::AddressBook;
 use annulus_raft::Host;
@@ -30,6 +31,7 @@ pub struct Node {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) book: Arc<AddressBook>,
     pub(crate) serving: Arc<ServingCell>,
+    pub(crate) authority: Arc<Authority>,
     pub(crate) health: tonic_health::server::HealthReporter,
     /// Holds the write-ahead log until the Raft host starts and takes it.
     pub(crate) log: Mutex<Option<(Wal, Writer)>>,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use annulus_engine::{Engine, EngineKind};
 use annulus_peers::Timing;
+use annulus_tls::NodeTls;
 use annulus_types::NodeId;
 
 use crate::{LogDriver, MemoryBudget};
@@ -56,4 +57,8 @@ pub struct Options {
     pub slow_apply: Duration,
     /// The highest state machine version that this node lets the cluster upgrade to.
     pub target_machine_version: u16,
+    /// The certificates for all ports and for connections to other nodes; `None` for plain text.
+    pub tls: Option<NodeTls>,
+    /// The settings for authentication and the audit log. The access policy itself comes from the manager.
+    pub auth: annulus_auth::Options,
 }

@@ -2,6 +2,8 @@
 
 pub(crate) mod admin;
 mod date;
+mod guard;
+mod handshakes;
 pub(crate) mod http;
 mod incoming;
 mod metrics;
@@ -10,10 +12,17 @@ pub(crate) mod peer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_proto::v1::admin_server::AdminServer;
+use annulus_proto::v1::backup_server::BackupServer;
+use annulus_proto::v1::kv_server::KvServer;
+use annulus_proto::v1::peer_server::PeerServer;
+use annulus_proto::v1::routes_server::RoutesServer;
+use annulus_proto::v1::watch_server::WatchServer;
 use annulus_runtime::{Listener, OnEnd};
 use annulus_server::backup::Dial;
 use annulus_server::kv::{ReplyBudget, Unsent};
-use annulus_server::{BackupService, KvService, RoutesService};
+use annulus_server::{BackupService, KvService, RoutesService, WatchService};
+use annulus_tls::Port;
 use annulus_types::limits::{CLIENT_WINDOW_BYTES, DECODE_BYTES};
 use http_body_util::BodyExt as _;
 use hyper::Response;
@@ -21,10 +30,12 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::{Health, HealthServer};
+use tower::layer::layer_fn;
 use tower::util::MapResponseLayer;
 
 use self::date::Dates;
-use self::incoming::{client_room, incoming};
+use self::guard::Guard;
+use self::incoming::Acceptor;
 use crate::Node;
 use crate::relay::{reject_non_nodes, resolve};
 
@@ -33,6 +44,8 @@ const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
 /// A connection is closed as a flood if its client cancels more than this many calls before the node has accepted them.
 /// The limit is high enough for a client whose callers all time out at once.
 const MAX_PENDING_RESETS: usize = 1_024;
+/// The maximum number of concurrent calls on one connection. A client queues further ones.
+const MAX_STREAMS: u32 = 4_096;
 
 /// An idle connection is pinged at this interval, and closed if the ping times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
@@ -48,11 +61,6 @@ impl Node {
         http: Arc<dyn Listener>,
         health: HealthServer<impl Health>,
     ) -> anyhow::Result<()> {
-        use annulus_proto::v1::admin_server::AdminServer;
-        use annulus_proto::v1::backup_server::BackupServer;
-        use annulus_proto::v1::kv_server::KvServer;
-        use annulus_proto::v1::peer_server::PeerServer;
-        use annulus_proto::v1::routes_server::RoutesServer;
         let reply_bytes = self.options.memory.replies;
         let registry = prometheus::Registry::new();
         let kv =
@@ -61,6 +69,8 @@ impl Node {
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
+        let watch = WatchService::new(Arc::clone(&self.serving), self.env.blocking, &registry)?;
+        let watch = WatchServer::new(watch).accept_compressed(Gzip);
         let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.serving)))
             .accept_compressed(Gzip);
         let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
@@ -77,15 +87,28 @@ impl Node {
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
         let dates = Dates::new(self.env.clock.clone());
-        let dated = dates.clone();
-        let clients = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |response| dated.put(charge_frames(response))))
-            .initial_stream_window_size(CLIENT_STREAM_BYTES)
-            .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        // Both ports have the same limits, because the peer port serves forwarded calls.
+        let server = |port| {
+            let (dates, authority) = (dates.clone(), Arc::clone(&self.authority));
+            let guard = move |services: tonic::service::Routes| Guard {
+                services,
+                authority: Arc::clone(&authority),
+                port,
+            };
+            tonic::transport::Server::builder()
+                .layer(MapResponseLayer::new(move |response| dates.put(charge_frames(response))))
+                .layer(layer_fn(guard))
+                .initial_stream_window_size(CLIENT_STREAM_BYTES)
+                .initial_connection_window_size(CLIENT_WINDOW_BYTES)
+                .max_concurrent_streams(MAX_STREAMS)
+                .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
+                .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+                .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        };
+        let acceptor = |listener, port| Acceptor::new(listener, port, self.options.tls.clone());
+        let clients = server(Port::Client)
             .add_service(kv.clone())
+            .add_service(watch.clone())
             .add_service(routes.clone())
             .add_service(admin.clone())
             .add_service(backup.clone())
@@ -93,27 +116,21 @@ impl Node {
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
             // Also serve the older `v1alpha` gRPC reflection, because many tools support only that version.
             .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
-        let clients_in = incoming(client, Some(client_room()), ReplyBudget::new(reply_bytes));
+        let clients_in = acceptor(client, Port::Client).incoming(ReplyBudget::new(reply_bytes));
         let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
         self.run_server("client server", served);
-        let peers = tonic::transport::Server::builder()
-            .layer(MapResponseLayer::new(move |response| dates.put(charge_frames(response))))
-            .initial_stream_window_size(4 * 1024 * 1024)
-            // Forwarded calls need the same limits as client calls.
-            .initial_connection_window_size(CLIENT_WINDOW_BYTES)
-            .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        let peers = server(Port::Peer)
             .add_service(InterceptedService::new(kv, reject_non_nodes))
+            .add_service(InterceptedService::new(watch, reject_non_nodes))
             .add_service(InterceptedService::new(routes, reject_non_nodes))
             .add_service(InterceptedService::new(admin, reject_non_nodes))
             .add_service(InterceptedService::new(backup, reject_non_nodes))
             .add_service(peers);
         // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
-        let peers_in = incoming(peer, None, ReplyBudget::new(reply_bytes));
+        let peers_in = acceptor(peer, Port::Peer).incoming(ReplyBudget::new(reply_bytes));
         let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
-        let page = http::run(Arc::clone(self), registry, http);
+        let page = http::run(Arc::clone(self), registry, acceptor(http, Port::Http));
         self.env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
     }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use annulus_peers::{AddressBook, OnDead};
 use annulus_raft::Host;
 use annulus_runtime::{Env, OnEnd};
-use annulus_server::kv::ServingCell;
+use annulus_server::kv::{Serving, ServingCell};
+use annulus_server::leases::{self, Leases};
 use annulus_server::{Shards, Tables};
 use annulus_types::{ClusterId, NodeId, NodeInfo, RoutingTable};
 use anyhow::Context as _;
@@ -18,8 +19,8 @@ use parking_lot::Mutex;
 
 use crate::bootstrap::{self, adoption};
 use crate::control::fences::Fences;
-use crate::control::manager_epoch;
 use crate::control::replicas::{create_shards, watch_children};
+use crate::control::{manager_epoch, policy};
 use crate::data_dir::identity::IdentityError;
 use crate::data_dir::stores;
 use crate::forward::Forwarder;
@@ -51,6 +52,7 @@ impl Node {
     }
 
     async fn open(env: Env, options: Options) -> anyhow::Result<Arc<Self>> {
+        let env = with_tls(env, &options);
         let mut since_us = env.clock.monotonic_us();
         let clock = env.clock.clone();
         let mut lap_ms = move || {
@@ -68,17 +70,8 @@ impl Node {
         let client = listen(options.listen).await?;
         let peer = listen(options.peer_listen).await?;
         let http = listen(options.http_listen).await?;
-        let addr = advertised_addr(&options.advertise, client.local_addr());
-        let info = NodeInfo {
-            id,
-            http_addr: sibling_addr(&addr, http.local_addr()),
-            addr,
-            peer_addr: advertised_addr(&options.peer_advertise, peer.local_addr()),
-            zone: options.zone.clone(),
-            weight: options.weight,
-            storage: options.is_storage,
-            manager: options.is_manager,
-        };
+        let info = node_info(&options, [&client, &peer, &http].map(|it| it.local_addr()));
+        let authority = policy::open(&env, &options)?;
         let data_dir_ms = lap_ms();
         let log = stores::open_log(&env, &options)?;
         let log_ms = lap_ms();
@@ -108,6 +101,7 @@ impl Node {
             engine,
             book,
             serving: Arc::new(ServingCell::default()),
+            authority,
             health,
             log: Mutex::new(Some(log)),
             change_lock: tokio::sync::Mutex::new(()),
@@ -180,7 +174,7 @@ impl Node {
             tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
         }
         // Start serving before any replica opens, so that an elected leader can always serve its group.
-        self.serving.set(Arc::new(annulus_server::kv::Serving {
+        let serving = Arc::new(Serving {
             env: self.env.clone(),
             host: Arc::clone(&host),
             shards: Arc::clone(&self.shards),
@@ -192,7 +186,11 @@ impl Node {
                 &self.tables,
                 self.options.memory.queues,
             )),
-        }));
+            authority: Arc::clone(&self.authority),
+            leases: Leases::default(),
+        });
+        self.serving.set(Arc::clone(&serving));
+        self.env.tasks.spawn_until_stop("leases", leases::run(serving));
         self.env.tasks.spawn("health", OnEnd::StopNode, health::watch(Arc::clone(self)));
         let monitor = space::watch(Arc::clone(self), Arc::clone(&host));
         self.env.tasks.spawn("disk space monitor", OnEnd::StopNode, monitor);
@@ -226,6 +224,30 @@ impl Node {
         }
         let limit = if has_failed { SHUTDOWN_TIMEOUT_AFTER_FAILURE } else { SHUTDOWN_TIMEOUT };
         self.env.tasks.wind_down(limit).await;
+    }
+}
+
+/// Makes every connection that the node opens use its certificates, and reloads them when their files change.
+fn with_tls(mut env: Env, options: &Options) -> Env {
+    if let Some(tls) = &options.tls {
+        env.network = tls.wrap(Arc::clone(&env.network));
+        env.tasks.spawn_until_stop("certificate reloader", tls.watch_files());
+    }
+    env
+}
+
+/// Describes this node to the cluster, given the addresses that its listeners are bound to.
+fn node_info(options: &Options, [client, peer, http]: [SocketAddr; 3]) -> NodeInfo {
+    let addr = advertised_addr(&options.advertise, client);
+    NodeInfo {
+        id: options.node_id,
+        http_addr: sibling_addr(&addr, http),
+        addr,
+        peer_addr: advertised_addr(&options.peer_advertise, peer),
+        zone: options.zone.clone(),
+        weight: options.weight,
+        storage: options.is_storage,
+        manager: options.is_manager,
     }
 }
 

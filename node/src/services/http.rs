@@ -1,18 +1,26 @@
 //! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests) and `/metrics` (Prometheus).
+//! Only `/metrics` needs a credential.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_runtime::{Listener, OnEnd};
-use axum::Router;
+use annulus_auth::Caller;
+use annulus_runtime::OnEnd;
+use annulus_types::{Error, ErrorKind};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
+use axum::{Extension, Router};
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus::{Registry, TEXT_FORMAT};
+use tower::util::MapRequest;
 
+use super::guard::authenticate;
+use super::incoming::{Accepted, Acceptor};
 use super::metrics;
 use crate::Node;
 use crate::report::health;
@@ -21,7 +29,7 @@ use crate::report::health;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves until the node stops. Connections come from the node's `Env`, which rules out `axum::serve`.
-pub(crate) async fn run(node: Arc<Node>, registry: Registry, listener: Arc<dyn Listener>) {
+pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Acceptor) {
     // Load balancers probe with HEAD and OPTIONS too, so every method is accepted.
     let router = Router::new()
         .route("/healthz", any(async || "alive\n"))
@@ -30,12 +38,17 @@ pub(crate) async fn run(node: Arc<Node>, registry: Registry, listener: Arc<dyn L
         .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
         .with_state((Arc::clone(&node), registry));
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+        let Accepted { stream, connection, .. } = tokio::select! {
+            accepted = acceptor.next() => accepted,
             _ = node.env.tasks.stop_requested() => return,
         };
-        let Ok((stream, _)) = accepted else { continue };
-        let (service, tasks) = (TowerToHyperService::new(router.clone()), node.env.tasks.clone());
+        let authority = Arc::clone(&node.authority);
+        let service = MapRequest::new(router.clone(), move |mut request: Request<Incoming>| {
+            let caller = authenticate(&authority, &connection, &request);
+            request.extensions_mut().insert(caller);
+            request
+        });
+        let (service, tasks) = (TowerToHyperService::new(service), node.env.tasks.clone());
         node.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -63,7 +76,24 @@ async fn readiness(State((node, _)): State<(Arc<Node>, Registry)>) -> (StatusCod
     }
 }
 
-async fn scrape(State((node, registry)): State<(Arc<Node>, Registry)>) -> Response {
+fn refusal(error: &Error) -> Response {
+    let text = format!("{error}\n");
+    match error.kind {
+        ErrorKind::Unauthenticated => {
+            (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
+        }
+        ErrorKind::Forbidden => (StatusCode::FORBIDDEN, text).into_response(),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+    }
+}
+
+async fn scrape(
+    State((node, registry)): State<(Arc<Node>, Registry)>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    if let Err(error) = caller.check_method("/metrics") {
+        return refusal(&error);
+    }
     match metrics::render(&node, &registry) {
         Ok(text) => ([(header::CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),

@@ -1,4 +1,4 @@
-//! Adapts a listener to the connection stream that tonic expects.
+//! Accepts the connections of a port, and adapts them to the stream that tonic expects.
 //!
 //! Each client connection uses a file descriptor. Some descriptors are reserved for the node's own files, peer links
 //! and health checks, so clients beyond the limit wait until another one disconnects.
@@ -8,12 +8,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use annulus_auth::Connection;
 use annulus_runtime::{Listener, Stream};
 use annulus_server::kv::ReplyBudget;
+use annulus_tls::{NodeTls, Port};
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::Connected;
+
+use super::handshakes::Handshakes;
 
 /// The file descriptors reserved for engine tables, log segments, links and snapshot transfers.
 const RESERVED_FILES: u64 = 384;
@@ -21,37 +25,69 @@ const RESERVED_FILES: u64 = 384;
 const MAX_CLIENTS: usize = 1 << 20;
 
 /// Returns a semaphore with one permit per allowed client connection.
-pub(crate) fn client_room() -> Arc<Semaphore> {
+fn client_room() -> Arc<Semaphore> {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
     let clients = usize::try_from(clients).unwrap_or(MAX_CLIENTS).min(MAX_CLIENTS);
     Arc::new(Semaphore::new(clients))
 }
 
-/// Returns the stream of accepted connections, optionally limited by the semaphore. A failed accept is retried, because
-/// it affects only one connection or means that the process is out of file descriptors.
-pub(crate) fn incoming(
-    listener: Arc<dyn Listener>,
-    permits: Option<Arc<Semaphore>>,
-    replies: ReplyBudget,
-) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> {
-    let acceptor = Acceptor { listener, permits, replies, is_blocked: false };
-    futures_util::stream::unfold(acceptor, |mut acceptor| async move {
-        let next = acceptor.next().await;
-        Some((Ok(next), acceptor))
-    })
+/// An accepted connection.
+pub(super) struct Accepted {
+    pub(super) stream: Stream,
+    pub(super) connection: Connection,
+    /// This connection's slot in the connection limit, released on drop.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
-struct Acceptor {
+/// Accepts the connections of one port, and completes their handshakes if the node has certificates.
+pub(super) struct Acceptor {
+    sockets: Sockets,
+    handshakes: Option<Handshakes>,
+}
+
+impl Acceptor {
+    pub(super) fn new(listener: Arc<dyn Listener>, port: Port, tls: Option<NodeTls>) -> Self {
+        let permits = matches!(port, Port::Client).then(client_room);
+        let sockets = Sockets { listener, port, permits, is_blocked: false };
+        Self { sockets, handshakes: tls.map(|tls| Handshakes::new(tls, port)) }
+    }
+
+    /// Waits for the next connection. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Accepted {
+        match &mut self.handshakes {
+            Some(handshakes) => handshakes.next(&mut self.sockets).await,
+            None => self.sockets.next().await,
+        }
+    }
+
+    /// Returns the connections as a stream. They share the memory budget `replies`.
+    pub(super) fn incoming(
+        self,
+        replies: ReplyBudget,
+    ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> {
+        futures_util::stream::unfold((self, replies), |(mut acceptor, replies)| async move {
+            let Accepted { stream, connection, permit } = acceptor.next().await;
+            let connection = Arc::new(connection);
+            let info = ConnectionInfo { connection, replies: replies.for_connection() };
+            Some((Ok(Incoming { stream, info, _permit: permit }), (acceptor, replies)))
+        })
+    }
+}
+
+/// The connections of a port before any handshake.
+pub(super) struct Sockets {
     listener: Arc<dyn Listener>,
+    port: Port,
     permits: Option<Arc<Semaphore>>,
-    replies: ReplyBudget,
     /// Whether a warning has been logged since new connections last had to wait.
     is_blocked: bool,
 }
 
-impl Acceptor {
-    async fn next(&mut self) -> Incoming {
+impl Sockets {
+    /// Waits for the next connection. A failed accept is retried, because it affects only one connection or means that
+    /// the process is out of file descriptors. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Accepted {
         let permit = match self.permits.clone() {
             Some(permits) => {
                 if permits.available_permits() == 0 {
@@ -64,14 +100,14 @@ impl Acceptor {
         };
         loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => {
+                Ok((stream, remote)) => {
                     let is_full = |permits: &Arc<Semaphore>| permits.available_permits() == 0;
                     self.is_blocked &= self.permits.as_ref().is_some_and(is_full);
-                    return Incoming {
-                        stream,
-                        replies: self.replies.for_connection(),
-                        _permit: permit,
-                    };
+                    // Without a certificate to go by, whoever reaches the peer port counts as a node.
+                    let is_node = matches!(self.port, Port::Peer);
+                    let connection =
+                        Connection { is_node, remote: Some(remote), ..Connection::default() };
+                    return Accepted { stream, connection, permit };
                 }
                 Err(error) => {
                     self.warn_blocked(&error);
@@ -90,19 +126,25 @@ impl Acceptor {
     }
 }
 
+/// The state that the requests of a connection share.
+#[derive(Clone)]
+pub(super) struct ConnectionInfo {
+    pub(super) connection: Arc<Connection>,
+    pub(super) replies: ReplyBudget,
+}
+
 /// An accepted connection, in the form that tonic expects.
-pub(crate) struct Incoming {
+pub(super) struct Incoming {
     stream: Stream,
-    replies: ReplyBudget,
-    /// This connection's slot in the connection limit, released on drop.
+    info: ConnectionInfo,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Connected for Incoming {
-    type ConnectInfo = ReplyBudget;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> ReplyBudget {
-        self.replies.clone()
+    fn connect_info(&self) -> ConnectionInfo {
+        self.info.clone()
     }
 }
 

@@ -2,7 +2,9 @@
 
 use annulus_raft::Host;
 use annulus_types::Role;
-use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry, Result, TextEncoder};
+use prometheus::{
+    IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, Result, TextEncoder,
+};
 
 use crate::{Node, process};
 
@@ -10,6 +12,7 @@ use crate::{Node, process};
 pub(super) fn render(node: &Node, registry: &Registry) -> Result<String> {
     let samples = Samples(Registry::new());
     samples.node(node)?;
+    samples.security(node)?;
     if let Some(host) = node.opening_host() {
         samples.replication(&host)?;
         samples.groups(&host)?;
@@ -45,6 +48,25 @@ impl Samples {
         self.counter("annulus_process_cpu_us_total", "CPU time in microseconds.", cpu_us)?;
         let help = "Log lines dropped because stderr was blocked or closed.";
         self.counter("annulus_log_dropped_lines_total", help, process::dropped_log_lines())
+    }
+
+    fn security(&self, node: &Node) -> Result<()> {
+        let Some(tls) = &node.options.tls else { return Ok(()) };
+        let help = "When the node's certificate expires, in seconds since the Unix epoch.";
+        self.gauge("annulus_tls_certificate_expiry_seconds", help, tls.expires_at_ms() / 1_000)?;
+        let help = "1 if the certificate files are invalid and the previous ones are in use.";
+        self.gauge("annulus_tls_reload_failed", help, tls.has_reload_error().into())?;
+        let authority = &node.authority;
+        let help = "1 if access control is enabled.";
+        self.gauge("annulus_auth_enabled", help, authority.is_enabled().into())?;
+        let version = authority.policy_version().unwrap_or_default();
+        self.gauge("annulus_auth_policy_version", "Version of the access policy.", version)?;
+        let refusals = Opts::new("annulus_auth_refusals_total", "Calls that were refused.");
+        let refusals = IntCounterVec::new(refusals, &["reason"])?;
+        for (reason, total) in authority.refusals() {
+            refusals.with_label_values(&[reason]).inc_by(total);
+        }
+        self.0.register(Box::new(refusals))
     }
 
     fn replication(&self, host: &Host) -> Result<()> {

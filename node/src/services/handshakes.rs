@@ -1,0 +1,91 @@
+//! The TLS handshakes of one port. Each runs in its own task, so a slow client delays no other.
+//!
+//! Their number is limited. At the limit, a handshake that has taken [`GRACE`] gives its place to a new connection, so
+//! silent clients cannot hold all places until they time out.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use annulus_auth::Connection;
+use annulus_tls::{NodeTls, Port, handshake_failure};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep_until};
+
+use super::incoming::{Accepted, Sockets};
+
+const MAX_CLIENT_HANDSHAKES: usize = 512;
+/// The limit for the other ports, whose connections use the node's reserved file descriptors.
+const MAX_OTHER_HANDSHAKES: usize = 64;
+const GRACE: Duration = Duration::from_secs(1);
+/// Anyone can cause a failed handshake, so at most one is logged in this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Handshakes {
+    tls: NodeTls,
+    port: Port,
+    tasks: JoinSet<Result<Accepted, (Option<SocketAddr>, io::Error)>>,
+    /// The start of each unfinished handshake, oldest first.
+    pending: VecDeque<(Instant, AbortHandle)>,
+    last_logged: Option<Instant>,
+}
+
+impl Handshakes {
+    pub(super) fn new(tls: NodeTls, port: Port) -> Self {
+        Self { tls, port, tasks: JoinSet::new(), pending: VecDeque::new(), last_logged: None }
+    }
+
+    /// Returns the next connection that completes its handshake. Cancel-safe.
+    pub(super) async fn next(&mut self, sockets: &mut Sockets) -> Accepted {
+        let limit = match self.port {
+            Port::Client => MAX_CLIENT_HANDSHAKES,
+            _ => MAX_OTHER_HANDSHAKES,
+        };
+        loop {
+            self.pending.retain(|(_, task)| !task.is_finished());
+            let is_full = self.pending.len() >= limit;
+            let oldest = self.pending.front().map_or_else(Instant::now, |(started, _)| *started);
+            tokio::select! {
+                biased;
+                Some(joined) = self.tasks.join_next() => match joined {
+                    Ok(Ok(accepted)) => return accepted,
+                    Ok(Err((remote, error))) => self.log_failure(remote, &error),
+                    Err(_aborted) => {}
+                },
+                () = sleep_until(oldest + GRACE), if is_full => {
+                    if let Some((_, task)) = self.pending.pop_front() {
+                        task.abort();
+                    }
+                }
+                socket = sockets.next(), if !is_full => self.start(socket),
+            }
+        }
+    }
+
+    fn start(&mut self, Accepted { stream, connection: plain, permit }: Accepted) {
+        let (tls, port) = (self.tls.clone(), self.port);
+        let task = self.tasks.spawn(async move {
+            let accepted = Box::pin(tls.accept(stream, port)).await;
+            let (stream, remote) = accepted.map_err(|error| (plain.remote, error))?;
+            let connection = Connection {
+                is_node: if remote.is_tls { remote.is_node } else { plain.is_node },
+                common_name: remote.user,
+                expires_at_s: remote.expires_at_ms.map(|ms| ms / 1_000),
+                remote: plain.remote,
+            };
+            Ok(Accepted { stream, connection, permit })
+        });
+        self.pending.push_back((Instant::now(), task));
+    }
+
+    /// Logs a refused handshake. Port scans and TCP probes are ignored.
+    fn log_failure(&mut self, remote: Option<SocketAddr>, error: &io::Error) {
+        if let (Some(remote), Some(cause)) = (remote, handshake_failure(error))
+            && self.last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
+        {
+            self.last_logged = Some(Instant::now());
+            tracing::warn!(%remote, %cause, "a TLS handshake failed");
+        }
+    }
+}
