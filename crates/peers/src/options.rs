@@ -147,7 +147,8 @@ impl Options {
             // Much longer than failure detection takes, because reconnecting helps only if the connection is stuck.
             silence_timeout: timing.ping * 30,
             reconnect: Duration::from_millis(50),
-            connect_timeout: Duration::from_millis(1_500).max(timing.lease),
+            // Connecting with TLS takes three round trips, each of up to half a lease.
+            connect_timeout: Duration::from_millis(1_500).max(timing.lease * 2),
             epochs: Arc::default(),
             is_short_of_disk: Arc::default(),
         }

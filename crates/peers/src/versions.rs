@@ -14,7 +14,7 @@
 //! | --- | --- |
 //! | 1 | the rules of the first release |
 //! | 2 | the manager does not admit a node that lacks support for the entry's version |
-//! | 3 | the `Purge` and `Advance` operations |
+//! | 3 | the `Purge`, `Advance` and `Append` operations; leases, fences, owners and the access policy |
 //!
 //! A node that advertises nothing runs the first release, which has version 1 and no features.
 

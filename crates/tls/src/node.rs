@@ -9,6 +9,8 @@
 
 mod loaded;
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -17,7 +19,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
-use annulus_runtime::{Blocking, ByteStream, Clock, Disk, Env, Listener, Network, Stream};
+use annulus_runtime::{
+    Blocking, BootTime, ByteStream, Clock, Disk, Env, Listener, Network, Stream,
+};
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -28,12 +32,13 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use self::loaded::{Files, Loaded, unix_time};
-use crate::error::{Side, TlsError, explain, explain_io};
+use crate::error::{Side, TlsError, explain, explain_io, handshake_failure};
 use crate::trust::{Remote, expires_at_ms};
 use crate::{dial, refuse, stream};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The first byte of a TLS handshake record. No HTTP request starts with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
@@ -179,7 +184,7 @@ impl NodeTls {
         match self.mode() {
             TlsMode::Accept => network,
             TlsMode::Dial | TlsMode::Require => {
-                Arc::new(PeerNetwork { tls: self.clone(), network })
+                Arc::new(PeerNetwork { tls: self.clone(), network, logged: Mutex::default() })
             }
         }
     }
@@ -299,6 +304,30 @@ impl Shared {
 struct PeerNetwork {
     tls: NodeTls,
     network: Arc<dyn Network>,
+    /// When the failure of each address was last logged. Entries are dropped after `LOG_INTERVAL`.
+    logged: Mutex<BTreeMap<String, BootTime>>,
+}
+
+impl PeerNetwork {
+    async fn dial(&self, addr: &str) -> io::Result<Stream> {
+        let name = dial::name_of(addr)?;
+        let stream = self.network.connect(addr).await?;
+        let config = Arc::clone(&self.tls.0.loaded.load().dial);
+        let stream = dial::handshake(config, name, stream).await?;
+        let chain = remote_chain(stream.get_ref().1);
+        Ok(self.tls.guard(stream, chain, Side::Server, true)?.0)
+    }
+
+    /// Logs the cause of a failed handshake, because callers treat it like any unreachable node.
+    fn log_failure(&self, addr: &str, error: &io::Error) {
+        let Some(cause) = handshake_failure(error) else { return };
+        let (now, mut logged) = (self.tls.0.clock.boot(), self.logged.lock());
+        logged.retain(|_, at| now.since(*at) < LOG_INTERVAL);
+        if let Entry::Vacant(entry) = logged.entry(addr.to_owned()) {
+            entry.insert(now);
+            tracing::warn!(addr, %cause, "cannot connect to a node with TLS");
+        }
+    }
 }
 
 impl Network for PeerNetwork {
@@ -307,13 +336,8 @@ impl Network for PeerNetwork {
     }
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        Box::pin(async move {
-            let name = dial::name_of(addr)?;
-            let stream = self.network.connect(addr).await?;
-            let config = Arc::clone(&self.tls.0.loaded.load().dial);
-            let stream = dial::handshake(config, name, stream).await?;
-            let chain = remote_chain(stream.get_ref().1);
-            Ok(self.tls.guard(stream, chain, Side::Server, true)?.0)
-        })
+        Box::pin(
+            async move { self.dial(addr).await.inspect_err(|error| self.log_failure(addr, error)) },
+        )
     }
 }
