@@ -8,12 +8,13 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use annulus_node::Node;
+use annulus_node::{Node, Options};
 use annulus_runtime::Env;
 use annulus_types::NodeId;
+use anyhow::Context as _;
 
 use crate::config::{Config, Flags};
-use crate::{allocator, debug, demo, dev, init, logs, stderr};
+use crate::{allocator, certs, debug, demo, dev, init, logs, stderr};
 
 /// A sharded, replicated key-value store.
 #[derive(Debug, Parser)]
@@ -31,6 +32,8 @@ enum Command {
     Init(init::InitArgs),
     /// Run a local cluster for development
     Dev(dev::DevArgs),
+    /// Create a CA, and issue node and client certificates
+    Certs(certs::CertsArgs),
     /// Run a self-checking tour on a temporary cluster
     Demo(demo::DemoArgs),
     /// Run the command-line client
@@ -146,6 +149,7 @@ pub fn main() -> ExitCode {
         },
         Command::Init(args) => block_on(init::run(args)),
         Command::Dev(args) => block_on(dev::run(args)),
+        Command::Certs(args) => ExitCode::from(certs::run(&args)),
         Command::Demo(args) => block_on(demo::run(args)),
         Command::Kvctl { args } => {
             let program = OsString::from("annulus kvctl");
@@ -174,7 +178,7 @@ fn config(what: ConfigCommand) -> ExitCode {
     let text = match what {
         ConfigCommand::Docs => Config::docs(),
         ConfigCommand::Check(flags) => match load(*flags) {
-            Ok(config) => match config.data_dir_problem() {
+            Ok(config) => match config.data_dir_problem().or_else(|| config.tls_problem()) {
                 None => "the configuration is valid\n".to_owned(),
                 Some(problem) => {
                     eprintln!("annulus: {problem}");
@@ -229,12 +233,12 @@ fn raise_file_limit() {
 
 async fn serve(config: Config) -> anyhow::Result<u8> {
     use tokio::signal::unix::{SignalKind, signal};
-    // Tokio never uninstalls a handler, so SIGHUP is ignored from here on. Closed terminals and log rotation send it.
-    drop(signal(SignalKind::hangup())?);
+    // SIGHUP reloads the TLS files and never stops the node. Closed terminals and log rotation send it too.
+    let mut hangup = signal(SignalKind::hangup())?;
     raise_file_limit();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    if config.insecure {
+    if config.insecure && !config.requires_tls() {
         tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
     }
     if config.unsafe_slow_apply_ms > 0 {
@@ -250,7 +254,16 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
         );
     }
     let env = Env::real()?;
-    let starting = Node::start(env.clone(), config.node_options());
+    let tls = config.open_tls(&env).context("cannot set up TLS")?;
+    if let Some(tls) = tls.clone() {
+        env.tasks.spawn_until_stop("reload on SIGHUP", async move {
+            while hangup.recv().await.is_some() {
+                tracing::info!("SIGHUP: checking the TLS files");
+                tls.reload().await;
+            }
+        });
+    }
+    let starting = Node::start(env.clone(), Options { tls, ..config.node_options() });
     let node = tokio::select! {
         started = starting => started?,
         _ = terminate.recv() => return Ok(0),

@@ -25,6 +25,8 @@ use std::time::Duration;
 
 use annulus_engine::EngineKind;
 use annulus_runtime::{Disk, Env, Network};
+use annulus_tls::issue::NODE_NAME;
+use annulus_tls::{ClientTls, TlsError};
 use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 use tokio::process::Child;
@@ -93,6 +95,8 @@ pub struct Layout {
     pub engine: EngineKind,
     /// Zone names, assigned to the nodes round-robin. May be empty.
     pub zones: Vec<String>,
+    /// Whether the nodes require TLS, with the certificates in [`Layout::certs_dir`].
+    pub tls: bool,
 }
 
 impl Layout {
@@ -148,6 +152,22 @@ impl Layout {
         self.dir.join(format!("node-{id}"))
     }
 
+    #[must_use]
+    pub fn certs_dir(&self) -> PathBuf {
+        self.dir.join("certs")
+    }
+
+    /// Returns an environment whose connections use the admin certificate, if the cluster has TLS.
+    pub fn admin_env(&self, env: &Env) -> Result<Env, TlsError> {
+        if !self.tls {
+            return Ok(env.clone());
+        }
+        let dir = self.certs_dir();
+        let tls = ClientTls::from_ca_file(dir.join("ca.pem"))?
+            .identity_files(dir.join("admin.pem"), dir.join("admin.key"))?;
+        Ok(Env { network: tls.wrap(env.network.clone()), ..env.clone() })
+    }
+
     /// The file that receives a node's stdout and stderr.
     #[must_use]
     pub fn log(&self, id: u32) -> PathBuf {
@@ -178,6 +198,13 @@ impl Layout {
         if !self.zones.is_empty() {
             let turn = id.saturating_sub(1) as usize % self.zones.len();
             flag("--zone", self.zones[turn].clone());
+        }
+        if self.tls {
+            let file = |name: &str| self.certs_dir().join(name).display().to_string();
+            flag("--tls-cert", file("node.pem"));
+            flag("--tls-key", file("node.key"));
+            flag("--tls-ca", file("ca.pem"));
+            flag("--tls-node-names", NODE_NAME.to_owned());
         }
         args
     }
@@ -332,6 +359,7 @@ mod tests {
             nodes: 3,
             engine: EngineKind::Fjall,
             zones: zones.iter().map(|zone| (*zone).to_owned()).collect(),
+            tls: false,
         }
     }
 

@@ -13,7 +13,9 @@
 
 mod checks;
 mod data_dir;
+mod flags;
 mod listen;
+mod security;
 mod settings;
 mod sources;
 mod units;
@@ -23,12 +25,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use annulus_engine::EngineKind;
+use annulus_tls::TlsMode;
 use annulus_types::NodeId;
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
+pub use self::flags::Flags;
 pub use self::listen::{ListenAddr, ListenAddrError};
 pub use self::units::{ByteSize, Duration, FormatError, Weight};
+
+/// The name of the client certificate that has the admin role, unless `tls-admin-names` says otherwise.
+pub(crate) const DEFAULT_ADMIN: &str = "admin";
 
 /// Declares a settings struct with its defaults and its user documentation.
 macro_rules! settings {
@@ -77,15 +84,15 @@ settings! {
         #[serde(serialize_with = "units::lossy_path")]
         data_dir: PathBuf = PathBuf::new(),
         /// Address for client connections: an IP address or a host name of this machine, with a port. Non-loopback
-        /// addresses require `insecure`.
+        /// addresses require TLS or `insecure`.
         #[serde(with = "units::text")]
         listen: ListenAddr = loopback(7400),
         /// Address for connections from other nodes: an IP address or a host name of this machine, with a port.
-        /// Non-loopback addresses require `insecure`.
+        /// Non-loopback addresses require TLS or `insecure`.
         #[serde(with = "units::text")]
         peer_listen: ListenAddr = loopback(7401),
         /// Address for health checks and metrics: an IP address or a host name of this machine, with a port.
-        /// Non-loopback addresses require `insecure`.
+        /// Non-loopback addresses require TLS or `insecure`.
         #[serde(with = "units::text")]
         http_listen: ListenAddr = loopback(7402),
         /// Address advertised to clients, as `host:port`. Set it behind a proxy, or when the node listens on all
@@ -122,8 +129,39 @@ settings! {
         snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// Format of the log on standard error: `text` or `json`.
         log_format: LogFormat = LogFormat::Text,
-        /// Allows listening on non-loopback addresses, although there is no encryption or authentication. Logs a
-        /// warning at every start.
+        /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
+        /// are reloaded when they change.
+        #[serde(serialize_with = "units::lossy_path")]
+        tls_cert: PathBuf = PathBuf::new(),
+        /// PEM file with the unencrypted key of `tls-cert`, in PKCS#8, PKCS#1 or SEC1 format.
+        #[serde(serialize_with = "units::lossy_path")]
+        tls_key: PathBuf = PathBuf::new(),
+        /// PEM file with the CAs of client certificates, and of node certificates unless `tls-peer-ca` is set.
+        #[serde(serialize_with = "units::lossy_path")]
+        tls_ca: PathBuf = PathBuf::new(),
+        /// PEM file with CAs that sign only node certificates. TLS needs this setting or `tls-node-names`.
+        #[serde(serialize_with = "units::lossy_path")]
+        tls_peer_ca: PathBuf = PathBuf::new(),
+        /// Common names or DNS names that mark a certificate as a node's. A leading `*.` matches one label.
+        tls_node_names: Vec<String> = Vec::new(),
+        /// Phase of turning TLS on: `accept` serves TLS and plain text, `dial` also uses TLS to reach other nodes, and
+        /// `require` also refuses plain text.
+        #[serde(with = "units::text")]
+        tls_mode: TlsMode = TlsMode::Require,
+        /// Common names of client certificates that always have the admin role, whatever the policy says.
+        tls_admin_names: Vec<String> = vec![DEFAULT_ADMIN.to_owned()],
+        /// JWKS file with the public keys that sign JWTs. Requires TLS, `jwt-issuer` and `jwt-audience`.
+        #[serde(serialize_with = "units::lossy_path")]
+        jwks_file: PathBuf = PathBuf::new(),
+        /// The `iss` claim that a JWT must have.
+        jwt_issuer: String = String::new(),
+        /// A value that the `aud` claim of a JWT must have.
+        jwt_audience: String = String::new(),
+        /// File to which the JSON audit log is appended. If empty, audit records go to the node's log.
+        #[serde(serialize_with = "units::lossy_path")]
+        audit_log: PathBuf = PathBuf::new(),
+        /// Allows plain text on non-loopback addresses, without encryption or authentication. Logs a warning at every
+        /// start.
         insecure: bool = false,
         /// For testing reads on a leader that lags behind its followers. While the node is a leader, it delays applying
         /// each batch of entries by a random time of up to this many milliseconds, from 0 to 10000. Slows down all
@@ -201,106 +239,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
-}
-
-// No doc comment here: clap would use it as the help of the enclosing command.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct Flags {
-    /// TOML configuration file; ANNULUS_* variables and flags override it
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Unique id of this node, 1 or higher
-    #[arg(long, value_name = "N")]
-    pub node_id: Option<u32>,
-    /// Directory for all of the node's data
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Address for client connections
-    #[arg(long, value_name = "HOST:PORT")]
-    pub listen: Option<ListenAddr>,
-    /// Address for connections from other nodes
-    #[arg(long, value_name = "HOST:PORT")]
-    pub peer_listen: Option<ListenAddr>,
-    /// Address for health checks and metrics
-    #[arg(long, value_name = "HOST:PORT")]
-    pub http_listen: Option<ListenAddr>,
-    /// Address advertised to clients, if it differs from --listen
-    #[arg(long, value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
-    /// Address advertised to other nodes, if it differs from --peer-listen
-    #[arg(long, value_name = "HOST:PORT")]
-    pub peer_advertise: Option<String>,
-    /// Peer addresses of nodes through which this node finds its cluster
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub join: Option<Vec<String>>,
-    /// Roles of this node
-    #[arg(long, value_name = "ROLE,…", value_delimiter = ',', value_enum)]
-    pub roles: Option<Vec<Role>>,
-    /// Failure domain; replicas are spread across zones
-    #[arg(long, value_name = "ZONE")]
-    pub zone: Option<String>,
-    /// Share of the data relative to other nodes, such as 1.0
-    #[arg(long, value_name = "WEIGHT")]
-    pub weight: Option<Weight>,
-    /// Storage engine: fjall, sled or memory
-    #[arg(long, value_name = "ENGINE")]
-    pub engine: Option<EngineKind>,
-    /// Memory for caches, buffers and queues, such as 512MiB
-    #[arg(long, value_name = "SIZE")]
-    pub memory: Option<ByteSize>,
-    /// How often to verify the log and compare replicas, such as 10m; 0ms disables it
-    #[arg(long, value_name = "TIME")]
-    pub verify_every: Option<Duration>,
-    /// Snapshot rate limit per second, such as 64MiB; 0B means no limit
-    #[arg(long, value_name = "SIZE")]
-    pub snapshot_rate: Option<ByteSize>,
-    /// Format of the log on standard error
-    #[arg(long, value_name = "FORMAT", value_enum)]
-    pub log_format: Option<LogFormat>,
-    /// Allow non-loopback addresses, without encryption or authentication
-    #[arg(long)]
-    pub insecure: bool,
-    /// For tests: as a leader, delay applying entries by a random time of up to MS milliseconds
-    #[arg(long, value_name = "MS")]
-    pub unsafe_slow_apply_ms: Option<u64>,
-    /// For tests: irreversibly upgrade the cluster to a state machine version that older releases do not support
-    #[arg(long, value_name = "VERSION")]
-    pub unsafe_machine_version: Option<u16>,
-}
-
-impl Flags {
-    fn apply(self, config: &mut Config) {
-        /// Copies each given flag into the configuration. Destructures `self`, so a forgotten flag is a compile error.
-        macro_rules! set {
-            ($($setting:ident),+ $(,)?) => {
-                let Self { config: _, insecure, $($setting),+ } = self;
-                $(if let Some(value) = $setting {
-                    config.$setting = value;
-                })+
-                config.insecure |= insecure;
-            };
-        }
-        set!(
-            node_id,
-            data_dir,
-            listen,
-            peer_listen,
-            http_listen,
-            advertise,
-            peer_advertise,
-            join,
-            roles,
-            zone,
-            weight,
-            engine,
-            memory,
-            verify_every,
-            snapshot_rate,
-            log_format,
-            unsafe_slow_apply_ms,
-            unsafe_machine_version,
-        );
-    }
 }
 
 /// One configuration error.
@@ -396,6 +334,7 @@ impl Config {
         settings::docs()
     }
 
+    /// Converts the settings. The caller sets `tls` from [`Config::open_tls`].
     #[must_use]
     pub fn node_options(&self) -> annulus_node::Options {
         let memory = annulus_node::MemoryBudget::of(self.memory.0);
@@ -427,6 +366,8 @@ impl Config {
             verify_interval: (!self.verify_every.get().is_zero()).then(|| self.verify_every.get()),
             slow_apply: std::time::Duration::from_millis(self.unsafe_slow_apply_ms),
             target_machine_version: self.unsafe_machine_version,
+            tls: None,
+            auth: self.auth_options(),
         }
     }
 

@@ -297,7 +297,7 @@ mod tests {
             if head.owns(token) {
                 let crc = crc32fast::hash(b"value");
                 let (value, revision) = (Bytes::from_static(b"value"), Revision(4));
-                let value = Value { revision, deadline_ms: 0, crc, value };
+                let value = Value { revision, deadline_ms: 0, lease: None, crc, value };
                 let physical =
                     data(head.prefix, NamespaceId::default(), token, user_key.as_bytes());
                 batch.put(physical, value.encode());

@@ -7,10 +7,12 @@
 //!
 //! Exit code 3 means that nothing was created, and 4 that the outcome is unknown. In both cases, run the command again.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Client, ClusterId, Error, ErrorKind, MayHaveApplied};
 use annulus_runtime::Env;
+use annulus_tls::{ClientTls, TlsError};
 use clap::Args;
 use futures_util::future::join_all;
 
@@ -26,9 +28,13 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replicas per group in a new cluster.
 const DEFAULT_REPLICATION: u32 = 3;
 
+const DENIED_ADVICE: &str =
+    "nodes with TLS need --ca, and an admin's certificate in --cert and --key";
+
 const EXAMPLES: &str = "\
 Examples:
   annulus init --endpoints 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --shards 256
+  annulus init --endpoints db1:7400 --ca certs/ca.pem --cert certs/admin.pem --key certs/admin.key
   annulus init --adopt --from manager.export --endpoints 10.0.0.1:7400
 
 Exit codes:
@@ -36,7 +42,8 @@ Exit codes:
   1  with --adopt, you declined the confirmation
   2  usage error; with --adopt, also if a manager is already working
   3  nothing was created or changed
-  4  the outcome is unknown; run the command again";
+  4  the outcome is unknown; run the command again
+  5  the TLS handshake failed, or the certificate is not an admin's";
 
 // No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]
@@ -65,6 +72,34 @@ pub struct InitArgs {
     replication: Option<u32>,
     #[command(flatten)]
     adoption: adopt::AdoptArgs,
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+// Only a certificate can authorise these calls, so there is no option for a token.
+#[derive(Debug, Args)]
+struct TlsArgs {
+    /// CA of the nodes' certificates; turns TLS on
+    #[arg(long, env = "ANNULUS_CA", value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// An admin's client certificate
+    #[arg(long, env = "ANNULUS_CERT", value_name = "FILE", requires_all = ["ca", "key"])]
+    cert: Option<PathBuf>,
+    /// Private key of --cert
+    #[arg(long, env = "ANNULUS_KEY", value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
+}
+
+impl TlsArgs {
+    /// Makes the connections of `env` use TLS, if a CA was given.
+    fn apply(self, env: Env) -> Result<Env, TlsError> {
+        let Some(ca) = self.ca else { return Ok(env) };
+        let mut tls = ClientTls::from_ca_file(ca)?;
+        if let Some((cert, key)) = self.cert.zip(self.key) {
+            tls = tls.identity_files(cert, key)?;
+        }
+        Ok(Env { network: tls.wrap(env.network), ..env })
+    }
 }
 
 /// The parameters of a new cluster. The nodes validate them.
@@ -95,7 +130,19 @@ pub async fn run(args: InitArgs) -> u8 {
             return 3;
         }
     };
-    let InitArgs { endpoints, shards, lanes, replication, adoption } = args;
+    let InitArgs { mut endpoints, shards, lanes, replication, adoption, tls } = args;
+    if tls.ca.is_some() {
+        for endpoint in &mut endpoints {
+            *endpoint = endpoint.trim_start_matches("https://").trim_end_matches('/').to_owned();
+        }
+    }
+    let env = match tls.apply(env) {
+        Ok(env) => env,
+        Err(error) => {
+            eprintln!("annulus init: {error}");
+            return 2;
+        }
+    };
     if adoption.adopt {
         return Box::pin(adopt::run(&env, &endpoints, &adoption, replication)).await;
     }
@@ -121,10 +168,12 @@ pub async fn run(args: InitArgs) -> u8 {
                 }
             };
             let place = endpoints.join(", ");
-            eprintln!(
-                "annulus init: {error} (endpoints {place}); {happened}; check that all nodes are running, then run \
-                    the command again"
-            );
+            let advice = if is_denied(&error) {
+                DENIED_ADVICE
+            } else {
+                "check that all nodes are running, then run the command again"
+            };
+            eprintln!("annulus init: {error} (endpoints {place}); {happened}; {advice}");
             exit_code(&error)
         }
     }
@@ -199,11 +248,19 @@ fn is_transient(error: &Error) -> bool {
         )
 }
 
+/// Whether the TLS handshake failed or the credentials were refused.
+fn is_denied(error: &Error) -> bool {
+    match &error.kind {
+        ErrorKind::BadRequest { field, .. } => field == "tls",
+        kind => matches!(kind, ErrorKind::Unauthenticated | ErrorKind::Forbidden),
+    }
+}
+
 fn exit_code(error: &Error) -> u8 {
     match error.kind {
         _ if error.may_have_applied != MayHaveApplied::No => 4,
+        _ if is_denied(error) => 5,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => 2,
-        ErrorKind::Unauthenticated | ErrorKind::Forbidden => 5,
         _ => 3,
     }
 }

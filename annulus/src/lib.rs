@@ -8,6 +8,7 @@
 mod out;
 
 mod allocator;
+mod certs;
 pub mod cli;
 pub mod cluster;
 pub mod config;

@@ -9,7 +9,9 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
+use annulus_tls::TlsMode;
 
+use super::security::is_set;
 use super::units::{ByteSize, Duration, Weight};
 use super::{Config, Problem, Timing, Wal};
 
@@ -42,6 +44,7 @@ pub(super) fn problems(config: &Config) -> Vec<Problem> {
     let mut checks = Checks(Vec::new());
     config.check_node(&mut checks);
     config.check_addresses(&mut checks);
+    config.check_security(&mut checks);
     config.timing.check(&mut checks);
     config.wal.check(&mut checks);
     checks.0
@@ -105,6 +108,54 @@ impl Config {
         checks.within("unsafe-machine-version", self.unsafe_machine_version, &MACHINE_VERSIONS);
     }
 
+    fn check_security(&self, checks: &mut Checks) {
+        let has_tls = is_set(&self.tls_cert);
+        let has_jwt = is_set(&self.jwks_file);
+        for (name, is_given) in [
+            ("tls-key", is_set(&self.tls_key)),
+            ("tls-ca", is_set(&self.tls_ca)),
+            ("tls-peer-ca", is_set(&self.tls_peer_ca)),
+            ("tls-node-names", !self.tls_node_names.is_empty()),
+            ("tls-mode", self.tls_mode != TlsMode::default()),
+            ("jwks-file", has_jwt),
+        ] {
+            checks.require(has_tls || !is_given, name, || "requires tls-cert".to_owned());
+        }
+        for (name, path) in [("tls-key", &self.tls_key), ("tls-ca", &self.tls_ca)] {
+            checks
+                .require(!has_tls || is_set(path), name, || "is required with tls-cert".to_owned());
+        }
+        let knows_nodes = is_set(&self.tls_peer_ca) || !self.tls_node_names.is_empty();
+        checks.require(!has_tls || knows_nodes, "tls-node-names", || {
+            format!(
+                "is required unless tls-peer-ca is set, so that no client can pass as a node; certificates from \
+                    `annulus certs` have the name {}",
+                annulus_tls::issue::NODE_NAME
+            )
+        });
+        let lists =
+            [("tls-node-names", &self.tls_node_names), ("tls-admin-names", &self.tls_admin_names)];
+        for (setting, names) in lists {
+            for name in names {
+                let pattern = name.strip_prefix("*.").filter(|_| setting == "tls-node-names");
+                let rest = pattern.unwrap_or(name);
+                checks.require(!rest.is_empty() && rest.trim() == rest && !rest.contains('*'), setting, || {
+                    format!(
+                        "expected a name without surrounding spaces, got {name:?}; only a node name may have a \
+                            wildcard, as in *.example.com"
+                    )
+                });
+            }
+        }
+        for (name, claim) in
+            [("jwt-issuer", &self.jwt_issuer), ("jwt-audience", &self.jwt_audience)]
+        {
+            checks.require(has_jwt != claim.is_empty(), name, || {
+                if has_jwt { "is required with jwks-file" } else { "requires jwks-file" }.to_owned()
+            });
+        }
+    }
+
     fn check_addresses(&self, checks: &mut Checks) {
         let addresses = [
             ("listen", self.listen.get()),
@@ -113,10 +164,10 @@ impl Config {
         ];
         for (at, (name, address)) in addresses.into_iter().enumerate() {
             let local = address.ip().to_canonical().is_loopback();
-            checks.require(local || self.insecure, name, || {
+            checks.require(local || self.insecure || self.requires_tls(), name, || {
                 format!(
-                    "{address} is not a loopback address and connections are not encrypted; to allow it, set insecure \
-                        = true or pass --insecure"
+                    "{address} is not a loopback address and connections may be unencrypted; set tls-cert with \
+                        tls-mode require, or allow it with insecure = true or --insecure"
                 )
             });
             for (other, taken) in addresses.into_iter().take(at) {

@@ -61,6 +61,17 @@ fn non_default() -> Config {
         verify_every: ms(2_000),
         snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
+        tls_cert: PathBuf::from("n.pem"),
+        tls_key: PathBuf::from("n.key"),
+        tls_ca: PathBuf::from("ca.pem"),
+        tls_peer_ca: PathBuf::from("peers.pem"),
+        tls_node_names: vec!["*.db.example".to_owned(), "db".to_owned()],
+        tls_mode: TlsMode::Dial,
+        tls_admin_names: vec!["root".to_owned()],
+        jwks_file: PathBuf::from("jwks.json"),
+        jwt_issuer: "idp".to_owned(),
+        jwt_audience: "db".to_owned(),
+        audit_log: PathBuf::from("audit.log"),
         insecure: true,
         unsafe_slow_apply_ms: 7,
         unsafe_machine_version: 2,
@@ -163,6 +174,8 @@ fn unknown_environment_variables_are_ignored() {
         ("ANNULUS_ENDPOINTS", "127.0.0.1:7400"),
         ("ANNULUS_PORT_7400_TCP", "tcp://10.0.0.1:7400"),
         ("ANNULUS_TIMING", "fast"),
+        ("ANNULUS_CERT", "admin.pem"),
+        ("ANNULUS_TOKEN", "secret"),
         ("ZONE", "elsewhere"),
     ];
     let config = load("", &env, "--node-id 1 --data-dir data").unwrap();
@@ -427,7 +440,9 @@ fn every_flag_overrides_its_setting() {
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
         --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s --log-format json --insecure \
-        --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2";
+        --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2 --tls-cert n.pem --tls-key n.key \
+        --tls-ca ca.pem --tls-peer-ca peers.pem --tls-node-names *.db.example,db --tls-mode dial \
+        --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log";
     let config = Config::load(None, std::iter::empty(), flags(line)).unwrap();
     let expected = Config {
         data_dir: PathBuf::from("d"),

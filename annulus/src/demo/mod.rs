@@ -102,6 +102,7 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
         nodes: NODES + JOINING,
         engine: EngineKind::Fjall,
         zones: Vec::new(),
+        tls: false,
     };
     layout.choose_ports(&env).await?;
     layout.check()?;

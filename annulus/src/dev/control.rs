@@ -101,6 +101,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     }
     ensure_supervised(&dev_dir, &state)?;
     let layout = state.layout(dev_dir.dir())?;
+    let admin = layout.admin_env(&env)?;
     let log = layout.log(id);
     let args = state.node(id)?.args.clone();
     let disk = env.disk.as_ref();
@@ -113,7 +114,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     drop(control);
 
     let addr = layout.addr(id, Port::Client).to_string();
-    let answers = Client::builder().endpoints([&*addr]).deadline(START_TIMEOUT).env(env.clone());
+    let answers = Client::builder().endpoints([&*addr]).deadline(START_TIMEOUT).env(admin);
     let failure = tokio::select! {
         connected = answers.connect() => match connected {
             Ok(_) => {
@@ -138,6 +139,7 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
     let before = state.layout(dev_dir.dir())?;
     let layout = Layout { nodes: id, ..before.clone() };
     layout.check()?;
+    let admin = layout.admin_env(&env)?;
     for port in Port::ALL {
         let addr = layout.addr(id, port);
         // Drop the listener at once, so that the child can bind the port.
@@ -154,7 +156,7 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
     drop(control);
 
     let addr = layout.addr(id, Port::Client).to_string();
-    let coming = tokio::time::timeout(START_TIMEOUT, until_up(&env, &before, id));
+    let coming = tokio::time::timeout(START_TIMEOUT, until_up(&admin, &before, id));
     let failure = tokio::select! {
         came = coming => match came {
             Ok(()) => {

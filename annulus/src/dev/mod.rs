@@ -22,6 +22,7 @@ use crate::cluster::{UsageError, exit_code};
 const EXAMPLES: &str = "\
 Examples:
   annulus dev
+  annulus dev --tls
   annulus dev --nodes 5 --dir /tmp/five --zones a,b,c
   annulus dev stop-node 2 --dir /tmp/five --kill
   annulus dev start-node 2 --dir /tmp/five
@@ -64,6 +65,9 @@ struct ClusterOptions {
     /// Zones, assigned to the nodes round-robin [default: none, or as in the existing cluster]
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     zones: Option<Vec<String>>,
+    /// Require TLS and authentication, with certificates in DIR/certs; a resumed cluster keeps both
+    #[arg(long)]
+    tls: bool,
 }
 
 #[expect(clippy::enum_variant_names, reason = "the variants name the subcommands")]

@@ -4,6 +4,7 @@
 //! D/dev.json       the nodes and their processes (State)
 //! D/LOCK           held by the supervising `annulus dev` while it runs
 //! D/control/LOCK   held while dev.json is updated
+//! D/certs/         with TLS: the CA, and the certificates of the nodes and the admin
 //! D/node-ID/       a node's data directory
 //! ```
 //!
@@ -57,6 +58,8 @@ pub(super) struct State {
     pub(super) port_base: u16,
     pub(super) engine: String,
     pub(super) zones: Vec<String>,
+    #[serde(default)]
+    pub(super) tls: bool,
     /// Whether the cluster is still starting, which needs every node.
     #[serde(default)]
     pub(super) starting: bool,
@@ -73,6 +76,7 @@ impl State {
             port_base: layout.port_base,
             engine: layout.engine.to_string(),
             zones: layout.zones.clone(),
+            tls: layout.tls,
             starting: true,
             nodes: layout.ids().map(record).collect(),
         }
@@ -105,6 +109,7 @@ impl State {
             nodes: u32::try_from(self.nodes.len())?,
             engine,
             zones: self.zones.clone(),
+            tls: self.tls,
         })
     }
 
@@ -246,6 +251,7 @@ mod tests {
             nodes: 2,
             engine: EngineKind::Sled,
             zones: vec!["a".to_owned()],
+            tls: true,
         }
     }
 

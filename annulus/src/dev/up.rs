@@ -12,17 +12,23 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_proto::v1::UserRoles;
+use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Env;
 use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 
 use super::ClusterOptions;
 use super::state::{DevDir, State};
+use crate::certs;
 use crate::cluster::{
     Layout, LocalCluster, Port, Process, Ready, STOP_TIMEOUT, Signals, UsageError, connect,
     stop_processes, wait_ready,
 };
+use crate::config::DEFAULT_ADMIN;
 use crate::init::{self, Created, STARTUP_TIMEOUT, Settings};
+use crate::out::shell_quote;
 
 const NODES: u32 = 3;
 const PORT_BASE: u16 = 7400;
@@ -57,6 +63,9 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         .check_ports(env.network.as_ref())
         .await
         .context("choose other ports with --port-base, or stop the process that uses them")?;
+    if layout.tls {
+        certs::ensure_local(&layout.certs_dir())?;
+    }
     let mut dev = Dev {
         cluster: LocalCluster::new(&env, layout),
         env,
@@ -92,6 +101,7 @@ fn resolve_layout(
         (requested, held) => requested.or(held).unwrap_or(NODES),
     };
     let held_engine = former.as_ref().map(|former| former.engine);
+    let tls = options.tls || former.as_ref().is_some_and(|former| former.tls);
     let held_zones = former.map(|former| former.zones);
     let layout = Layout {
         program: std::env::current_exe().context("cannot locate the current executable")?,
@@ -100,6 +110,7 @@ fn resolve_layout(
         nodes,
         engine: options.engine.or(held_engine).unwrap_or_default(),
         zones: options.zones.clone().or(held_zones).unwrap_or_default(),
+        tls,
     };
     layout.check()?;
     Ok(layout)
@@ -284,6 +295,7 @@ async fn become_ready(
     layout: &Layout,
     options: &ClusterOptions,
 ) -> anyhow::Result<Started> {
+    let env = &layout.admin_env(env)?;
     // The first endpoint bootstraps a new cluster. Any endpoint can report an existing one.
     let endpoints = layout.endpoints();
     let settings = Settings {
@@ -296,8 +308,30 @@ async fn become_ready(
     let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("cannot connect")?;
     let ready =
         wait_ready(env, &client, STARTUP_TIMEOUT).await.context("not every shard got a leader")?;
+    if options.tls || (layout.tls && created.now) {
+        Box::pin(enable_auth(env, &client)).await.context("cannot enable authentication")?;
+    }
     let status = client.status(false).await.context("cannot fetch the cluster status")?;
     Ok(Started { created, ready, answering: status.nodes.len() })
+}
+
+/// Makes the admin certificate's user an admin, and turns authentication on.
+async fn enable_auth(env: &Env, client: &Client) -> Result<(), Error> {
+    let roles = vec![annulus_auth::ADMIN.to_owned()];
+    let add_admin = Change::AddUserRoles(UserRoles { user: DEFAULT_ADMIN.to_owned(), roles });
+    let end = env.clock.boot().plus(STARTUP_TIMEOUT);
+    for change in [add_admin, Change::Enable(true)] {
+        while let Err(error) = client.admin().change_auth(change.clone(), false).await {
+            // The manager refuses until the first heartbeat of each node has shown that it requires TLS.
+            let is_early =
+                matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "enable");
+            if !(is_early || error.is_retryable()) || env.clock.boot() >= end {
+                return Err(error);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 /// Prints the cluster's addresses and some commands to try.
@@ -338,11 +372,22 @@ fn print_instructions(
     let dir = shell_quote(&layout.dir);
     println!("\nTry this in another terminal:");
     println!("  export ANNULUS_ENDPOINTS={endpoints}");
+    let mut credentials = String::new();
+    if layout.tls {
+        for (name, file) in [("ca", "ca.pem"), ("cert", "admin.pem"), ("key", "admin.key")] {
+            let path = shell_quote(&layout.certs_dir().join(file));
+            println!("  export ANNULUS_{}={path}", name.to_uppercase());
+            credentials += &format!(" --{name} {path}");
+        }
+    }
     for command in ["put hello world", "get hello --receipt", "explain key hello", "status"] {
         println!("  {program} kvctl {command}");
     }
-    println!("or without the variable:");
-    println!("  {program} kvctl --endpoints {endpoints} put hello world");
+    if layout.tls {
+        println!("  {program} kvctl auth whoami");
+    }
+    println!("or without the {}:", if layout.tls { "variables" } else { "variable" });
+    println!("  {program} kvctl --endpoints {endpoints}{credentials} put hello world");
     if layout.nodes > 1 {
         println!("Kill a node and restart it:");
         println!("  {program} dev stop-node 2 --dir {dir} --kill");
@@ -361,16 +406,6 @@ fn seconds(us: u64) -> String {
     format!("{}.{:02} s", us / 1_000_000, us % 1_000_000 / 10_000)
 }
 
-/// Quotes a path for the shell, if necessary.
-fn shell_quote(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text;
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_engine::EngineKind;
@@ -384,6 +419,7 @@ mod tests {
             nodes: Some(5),
             engine: Some(EngineKind::Sled),
             zones: Some(vec!["a".to_owned()]),
+            tls: true,
             ..ClusterOptions::default()
         };
         let first = resolve_layout(&options, None, dir).unwrap();

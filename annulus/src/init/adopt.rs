@@ -35,6 +35,7 @@ const EXIT_DECLINED: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNAVAILABLE: u8 = 3;
 const EXIT_UNKNOWN: u8 = 4;
+const EXIT_DENIED: u8 = 5;
 
 // No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Clone, Debug, Default, Args)]
@@ -130,7 +131,13 @@ async fn send(
     limit: Duration,
 ) -> Result<v1::AdoptNodesReply, Error> {
     let connecting = annulus_peers::channel(env, endpoint);
-    let Ok(Ok(channel)) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+    if let Ok(Err(error)) = &connected
+        && let Some(cause) = annulus_tls::handshake_failure(error)
+    {
+        return Err(Error::bad_request("tls", cause.to_string()));
+    }
+    let Ok(Ok(channel)) = connected else {
         let reason = format!("no node responds at {endpoint}");
         return Err(Error::not_ready(reason));
     };
@@ -179,6 +186,7 @@ fn verdict(error: &Error) -> (u8, &'static str) {
         return (EXIT_UNKNOWN, "a new manager may have been created; run the command again");
     }
     let code = match error.kind {
+        _ if super::is_denied(error) => EXIT_DENIED,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => EXIT_USAGE,
         _ => EXIT_UNAVAILABLE,
     };
