@@ -5,6 +5,9 @@
 //! - `validate`, which checks the request and says what the node must do for it and how to build the reply;
 //! - for a call that goes through the log, an `Operation` with its encoding and its effect on the shard.
 //!
+//! A caller's operation can have wrappers. From the outside in, they are [`Owned`], [`Identified`], [`Fenced`] and
+//! [`Leased`].
+//!
 //! An encoded operation starts with a kind byte, and each module documents the rest. Integers are big-endian.
 //!
 //! # Invariants
@@ -14,32 +17,47 @@
 //! - An operation without a key carries a token, which identifies the shard even after a split.
 
 mod advance;
+mod append;
 mod batch;
 mod cas;
 mod close_writer;
 mod create;
 mod delete;
+mod end_lease;
+mod extend_lease;
+mod fenced;
 mod fields;
 pub(crate) mod get;
+mod grant_lease;
 mod identified;
 mod incr;
+mod incr_with_ttl;
+mod inspect_lease;
+mod keep_alive;
+mod leased;
 pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
+mod owned;
 mod purge;
+mod purge_lease;
 mod put;
+mod revoke_lease;
 pub(crate) mod scan_slices;
+mod subscribe;
 
 use annulus_proto::calls::Pipelined;
+use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::{Error, NamespaceId, ShardId, Token, token_of};
+use annulus_types::{ClusterId, Error, LeaseId, NamespaceId, Owner, ShardId, Token, token_of};
 use bytes::{Buf as _, Bytes, BytesMut};
 
 pub use self::batch::{Guard, Item};
 pub use self::fields::Expect;
 use crate::outcome::{Outcome, Undecodable};
+use crate::stored::LeaseKey;
 use crate::txn::{RowKey, Txn};
 use crate::writers::OpId;
 
@@ -52,7 +70,7 @@ pub(crate) enum Scope<'a> {
     Key(NamespaceId, &'a Bytes),
     /// A mutation of several keys.
     Keys(NamespaceId, Vec<&'a Bytes>),
-    /// The writer (client session) table of the shard that owns this key hash.
+    /// The writers (client sessions), leases or subscriptions of the shard that owns this key hash.
     Shard(Token),
     /// `shards::apply` handles the operation itself: it creates a shard or wraps another operation.
     None,
@@ -81,7 +99,8 @@ pub(crate) trait Operation: Sized {
     /// Reads the fields that follow the kind byte. Keys and values share the input buffer.
     fn decode(kind: u8, input: &mut Bytes) -> Result<Self, Undecodable>;
 
-    /// Applies the operation. `keys` are the engine keys for [`Self::scope`], in the same order. Must be deterministic.
+    /// Applies the operation. `keys` are the engine keys for [`Self::scope`], in the same order, followed by
+    /// those that depend on the shard's state: the new key of an append, or the keys of a lease. Must be deterministic.
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome;
 }
 
@@ -95,7 +114,7 @@ macro_rules! operations {
 
         impl Op {
             pub(crate) fn reads_number(&self) -> bool {
-                match self { $(Self::$name(_) => $name::READS_NUMBER),+ }
+                match self.unfenced() { $(Self::$name(_) => $name::READS_NUMBER),+ }
             }
 
             pub(crate) fn min_version(&self) -> u16 {
@@ -135,7 +154,7 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 14 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 25 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -149,6 +168,17 @@ operations! {
     op_status::OpStatus: KIND,
     create::Create: KIND,
     identified::Identified: KIND,
+    owned::Owned: KIND,
+    fenced::Fenced: KIND,
+    leased::Leased: KIND,
+    incr_with_ttl::IncrWithTtl: KIND,
+    append::Append: KIND,
+    subscribe::Subscribe: KIND,
+    grant_lease::GrantLease: KIND,
+    extend_lease::ExtendLease: KIND,
+    end_lease::EndLease: KIND,
+    revoke_lease::RevokeLease: KIND,
+    purge_lease::PurgeLease: KIND,
 }
 
 impl Op {
@@ -159,12 +189,49 @@ impl Op {
         out.freeze()
     }
 
-    /// Encodes this mutation inside an [`Identified`], without copying its value twice.
-    pub(crate) fn encode_with_id(&self, id: OpId, token: Token) -> Bytes {
-        let mut out = BytesMut::with_capacity(identified::HEADER_BYTES + self.max_encoded_bytes());
-        Identified { id, token, body: Bytes::new() }.encode(&mut out);
+    /// Encodes a caller's operation with its operation id and its user, without copying a value twice. Also returns the
+    /// state machine version that the result needs.
+    pub(crate) fn encode_for(
+        &self,
+        id: Option<OpId>,
+        token: Token,
+        owner: Option<Owner>,
+    ) -> (Bytes, u16) {
+        // The user matters only for writers and leases.
+        let owner = owner.filter(|_| id.is_some() || !self.is_mutation());
+        let header_bytes =
+            owner.map_or(0, |_| owned::HEADER_BYTES) + id.map_or(0, |_| identified::HEADER_BYTES);
+        let mut out = BytesMut::with_capacity(header_bytes + self.max_encoded_bytes());
+        let mut version = self.min_version();
+        if let Some(owner) = owner {
+            Owned { owner, body: Bytes::new() }.encode(&mut out);
+            version = version.max(Owned::MIN_VERSION);
+        }
+        if let Some(id) = id {
+            Identified { id, token, body: Bytes::new() }.encode(&mut out);
+        }
         self.encode_into(&mut out);
-        out.freeze()
+        (out.freeze(), version)
+    }
+
+    /// The operation without its fence.
+    pub(crate) fn unfenced(&self) -> &Self {
+        if let Self::Fenced(fenced) = self { &fenced.op } else { self }
+    }
+
+    /// The lease that a put or compare-and-swap attaches its key to.
+    pub(crate) fn attached_lease(&self) -> Option<LeaseKey> {
+        if let Self::Leased(leased) = self.unfenced() { Some(leased.lease) } else { None }
+    }
+
+    /// The lease whose keys the operation deletes.
+    pub(crate) fn purged_lease(&self) -> Option<LeaseKey> {
+        match self {
+            Self::EndLease(EndLease { lease, .. })
+            | Self::RevokeLease(RevokeLease { lease })
+            | Self::PurgeLease(PurgeLease { lease, .. }) => Some(*lease),
+            _ => None,
+        }
     }
 
     /// Whether the operation changes keys, and can therefore have an operation id.
@@ -178,12 +245,14 @@ impl Op {
         purge.keys.iter().map(|key| token_of(key)).collect()
     }
 
-    /// Upper bound on how many keys with a TTL and writers this operation creates, all of which must expire later.
+    /// Upper bound on how many keys with a TTL, writers and leases this operation creates, all of which must expire later.
     pub(crate) fn max_expirations(&self) -> usize {
         match self.scope() {
             Scope::Key(..) => 1,
             Scope::Keys(_, keys) => keys.len(),
-            Scope::Shard(_) | Scope::None => usize::from(matches!(self, Self::OpenWriter(_))),
+            Scope::Shard(_) | Scope::None => {
+                usize::from(matches!(self, Self::OpenWriter(_) | Self::GrantLease(_)))
+            }
         }
     }
 }
@@ -195,6 +264,11 @@ pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Ans
 pub(crate) enum Work {
     Read(Bytes),
     Scan(Box<scan_slices::SliceScan>),
+    /// Reports the state of a lease, after restarting its TTL if `renew` is set. The id may be of another cluster.
+    Lease {
+        lease: LeaseId,
+        renew: bool,
+    },
     Propose {
         op: Op,
         /// The shard that the caller expects, if it names one.
@@ -215,14 +289,29 @@ impl Work {
     }
 }
 
-/// Validates everything in a call except its header and the length of its keys.
-pub(crate) fn validate(call: Call, namespace: NamespaceId) -> Result<Work, Error> {
+/// The facts that validation needs besides the request.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    namespace: NamespaceId,
+    cluster: ClusterId,
+}
+
+/// Validates everything in a call except its header and the length of its keys, and adds the header's fence.
+pub(crate) fn validate(call: Call, header: &Header, cluster: ClusterId) -> Result<Work, Error> {
+    let origin = Origin { namespace: header.namespace, cluster };
     macro_rules! dispatch {
         ($($rpc:ident($request:ident) -> $reply:ident, $call:ident -> $answer:ident $spec:tt)+ ; $($rest:tt)*) => {
-            match call { $(Call::$call(request) => $rpc::validate(request, namespace)),+ }
+            match call { $(Call::$call(request) => $rpc::validate(request, origin)),+ }
         };
     }
-    annulus_proto::for_each_call!(dispatch)
+    let work = annulus_proto::for_each_call!(dispatch);
+    let Some(fence) = &header.fence else { return work };
+    Ok(match work? {
+        Work::Propose { op, shard, answer } => {
+            Work::Propose { op: fenced::guard(op, fence)?, shard, answer }
+        }
+        read => read,
+    })
 }
 
 #[cfg(test)]

@@ -13,6 +13,10 @@
 //!             8 u8: out of bounds | number i64 | point
 //!             9 u8: the value is not a number | point
 //!             10 u8: status | point | status
+//!             11 u8: fenced
+//!             12 u8: the writer or lease has another owner
+//!             13 u8: the lease has ended
+//!             14 u8: the lease table is full
 //! point       revision u64 | epoch u64 | shard time ms u64
 //! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
 //!             1 u8: the condition failed
@@ -113,6 +117,14 @@ pub enum Outcome {
     NotANumber { at: Point },
     /// The result of a status query about another mutation.
     Status { status: MutationStatus, at: Point },
+    /// The lock of the mutation's fence does not have the fencing token as its version.
+    Fenced,
+    /// The writer (client session) or lease belongs to another user.
+    Forbidden,
+    /// The lease belongs to this shard and has ended.
+    LeaseEnded,
+    /// The shard cannot hold more leases.
+    LeasesFull,
 }
 
 const DONE: u8 = 0;
@@ -126,6 +138,10 @@ const COUNTED: u8 = 7;
 const OUT_OF_BOUNDS: u8 = 8;
 const NOT_A_NUMBER: u8 = 9;
 const STATUS: u8 = 10;
+const FENCED: u8 = 11;
+const FORBIDDEN: u8 = 12;
+const LEASE_ENDED: u8 = 13;
+const LEASES_FULL: u8 = 14;
 
 const POINT_BYTES: usize = 24;
 
@@ -202,7 +218,11 @@ impl Outcome {
             | Self::OpIdReused
             | Self::WriterExpired
             | Self::OutsideWindow
-            | Self::WritersFull => None,
+            | Self::WritersFull
+            | Self::Fenced
+            | Self::Forbidden
+            | Self::LeaseEnded
+            | Self::LeasesFull => None,
         }
     }
 
@@ -222,7 +242,11 @@ impl Outcome {
             | Self::OpIdReused
             | Self::WriterExpired
             | Self::OutsideWindow
-            | Self::WritersFull => 0,
+            | Self::WritersFull
+            | Self::Fenced
+            | Self::Forbidden
+            | Self::LeaseEnded
+            | Self::LeasesFull => 0,
             Self::NotANumber { .. } => POINT_BYTES,
             Self::Status { status: MutationStatus::Applied { .. }, .. } => POINT_BYTES + 26,
             Self::Status { .. } => POINT_BYTES + 1,
@@ -247,6 +271,10 @@ impl Outcome {
             Self::WriterExpired => out.put_u8(WRITER_EXPIRED),
             Self::OutsideWindow => out.put_u8(OUTSIDE_WINDOW),
             Self::WritersFull => out.put_u8(WRITERS_FULL),
+            Self::Fenced => out.put_u8(FENCED),
+            Self::Forbidden => out.put_u8(FORBIDDEN),
+            Self::LeaseEnded => out.put_u8(LEASE_ENDED),
+            Self::LeasesFull => out.put_u8(LEASES_FULL),
             Self::Counted { number, at } => {
                 out.put_u8(COUNTED);
                 out.put_i64(number);
@@ -286,6 +314,10 @@ impl Outcome {
             WRITER_EXPIRED => Self::WriterExpired,
             OUTSIDE_WINDOW => Self::OutsideWindow,
             WRITERS_FULL => Self::WritersFull,
+            FENCED => Self::Fenced,
+            FORBIDDEN => Self::Forbidden,
+            LEASE_ENDED => Self::LeaseEnded,
+            LEASES_FULL => Self::LeasesFull,
             COUNTED => {
                 let number = bytes.try_get_i64()?;
                 Self::Counted { number, at: Point::take(&mut bytes)? }

@@ -1,9 +1,10 @@
 //! The shards of this node: the replicated state machine that changes them, and local reads.
 //!
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
-//! `apply` applies log entries, `records` stores shard metadata in the engine, `head_cache` caches it for readers,
-//! and `key_cache` caches the metadata of keys for writes. `snapshot` exports and imports shards, `split` gives them to
-//! another group, and `gc` tracks unreferenced data until it is deleted.
+//! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
+//! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
+//! `live` lets watches and leases follow a shard. `snapshot` exports and imports shards, `split` gives them to another
+//! group, and `gc` tracks unreferenced data until it is deleted.
 //!
 //! # Invariants
 //!
@@ -24,10 +25,13 @@ mod apply;
 mod gc;
 mod head_cache;
 mod key_cache;
+mod live;
+mod load;
 mod records;
 mod scan;
 pub(crate) mod snapshot;
 mod split;
+mod state;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -44,11 +48,14 @@ use parking_lot::{Mutex, RwLock};
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
 use self::key_cache::KeyCache;
+pub use self::live::HistoryFeed;
+use self::live::LiveShards;
 pub(crate) use self::scan::Scanned;
-use crate::expiry::ExpiryIndex;
+use self::state::ShardState;
+pub use crate::history::HistoryRead;
+pub use crate::lease_table::ShardLeases;
 use crate::stored::{ShardHead, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
-use crate::writers::Writers;
 
 /// An immutable handle to a shard on this node. Installing a snapshot creates a new handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +69,12 @@ pub struct Shard {
 }
 
 impl Shard {
+    /// The lowest key hash of the shard.
+    #[must_use]
+    pub fn first_token(&self) -> Token {
+        Token::of_micro_slice(self.first)
+    }
+
     /// Whether the key hash `token` is in the shard's range. Reads check this again against the stored metadata.
     #[must_use]
     pub fn owns(&self, token: Token) -> bool {
@@ -121,6 +134,7 @@ pub struct Shards {
     by_first: RwLock<BTreeMap<(u16, Epoch, GroupId), Arc<Shard>>>,
     cache: RwLock<BTreeMap<GroupId, Arc<HeadCache>>>,
     keys: KeyCache,
+    live: LiveShards,
     next_prefix: Mutex<u64>,
     deletions: PendingDeletions,
     weakened: Weakened,
@@ -143,7 +157,7 @@ impl Shards {
         Self::open_weakened(engine, key_cache_bytes, Weakened::default())
     }
 
-    fn open_weakened(
+    pub(crate) fn open_weakened(
         engine: Arc<dyn Engine>,
         key_cache_bytes: usize,
         weakened: Weakened,
@@ -160,8 +174,12 @@ impl Shards {
         let next_prefix = Mutex::new(next.max(scan.next));
         let deletions = PendingDeletions::new(scan.orphans);
         let (by_first, cache) = (RwLock::default(), RwLock::default());
-        let keys = KeyCache::new(key_cache_bytes);
-        Ok(Arc::new(Self { engine, by_first, cache, keys, next_prefix, deletions, weakened }))
+        let (keys, live) = (KeyCache::new(key_cache_bytes), LiveShards::default());
+        Ok(Arc::new(Self { engine, by_first, cache, keys, live, next_prefix, deletions, weakened }))
+    }
+
+    pub(crate) fn weakened(&self) -> Weakened {
+        self.weakened
     }
 
     /// Queues the data whose shard records were deleted since [`Shards::open`]. No group may be open yet.
@@ -317,6 +335,7 @@ impl Shards {
     /// Makes shards visible to readers.
     fn add(&self, shards: impl IntoIterator<Item = Shard>) {
         self.by_first.write().extend(shards.into_iter().map(|shard| self.entry_of(shard)));
+        self.signal_leases();
     }
 
     fn entry_of(&self, shard: Shard) -> ((u16, Epoch, GroupId), Arc<Shard>) {
@@ -338,6 +357,7 @@ impl Shards {
             old.group != group
         });
         by_first.extend(shards.into_iter().map(|shard| self.entry_of(shard)));
+        self.signal_leases();
     }
 
     /// Deletes data that no shard or reader refers to (E3, E6), and returns the number of deleted key prefixes. Blocks,
@@ -373,13 +393,6 @@ pub struct ShardMachine {
     applied: Mutex<MachineState>,
 }
 
-/// The in-memory state of a shard after the last applied log entry.
-struct ShardState {
-    head: ShardHead,
-    writers: Writers,
-    deadlines: ExpiryIndex,
-}
-
 struct MachineState {
     states: BTreeMap<ShardId, ShardState>,
     /// The shards that the pending engine batch creates.
@@ -396,6 +409,7 @@ impl ShardMachine {
     /// Loads the metadata of the group's shards and makes the shards visible to readers.
     pub fn open(group: GroupId, shards: Arc<Shards>) -> Result<Arc<Self>, EngineError> {
         let states = records::load(shards.engine.as_ref(), group)?;
+        shards.register(group, states.values());
         shards.add(states.iter().map(|(shard, state)| shard_of(group, *shard, &state.head)));
         let state = shards.engine.get(&[&state_key(group)])?.into_iter().next().flatten();
         let heads = states.iter().map(|(shard, shard_state)| (*shard, shard_state.head));
@@ -441,6 +455,7 @@ impl Machine for ShardMachine {
             for shard in applied.dropped.drain(..) {
                 self.shards.deletions.add(shard.prefix, Arc::downgrade(&shard));
             }
+            self.shards.publish(applied.states.values_mut(), group_time_ms);
             (std::mem::take(&mut applied.created), std::mem::take(&mut applied.changed))
         };
         self.cache.publish(group_time_ms, changed);

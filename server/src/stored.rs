@@ -4,6 +4,7 @@
 //! head    version u8 = 1 | prefix u64 | first micro-slice u16 | micro-slices u16 | revision u64
 //!         | epoch u64 | time offset ms i64 | keys u64 | bytes u64
 //! value   version u8 = 1 | revision u64 | deadline ms u64 (0: none) | crc u32 | value
+//!         version u8 = 2 | revision u64 | lease token u32 | lease revision u64 | crc u32 | value
 //! expiry  version u8 = 1 | value length u64
 //! ```
 //!
@@ -12,7 +13,7 @@
 //! until an entry expires it (W5).
 
 use annulus_engine::key::Prefix;
-use annulus_types::{Epoch, Revision, Token};
+use annulus_types::{ClusterId, Epoch, LeaseId, Owner, Revision, Token};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::outcome::Undecodable;
@@ -24,6 +25,7 @@ pub(crate) fn unreadable(error: impl std::fmt::Display) -> annulus_engine::Engin
 
 const HEAD_VERSION: u8 = 1;
 const VALUE_VERSION: u8 = 1;
+const LEASED_VALUE_VERSION: u8 = 2;
 const EXPIRY_ROW_VERSION: u8 = 1;
 
 /// A shard's metadata, stored as the first row of its record.
@@ -100,6 +102,51 @@ impl ShardHead {
     }
 }
 
+/// A lease id without its cluster, as the log and the engine store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseKey {
+    /// Selects the lease's home shard.
+    pub token: Token,
+    /// The revision of that shard at which the lease was granted.
+    pub revision: Revision,
+}
+
+impl From<LeaseId> for LeaseKey {
+    fn from(id: LeaseId) -> Self {
+        Self { token: id.token(), revision: id.revision() }
+    }
+}
+
+impl LeaseKey {
+    pub(crate) const BYTES: usize = 12;
+
+    #[must_use]
+    pub fn id(self, cluster: ClusterId) -> LeaseId {
+        LeaseId::new(cluster, self.token, self.revision)
+    }
+
+    pub(crate) fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        let mut out = &mut bytes[..];
+        out.put_u32(self.token.0);
+        out.put_u64(self.revision.0);
+        bytes
+    }
+
+    pub(crate) fn decode(input: &mut impl Buf) -> Result<Self, Undecodable> {
+        Ok(Self { token: Token(input.try_get_u32()?), revision: Revision(input.try_get_u64()?) })
+    }
+}
+
+pub(crate) fn take_owner(input: &mut Bytes) -> Result<Owner, Undecodable> {
+    Ok(Owner(input.try_get_u128()?.to_be_bytes()))
+}
+
+/// Whether `caller` may use a writer or lease of `owner`. Both are `None` while authentication is off.
+pub(crate) fn may_use(owner: Option<Owner>, caller: Option<Owner>) -> bool {
+    owner.zip(caller).is_none_or(|(owner, caller)| owner == caller)
+}
+
 /// A stored value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
@@ -107,21 +154,28 @@ pub struct Value {
     pub revision: Revision,
     /// When the key expires on the shard's replicated clock, or 0 for never.
     pub deadline_ms: u64,
+    /// The lease that the key is attached to. Such a key has no deadline.
+    pub lease: Option<LeaseKey>,
     /// The client's CRC-32 of `value`.
     pub crc: u32,
     pub value: Bytes,
 }
 
-/// The size of the fields before the value.
+/// The size of the fields before a value without a lease.
 pub const VALUE_HEADER_BYTES: usize = 21;
 
 impl Value {
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(VALUE_HEADER_BYTES + self.value.len());
-        out.put_u8(VALUE_VERSION);
+        // A lease takes the place of the deadline.
+        let extra_bytes = self.lease.map_or(0, |_| LeaseKey::BYTES - size_of::<u64>());
+        let mut out = BytesMut::with_capacity(VALUE_HEADER_BYTES + extra_bytes + self.value.len());
+        out.put_u8(if self.lease.is_some() { LEASED_VALUE_VERSION } else { VALUE_VERSION });
         out.put_u64(self.revision.0);
-        out.put_u64(self.deadline_ms);
+        match self.lease {
+            Some(lease) => out.put_slice(&lease.encode()),
+            None => out.put_u64(self.deadline_ms),
+        }
         out.put_u32(self.crc);
         out.put_slice(&self.value);
         out.freeze()
@@ -137,15 +191,16 @@ impl Value {
 
     /// Decodes without copying the value or verifying its CRC. Fails on truncated input or an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
-        if bytes.len() < VALUE_HEADER_BYTES || bytes.get_u8() != VALUE_VERSION {
+        if bytes.len() < VALUE_HEADER_BYTES {
             return Err(Undecodable("stored value"));
         }
-        Ok(Self {
-            revision: Revision(bytes.get_u64()),
-            deadline_ms: bytes.get_u64(),
-            crc: bytes.get_u32(),
-            value: bytes,
-        })
+        let (version, revision) = (bytes.get_u8(), Revision(bytes.get_u64()));
+        let (deadline_ms, lease) = match version {
+            VALUE_VERSION => (bytes.get_u64(), None),
+            LEASED_VALUE_VERSION => (0, Some(LeaseKey::decode(&mut bytes)?)),
+            _ => return Err(Undecodable("stored value")),
+        };
+        Ok(Self { revision, deadline_ms, lease, crc: bytes.try_get_u32()?, value: bytes })
     }
 }
 
@@ -201,11 +256,21 @@ mod tests {
         let value = Value {
             revision: Revision(1),
             deadline_ms: 2,
+            lease: None,
             crc: 3,
             value: Bytes::from_static(b"v"),
         };
         assert_eq!(value.encode().as_ref(), b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\x03v");
-        assert_eq!(Value::decode(value.encode()), Ok(value));
+        assert_eq!(Value::decode(value.encode()), Ok(value.clone()));
+        let lease = Some(LeaseKey { token: Token(4), revision: Revision(5) });
+        let leased = Value { deadline_ms: 0, lease, ..value };
+        let bytes = leased.encode();
+        assert_eq!(
+            bytes.as_ref(),
+            b"\x02\0\0\0\0\0\0\0\x01\0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\x03v"
+        );
+        assert!(Value::decode(bytes.slice(..24)).is_err());
+        assert_eq!(Value::decode(bytes), Ok(leased));
         let row = ExpiryRow { bytes: 5 };
         assert_eq!(row.encode().as_ref(), b"\x01\0\0\0\0\0\0\0\x05");
         assert_eq!(ExpiryRow::decode(row.encode()), Ok(row));

@@ -4,7 +4,8 @@
 //! # Invariants
 //!
 //! - A mutation that changes anything takes exactly one revision, and so does each key that expires (W1).
-//! - Setting or removing a key also updates the shard's counts and its index of deadlines.
+//! - Setting or removing a key also updates the shard's counts, its indexes of deadlines and leased keys, and its
+//!   history.
 //! - A key is visible until an entry expires it, and never expires before its TTL has passed (W5).
 
 use std::collections::HashMap;
@@ -12,12 +13,15 @@ use std::num::NonZeroU64;
 
 use annulus_engine::Batch;
 use annulus_engine::key::DATA_HEADER;
-use annulus_types::{Revision, Token};
+use annulus_types::{Owner, ReplicaId, Revision, Token};
 use bytes::Bytes;
 
 use crate::expiry::{DueKey, ExpiryIndex};
+use crate::history::{Change, History};
+use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
-use crate::stored::{ShardHead, Value};
+use crate::stored::{LeaseKey, ShardHead, Value};
+use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
 
 /// The length of the longest `i64` in decimal, with its sign.
@@ -38,6 +42,7 @@ pub(crate) struct KeyState {
     pub(crate) number: Option<i64>,
     /// When the key expires on the shard's replicated clock, or 0 for never.
     pub(crate) deadline_ms: u64,
+    pub(crate) lease: Option<LeaseKey>,
 }
 
 pub(crate) fn parse_number(value: &[u8]) -> Option<i64> {
@@ -56,10 +61,17 @@ pub(crate) struct Txn<'a> {
     pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
     pub(crate) deadlines: &'a mut ExpiryIndex,
+    pub(crate) history: &'a mut History,
+    pub(crate) leases: &'a mut LeaseTable,
     /// The current state of every key that the log entry touches; `None` if the key does not exist.
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
     pub(crate) shard_time_ms: u64,
+    /// The user on whose behalf the operation runs; `None` if ownership does not apply.
+    pub(crate) caller: Option<Owner>,
+    /// The term and the leader of the log entry.
+    pub(crate) leadership: (u64, ReplicaId),
+    pub(crate) weakened: Weakened,
 }
 
 impl Txn<'_> {
@@ -73,32 +85,90 @@ impl Txn<'_> {
         self.head.revision
     }
 
-    /// Sets a key at the current revision.
+    /// Sets a key at the current revision, and detaches it from any lease.
     pub(crate) fn set(&mut self, key: &RowKey, crc: u32, value: Bytes, deadline_ms: u64) {
-        self.unindex(&key.bytes, self.get(key));
+        self.set_with_lease(key, crc, value, deadline_ms, None);
+    }
+
+    /// Sets a key at the current revision. A key with a lease must have no deadline.
+    pub(crate) fn set_with_lease(
+        &mut self,
+        key: &RowKey,
+        crc: u32,
+        value: Bytes,
+        deadline_ms: u64,
+        lease: Option<LeaseKey>,
+    ) {
+        let old = self.get(key);
+        self.unindex(&key.bytes, old);
+        self.leases.reattach(
+            self.head.prefix,
+            &key.bytes,
+            old.and_then(|old| old.lease),
+            lease,
+            self.batch,
+        );
+        let change = || Change::Put { value: value.clone(), crc, deadline_ms };
+        self.history.record(&key.bytes[DATA_HEADER..], self.shard_time_ms, change);
         let (version, value_bytes) = (self.head.revision, value.len() as u64);
         self.head.keys += 1;
         self.head.bytes += value_bytes + key_bytes(&key.bytes);
         if deadline_ms != 0 {
             self.deadlines.set(&key.bytes, deadline_ms, value_bytes, self.batch);
         }
-        let state = KeyState { version, value_bytes, number: parse_number(&value), deadline_ms };
-        let stored = Value { revision: version, deadline_ms, crc, value };
+        let state =
+            KeyState { version, value_bytes, number: parse_number(&value), deadline_ms, lease };
+        let stored = Value { revision: version, deadline_ms, lease, crc, value };
         self.batch.put(key.bytes.clone(), stored.encode());
         self.states.insert(key.bytes.clone(), Some(state));
     }
 
     pub(crate) fn remove(&mut self, key: &RowKey) {
-        self.remove_row(key.bytes.clone(), self.get(key));
+        self.remove_row(key.bytes.clone(), self.get(key), Change::Delete);
+    }
+
+    /// Stores a lease whose home is this shard, or ends it if `lease` is `None`.
+    pub(crate) fn set_lease(&mut self, id: LeaseKey, lease: Option<Lease>) {
+        self.leases.set(self.head.prefix, id, lease, self.batch);
+    }
+
+    /// Deletes those of `keys` that are still attached to an ended lease, under one revision. Returns their number.
+    pub(crate) fn purge_lease(&mut self, lease: LeaseKey, keys: &[RowKey]) -> i64 {
+        let mut deleted = 0;
+        for key in keys {
+            let state = self.get(key);
+            if state.is_some_and(|state| state.lease == Some(lease)) {
+                if deleted == 0 {
+                    self.advance_revision();
+                }
+                self.remove_row(key.bytes.clone(), state, Change::Expire);
+                deleted += 1;
+            }
+        }
+        deleted
+    }
+
+    /// Writes the history row of the current revision, if a watched key has changed. Call this after each operation.
+    pub(crate) fn finish(&mut self) {
+        let Some(row) = self.history.take_pending() else { return };
+        if !(self.weakened.is(Weaken::SkipHistoryRow) && self.head.revision.0.is_multiple_of(7)) {
+            self.history.append(self.head, self.shard_time_ms, row, self.batch);
+        }
     }
 
     /// Deletes an expired key. Its row in the expiry index has all the metadata, so the key is not read.
     pub(crate) fn expire(&mut self, due: DueKey) {
         let DueKey { deadline_ms, row_key, bytes } = due;
         self.advance_revision();
-        let state =
-            KeyState { version: Revision(0), value_bytes: bytes, number: None, deadline_ms };
-        self.remove_row(row_key, Some(state));
+        let state = KeyState {
+            version: Revision(0),
+            value_bytes: bytes,
+            number: None,
+            deadline_ms,
+            lease: None,
+        };
+        self.remove_row(row_key, Some(state), Change::Expire);
+        self.finish();
     }
 
     /// The expiry time of a key that is set now, or 0 without a TTL. The shard's clock is truncated to milliseconds, so
@@ -116,8 +186,16 @@ impl Txn<'_> {
         Outcome::done(version, self.point())
     }
 
-    fn remove_row(&mut self, row_key: Bytes, old: Option<KeyState>) {
+    fn remove_row(&mut self, row_key: Bytes, old: Option<KeyState>, change: Change) {
         self.unindex(&row_key, old);
+        self.leases.reattach(
+            self.head.prefix,
+            &row_key,
+            old.and_then(|old| old.lease),
+            None,
+            self.batch,
+        );
+        self.history.record(&row_key[DATA_HEADER..], self.shard_time_ms, || change);
         self.batch.delete(row_key.clone());
         self.states.insert(row_key, None);
     }

@@ -14,6 +14,12 @@ pub(crate) enum Weaken {
     CacheGivenShards,
     /// S8: the group that loaded a shard last serves it, whatever its epoch.
     LastGroupServes,
+    /// A revision that is divisible by 7 gets no history row.
+    SkipHistoryRow,
+    /// A fenced mutation is applied whatever the version of its lock.
+    IgnoreFence,
+    /// A new leader ends the leases that it inherits, instead of giving them a full TTL.
+    ExpireInheritedLeases,
 }
 
 annulus_runtime::weakened!();

@@ -35,6 +35,12 @@
 //! no outcome, it blocks the sequence number, and a mutation that arrives later with that number is rejected. A writer
 //! can have at most [`WRITER_WINDOW`] blocked numbers. Queries that would exceed this are rejected.
 //!
+//! # Owners
+//!
+//! Writer ids are guessable, so a writer belongs to the user who opened it. Another user's mutations, status queries
+//! and closes are refused without any effect. The owner is not part of the request hash, so a retry is still recognised
+//! after authentication was turned on or off.
+//!
 //! # Invariants
 //!
 //! - A mutation is executed at most once. Nothing else touches the table between [`Verdict::Fresh`] and
@@ -50,6 +56,7 @@
 //!
 //! ```text
 //! writer   version u8 = 1 | last used ms u64 | lowest unacked u64 | slots u32 | slot..., ordered by seq
+//!          version u8 = 2 | owner 16 bytes | the fields of version 1
 //! slot     seq u64 | 0 u8: blocked
 //!          seq u64 | 1 u8 | hash 16 bytes | length u8 | outcome
 //! ```
@@ -59,11 +66,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_types::Revision;
 use annulus_types::limits::{SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_WINDOW};
+use annulus_types::{Owner, Revision};
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
 use crate::outcome::{Outcome, Undecodable};
+use crate::stored::{may_use, take_owner};
 use crate::weaken::{Weaken, Weakened};
 
 /// Identifies a mutation within its shard (W3).
@@ -80,11 +88,12 @@ pub struct OpId {
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
 
 const ROW_VERSION: u8 = 1;
+const OWNED_ROW_VERSION: u8 = 2;
 const BLOCKED: u8 = 0;
 const RESULT: u8 = 1;
 
-/// The size of a writer's row without its per-sequence-number slots.
-const ROW_HEADER_BYTES: usize = 21;
+/// The size of an owned writer's row without its per-sequence-number slots.
+const ROW_HEADER_BYTES: usize = 37;
 
 /// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +165,7 @@ impl Slot {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Writer {
+    owner: Option<Owner>,
     last_used_ms: u64,
     lowest_unacked: u64,
     slots: BTreeMap<u64, Slot>,
@@ -191,17 +201,24 @@ pub struct Writers {
 impl Writers {
     /// Opens a writer, whose `id` must be a new revision. Returns `false` if the table is full.
     #[must_use]
-    pub fn open(&mut self, id: Revision, now_ms: u64) -> bool {
+    pub fn open(&mut self, id: Revision, now_ms: u64, owner: Option<Owner>) -> bool {
         let Limits { writers, result_bytes } = self.limits;
         if self.writers.len() >= writers || self.result_bytes >= result_bytes {
             return false;
         }
-        let opened = Writer { last_used_ms: now_ms, lowest_unacked: 1, slots: BTreeMap::new() };
+        let opened =
+            Writer { owner, last_used_ms: now_ms, lowest_unacked: 1, slots: BTreeMap::new() };
         let old = self.writers.insert(id, opened);
         assert!(old.is_none(), "writer {id} was opened twice");
         self.by_use.insert((now_ms, id));
         self.changed.insert(id);
         true
+    }
+
+    /// Whether the writer exists and belongs to a user other than `caller`.
+    #[must_use]
+    pub fn forbids(&self, id: Revision, caller: Option<Owner>) -> bool {
+        caller.is_some() && self.writers.get(&id).is_some_and(|it| !may_use(it.owner, caller))
     }
 
     /// Removes a writer. Returns whether it existed.
@@ -342,7 +359,10 @@ impl Writer {
         let slot_bytes: u64 = self.slots.values().map(Slot::bytes).sum();
         let mut out =
             BytesMut::with_capacity(ROW_HEADER_BYTES + usize::try_from(slot_bytes).unwrap_or(0));
-        out.put_u8(ROW_VERSION);
+        out.put_u8(if self.owner.is_some() { OWNED_ROW_VERSION } else { ROW_VERSION });
+        if let Some(owner) = self.owner {
+            out.put_slice(&owner.0);
+        }
         out.put_u64(self.last_used_ms);
         out.put_u64(self.lowest_unacked);
         // There are at most `2 * WRITER_WINDOW` slots.
@@ -365,9 +385,11 @@ impl Writer {
 
     fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
         let short = |_: TryGetError| Undecodable("writer");
-        if bytes.try_get_u8().map_err(short)? != ROW_VERSION {
-            return Err(Undecodable("writer version"));
-        }
+        let owner = match bytes.try_get_u8().map_err(short)? {
+            ROW_VERSION => None,
+            OWNED_ROW_VERSION => Some(take_owner(&mut bytes)?),
+            _ => return Err(Undecodable("writer version")),
+        };
         let last_used_ms = bytes.try_get_u64().map_err(short)?;
         let lowest_unacked = bytes.try_get_u64().map_err(short)?;
         let mut slots = BTreeMap::new();
@@ -392,7 +414,7 @@ impl Writer {
         if bytes.has_remaining() {
             return Err(Undecodable("writer"));
         }
-        Ok(Self { last_used_ms, lowest_unacked, slots })
+        Ok(Self { owner, last_used_ms, lowest_unacked, slots })
     }
 }
 

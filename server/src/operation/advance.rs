@@ -1,5 +1,6 @@
 //! Raises a shard's revision to a minimum. A restore does this first, so that the new cluster reuses no version that
 //! clients may remember from the old one. A shard that has already reached the minimum is not changed.
+//! Otherwise its watchers must list their keys again.
 //!
 //! ```text
 //! kind u8 | token u32 | min revision u64
@@ -7,10 +8,10 @@
 
 use annulus_proto::v1;
 use annulus_types::limits::MAX_ADVANCE_REVISION;
-use annulus_types::{Error, NamespaceId, Revision, Token};
+use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -22,7 +23,7 @@ pub struct Advance {
     pub min_revision: Revision,
 }
 
-pub(super) fn validate(request: v1::AdvanceRequest, _: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(request: v1::AdvanceRequest, _: Origin) -> Result<Work, Error> {
     let v1::AdvanceRequest { token, min_revision, .. } = request;
     if min_revision > MAX_ADVANCE_REVISION {
         let message = format!("must be at most {MAX_ADVANCE_REVISION} (2^52), got {min_revision}");
@@ -59,7 +60,10 @@ impl Operation for Advance {
     }
 
     fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        txn.head.revision = txn.head.revision.max(self.min_revision);
+        if txn.head.revision < self.min_revision {
+            txn.head.revision = self.min_revision;
+            txn.history.skip_to(self.min_revision);
+        }
         txn.done(Revision(0))
     }
 }

@@ -17,7 +17,7 @@ use annulus_types::{Error, NamespaceId, Revision, routing_key};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{Expect, check_ttl, check_value, put_key, put_ttl, take, take_key, take_ttl};
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -55,7 +55,10 @@ impl Item {
     }
 }
 
-pub(super) fn validate(request: v1::BatchRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::BatchRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
     check_lengths(&request)?;
     check_keys(&request)?;
     let op = Batch { namespace, guards: guards_of(&request)?, items: items_of(&request)? };

@@ -13,7 +13,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::fields::{
     Expect, check_ttl, check_value, put_key, put_ttl, take_key, take_ttl, write_reply,
 };
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work, leased};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -30,12 +30,16 @@ pub struct Cas {
     pub ttl_ms: Option<NonZeroU64>,
 }
 
-pub(super) fn validate(request: v1::CasRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::CasRequest,
+    Origin { namespace, cluster }: Origin,
+) -> Result<Work, Error> {
     let crc = check_value(["value", "value_crc32"], &request.value, request.value_crc32)?;
     let ttl_ms = check_ttl("ttl_ms", request.ttl_ms)?;
     let expect = request.expected_version.map(Revision).map_or(Expect::Absent, Expect::Version);
     let op = Cas { namespace, key: request.key, expect, crc, value: request.value, ttl_ms };
-    Ok(Work::propose::<v1::CasRequest>(Op::Cas(op), None, write_reply))
+    let op = leased::attach(Op::Cas(op), &request.lease, ttl_ms, cluster)?;
+    Ok(Work::propose::<v1::CasRequest>(op, None, write_reply))
 }
 
 impl Operation for Cas {

@@ -6,10 +6,10 @@
 
 use annulus_proto::convert::writer_of;
 use annulus_proto::v1;
-use annulus_types::{Error, NamespaceId, Revision, Token};
+use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -21,7 +21,7 @@ pub struct CloseWriter {
     pub writer: Revision,
 }
 
-pub(super) fn validate(request: v1::CloseWriterRequest, _: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(request: v1::CloseWriterRequest, _: Origin) -> Result<Work, Error> {
     let writer = writer_of("writer", request.writer)?;
     let op = Op::CloseWriter(CloseWriter { token: Token(request.token), writer });
     Ok(Work::propose::<v1::CloseWriterRequest>(op, None, |outcome, receipt| {
@@ -49,6 +49,9 @@ impl Operation for CloseWriter {
     }
 
     fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        if txn.writers.forbids(self.writer, txn.caller) {
+            return Outcome::Forbidden;
+        }
         txn.writers.close(self.writer);
         txn.done(Revision(0))
     }

@@ -9,7 +9,7 @@ use annulus_types::{Error, NamespaceId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{Expect, put_key, take_key, write_reply};
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -22,7 +22,10 @@ pub struct Delete {
     pub expect: Expect,
 }
 
-pub(super) fn validate(request: v1::DeleteRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::DeleteRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
     let expect = request.expected_version.map(Revision).map_or(Expect::Anything, Expect::Version);
     let op = Delete { namespace, key: request.key, expect };
     Ok(Work::propose::<v1::DeleteRequest>(Op::Delete(op), None, write_reply))

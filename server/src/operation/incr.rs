@@ -1,16 +1,18 @@
-//! Adds to the decimal number in a key. A missing key counts as 0. The key keeps its expiry time.
+//! Adds to the decimal number in a key. A missing key counts as 0. The key keeps its expiry time or lease.
 //!
 //! ```text
 //! kind u8 | namespace u32 | delta i64 | bounds u8 | [min i64] | [max i64] | key
 //! bounds  bit 0: min follows | bit 1: max follows
 //! ```
 
+use std::num::NonZeroU64;
+
 use annulus_proto::v1;
 use annulus_types::{Error, NamespaceId};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{KeyState, RowKey, Txn};
 
@@ -29,18 +31,16 @@ pub struct Incr {
     pub max: Option<i64>,
 }
 
-pub(super) fn validate(request: v1::IncrRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::IncrRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
     let v1::IncrRequest { key, delta, min, max, .. } = request;
-    if let (Some(min), Some(max)) = (min, max)
-        && min > max
-    {
-        return Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")));
-    }
-    let op = Incr { namespace, key, delta, min, max };
+    let op = Incr { namespace, key, delta, min, max }.checked()?;
     Ok(Work::propose::<v1::IncrRequest>(Op::Incr(op), None, reply))
 }
 
-fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1::IncrReply> {
+pub(super) fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1::IncrReply> {
     let (result, value, version) = match outcome {
         Outcome::Counted { number, at } => (v1::IncrResult::Done, number, at.revision.0),
         Outcome::OutOfBounds { number, .. } => (v1::IncrResult::OutOfBounds, number, 0),
@@ -67,13 +67,7 @@ impl Operation for Incr {
 
     fn encode(&self, out: &mut BytesMut) {
         out.put_u8(KIND);
-        out.put_u32(self.namespace.0);
-        out.put_i64(self.delta);
-        out.put_u8(self.min.map_or(0, |_| HAS_MIN) | self.max.map_or(0, |_| HAS_MAX));
-        for bound in [self.min, self.max].into_iter().flatten() {
-            out.put_i64(bound);
-        }
-        put_key(out, &self.key);
+        self.encode_fields(out);
     }
 
     fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
@@ -89,9 +83,45 @@ impl Operation for Incr {
     }
 
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let (number, deadline_ms) = match txn.get(&keys[0]) {
-            None => (0, 0),
-            Some(KeyState { number: Some(number), deadline_ms, .. }) => (number, deadline_ms),
+        self.add(txn, &keys[0], None)
+    }
+}
+
+impl Incr {
+    pub(super) fn checked(self) -> Result<Self, Error> {
+        if let (Some(min), Some(max)) = (self.min, self.max)
+            && min > max
+        {
+            return Err(Error::bad_request(
+                "max",
+                format!("must be at least min ({min}), got {max}"),
+            ));
+        }
+        Ok(self)
+    }
+
+    pub(super) fn encode_fields(&self, out: &mut BytesMut) {
+        out.put_u32(self.namespace.0);
+        out.put_i64(self.delta);
+        out.put_u8(self.min.map_or(0, |_| HAS_MIN) | self.max.map_or(0, |_| HAS_MAX));
+        for bound in [self.min, self.max].into_iter().flatten() {
+            out.put_i64(bound);
+        }
+        put_key(out, &self.key);
+    }
+
+    /// Stores the sum. `ttl_ms` applies only if the key has neither a deadline nor a lease.
+    pub(super) fn add(
+        &self,
+        txn: &mut Txn<'_>,
+        key: &RowKey,
+        ttl_ms: Option<NonZeroU64>,
+    ) -> Outcome {
+        let (number, deadline_ms, lease) = match txn.get(key) {
+            None => (0, 0, None),
+            Some(KeyState { number: Some(number), deadline_ms, lease, .. }) => {
+                (number, deadline_ms, lease)
+            }
             Some(_) => return Outcome::NotANumber { at: txn.point() },
         };
         let bounds = self.min.unwrap_or(i64::MIN)..=self.max.unwrap_or(i64::MAX);
@@ -100,7 +130,9 @@ impl Operation for Incr {
         };
         let text = Bytes::from(sum.to_string());
         txn.advance_revision();
-        txn.set(&keys[0], crc32fast::hash(&text), text, deadline_ms);
+        let is_permanent = deadline_ms == 0 && lease.is_none();
+        let deadline_ms = if is_permanent { txn.deadline_ms(ttl_ms) } else { deadline_ms };
+        txn.set_with_lease(key, crc32fast::hash(&text), text, deadline_ms, lease);
         Outcome::Counted { number: sum, at: txn.point() }
     }
 }

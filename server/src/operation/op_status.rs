@@ -7,10 +7,10 @@
 
 use annulus_proto::convert::{number_of, writer_of};
 use annulus_proto::v1;
-use annulus_types::{Error, NamespaceId, Revision, ShardId, Token};
+use annulus_types::{Error, Revision, ShardId, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{MutationStatus, Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 use crate::writers::Lookup;
@@ -24,7 +24,7 @@ pub struct OpStatus {
     pub seq: u64,
 }
 
-pub(super) fn validate(request: v1::OpStatusRequest, _: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(request: v1::OpStatusRequest, _: Origin) -> Result<Work, Error> {
     let op = Op::OpStatus(OpStatus {
         token: Token(request.token),
         writer: writer_of("writer", request.writer)?,
@@ -79,6 +79,9 @@ impl Operation for OpStatus {
         if self.writer > txn.head.revision {
             return Outcome::OutsideWindow;
         }
+        if txn.writers.forbids(self.writer, txn.caller) {
+            return Outcome::Forbidden;
+        }
         let status = match txn.writers.status(self.writer, self.seq) {
             Lookup::Executed(outcome) => status_of(outcome),
             Lookup::NotApplied => MutationStatus::NotApplied,
@@ -105,7 +108,11 @@ fn status_of(outcome: Outcome) -> MutationStatus {
         Outcome::PreconditionFailed { .. }
         | Outcome::OutOfBounds { .. }
         | Outcome::NotANumber { .. }
+        | Outcome::Fenced
+        | Outcome::LeaseEnded
         | Outcome::NotHere
+        | Outcome::Forbidden
+        | Outcome::LeasesFull
         | Outcome::OpIdReused
         | Outcome::WriterExpired
         | Outcome::OutsideWindow

@@ -5,10 +5,10 @@
 //! ```
 
 use annulus_proto::v1;
-use annulus_types::{Error, NamespaceId, Revision, Token};
+use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -19,7 +19,7 @@ pub struct OpenWriter {
     pub token: Token,
 }
 
-pub(super) fn validate(request: v1::OpenWriterRequest, _: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(request: v1::OpenWriterRequest, _: Origin) -> Result<Work, Error> {
     let op = Op::OpenWriter(OpenWriter { token: Token(request.token) });
     Ok(Work::propose::<v1::OpenWriterRequest>(op, None, |outcome, receipt| {
         let Outcome::Done { revision, .. } = outcome else { return None };
@@ -47,7 +47,7 @@ impl Operation for OpenWriter {
     }
 
     fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        if !txn.writers.open(Revision(txn.head.revision.0 + 1), txn.shard_time_ms) {
+        if !txn.writers.open(Revision(txn.head.revision.0 + 1), txn.shard_time_ms, txn.caller) {
             return Outcome::WritersFull;
         }
         txn.advance_revision();

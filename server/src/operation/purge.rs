@@ -14,7 +14,7 @@ use annulus_types::{Error, NamespaceId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -27,7 +27,10 @@ pub struct Purge {
     pub keys: Vec<Bytes>,
 }
 
-pub(super) fn validate(request: v1::PurgeRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::PurgeRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
     let v1::PurgeRequest { keys, max_version, .. } = request;
     if !(1..=PURGE_KEYS).contains(&keys.len()) {
         let message = format!("must have 1 to {PURGE_KEYS} keys, has {}", keys.len());

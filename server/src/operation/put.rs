@@ -11,7 +11,7 @@ use annulus_types::{Error, NamespaceId};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{check_ttl, check_value, put_key, put_ttl, take_key, take_ttl, write_reply};
-use super::{Op, Operation, Scope, Work};
+use super::{Op, Operation, Origin, Scope, Work, leased};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
 
@@ -27,11 +27,15 @@ pub struct Put {
     pub ttl_ms: Option<NonZeroU64>,
 }
 
-pub(super) fn validate(request: v1::PutRequest, namespace: NamespaceId) -> Result<Work, Error> {
+pub(super) fn validate(
+    request: v1::PutRequest,
+    Origin { namespace, cluster }: Origin,
+) -> Result<Work, Error> {
     let crc = check_value(["value", "value_crc32"], &request.value, request.value_crc32)?;
     let ttl_ms = check_ttl("ttl_ms", request.ttl_ms)?;
     let op = Put { namespace, key: request.key, crc, value: request.value, ttl_ms };
-    Ok(Work::propose::<v1::PutRequest>(Op::Put(op), None, write_reply))
+    let op = leased::attach(Op::Put(op), &request.lease, ttl_ms, cluster)?;
+    Ok(Work::propose::<v1::PutRequest>(op, None, write_reply))
 }
 
 impl Operation for Put {

@@ -6,7 +6,7 @@ use annulus_types::limits::{SCAN_REPLY_BYTES, SCAN_SLICES};
 use annulus_types::{Error, KeyRange, NamespaceId, Token};
 use bytes::Bytes;
 
-use super::Work;
+use super::{Origin, Work};
 
 /// A valid `ScanSlicesRequest`.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct SliceScan {
 
 pub(crate) fn validate(
     request: v1::ScanSlicesRequest,
-    namespace: NamespaceId,
+    Origin { namespace, .. }: Origin,
 ) -> Result<Work, Error> {
     let slices = u16::try_from(request.slices).ok().filter(|slices| *slices <= SCAN_SLICES);
     let slices = slices.ok_or_else(|| {

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use annulus_types::{Epoch, Revision};
+use annulus_types::{Epoch, ErrorKind, Fence, ReplicaId, Revision};
 
 use super::*;
 use crate::outcome::{MutationStatus, Point};
@@ -29,8 +29,63 @@ fn pin(op: Op, bytes: &'static [u8]) -> (Op, &'static [u8]) {
     (op, bytes)
 }
 
+const OWNER: Owner = Owner(*b"0123456789abcdef");
+
 /// Every kind of operation with its encoding in the log.
 fn pinned() -> Vec<(Op, &'static [u8])> {
+    [pinned_for_keys_and_writers(), pinned_for_locks_and_watches()].concat()
+}
+
+fn pinned_for_locks_and_watches() -> Vec<(Op, &'static [u8])> {
+    let (token, ttl_ms) = (Token(0x0102_0304), NonZeroU64::new(0x0102));
+    let lease = LeaseKey { token: Token(5), revision: Revision(6) };
+    let incr = Incr { namespace: DEFAULT, key: key(), delta: 1, min: None, max: None };
+    vec![
+        pin(
+            Op::Owned(Owned { owner: OWNER, body: put().encode() }),
+            b"\x0f0123456789abcdef\x01\0\0\0\0\0\x01k\0\0\0\x09v",
+        ),
+        pin(
+            Op::Fenced(Fenced { fence: Fence::new("l", Revision(3)), op: Box::new(put()) }),
+            b"\x10\0\0\0\0\0\0\0\x03\0\x01l\x01\0\0\0\0\0\x01k\0\0\0\x09v",
+        ),
+        pin(
+            Op::Leased(Leased { lease, op: Box::new(put()) }),
+            b"\x11\0\0\0\x05\0\0\0\0\0\0\0\x06\x01\0\0\0\0\0\x01k\0\0\0\x09v",
+        ),
+        pin(
+            Op::IncrWithTtl(IncrWithTtl { incr, ttl_ms }),
+            b"\x12\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\x01k",
+        ),
+        pin(
+            Op::Append(Append {
+                namespace: DEFAULT,
+                counter: key(),
+                crc: 9,
+                value: value(),
+                ttl_ms,
+            }),
+            b"\x13\0\0\0\0\0\0\0\0\0\0\x01\x02\0\x01k\0\0\0\x09v",
+        ),
+        pin(Op::Subscribe(Subscribe { token, prefix: key() }), b"\x14\x01\x02\x03\x04\0\x01k"),
+        pin(
+            Op::GrantLease(GrantLease { token, ttl_ms: 7 }),
+            b"\x15\x01\x02\x03\x04\0\0\0\0\0\0\0\x07",
+        ),
+        pin(Op::ExtendLease(ExtendLease { lease }), b"\x16\0\0\0\x05\0\0\0\0\0\0\0\x06"),
+        pin(
+            Op::EndLease(EndLease { lease, term: 7, leader: ReplicaId(8) }),
+            b"\x17\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08",
+        ),
+        pin(Op::RevokeLease(RevokeLease { lease }), b"\x18\0\0\0\x05\0\0\0\0\0\0\0\x06"),
+        pin(
+            Op::PurgeLease(PurgeLease { token, lease }),
+            b"\x19\x01\x02\x03\x04\0\0\0\x05\0\0\0\0\0\0\0\x06",
+        ),
+    ]
+}
+
+fn pinned_for_keys_and_writers() -> Vec<(Op, &'static [u8])> {
     let (token, writer) = (Token(0x0102_0304), Revision(7));
     let guards = vec![
         Guard { key: key(), expect: Expect::Version(Revision(3)) },
@@ -142,7 +197,8 @@ fn truncated_input_and_trailing_bytes_are_rejected() {
         // These operations end with a field of arbitrary length.
         let open_end = match op {
             Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
-            Op::Identified(Identified { .. }) => Some(put().encode().len()),
+            Op::Fenced(_) | Op::Leased(_) | Op::Append(_) => Some(1),
+            Op::Identified(_) | Op::Owned(_) => Some(put().encode().len()),
             _ => None,
         };
         for length in 0..bytes.len() - open_end.unwrap_or(0) {
@@ -159,8 +215,72 @@ fn encoding_with_an_operation_id_equals_wrapping_and_then_encoding() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
         let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
-        assert_eq!(op.encode_with_id(id(), token), named.encode());
+        assert_eq!(op.encode_for(Some(id()), token, None), (named.encode(), op.min_version()));
+        let owned = Op::Owned(Owned { owner: OWNER, body: named.encode() });
+        assert_eq!(op.encode_for(Some(id()), token, Some(OWNER)), (owned.encode(), 3));
+        assert_eq!(op.encode_for(None, token, Some(OWNER)).0, op.encode(), "no writer is involved");
     }
+}
+
+#[test]
+fn wrappers_accept_only_the_operations_that_they_are_made_for() {
+    let fenced = |op| Op::Fenced(Fenced { fence: Fence::new("l", Revision(3)), op: Box::new(op) });
+    let lease = LeaseKey { token: Token(5), revision: Revision(6) };
+    let leased = |op| Op::Leased(Leased { lease, op: Box::new(op) });
+    assert!(Op::decode(fenced(leased(put())).encode()).is_ok());
+    let open = Op::OpenWriter(OpenWriter { token: Token(0) });
+    for op in [fenced(fenced(put())), fenced(open), leased(fenced(put())), leased(leased(put()))] {
+        assert!(Op::decode(op.encode()).is_err(), "{op:?}");
+    }
+}
+
+#[test]
+fn bad_fences_leases_and_prefixes_are_rejected_with_their_field() {
+    let cluster = ClusterId([1; 16]);
+    let refusal = |call, lock: Option<&'static str>| {
+        let fence = lock.map(|lock| Fence::new(lock, Revision(1)));
+        let header = Header { fence, ..Header::default() };
+        validate(call, &header, cluster).err().map(|error| error.kind)
+    };
+    let field = |call, lock| match refusal(call, lock)? {
+        ErrorKind::BadRequest { field, .. } => Some(field.to_string()),
+        other => panic!("{other:?}"),
+    };
+    let put = |lease: &str, ttl_ms| {
+        Call::Put(v1::PutRequest {
+            key: "{a}/k".into(),
+            lease: lease.into(),
+            ttl_ms,
+            ..Default::default()
+        })
+    };
+    let append = |prefix: &str| {
+        Call::Append(v1::AppendValueRequest {
+            prefix: prefix.to_owned().into(),
+            ..Default::default()
+        })
+    };
+    let grant = |ttl_ms| Call::GrantLease(v1::GrantLeaseRequest { ttl_ms, ..Default::default() });
+    let incr = Call::IncrWithTtl(v1::IncrWithTtlRequest { key: key(), ..Default::default() });
+    let lease = "01010101-00000005-6";
+    for (call, lock, expected) in [
+        (put(lease, None), Some("{a}/lock"), None),
+        (put("", None), Some("lock"), Some("fence")),
+        (put("6", None), None, Some("lease")),
+        (put(lease, Some(5)), None, Some("ttl_ms")),
+        (append("{a}/"), Some("a"), None),
+        (append("{a}"), None, Some("prefix")),
+        (append("a/"), None, Some("prefix")),
+        (append("{}/"), None, Some("prefix")),
+        (append(&format!("{{a}}{}", "/".repeat(4_073))), None, None),
+        (append(&format!("{{a}}{}", "/".repeat(4_074))), None, Some("prefix")),
+        (grant(1_000), None, None),
+        (grant(999), None, Some("ttl_ms")),
+        (incr, None, Some("ttl_ms")),
+    ] {
+        assert_eq!(field(call.clone(), lock).as_deref(), expected, "{call:?}");
+    }
+    assert!(refusal(put("02020202-00000005-6", None), None).unwrap().is_lease_ended());
 }
 
 #[test]
@@ -190,6 +310,10 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::WriterExpired, b"\x04".to_vec()),
         (Outcome::OutsideWindow, b"\x05".to_vec()),
         (Outcome::WritersFull, b"\x06".to_vec()),
+        (Outcome::Fenced, b"\x0b".to_vec()),
+        (Outcome::Forbidden, b"\x0c".to_vec()),
+        (Outcome::LeaseEnded, b"\x0d".to_vec()),
+        (Outcome::LeasesFull, b"\x0e".to_vec()),
         (
             Outcome::Counted { number: -2, at },
             with_point(b"\x07\xff\xff\xff\xff\xff\xff\xff\xfe", b""),
@@ -217,5 +341,5 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         }
         assert_eq!(Outcome::decode(Bytes::from(bytes)), Ok(outcome));
     }
-    assert!(Outcome::decode(Bytes::from_static(b"\x0b")).is_err());
+    assert!(Outcome::decode(Bytes::from_static(b"\x0f")).is_err());
 }

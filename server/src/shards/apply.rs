@@ -2,12 +2,13 @@
 //!
 //! 1. Load the current state of all keys in the entry: from the key cache, then from the engine's memory, which also
 //!    knows most absent keys. Only the rest is read from disk, which moves the runtime's other tasks to another thread.
-//! 2. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
+//! 2. Trim the history, and remove expired subscriptions and the leases that have reached their limit.
+//! 3. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
 //!    or twice the number of keys in its operations if that is more. The rest stay visible until a later entry. An
-//!    entry without operations does only this step.
-//! 3. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
+//!    entry without operations does only these two steps.
+//! 4. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
 //!    id is first checked against the writer table (W3).
-//! 4. Write the changed record rows in the same batch as the data.
+//! 5. Write the changed record rows in the same batch as the data.
 //!
 //! All of this must be deterministic: order comes from the log or from sorting, and time from the entry. An engine
 //! error or a checksum mismatch stops the replica and never becomes an outcome.
@@ -15,33 +16,29 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
-use annulus_runtime::blocking::in_place;
-use annulus_types::{Revision, ShardId, Token, token_of};
+use annulus_types::limits::PURGE_KEYS;
+use annulus_types::{Owner, Revision, ShardId};
 use bytes::Bytes;
 
-use super::{MachineState, ShardMachine, ShardState, records, shard_of, unreadable};
-use crate::expiry::ExpiryIndex;
-use crate::operation::{Create, Identified, Op, Scope};
-use crate::outcome::{Outcome, Point};
-use crate::stored::{ShardHead, VALUE_HEADER_BYTES, Value};
-use crate::txn::{KeyState, RowKey, Txn, parse_number};
-use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
+use super::load::row_keys;
+use super::state::{Entry, MutationId};
+use super::{MachineState, ShardMachine, ShardState, records, shard_of};
+use crate::history::Allowance;
+use crate::operation::{Create, Identified, Op, Operation as _, Owned};
+use crate::outcome::Outcome;
+use crate::txn::{KeyState, RowKey};
+use crate::writers::RequestHash;
 
-/// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
-const VALUES_PER_READ: usize = 32;
-
-/// The operation id of a mutation, with its key hash and request hash.
-struct MutationId {
-    id: OpId,
-    token: Token,
-    hash: RequestHash,
-}
+/// The maximum number of keys that the operations of one entry delete because their leases have ended.
+const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
+/// An entry stops trimming history after this many bytes, which is twice the size of the largest mutation.
+const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
 
 struct DecodedOp {
     shard: ShardId,
+    caller: Option<Owner>,
     mutation: Option<MutationId>,
     /// `None` if the operation cannot be decoded or is newer than the entry's state machine version. Every replica
     /// rejects it in the same way, whichever release it runs (W8).
@@ -53,7 +50,13 @@ struct DecodedOp {
 impl DecodedOp {
     fn decode(operation: Operation, version: u16) -> Self {
         let Operation { shard, body } = operation;
-        let (mutation, op) = match Op::decode(body) {
+        let (caller, decoded) = match Op::decode(body) {
+            Ok(Op::Owned(Owned { owner, body })) if version >= Owned::MIN_VERSION => {
+                (Some(owner), Op::decode(body))
+            }
+            decoded => (None, decoded),
+        };
+        let (mutation, op) = match decoded {
             Ok(Op::Identified(Identified { id, token, body })) => {
                 let mutation = MutationId { id, token, hash: RequestHash::of(&body) };
                 (Some(mutation), Op::decode(body).ok().filter(Op::is_mutation))
@@ -61,19 +64,8 @@ impl DecodedOp {
             decoded => (None, decoded.ok()),
         };
         let op = op.filter(|op| op.min_version() <= version);
-        Self { shard, mutation, op, keys: Vec::new() }
+        Self { shard, caller, mutation, op, keys: Vec::new() }
     }
-}
-
-/// The state that the operations of one log entry share.
-struct Entry<'a> {
-    group_time_ms: u64,
-    /// Whether the log entry has no operations.
-    is_idle: bool,
-    /// How many more expired keys and writers may be removed while this log entry is applied.
-    expiries_left: usize,
-    key_states: HashMap<Bytes, Option<KeyState>>,
-    batch: &'a mut Batch,
 }
 
 impl ShardMachine {
@@ -91,22 +83,28 @@ impl ShardMachine {
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
         let key_states = self.load_keys(shards, &mut steps)?;
         let mut entry = Entry {
+            shards: &self.shards,
             group_time_ms: at.group_time_ms,
+            leadership: (at.id.term, at.id.leader),
+            caller: None,
             is_idle: steps.is_empty(),
             expiries_left: expiry_limit(*min_expiry_limit, &steps),
+            leased_keys_left: MAX_LEASED_KEYS_PER_ENTRY,
             key_states,
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();
+        clean_up(engine, shards, &mut entry)?;
         let mut changed = expire_due(engine, shards, &mut entry)?;
         let mut replies = Vec::with_capacity(steps.len());
-        for DecodedOp { shard, mutation, op, keys } in steps {
+        for DecodedOp { shard, caller, mutation, op, keys } in steps {
+            entry.caller = caller;
             let outcome = match (op, shards.get_mut(&shard)) {
                 // After a split, a missing shard belongs to another group (S7).
                 (Some(Op::Create(Create { first, count, epoch })), None) if !at.has_split => {
                     let head = self.shards.new_head(first, count, epoch)?;
-                    let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
-                    let state = ShardState { head, writers, deadlines };
+                    let state = ShardState::empty(head);
+                    self.shards.register(self.group, [&state]);
                     created.push(shard_of(self.group, shard, &state.head));
                     changed.insert(shard);
                     let outcome = Outcome::done(Revision(0), state.point(at.group_time_ms));
@@ -115,7 +113,7 @@ impl ShardMachine {
                 }
                 (Some(op), Some(state)) => {
                     let before = state.head.revision;
-                    let outcome = state.execute(mutation, op, keys, &mut entry);
+                    let outcome = state.execute(mutation, op, keys, &mut entry)?;
                     if state.head.revision != before {
                         changed.insert(shard);
                     }
@@ -150,36 +148,9 @@ impl ShardMachine {
             }
             keys.extend(step_keys);
         }
-        // Sorted lookups have better locality in the engine.
-        keys.sort_unstable();
-        keys.dedup();
         let mut key_states = HashMap::with_capacity(keys.len());
-        keys.retain(|row_key| {
-            let cached = self.shards.keys.get(row_key).filter(|_| !numeric.contains(row_key));
-            key_states.extend(cached.map(|state| (row_key.clone(), Some(state))));
-            cached.is_none()
-        });
-        // Only metadata is kept, so few values are in memory at a time.
-        for keys in keys.chunks(VALUES_PER_READ) {
-            let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-            for (row_key, stored) in keys.iter().zip(self.read_values(&borrowed)?) {
-                let is_numeric = numeric.contains(row_key);
-                let found = stored.map(|stored| key_state_of(stored, is_numeric)).transpose()?;
-                key_states.insert(row_key.clone(), found);
-            }
-        }
+        self.shards.load_states(keys, &numeric, &mut key_states)?;
         Ok(key_states)
-    }
-
-    fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let engine = &self.shards.engine;
-        let known = engine.peek(keys)?;
-        let unknown = keys.iter().zip(&known).filter(|(_, value)| value.is_none());
-        let unknown: Vec<&[u8]> = unknown.map(|(key, _)| *key).collect();
-        // A disk read may block while the engine syncs, so tell the runtime.
-        let read = if unknown.is_empty() { Vec::new() } else { in_place(|| engine.get(&unknown))? };
-        let mut read = read.into_iter();
-        Ok(known.into_iter().map(|value| value.or_else(|| read.next()).flatten()).collect())
     }
 
     /// Adds the changed shard metadata and writer rows to the engine batch.
@@ -193,6 +164,7 @@ impl ShardMachine {
             if changed.contains(shard) {
                 batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
+            state.history.store(state.head.prefix, batch);
             for (writer, row) in state.writers.take_changed() {
                 let record = records::writer_key(self.group, *shard, writer);
                 match row {
@@ -204,25 +176,29 @@ impl ShardMachine {
     }
 }
 
-/// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would
-/// get a new checksum and hide the corruption.
-fn key_state_of(stored: Bytes, is_numeric: bool) -> Result<KeyState, EngineError> {
-    let bytes = (stored.len() - VALUE_HEADER_BYTES.min(stored.len())) as u64;
-    let stored = Value::decode(stored).map_err(unreadable)?;
-    let Value { revision: version, deadline_ms, crc, value } = stored;
-    if is_numeric && crc32fast::hash(&value) != crc {
-        return Err(unreadable("a value does not match its checksum"));
-    }
-    let number = if is_numeric { parse_number(&value) } else { None };
-    Ok(KeyState { version, value_bytes: bytes, number, deadline_ms })
-}
-
 /// The maximum number of expired keys and writers that one log entry removes: at least twice as many as it can add, so
 /// a backlog shrinks under any load. Rejected operations count too, so all replicas derive the same limit.
 fn expiry_limit(min: usize, steps: &[DecodedOp]) -> usize {
     let keys: usize =
         steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
     min.max(2 * keys)
+}
+
+/// Removes old history, subscriptions and leases. None of this takes a revision.
+fn clean_up(
+    engine: &dyn Engine,
+    shards: &mut BTreeMap<ShardId, ShardState>,
+    entry: &mut Entry<'_>,
+) -> Result<(), EngineError> {
+    // Expiries add up to `expiries_left` history rows, and mutations up to half as many, so a backlog shrinks.
+    let mut allowance =
+        Allowance { rows: 2 * entry.expiries_left, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
+    for ShardState { head, history, leases, .. } in shards.values_mut() {
+        let now_ms = head.shard_time_ms(entry.group_time_ms);
+        allowance.rows -= leases.expire(head.prefix, now_ms, allowance.rows, entry.batch);
+        history.expire(engine, head, now_ms, &mut allowance, entry.batch)?;
+    }
+    Ok(())
 }
 
 /// Removes expired keys and writers up to the log entry's limit, starting with the most overdue shard. Returns the
@@ -256,114 +232,4 @@ fn expire_due(
         }
     }
     Ok(changed)
-}
-
-impl ShardState {
-    /// A lower bound on when the next key or writer expires, on the shard's replicated clock. After
-    /// [`ExpiryIndex::refresh`] it is exact if that time has been reached.
-    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
-        let expiries = [self.deadlines.next_ms(), self.writers.next_expiry_ms()];
-        expiries.into_iter().flatten().min()
-    }
-
-    /// Removes this shard's expired keys and writers, earliest first, up to the log entry's limit.
-    fn expire_due(
-        &mut self,
-        engine: &dyn Engine,
-        entry: &mut Entry<'_>,
-    ) -> Result<(), EngineError> {
-        let now_ms = self.head.shard_time_ms(entry.group_time_ms);
-        let prefix = self.head.prefix;
-        for due in self.deadlines.take_due(engine, prefix, now_ms, entry.expiries_left)? {
-            // First expire the writers that are due no later than this key.
-            entry.expiries_left -= self.writers.expire(due.deadline_ms, entry.expiries_left).len();
-            if entry.expiries_left == 0 {
-                self.deadlines.put_back(&due);
-                return Ok(());
-            }
-            self.txn(entry).expire(due);
-            entry.expiries_left -= 1;
-        }
-        entry.expiries_left -= self.writers.expire(now_ms, entry.expiries_left).len();
-        Ok(())
-    }
-
-    fn txn<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> Txn<'a> {
-        let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        Txn {
-            writers: &mut self.writers,
-            head: &mut self.head,
-            deadlines: &mut self.deadlines,
-            states: &mut entry.key_states,
-            batch: &mut *entry.batch,
-            shard_time_ms,
-        }
-    }
-
-    fn point(&self, group_time_ms: u64) -> Point {
-        let ShardHead { revision, epoch, .. } = self.head;
-        Point { revision, epoch, shard_time_ms: self.head.shard_time_ms(group_time_ms) }
-    }
-
-    /// Executes one operation, or rejects it if its keys or key hash belong to another shard.
-    fn execute(
-        &mut self,
-        mutation: Option<MutationId>,
-        op: Op,
-        keys: Vec<RowKey>,
-        entry: &mut Entry<'_>,
-    ) -> Outcome {
-        match op.scope() {
-            Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
-            Scope::Shard(token) if self.head.owns(token) => op.apply(&mut self.txn(entry), &[]),
-            Scope::Shard(_) | Scope::None => Outcome::NotHere,
-        }
-    }
-
-    fn mutate(
-        &mut self,
-        mutation: Option<MutationId>,
-        op: Op,
-        keys: Vec<RowKey>,
-        entry: &mut Entry<'_>,
-    ) -> Outcome {
-        // The keys are not loaded yet if the shard was created earlier in this log entry.
-        let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
-        // An operation id names the key hash of all keys, or for a purge that of the first key.
-        let named = if matches!(op, Op::Purge(_)) { 1 } else { keys.len() };
-        let matches_id = mutation
-            .as_ref()
-            .is_none_or(|mutation| keys.iter().take(named).all(|key| key.token == mutation.token));
-        if keys.is_empty() || !matches_id || !keys.iter().all(|key| self.head.owns(key.token)) {
-            return Outcome::NotHere;
-        }
-        let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        if let Some(mutation) = &mutation {
-            match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
-                Verdict::Fresh => {}
-                Verdict::Replay(first) => return first,
-                Verdict::Rejected(Rejection::OpIdReused) => return Outcome::OpIdReused,
-                Verdict::Rejected(Rejection::WriterExpired) => return Outcome::WriterExpired,
-                Verdict::Rejected(Rejection::OutsideWindow) => return Outcome::OutsideWindow,
-            }
-        }
-        let outcome = op.apply(&mut self.txn(entry), &keys);
-        if let Some(mutation) = &mutation {
-            self.writers.record(&mutation.id, mutation.hash, outcome);
-        }
-        outcome
-    }
-}
-
-/// The engine keys that a mutation reads or changes.
-pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
-    let row_key = |namespace, user_key: &Bytes| {
-        let token = token_of(user_key);
-        RowKey { token, bytes: key::data(prefix, namespace, token, user_key) }
-    };
-    match op.scope() {
-        Scope::Key(namespace, key) => vec![row_key(namespace, key)],
-        Scope::Keys(namespace, keys) => keys.iter().map(|key| row_key(namespace, key)).collect(),
-        Scope::Shard(_) | Scope::None => Vec::new(),
-    }
 }

@@ -9,6 +9,7 @@
 //!
 //! # Invariants
 //!
+//! - A key with a lease is never cached, because a slot has no room for the lease.
 //! - Every log entry stores the new state of all keys that it changes. Nothing else changes the rows of a live shard.
 //! - An engine key includes the shard's prefix, which is never reused. A snapshot or a destroyed replica therefore
 //!   needs no invalidation.
@@ -75,6 +76,7 @@ impl KeyCache {
             value_bytes: slot.value_bytes.into(),
             number: None,
             deadline_ms: slot.deadline_ms,
+            lease: None,
         })
     }
 
@@ -87,7 +89,9 @@ impl KeyCache {
             bucket.copy_within(at + 1.., at);
             bucket[WAYS - 1] = Slot::default();
         }
-        let Some(KeyState { version, value_bytes, deadline_ms, .. }) = state else { return };
+        let Some(KeyState { version, value_bytes, deadline_ms, lease: None, .. }) = state else {
+            return;
+        };
         let Ok(value_bytes) = u32::try_from(value_bytes) else { return };
         if bucket[WAYS - 1].version != 0 && stripe.len() < self.max_buckets_per_stripe {
             let buckets = (stripe.len() * 2).min(self.max_buckets_per_stripe);
@@ -121,8 +125,13 @@ mod tests {
             let known = model.get(&key).copied().flatten();
             assert!(cache.get(&key).is_none_or(|cached| Some(cached) == known), "step {step}");
             let (value_bytes, deadline_ms) = (random.below(1 << 20), random.u64());
-            let state =
-                KeyState { version: Revision(step), value_bytes, number: None, deadline_ms };
+            let state = KeyState {
+                version: Revision(step),
+                value_bytes,
+                number: None,
+                deadline_ms,
+                lease: None,
+            };
             let state = (random.below(5) > 0).then_some(state);
             cache.set(&key, state);
             assert_eq!(cache.get(&key), state);

@@ -16,9 +16,7 @@ use annulus_types::{GroupId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::{ShardState, unreadable};
-use crate::expiry::ExpiryIndex;
 use crate::stored::ShardHead;
-use crate::writers::Writers;
 
 pub(super) const HEAD: u8 = 0;
 pub(super) const WRITER: u8 = 1;
@@ -82,7 +80,7 @@ pub(super) fn for_each_row(
     }
 }
 
-/// Loads the metadata, writers and earliest expiry time of every shard in a group.
+/// Loads the in-memory state of every shard in a group.
 pub(super) fn load(
     engine: &dyn Engine,
     group: GroupId,
@@ -92,8 +90,7 @@ pub(super) fn load(
         match parse_key(&record) {
             Some(RecordKey { shard, part: HEAD, rest: [], .. }) => {
                 let head = ShardHead::decode(value).map_err(unreadable)?;
-                let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
-                shards.insert(shard, ShardState { head, writers, deadlines });
+                shards.insert(shard, ShardState::empty(head));
             }
             Some(RecordKey { shard, part: WRITER, rest, .. }) => {
                 let (Some(state), Some(writer)) = (shards.get_mut(&shard), writer_of(rest)) else {
@@ -106,7 +103,7 @@ pub(super) fn load(
         Ok(())
     })?;
     for state in shards.values_mut() {
-        state.deadlines = ExpiryIndex::load(engine, state.head.prefix)?;
+        state.load_tables(engine)?;
     }
     Ok(shards)
 }

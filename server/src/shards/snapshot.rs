@@ -6,7 +6,7 @@
 //! row        key                                              value
 //! record     0x02 | part u8 | rest                            as stored, but a head has prefix 0
 //! data       0x01 | namespace u32 | micro-slice u16 | key     as stored
-//! deadline   0x01 | the engine key after the prefix           as stored
+//! reserved   0x01 | the engine key after the prefix           as stored: deadlines, leases and history
 //! ```
 //!
 //! An import writes each shard under a new prefix while readers continue to use the old shards. Then one batch, which
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 
-use annulus_engine::key::{self, Prefix};
+use annulus_engine::key::{self, PREFIX_BYTES, Prefix};
 use annulus_engine::{Batch, EngineError, Row};
 use annulus_raft::{FileSpec, Import};
 use annulus_types::{GroupId, ShardId};
@@ -27,14 +27,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::records::{self, HEAD, WRITER};
 use super::{ShardMachine, ShardState, shard_of, unreadable};
-use crate::expiry::ExpiryIndex;
 use crate::stored::ShardHead;
 use crate::writers::Writers;
 
 const DATA: u8 = 1;
 const RECORD: u8 = 2;
-/// The length of the tag byte and shard prefix that start the engine key of a data row.
-const PREFIX_BYTES: usize = 9;
 
 /// One snapshot file per shard.
 pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> Vec<FileSpec> {
@@ -45,7 +42,7 @@ pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> V
     shards.iter().map(file).collect()
 }
 
-/// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the expiry index.
+/// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the reserved rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
     /// The two length fields, the fixed part of the key, and the header of a stored value.
     const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
@@ -70,7 +67,7 @@ pub(super) fn export(
         return Ok((tagged(RECORD, part), value));
     }
     match key.get(PREFIX_BYTES..) {
-        Some(rest) if key::user_key(&key).is_some() || key::deadline_of(&key).is_some() => {
+        Some(rest) if key::user_key(&key).is_some() || key::is_reserved(&key) => {
             Ok((tagged(DATA, rest), value))
         }
         _ => Err(unreadable("row does not belong to the exported shard")),
@@ -105,21 +102,21 @@ struct ImportedShard {
     prefix: Prefix,
     head: Option<ShardHead>,
     writers: Writers,
-    /// The shard's expiry index, loaded after all rows have been written.
-    deadlines: ExpiryIndex,
 }
 
 /// An import of a group's shards in progress.
 pub(super) struct SnapshotImport {
     machine: Arc<ShardMachine>,
     shards: BTreeMap<ShardId, ImportedShard>,
+    /// The in-memory state of those shards, loaded after all rows have been written.
+    states: BTreeMap<ShardId, ShardState>,
     /// Whether the engine may already have switched to the imported shards, whose data must then not be deleted.
     is_switching: bool,
 }
 
 impl SnapshotImport {
     pub(super) fn new(machine: Arc<ShardMachine>) -> Self {
-        Self { machine, shards: BTreeMap::new(), is_switching: false }
+        Self { machine, shards: BTreeMap::new(), states: BTreeMap::new(), is_switching: false }
     }
 }
 
@@ -130,8 +127,7 @@ impl Import for SnapshotImport {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 let prefix = self.machine.shards.allocate_prefix()?;
-                let (writers, deadlines) = (Writers::default(), ExpiryIndex::default());
-                new.insert(ImportedShard { prefix, head: None, writers, deadlines })
+                new.insert(ImportedShard { prefix, head: None, writers: Writers::default() })
             }
         };
         for (name, value) in rows {
@@ -162,12 +158,15 @@ impl Import for SnapshotImport {
     fn switch(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let ShardMachine { group, shards, .. } = &*self.machine;
         let mut rows = Vec::new();
-        for (shard, ImportedShard { prefix, head, writers, deadlines }) in &mut self.shards {
-            *deadlines = ExpiryIndex::load(shards.engine.as_ref(), *prefix)?;
+        for (shard, ImportedShard { head, writers, .. }) in &mut self.shards {
             let head = head.ok_or_else(|| unreadable("shard in a snapshot has no metadata row"))?;
             rows.push((records::head_key(*group, *shard), head.encode()));
             let writer_key = |writer| records::writer_key(*group, *shard, writer);
             rows.extend(writers.rows().map(|(writer, row)| (writer_key(writer), row)));
+            let mut state =
+                ShardState { writers: std::mem::take(writers), ..ShardState::empty(head) };
+            state.load_tables(shards.engine.as_ref())?;
+            self.states.insert(*shard, state);
         }
         records::for_each_row(shards.engine.as_ref(), *group, |record, _| {
             batch.delete(record);
@@ -182,17 +181,12 @@ impl Import for SnapshotImport {
     }
 
     fn switched(mut self: Box<Self>) {
-        // `switch` has checked that every shard has its metadata row.
-        let arrived = std::mem::take(&mut self.shards).into_iter();
-        let states =
-            arrived.filter_map(|(shard, ImportedShard { head, writers, deadlines, .. })| {
-                Some((shard, ShardState { head: head?, writers, deadlines }))
-            });
-        let states: BTreeMap<ShardId, ShardState> = states.collect();
+        let states = std::mem::take(&mut self.states);
         let group = self.machine.group;
         let shards =
             states.iter().map(|(shard, state)| shard_of(group, *shard, &state.head)).collect();
         self.machine.cache.replace(states.iter().map(|(shard, state)| (*shard, state.head)));
+        self.machine.shards.register(group, states.values());
         {
             let mut applied = self.machine.applied.lock();
             applied.states = states;

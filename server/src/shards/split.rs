@@ -5,7 +5,9 @@
 //! - The old group stops serving the shards before the batch is visible (S6).
 //! - In a split, revisions and writers are kept, so versions stay valid and a retry still takes effect once (W3).
 //! - In a recovery, writes may have been lost (H8). Revisions jump ahead, so that no lost version ever matches again,
-//!   and writers expire, so that no mutation with an unknown outcome is repeated.
+//!   and writers expire, so that no mutation with an unknown outcome is repeated. Watchers must list their keys again.
+
+use std::collections::BTreeMap;
 
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;
@@ -43,16 +45,18 @@ impl ShardMachine {
         shards: &[v1::RebuiltShard],
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let mut heads = Vec::new();
+        let mut heads = BTreeMap::new();
         for wanted in shards {
             let (shard, epoch) = (ShardId(wanted.shard), Epoch(wanted.epoch));
             let head = self.applied.lock().states.get(&shard).map(|state| state.head);
             let head = head.filter(|head| head.epoch < epoch).ok_or_else(|| invalid(wanted))?;
             let revision = Revision(head.revision.0.saturating_add(jump(head.epoch, epoch)));
-            heads.push((shard, ShardHead { epoch, revision, ..head }));
+            heads.insert(shard, ShardHead { epoch, revision, ..head });
         }
-        self.remove(&heads.iter().map(|(shard, _)| *shard).collect::<Vec<_>>(), false, batch);
-        for (shard, head) in heads {
+        let removed = self.remove(&heads.keys().copied().collect::<Vec<_>>(), false, batch);
+        for ((shard, head), (_, mut state)) in heads.into_iter().zip(removed) {
+            state.history.skip_to(head.revision);
+            state.history.store(head.prefix, batch);
             batch.put(records::head_key(to, shard), head.encode());
         }
         Ok(())

@@ -4,13 +4,17 @@ mod dedup;
 mod dedup_model;
 mod expiry;
 mod expiry_model;
+mod fences_and_appends;
+mod history;
 mod incr_and_batch;
+mod leases;
+mod owners;
 mod purge_and_advance;
 mod reads;
 mod split;
 
 use annulus_engine::MemoryEngine;
-use annulus_types::{Epoch, ReplicaId, Revision};
+use annulus_types::{Epoch, Owner, ReplicaId, Revision};
 
 use super::*;
 use crate::operation::{self as op, Expect, Op};
@@ -96,6 +100,22 @@ impl Fixture {
         self.apply(vec![(SHARD, op)]).remove(0)
     }
 
+    /// Applies operations to [`SHARD`] in one log entry.
+    fn all(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<Outcome> {
+        self.apply(ops.into_iter().map(|op| (SHARD, op)).collect())
+    }
+
+    /// Applies an entry without operations after `span_ms`.
+    fn idle_for(&mut self, span_ms: u64) {
+        self.later_ms += span_ms;
+        self.apply(Vec::new());
+    }
+
+    /// The handle of [`SHARD`].
+    fn shard(&self) -> Arc<Shard> {
+        self.shards.find(Token(0)).unwrap()
+    }
+
     fn revision(&self) -> u64 {
         self.machine.applied.lock().states[&SHARD].head.revision.0
     }
@@ -127,6 +147,11 @@ fn cas(key: &str, expect: Expect, value: &str) -> Op {
         unreachable!()
     };
     Op::Cas(op::Cas { namespace, key, expect, crc, value, ttl_ms })
+}
+
+/// Wraps an operation with one of several users.
+fn by(user: u8, op: &Op) -> Op {
+    Op::Owned(op::Owned { owner: Owner([user; 16]), body: op.encode() })
 }
 
 fn version(outcome: &Outcome) -> u64 {
@@ -216,7 +241,7 @@ type Files = Vec<(u64, Vec<Row>)>;
 fn files_of(fixture: &Fixture) -> Files {
     let machine = &fixture.machine;
     let copied = machine.files().into_iter().map(|FileSpec { id, ranges }| {
-        let rows = ranges.into_iter().flat_map(|range| fixture.engine.rows(range, 999).unwrap());
+        let rows = ranges.into_iter().flat_map(|range| fixture.engine.rows(range, 9_999).unwrap());
         (id, rows.map(|row| machine.export(id, row).unwrap()).collect())
     });
     copied.collect()

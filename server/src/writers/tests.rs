@@ -24,7 +24,7 @@ fn result(revision: u64) -> Outcome {
 /// A table with one writer, opened at time 0.
 fn table() -> Writers {
     let mut writers = Writers::default();
-    assert!(writers.open(WRITER, 0));
+    assert!(writers.open(WRITER, 0, None));
     writers
 }
 
@@ -130,7 +130,7 @@ fn mutation_from_an_unknown_writer_session_is_rejected() {
     let mut writers = Writers::default();
     let rejected = Verdict::Rejected(Rejection::WriterExpired);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), rejected);
-    assert!(writers.open(WRITER, 0));
+    assert!(writers.open(WRITER, 0, None));
     execute(&mut writers, id(1, 1), "put", 6);
     assert!(writers.close(WRITER));
     assert!(!writers.close(WRITER), "closing twice has no effect");
@@ -160,7 +160,7 @@ fn writer_session_expires_after_ten_idle_minutes() {
 fn writer_sessions_expire_oldest_first_up_to_the_given_limit() {
     let mut writers = Writers::default();
     for (opened, number) in [(30, 1), (10, 2), (20, 3), (10, 4)] {
-        assert!(writers.open(Revision(number), opened));
+        assert!(writers.open(Revision(number), opened, None));
     }
     let now = 600_020;
     assert_eq!(writers.expire(now, 2), [Revision(2), Revision(4)]);
@@ -172,13 +172,13 @@ fn writer_sessions_expire_oldest_first_up_to_the_given_limit() {
 fn full_session_table_rejects_new_writers_and_serves_existing_ones() {
     let mut writers = table();
     for number in 0..SHARD_WRITERS as u64 - 1 {
-        assert!(writers.open(Revision(10 + number), 0));
+        assert!(writers.open(Revision(10 + number), 0, None));
     }
-    assert!(!writers.open(Revision(1 << 40), 0));
+    assert!(!writers.open(Revision(1 << 40), 0, None));
     execute(&mut writers, id(1, 1), "put", 9_000);
-    assert!(!writers.open(Revision(1 << 40), 0), "no writer is evicted");
+    assert!(!writers.open(Revision(1 << 40), 0, None), "no writer is evicted");
     assert!(writers.close(Revision(10)));
-    assert!(writers.open(Revision(1 << 40), 0));
+    assert!(writers.open(Revision(1 << 40), 0, None));
 }
 
 #[test]
@@ -187,13 +187,13 @@ fn session_table_rejects_new_writers_at_its_byte_limit() {
     assert_eq!(writers.limits, Limits { writers: 8_192, result_bytes: 64 << 20 });
     writers.limits.result_bytes = 200;
     let mut seq = 0;
-    while writers.open(Revision(100 + seq), 0) {
+    while writers.open(Revision(100 + seq), 0, None) {
         seq += 1;
         execute(&mut writers, id(seq, 1), "put", 9_000 + seq);
     }
     assert!(writers.result_bytes >= 200 && writers.result_bytes < 300);
     execute(&mut writers, id(seq + 1, seq + 1), "put", 9_999);
-    assert!(writers.open(Revision(1 << 40), 0), "acknowledging outcomes frees space");
+    assert!(writers.open(Revision(1 << 40), 0, None), "acknowledging outcomes frees space");
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn row_encoding_is_stable_and_restores_the_session_table() {
 #[test]
 fn only_rows_that_changed_are_stored() {
     let mut writers = table();
-    assert!(writers.open(Revision(6), 0));
+    assert!(writers.open(Revision(6), 0, None));
     assert_eq!(writers.take_changed().len(), 2);
     assert!(writers.take_changed().is_empty());
     execute(&mut writers, id(1, 1), "put", 7);
@@ -291,4 +291,13 @@ fn retry_is_executed_again_if_deduplication_is_disabled() {
     execute(&mut writers, id(1, 1), "put", 6);
     writers.weaken(Weaken::NoDeduplication);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), Verdict::Fresh);
+}
+
+#[test]
+fn owned_writer_has_its_own_row_version() {
+    let mut writers = Writers::default();
+    assert!(writers.open(WRITER, 7, Some(Owner(*b"0123456789abcdef"))));
+    let (_, row) = writers.rows().next().unwrap();
+    assert_eq!(row.as_ref(), b"\x020123456789abcdef\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0");
+    assert!(restored(&writers).forbids(WRITER, Some(Owner([0; 16]))));
 }

@@ -8,7 +8,7 @@ use crate::weaken::Weaken;
 use crate::writers::OpId;
 
 pub(super) fn with_id(writer: Revision, seq: u64, lowest_unacked: u64, op: &Op) -> Op {
-    let token = apply::row_keys(op, Prefix(0))[0].token;
+    let token = load::row_keys(op, Prefix(0))[0].token;
     Op::Identified(op::Identified {
         id: OpId { writer, seq, lowest_unacked },
         token,

@@ -5,11 +5,11 @@ use annulus_proto::v1;
 use super::dedup::{open, with_id};
 use super::*;
 
-const CHILD: GroupId = GroupId(10);
+pub(super) const CHILD: GroupId = GroupId(10);
 
 impl Fixture {
     /// Applies a split that gives [`SHARD`] away.
-    fn split(&mut self, to: Option<GroupId>) {
+    pub(super) fn split(&mut self, to: Option<GroupId>) {
         let mut batch = Batch::default();
         self.machine.give(&[SHARD], to, &mut batch);
         self.engine.apply(batch).unwrap();
@@ -18,7 +18,7 @@ impl Fixture {
     }
 
     /// The same node, with the child's state machine.
-    fn child(&self) -> Self {
+    pub(super) fn child(&self) -> Self {
         let (engine, shards) = (Arc::clone(&self.engine), Arc::clone(&self.shards));
         let machine = ShardMachine::open(CHILD, Arc::clone(&shards)).unwrap();
         Self { engine, shards, machine, has_split: false, ..*self }

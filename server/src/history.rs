@@ -1,0 +1,286 @@
+//! A shard's history of changes, from which watches are served.
+//!
+//! The log does not say which conditions held or which keys expired, so apply records the changes themselves, in the
+//! entry's batch. It records only keys under a *subscribed* prefix, with one row per revision. `commit` defines these
+//! rows, and `subscriptions` the prefixes. One more row describes the history as a whole:
+//!
+//! ```text
+//! history head   version u8 = 1 | trimmed u64 | first revision u64 (0: no rows) | its time ms u64 | bytes u64
+//! ```
+//!
+//! # Trimming
+//!
+//! Rows are kept for an hour, or for as little as 30 s while the history is too large. Trimming reads the engine, so it
+//! waits until it can remove a second's rows or a sixteenth of the size limit at once.
+//!
+//! # Invariants
+//!
+//! - Every change under a subscribed prefix has a row if its revision is above both `trimmed` and the subscription's
+//!   `since`.
+//! - The rows depend only on the log. All limits are fixed for a state machine version (W8).
+//! - A shard that never had a subscription has none of these rows.
+
+mod commit;
+mod subscriptions;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use annulus_engine::key::{self, Prefix, Table};
+use annulus_engine::{Batch, Engine, EngineError, Reader};
+use annulus_types::Revision;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+pub use self::commit::{Change, Commit, Event};
+pub use self::subscriptions::{SUBSCRIPTION_MS, Subscription, Subscriptions};
+use crate::stored::{ShardHead, unreadable};
+
+const KEEP_MS: u64 = 60 * 60 * 1_000;
+/// Carries watchers through bursts and elections.
+const MIN_KEEP_MS: u64 = 30_000;
+const TRIM_DELAY_MS: u64 = 1_000;
+const MAX_BYTES_PER_MICRO_SLICE: u64 = 2 * 1024 * 1024;
+/// The size of a row besides its value, for the size limit.
+const ROW_OVERHEAD_BYTES: u64 = 32;
+const HEAD_VERSION: u8 = 1;
+
+/// Part of a shard's history, with the metadata from the same state (R3).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryRead {
+    pub head: ShardHead,
+    pub shard_time_ms: u64,
+    /// The history up to this revision is incomplete.
+    pub trimmed: Revision,
+    pub subscriptions: Arc<Subscriptions>,
+    /// The changes under all subscribed prefixes, oldest first.
+    pub commits: Vec<Arc<Commit>>,
+    /// The read is complete up to this revision. It is the shard's revision unless the size limit was reached.
+    pub through: Revision,
+}
+
+impl HistoryRead {
+    /// Whether the shard has all changes under `prefix` that follow revision `after`.
+    #[must_use]
+    pub fn covers(&self, prefix: &[u8], after: Revision) -> bool {
+        after >= self.trimmed
+            && self.subscriptions.since(prefix).is_some_and(|since| since <= after)
+    }
+}
+
+/// The stored metadata of a shard's history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HistoryHead {
+    pub(crate) trimmed: Revision,
+    /// The revision and time of the oldest row. Reads start there, to skip the tombstones before it.
+    pub(crate) first: Option<(Revision, u64)>,
+    bytes: u64,
+}
+
+impl HistoryHead {
+    pub(crate) fn key(prefix: Prefix) -> Bytes {
+        key::table_row(prefix, Table::HistoryHead, &[])
+    }
+
+    fn encode(&self) -> Bytes {
+        let (first, first_ms) = self.first.unwrap_or_default();
+        let mut out = BytesMut::with_capacity(33);
+        out.put_u8(HEAD_VERSION);
+        for number in [self.trimmed.0, first.0, first_ms, self.bytes] {
+            out.put_u64(number);
+        }
+        out.freeze()
+    }
+
+    fn decode(mut row: Bytes) -> Result<Self, EngineError> {
+        if row.len() != 33 || row.get_u8() != HEAD_VERSION {
+            return Err(unreadable("invalid history head"));
+        }
+        let (trimmed, first) = (Revision(row.get_u64()), Revision(row.get_u64()));
+        let first = Some((first, row.get_u64())).filter(|_| first.0 != 0);
+        Ok(Self { trimmed, first, bytes: row.get_u64() })
+    }
+}
+
+/// The engine keys that [`read_metadata`] reads.
+pub(crate) fn metadata_ranges(prefix: Prefix) -> [Range<Bytes>; 2] {
+    [Table::HistoryHead, Table::Subscriptions].map(|table| key::table_range(prefix, table, &[]))
+}
+
+pub(crate) fn read_metadata(
+    reader: &dyn Reader,
+    prefix: Prefix,
+) -> Result<(HistoryHead, Subscriptions), EngineError> {
+    let head = reader.get(&HistoryHead::key(prefix))?.map(HistoryHead::decode).transpose()?;
+    Ok((head.unwrap_or_default(), Subscriptions::read(reader, prefix)?))
+}
+
+/// The engine keys of the history rows from `first` on.
+pub(crate) fn rows_from(prefix: Prefix, first: Revision) -> Range<Bytes> {
+    commit::row_key(prefix, first)..key::table_range(prefix, Table::History, &[]).end
+}
+
+/// The cleanup work that one log entry may still do.
+pub(crate) struct Allowance {
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+}
+
+/// The state machine's side of a shard's history.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    head: HistoryHead,
+    is_head_changed: bool,
+    subscriptions: Arc<Subscriptions>,
+    /// The row of the current revision.
+    pending: BytesMut,
+    /// The rows since [`History::take_news`]; `None` if nothing has happened that concerns a watcher.
+    news: Option<Vec<(Revision, Bytes)>>,
+}
+
+impl History {
+    pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
+        let (head, subscriptions) =
+            read_metadata(&*engine.reader(&metadata_ranges(prefix)), prefix)?;
+        Ok(Self { head, subscriptions: Arc::new(subscriptions), ..Self::default() })
+    }
+
+    pub(crate) fn trimmed(&self) -> Revision {
+        self.head.trimmed
+    }
+
+    pub(crate) fn subscriptions(&self) -> &Arc<Subscriptions> {
+        &self.subscriptions
+    }
+
+    pub(crate) fn take_news(&mut self) -> Option<Vec<(Revision, Bytes)>> {
+        self.news.take()
+    }
+
+    /// Adds or renews a subscription, and returns the revision after which its history is recorded.
+    pub(crate) fn subscribe(
+        &mut self,
+        shard: &ShardHead,
+        watched: &[u8],
+        now_ms: u64,
+        batch: &mut Batch,
+    ) -> Revision {
+        self.news.get_or_insert_default();
+        Arc::make_mut(&mut self.subscriptions).add(shard, watched, now_ms, batch)
+    }
+
+    /// Adds a change to the current revision if its key is watched.
+    pub(crate) fn record(&mut self, user_key: &[u8], now_ms: u64, change: impl FnOnce() -> Change) {
+        if self.subscriptions.matches(user_key) {
+            commit::push_event(&mut self.pending, now_ms, user_key, &change());
+        }
+    }
+
+    /// Removes and returns the row of the current revision, if it has any recorded changes.
+    pub(crate) fn take_pending(&mut self) -> Option<Bytes> {
+        (!self.pending.is_empty()).then(|| std::mem::take(&mut self.pending).freeze())
+    }
+
+    /// Writes the row of the shard's current revision.
+    pub(crate) fn append(&mut self, shard: &ShardHead, now_ms: u64, row: Bytes, batch: &mut Batch) {
+        self.head.first.get_or_insert((shard.revision, now_ms));
+        self.head.bytes += row.len() as u64 + ROW_OVERHEAD_BYTES;
+        self.is_head_changed = true;
+        batch.put(commit::row_key(shard.prefix, shard.revision), row.clone());
+        self.news.get_or_insert_default().push((shard.revision, row));
+    }
+
+    /// Invalidates all cursors below `revision`, because the keys may have changed without history.
+    pub(crate) fn skip_to(&mut self, revision: Revision) {
+        // Without subscriptions no cursor is valid, and a later subscription starts no lower than `revision`.
+        if !self.subscriptions.is_empty() {
+            self.head.trimmed = revision;
+            self.is_head_changed = true;
+            self.news.get_or_insert_default();
+        }
+    }
+
+    /// Adds the history head to the engine batch if it has changed.
+    pub(crate) fn store(&mut self, prefix: Prefix, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_head_changed) {
+            batch.put(HistoryHead::key(prefix), self.head.encode());
+        }
+    }
+
+    /// When [`History::expire`] next has work, on the shard's replicated clock.
+    pub(crate) fn next_expiry_ms(&self, shard: &ShardHead) -> Option<u64> {
+        [self.trim_at_ms(shard), self.subscriptions.next_expiry_ms()].into_iter().flatten().min()
+    }
+
+    /// Removes expired subscriptions and old rows. Call this before the log entry adds rows.
+    pub(crate) fn expire(
+        &mut self,
+        engine: &dyn Engine,
+        shard: &ShardHead,
+        now_ms: u64,
+        allowance: &mut Allowance,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        if is_due(self.subscriptions.next_expiry_ms()) {
+            Arc::make_mut(&mut self.subscriptions).expire(shard.prefix, now_ms, batch);
+            self.news.get_or_insert_default();
+        }
+        if is_due(self.trim_at_ms(shard)) && !allowance.is_used_up() {
+            annulus_runtime::blocking::in_place(|| {
+                self.trim(engine, shard, now_ms, allowance, batch)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn trim_at_ms(&self, shard: &ShardHead) -> Option<u64> {
+        let (_, first_ms) = self.head.first?;
+        Some(first_ms.saturating_add(self.keep_ms(max_bytes(shard)) + TRIM_DELAY_MS))
+    }
+
+    fn keep_ms(&self, max_bytes: u64) -> u64 {
+        if self.head.bytes > max_bytes { MIN_KEEP_MS } else { KEEP_MS }
+    }
+
+    fn trim(
+        &mut self,
+        engine: &dyn Engine,
+        shard: &ShardHead,
+        now_ms: u64,
+        allowance: &mut Allowance,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let Some((first, _)) = self.head.first.take() else { return Ok(()) };
+        let (range, target_bytes) = (rows_from(shard.prefix, first), max_bytes(shard) / 16 * 15);
+        self.is_head_changed = true;
+        self.news.get_or_insert_default();
+        let reader = engine.reader(std::slice::from_ref(&range));
+        for row in reader.rows(range, false) {
+            let (name, row) = row?;
+            let revision = commit::revision_of(&name).map_err(unreadable)?;
+            let time_ms = commit::take_time_ms(&mut &row[..]).map_err(unreadable)?;
+            if allowance.is_used_up() || time_ms.saturating_add(self.keep_ms(target_bytes)) > now_ms
+            {
+                self.head.first = Some((revision, time_ms));
+                break;
+            }
+            allowance.rows -= 1;
+            allowance.bytes = allowance.bytes.saturating_sub(row.len());
+            self.head.bytes = self.head.bytes.saturating_sub(row.len() as u64 + ROW_OVERHEAD_BYTES);
+            self.head.trimmed = self.head.trimmed.max(revision);
+            // The name may share a buffer with the value, which the batch would then keep in memory.
+            batch.delete(commit::row_key(shard.prefix, revision));
+        }
+        Ok(())
+    }
+}
+
+impl Allowance {
+    fn is_used_up(&self) -> bool {
+        self.rows == 0 || self.bytes == 0
+    }
+}
+
+fn max_bytes(shard: &ShardHead) -> u64 {
+    u64::from(shard.count) * MAX_BYTES_PER_MICRO_SLICE
+}

@@ -1,0 +1,118 @@
+//! Increments a counter and creates the key `counter/NUMBER` under the same revision.
+//!
+//! The counter has a complete tag, so both keys are in one shard. It outlives the appended keys, so a drained queue
+//! reuses no number. If the new key exists because the counter was changed by hand, the append fails and changes nothing.
+//!
+//! ```text
+//! kind u8 | namespace u32 | ttl ms u64 (0: none) | counter key | value crc u32 | value
+//! ```
+
+use std::num::NonZeroU64;
+
+use annulus_proto::v1;
+use annulus_types::limits::{APPEND_DIGITS, KEY_BYTES};
+use annulus_types::{Error, NamespaceId, routing_key};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use super::fields::{check_ttl, check_value, put_key, take_key};
+use super::{Expect, Incr, Op, Operation, Origin, Scope, Work, incr};
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{KeyState, RowKey, Txn};
+
+pub(super) const KIND: u8 = 19;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Append {
+    pub namespace: NamespaceId,
+    /// The prefix without its final slash.
+    pub counter: Bytes,
+    pub crc: u32,
+    pub value: Bytes,
+    pub ttl_ms: Option<NonZeroU64>,
+}
+
+pub(super) fn validate(
+    request: v1::AppendValueRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
+    let v1::AppendValueRequest { prefix, value, value_crc32, ttl_ms, .. } = request;
+    let max_bytes = KEY_BYTES - APPEND_DIGITS;
+    if prefix.len() > max_bytes {
+        let message = format!("must have at most {max_bytes} bytes, has {}", prefix.len());
+        return Err(Error::bad_request("prefix", message));
+    }
+    let counter =
+        prefix.strip_suffix(b"/").filter(|counter| routing_key(counter).len() < counter.len());
+    let Some(counter) = counter.map(|counter| prefix.slice_ref(counter)) else {
+        return Err(Error::bad_request(
+            "prefix",
+            "must contain a {tag} and end in a slash, such as {jobs}/",
+        ));
+    };
+    let crc = check_value(["value", "value_crc32"], &value, value_crc32)?;
+    let op = Append { namespace, counter, crc, value, ttl_ms: check_ttl("ttl_ms", ttl_ms)? };
+    Ok(Work::propose::<v1::AppendValueRequest>(Op::Append(op), None, incr::reply))
+}
+
+impl Append {
+    /// The key that follows the counter's current state; `None` if the counter is not a usable number.
+    pub(crate) fn next_key(&self, counter: Option<KeyState>) -> Option<Vec<u8>> {
+        let last = counter.map_or(Some(0), |state| state.number).filter(|last| *last >= 0)?;
+        let number = last.checked_add(1)?;
+        Some([&self.counter[..], format!("/{number:0APPEND_DIGITS$}").as_bytes()].concat())
+    }
+}
+
+impl Operation for Append {
+    const READS_NUMBER: bool = true;
+    const MIN_VERSION: u16 = 3;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Key(self.namespace, &self.counter)
+    }
+
+    fn grows(&self) -> bool {
+        true
+    }
+
+    fn payload_bytes(&self) -> usize {
+        self.counter.len() + self.value.len()
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_u32(self.namespace.0);
+        out.put_u64(self.ttl_ms.map_or(0, NonZeroU64::get));
+        put_key(out, &self.counter);
+        out.put_u32(self.crc);
+        out.put_slice(&self.value);
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        Ok(Self {
+            namespace: NamespaceId(input.try_get_u32()?),
+            ttl_ms: NonZeroU64::new(input.try_get_u64()?),
+            counter: take_key(input)?,
+            crc: input.try_get_u32()?,
+            value: std::mem::take(input),
+        })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+        let [counter, next] = keys else {
+            return match txn.get(&keys[0]).and_then(|state| state.number) {
+                Some(number) => Outcome::OutOfBounds { number, at: txn.point() },
+                None => Outcome::NotANumber { at: txn.point() },
+            };
+        };
+        if let Some(failure) = Expect::Absent.violation(txn.get(next)) {
+            return failure;
+        }
+        let Self { namespace, counter: key, crc, value, ttl_ms } = self;
+        // `next_key` has checked that the increment succeeds.
+        let outcome =
+            Incr { namespace, key, delta: 1, min: None, max: None }.add(txn, counter, None);
+        txn.set(next, crc, value, txn.deadline_ms(ttl_ms));
+        outcome
+    }
+}

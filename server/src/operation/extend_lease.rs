@@ -1,0 +1,49 @@
+//! Moves the stored limit of a lease, so that its leader can keep renewing it in memory. It has no RPC.
+//!
+//! ```text
+//! kind u8 | lease token u32 | lease revision u64
+//! ```
+
+use annulus_types::Revision;
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use super::{Operation, Scope};
+use crate::lease_table::{Lease, LeaseKey};
+use crate::outcome::{Outcome, Undecodable};
+use crate::txn::{RowKey, Txn};
+
+pub(super) const KIND: u8 = 22;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExtendLease {
+    pub lease: LeaseKey,
+}
+
+impl Operation for ExtendLease {
+    const MIN_VERSION: u16 = 3;
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(self.lease.token)
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(KIND);
+        out.put_slice(&self.lease.encode());
+    }
+
+    fn decode(_: u8, input: &mut Bytes) -> Result<Self, Undecodable> {
+        Ok(Self { lease: LeaseKey::decode(input)? })
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        let Some(Lease { ttl_ms, owner, .. }) = txn.leases.get(self.lease) else {
+            return Outcome::LeaseEnded;
+        };
+        txn.set_lease(self.lease, Some(Lease::starting(txn.shard_time_ms, ttl_ms, owner)));
+        txn.done(Revision(0))
+    }
+}

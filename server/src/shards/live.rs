@@ -1,0 +1,254 @@
+//! Lets watches and leases follow the shards as entries are applied.
+//!
+//! A shard with subscriptions publishes its metadata after every entry. While it has a [`HistoryFeed`], it also keeps
+//! its newest commits in memory, so that a watcher that has caught up never reads the engine.
+//!
+//! # Invariants
+//!
+//! - History is published only after its batch is visible, so a read that follows an event sees that change.
+//! - Readers hold only weak references. They notice at once when the state machine drops a shard.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
+
+use annulus_engine::key::{self, Prefix};
+use annulus_engine::{EngineError, Reader};
+use annulus_raft::machine::{group_time_of, state_key};
+use annulus_types::{GroupId, Revision};
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::watch;
+
+use super::{Shard, ShardState, Shards, records};
+use crate::history::{self, Commit, HistoryRead};
+use crate::lease_table::ShardLeases;
+use crate::stored::{ShardHead, unreadable};
+
+/// The size limit of a shard's commits in memory.
+const MAX_TAIL_BYTES: usize = 256 * 1024;
+
+/// The newest part of a shard's history.
+#[derive(Debug)]
+pub(super) struct Tail {
+    /// The shard's metadata, without commits.
+    latest: HistoryRead,
+    /// The tail has all commits above this revision.
+    after: Revision,
+    commits: VecDeque<Arc<Commit>>,
+    bytes: usize,
+}
+
+/// Holds `None` while the shard has no subscriptions.
+pub(super) type TailSender = watch::Sender<Option<Tail>>;
+
+struct LiveShard {
+    tail: Weak<TailSender>,
+    leases: ShardLeases,
+}
+
+#[derive(Default)]
+pub(super) struct LiveShards {
+    shards: RwLock<BTreeMap<(GroupId, Prefix), LiveShard>>,
+    lease_signal: watch::Sender<()>,
+}
+
+/// Notifies its holder of changes to a shard's history.
+#[derive(Clone, Debug)]
+pub struct HistoryFeed(watch::Receiver<Option<Tail>>);
+
+impl HistoryFeed {
+    /// Waits until a commit becomes visible, or the subscriptions or `trimmed` change. Returns `false` once the shard
+    /// was replaced or has left its group. Cancel-safe.
+    pub async fn changed(&mut self) -> bool {
+        self.0.changed().await.is_ok()
+    }
+}
+
+impl Tail {
+    fn push(&mut self, revision: Revision, row: Bytes) {
+        // The state machine has just encoded the row. If it were invalid, a read from the engine would report that.
+        let Ok(commit) = Commit::decode(revision, row) else { return self.clear(revision) };
+        self.bytes += commit.bytes();
+        self.commits.push_back(Arc::new(commit));
+        while self.bytes > MAX_TAIL_BYTES
+            && let Some(oldest) = self.commits.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            self.after = oldest.revision;
+        }
+    }
+
+    fn clear(&mut self, after: Revision) {
+        (self.after, self.commits, self.bytes) = (after, VecDeque::new(), 0);
+    }
+}
+
+/// Adds the commits that follow `after` to `read`, until they reach `max_bytes`.
+fn fill(
+    mut read: HistoryRead,
+    after: Revision,
+    max_bytes: usize,
+    mut commits: impl Iterator<Item = Result<Arc<Commit>, EngineError>>,
+) -> Result<HistoryRead, EngineError> {
+    let (mut bytes, mut through) = (0, after);
+    while bytes < max_bytes {
+        let Some(commit) = commits.next().transpose()? else { return Ok(read) };
+        bytes += commit.bytes();
+        through = commit.revision;
+        read.commits.push(commit);
+    }
+    read.through = read.through.min(through);
+    Ok(read)
+}
+
+impl Shards {
+    /// Makes new in-memory states available to readers.
+    pub(super) fn register<'a>(
+        &self,
+        group: GroupId,
+        states: impl IntoIterator<Item = &'a ShardState>,
+    ) {
+        let mut shards = self.live.shards.write();
+        shards.retain(|_, shard| shard.tail.strong_count() > 0);
+        for ShardState { head, tail, leases, .. } in states {
+            let shard = LiveShard { tail: Arc::downgrade(tail), leases: leases.reader(head) };
+            shards.insert((group, head.prefix), shard);
+        }
+    }
+
+    /// Tells readers about an entry whose batch is visible.
+    pub(super) fn publish<'a>(
+        &self,
+        states: impl Iterator<Item = &'a mut ShardState>,
+        group_time_ms: u64,
+    ) {
+        let mut have_leases_changed = false;
+        for state in states {
+            have_leases_changed |= state.leases.take_news();
+            publish_history(state, group_time_ms);
+        }
+        if have_leases_changed {
+            self.signal_leases();
+        }
+    }
+
+    pub(super) fn signal_leases(&self) {
+        self.live.lease_signal.send_replace(());
+    }
+
+    /// Changes whenever the leases of a local shard or the leases that its keys use may have changed.
+    #[must_use]
+    pub fn lease_signal(&self) -> watch::Receiver<()> {
+        self.live.lease_signal.subscribe()
+    }
+
+    /// The leases of a shard; `None` if it was replaced or has left its group.
+    #[must_use]
+    pub fn leases(&self, shard: &Shard) -> Option<ShardLeases> {
+        let shards = self.live.shards.read();
+        let live = shards.get(&(shard.group, shard.prefix))?;
+        (live.tail.strong_count() > 0).then(|| live.leases.clone())
+    }
+
+    fn tail(&self, shard: &Shard) -> Option<Arc<TailSender>> {
+        self.live.shards.read().get(&(shard.group, shard.prefix))?.tail.upgrade()
+    }
+
+    /// Follows a shard's history; `None` if the shard was replaced or has left its group. To miss nothing, call this
+    /// before reading the history.
+    #[must_use]
+    pub fn follow_history(&self, shard: &Shard) -> Option<HistoryFeed> {
+        self.tail(shard).map(|tail| HistoryFeed(tail.subscribe()))
+    }
+
+    /// Like [`Shards::read_history`], but reads only from memory. Returns `None` if that is not enough.
+    #[must_use]
+    pub fn recent_history(
+        &self,
+        shard: &Shard,
+        after: Revision,
+        max_bytes: usize,
+    ) -> Option<HistoryRead> {
+        let sender = self.tail(shard)?;
+        let tail = sender.borrow();
+        // The engine is briefly ahead of the tail, so only the engine can prove that a cursor is too high.
+        let tail =
+            tail.as_ref().filter(|tail| (tail.after..=tail.latest.through).contains(&after))?;
+        let first = tail.commits.partition_point(|commit| commit.revision <= after);
+        let commits = tail.commits.range(first..).cloned().map(Ok);
+        fill(tail.latest.clone(), after, max_bytes, commits).ok()
+    }
+
+    /// Reads whole revisions above `after` until they reach `max_bytes`, which may be 0 to read only the metadata.
+    /// Returns `None` if the shard was replaced or has left its group. Blocks on the disk.
+    ///
+    /// # Errors
+    /// See [`Shards::read_keys`].
+    pub fn read_history(
+        &self,
+        shard: &Shard,
+        after: Revision,
+        max_bytes: usize,
+    ) -> Result<Option<HistoryRead>, EngineError> {
+        let next = Revision(after.0.saturating_add(1));
+        let metadata = [records::head_key(shard.group, shard.id), state_key(shard.group)];
+        let mut ranges = history::metadata_ranges(shard.prefix).to_vec();
+        ranges.extend(metadata.iter().map(|row| row.clone()..key::after(row)));
+        ranges.extend((max_bytes > 0).then(|| history::rows_from(shard.prefix, next)));
+        let reader: &dyn Reader = &*self.engine.reader(&ranges);
+
+        let head =
+            reader.get(&metadata[0])?.map(ShardHead::decode).transpose().map_err(unreadable)?;
+        let Some(head) = head.filter(|head| head.prefix == shard.prefix) else { return Ok(None) };
+        let (stored, subscriptions) = history::read_metadata(reader, shard.prefix)?;
+        let read = HistoryRead {
+            head,
+            shard_time_ms: head.shard_time_ms(group_time_of(reader.get(&metadata[1])?.as_deref())?),
+            trimmed: stored.trimmed,
+            subscriptions: Arc::new(subscriptions),
+            commits: Vec::new(),
+            through: head.revision,
+        };
+        let rows = stored.first.into_iter().flat_map(|(first, _)| {
+            reader.rows(history::rows_from(shard.prefix, next.max(first)), false)
+        });
+        let commits = rows.map(|row| {
+            let (name, row) = row?;
+            Commit::read(&name, row).map(Arc::new).map_err(unreadable)
+        });
+        fill(read, after, max_bytes, commits).map(Some)
+    }
+}
+
+fn publish_history(state: &mut ShardState, group_time_ms: u64) {
+    let ShardState { head, history, tail: sender, .. } = state;
+    let news = history.take_news();
+    if history.subscriptions().is_empty() {
+        if news.is_some() {
+            sender.send_replace(None);
+        }
+        return;
+    }
+    let latest = HistoryRead {
+        head: *head,
+        shard_time_ms: head.shard_time_ms(group_time_ms),
+        trimmed: history.trimmed(),
+        subscriptions: Arc::clone(history.subscriptions()),
+        commits: Vec::new(),
+        through: head.revision,
+    };
+    let (is_followed, notifies) = (sender.receiver_count() > 0, news.is_some());
+    sender.send_if_modified(|tail| {
+        match tail {
+            Some(tail) if is_followed => {
+                tail.latest = latest;
+                news.into_iter().flatten().for_each(|(revision, row)| tail.push(revision, row));
+            }
+            _ => {
+                *tail =
+                    Some(Tail { latest, after: head.revision, commits: VecDeque::new(), bytes: 0 })
+            }
+        }
+        notifies
+    });
+}

@@ -1,0 +1,89 @@
+//! Loads the metadata of the keys that a log entry touches.
+
+use std::collections::{HashMap, HashSet};
+
+use annulus_engine::EngineError;
+use annulus_engine::key::{self, Prefix};
+use annulus_runtime::blocking::in_place;
+use annulus_types::{NamespaceId, token_of};
+use bytes::Bytes;
+
+use super::Shards;
+use crate::operation::{Op, Scope};
+use crate::stored::{Value, unreadable};
+use crate::txn::{KeyState, RowKey, parse_number};
+
+/// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
+const VALUES_PER_READ: usize = 32;
+
+impl Shards {
+    /// Adds the stored state of `keys` to `key_states`, unless it has them already. The values of the `numeric` keys
+    /// are parsed as numbers.
+    pub(super) fn load_states(
+        &self,
+        mut keys: Vec<Bytes>,
+        numeric: &HashSet<Bytes>,
+        key_states: &mut HashMap<Bytes, Option<KeyState>>,
+    ) -> Result<(), EngineError> {
+        if !key_states.is_empty() {
+            keys.retain(|row_key| !key_states.contains_key(row_key));
+        }
+        // Sorted lookups have better locality in the engine.
+        keys.sort_unstable();
+        keys.dedup();
+        keys.retain(|row_key| {
+            let cached = self.keys.get(row_key).filter(|_| !numeric.contains(row_key));
+            key_states.extend(cached.map(|state| (row_key.clone(), Some(state))));
+            cached.is_none()
+        });
+        // Only metadata is kept, so few values are in memory at a time.
+        for keys in keys.chunks(VALUES_PER_READ) {
+            let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
+            for (row_key, stored) in keys.iter().zip(self.read_values(&borrowed)?) {
+                let is_numeric = numeric.contains(row_key);
+                let found = stored.map(|stored| key_state_of(stored, is_numeric)).transpose()?;
+                key_states.insert(row_key.clone(), found);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        let engine = &self.engine;
+        let known = engine.peek(keys)?;
+        let unknown = keys.iter().zip(&known).filter(|(_, value)| value.is_none());
+        let unknown: Vec<&[u8]> = unknown.map(|(key, _)| *key).collect();
+        // A disk read may block while the engine syncs, so tell the runtime.
+        let read = if unknown.is_empty() { Vec::new() } else { in_place(|| engine.get(&unknown))? };
+        let mut read = read.into_iter();
+        Ok(known.into_iter().map(|value| value.or_else(|| read.next()).flatten()).collect())
+    }
+}
+
+/// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would
+/// get a new checksum and hide the corruption.
+fn key_state_of(stored: Bytes, is_numeric: bool) -> Result<KeyState, EngineError> {
+    let stored = Value::decode(stored).map_err(unreadable)?;
+    let Value { revision: version, deadline_ms, lease, crc, value } = stored;
+    if is_numeric && crc32fast::hash(&value) != crc {
+        return Err(unreadable("a value does not match its checksum"));
+    }
+    let number = if is_numeric { parse_number(&value) } else { None };
+    Ok(KeyState { version, value_bytes: value.len() as u64, number, deadline_ms, lease })
+}
+
+pub(super) fn row_key(prefix: Prefix, namespace: NamespaceId, user_key: &[u8]) -> RowKey {
+    let token = token_of(user_key);
+    RowKey { token, bytes: key::data(prefix, namespace, token, user_key) }
+}
+
+/// The engine keys that a mutation names.
+pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
+    match op.scope() {
+        Scope::Key(namespace, key) => vec![row_key(prefix, namespace, key)],
+        Scope::Keys(namespace, keys) => {
+            keys.iter().map(|key| row_key(prefix, namespace, key)).collect()
+        }
+        Scope::Shard(_) | Scope::None => Vec::new(),
+    }
+}

@@ -1,0 +1,233 @@
+//! The in-memory state of one shard, and how operations and expiries change it.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use annulus_engine::key::DATA_HEADER;
+use annulus_engine::{Batch, Engine, EngineError};
+use annulus_types::limits::PURGE_KEYS;
+use annulus_types::{Owner, ReplicaId, Token, token_of};
+use bytes::Bytes;
+
+use super::Shards;
+use super::live::TailSender;
+use super::load::{row_key, row_keys};
+use crate::expiry::ExpiryIndex;
+use crate::history::History;
+use crate::lease_table::LeaseTable;
+use crate::operation::{Op, Scope};
+use crate::outcome::{Outcome, Point};
+use crate::stored::ShardHead;
+use crate::txn::{KeyState, RowKey, Txn};
+use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
+
+/// The state of a shard after the last applied log entry.
+pub(super) struct ShardState {
+    pub(super) head: ShardHead,
+    pub(super) writers: Writers,
+    pub(super) deadlines: ExpiryIndex,
+    pub(super) history: History,
+    pub(super) leases: LeaseTable,
+    pub(super) tail: Arc<TailSender>,
+}
+
+/// The operation id of a mutation, with its key hash and request hash.
+pub(super) struct MutationId {
+    pub(super) id: OpId,
+    pub(super) token: Token,
+    pub(super) hash: RequestHash,
+}
+
+/// The state that the operations of one log entry share.
+pub(super) struct Entry<'a> {
+    pub(super) shards: &'a Shards,
+    pub(super) group_time_ms: u64,
+    /// The term and the leader of the log entry.
+    pub(super) leadership: (u64, ReplicaId),
+    /// The user of the current operation.
+    pub(super) caller: Option<Owner>,
+    /// Whether the log entry has no operations.
+    pub(super) is_idle: bool,
+    /// How many more expired keys and writers may be removed while this log entry is applied.
+    pub(super) expiries_left: usize,
+    /// How many more keys of ended leases may be removed.
+    pub(super) leased_keys_left: usize,
+    pub(super) key_states: HashMap<Bytes, Option<KeyState>>,
+    pub(super) batch: &'a mut Batch,
+}
+
+impl Entry<'_> {
+    /// Loads keys that could not be known before the operations ran.
+    fn load(&mut self, keys: Vec<Bytes>) -> Result<(), EngineError> {
+        self.shards.load_states(keys, &HashSet::new(), &mut self.key_states)
+    }
+}
+
+impl ShardState {
+    pub(super) fn empty(head: ShardHead) -> Self {
+        Self {
+            head,
+            writers: Writers::default(),
+            deadlines: ExpiryIndex::default(),
+            history: History::default(),
+            leases: LeaseTable::default(),
+            tail: Arc::default(),
+        }
+    }
+
+    /// Loads the state that is stored with the shard's data.
+    pub(super) fn load_tables(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
+        self.deadlines = ExpiryIndex::load(engine, self.head.prefix)?;
+        self.history = History::load(engine, self.head.prefix)?;
+        self.leases = LeaseTable::load(engine, self.head.prefix)?;
+        Ok(())
+    }
+
+    /// A lower bound on when anything in the shard next expires, on the shard's replicated clock. After
+    /// [`ExpiryIndex::refresh`] it is exact if that time has been reached.
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        let expiries = [
+            self.deadlines.next_ms(),
+            self.writers.next_expiry_ms(),
+            self.leases.next_expiry_ms(),
+            self.history.next_expiry_ms(&self.head),
+        ];
+        expiries.into_iter().flatten().min()
+    }
+
+    /// Removes this shard's expired keys and writers, earliest first, up to the log entry's limit.
+    pub(super) fn expire_due(
+        &mut self,
+        engine: &dyn Engine,
+        entry: &mut Entry<'_>,
+    ) -> Result<(), EngineError> {
+        let now_ms = self.head.shard_time_ms(entry.group_time_ms);
+        let prefix = self.head.prefix;
+        for due in self.deadlines.take_due(engine, prefix, now_ms, entry.expiries_left)? {
+            // First expire the writers that are due no later than this key.
+            entry.expiries_left -= self.writers.expire(due.deadline_ms, entry.expiries_left).len();
+            if entry.expiries_left == 0 {
+                self.deadlines.put_back(&due);
+                return Ok(());
+            }
+            self.txn(entry).expire(due);
+            entry.expiries_left -= 1;
+        }
+        entry.expiries_left -= self.writers.expire(now_ms, entry.expiries_left).len();
+        Ok(())
+    }
+
+    fn txn<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> Txn<'a> {
+        let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
+        Txn {
+            writers: &mut self.writers,
+            head: &mut self.head,
+            deadlines: &mut self.deadlines,
+            history: &mut self.history,
+            leases: &mut self.leases,
+            states: &mut entry.key_states,
+            batch: &mut *entry.batch,
+            shard_time_ms,
+            caller: entry.caller,
+            leadership: entry.leadership,
+            weakened: entry.shards.weakened(),
+        }
+    }
+
+    fn run(&mut self, op: Op, keys: &[RowKey], entry: &mut Entry<'_>) -> Outcome {
+        let mut txn = self.txn(entry);
+        let outcome = op.apply(&mut txn, keys);
+        txn.finish();
+        outcome
+    }
+
+    pub(super) fn point(&self, group_time_ms: u64) -> Point {
+        let ShardHead { revision, epoch, .. } = self.head;
+        Point { revision, epoch, shard_time_ms: self.head.shard_time_ms(group_time_ms) }
+    }
+
+    /// Executes one operation, or rejects it if its keys or key hash belong to another shard.
+    pub(super) fn execute(
+        &mut self,
+        mutation: Option<MutationId>,
+        op: Op,
+        keys: Vec<RowKey>,
+        entry: &mut Entry<'_>,
+    ) -> Result<Outcome, EngineError> {
+        match op.scope() {
+            Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
+            Scope::Shard(token) if self.head.owns(token) => {
+                let keys = self.load_leased_keys(&op, entry)?;
+                Ok(self.run(op, &keys, entry))
+            }
+            Scope::Shard(_) | Scope::None => Ok(Outcome::NotHere),
+        }
+    }
+
+    /// Loads the keys that an operation deletes if it ends or purges a lease.
+    fn load_leased_keys(&self, op: &Op, entry: &mut Entry<'_>) -> Result<Vec<RowKey>, EngineError> {
+        let Some(lease) = op.purged_lease() else { return Ok(Vec::new()) };
+        let (engine, max_keys) =
+            (entry.shards.engine.as_ref(), entry.leased_keys_left.min(PURGE_KEYS));
+        let keys = self.leases.attached(engine, self.head.prefix, lease, max_keys)?;
+        entry.leased_keys_left -= keys.len();
+        entry.load(keys.clone())?;
+        Ok(keys
+            .into_iter()
+            .map(|bytes| RowKey { token: token_of(&bytes[DATA_HEADER..]), bytes })
+            .collect())
+    }
+
+    /// Loads the key that an append creates. Its counter is the last of `keys`.
+    fn load_appended_key(
+        &self,
+        op: &Op,
+        keys: &[RowKey],
+        entry: &mut Entry<'_>,
+    ) -> Result<Option<RowKey>, EngineError> {
+        let Op::Append(append) = op.unfenced() else { return Ok(None) };
+        let counter = keys.last().and_then(|counter| *entry.key_states.get(&counter.bytes)?);
+        let Some(user_key) = append.next_key(counter) else { return Ok(None) };
+        let key = row_key(self.head.prefix, append.namespace, &user_key);
+        entry.load(vec![key.bytes.clone()])?;
+        Ok(Some(key))
+    }
+
+    fn mutate(
+        &mut self,
+        mutation: Option<MutationId>,
+        op: Op,
+        keys: Vec<RowKey>,
+        entry: &mut Entry<'_>,
+    ) -> Result<Outcome, EngineError> {
+        // The keys are not loaded yet if the shard was created earlier in this log entry.
+        let mut keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
+        // An operation id names the key hash of all keys, or for a purge that of the first key.
+        let named = if matches!(op, Op::Purge(_)) { 1 } else { keys.len() };
+        let matches_id = mutation
+            .as_ref()
+            .is_none_or(|mutation| keys.iter().take(named).all(|key| key.token == mutation.token));
+        if keys.is_empty() || !matches_id || !keys.iter().all(|key| self.head.owns(key.token)) {
+            return Ok(Outcome::NotHere);
+        }
+        let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
+        if let Some(mutation) = &mutation {
+            if self.writers.forbids(mutation.id.writer, entry.caller) {
+                return Ok(Outcome::Forbidden);
+            }
+            match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
+                Verdict::Fresh => {}
+                Verdict::Replay(first) => return Ok(first),
+                Verdict::Rejected(Rejection::OpIdReused) => return Ok(Outcome::OpIdReused),
+                Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
+                Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),
+            }
+        }
+        keys.extend(self.load_appended_key(&op, &keys, entry)?);
+        let outcome = self.run(op, &keys, entry);
+        if let Some(mutation) = &mutation {
+            self.writers.record(&mutation.id, mutation.hash, outcome);
+        }
+        Ok(outcome)
+    }
+}

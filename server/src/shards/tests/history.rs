@@ -1,0 +1,206 @@
+//! Tests of subscriptions, and of recording, reading and trimming a shard's history.
+
+use annulus_engine::key::Table;
+use annulus_proto::v1;
+use futures_util::FutureExt as _;
+
+use super::split::CHILD;
+use super::*;
+use crate::history::{Change, Commit, SUBSCRIPTION_MS};
+use crate::stored::LeaseKey;
+
+fn subscribe(prefix: &str) -> Op {
+    Op::Subscribe(op::Subscribe { token: Token(0), prefix: prefix.to_owned().into() })
+}
+
+impl Fixture {
+    fn history(&self, after: u64, max_bytes: usize) -> HistoryRead {
+        self.shards.read_history(&self.shard(), Revision(after), max_bytes).unwrap().unwrap()
+    }
+
+    /// Each commit after a revision, as its revision and its events.
+    fn events(&self, after: u64) -> Vec<String> {
+        let describe = |commit: &Arc<Commit>| {
+            let events = commit.events.iter().map(|event| {
+                let key = String::from_utf8_lossy(&event.key);
+                match &event.change {
+                    Change::Put { value, .. } => {
+                        format!("{key}={}", String::from_utf8_lossy(value))
+                    }
+                    Change::Delete => format!("delete {key}"),
+                    Change::Expire => format!("expire {key}"),
+                }
+            });
+            format!("{}: {}", commit.revision.0, events.collect::<Vec<_>>().join(", "))
+        };
+        self.history(after, usize::MAX).commits.iter().map(describe).collect()
+    }
+
+    fn table(&self, table: Table) -> Vec<Vec<u8>> {
+        let rows = self.engine.rows(key::table_range(self.shard().prefix, table, &[]), usize::MAX);
+        let join = |(name, row): &Row| [&name[key::TABLE_HEADER..], b"=", &row[..]].concat();
+        rows.unwrap().iter().map(join).collect()
+    }
+}
+
+fn put_with_ttl(key: &str, ttl_ms: u64) -> Op {
+    let Op::Put(put) = put(key, "v") else { unreachable!() };
+    Op::Put(op::Put { ttl_ms: ttl_ms.try_into().ok(), ..put })
+}
+
+#[test]
+fn every_change_under_a_subscribed_prefix_is_recorded() {
+    let events = |weakened| {
+        let mut fixture = Fixture::weakened(weakened);
+        let outcomes = fixture.all([put("w/old", "1"), subscribe("w/"), put("other", "2")]);
+        assert_eq!(version(&outcomes[1]), 1, "history starts after the current revision");
+        let keys = ["w/old", "other", "w/a"].map(Bytes::from).to_vec();
+        let lease = LeaseKey { token: Token(0), revision: Revision(5) };
+        fixture.all([
+            put("w/a", "3"),
+            cas("w/a", Expect::Absent, "fails"),
+            delete("w/missing"),
+            Op::Purge(op::Purge { namespace: DEFAULT, max_version: Revision(9), keys }),
+            Op::GrantLease(op::GrantLease { token: Token(0), ttl_ms: 1_000 }),
+            Op::Leased(op::Leased { lease, op: Box::new(put("w/b", "4")) }),
+            put_with_ttl("w/c", 5),
+        ]);
+        fixture.one(Op::RevokeLease(op::RevokeLease { lease }));
+        let read = fixture.history(0, 0);
+        let covers = [("w/x", 1), ("w/", 0), ("w", 1)];
+        assert_eq!(
+            covers.map(|(prefix, after)| read.covers(prefix.as_bytes(), Revision(after))),
+            [true, false, false]
+        );
+        fixture.events(0)
+    };
+    let expected = [
+        "3: w/a=3",
+        "4: delete w/old, delete w/a",
+        "6: w/b=4",
+        "7: w/c=v",
+        "8: expire w/c",
+        "9: expire w/b",
+    ];
+    assert_eq!(events(Weakened::default()), expected);
+    assert_ne!(events(Weakened::by(Weaken::SkipHistoryRow)), expected);
+}
+
+#[test]
+fn history_rows_are_stable_and_checked() {
+    let mut fixture = Fixture::new();
+    fixture.all([subscribe("k"), put_with_ttl("k", 5)]);
+    fixture.idle_for(0);
+    let rows = [
+        &b"\0\0\0\0\0\0\0\x01=\x01\0\0\0\0\0\0\0\x14\0\x01k\x01\0\0\0\0\0\0\0\x1a\x6b\x64\x3b\x84\0\0\0\x01v"[..],
+        b"\0\0\0\0\0\0\0\x02=\x01\0\0\0\0\0\0\0\x1e\0\x01k\x03",
+    ];
+    assert_eq!(fixture.table(Table::History), rows);
+    assert_eq!(
+        fixture.table(Table::Subscriptions),
+        [b"k=\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\x36\xee\x94"]
+    );
+    let head = b"=\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x14\0\0\0\0\0\0\0\x6b";
+    assert_eq!(fixture.table(Table::HistoryHead), [head]);
+
+    let (name, row) = (key::table_row(Prefix(0), Table::History, &[0; 8]), &rows[0][9..]);
+    for length in (0..row.len()).filter(|length| *length != 9) {
+        assert!(Commit::read(&name, Bytes::from_static(&row[..length])).is_err(), "{length}");
+    }
+    let corrupt = [&row[..row.len() - 1], b"w"].concat();
+    assert!(Commit::read(&name, corrupt.into()).is_err());
+}
+
+#[test]
+fn follower_is_notified_and_reads_from_memory_what_the_engine_has() {
+    let mut fixture = Fixture::new();
+    let shard = fixture.shard();
+    let mut feed = fixture.shards.follow_history(&shard).unwrap();
+    fixture.one(subscribe("w/"));
+    assert_eq!(feed.changed().now_or_never(), Some(true));
+    fixture.one(put("other", "1"));
+    assert_eq!(feed.changed().now_or_never(), None);
+    fixture.all([put("w/a", "2"), put("w/b", "3"), put("other", "4")]);
+    assert_eq!(feed.changed().now_or_never(), Some(true));
+
+    let shards = Arc::clone(&fixture.shards);
+    let recent = |after, max_bytes| shards.recent_history(&shard, Revision(after), max_bytes);
+    for (after, max_bytes, commits, through) in
+        [(0, 0, 0, 0), (0, 1, 1, 2), (2, 999, 1, 4), (4, 999, 0, 4)]
+    {
+        let read = fixture.history(after, max_bytes);
+        assert_eq!((read.commits.len(), read.through.0), (commits, through));
+        assert_eq!(recent(after, max_bytes), Some(read));
+    }
+    assert_eq!(recent(5, 999), None);
+    assert_eq!(fixture.history(u64::MAX, 999).through, Revision(4));
+    fixture.one(put("w/large", &"v".repeat(300_000)));
+    assert_eq!((recent(4, 1), fixture.history(4, 1).commits.len()), (None, 1));
+
+    assert_eq!(feed.changed().now_or_never(), Some(true));
+    fixture.split(Some(CHILD));
+    assert_eq!((feed.changed().now_or_never(), recent(5, 1)), (Some(false), None));
+    assert_eq!(shards.read_history(&shard, Revision(0), 1).unwrap(), None);
+    assert_eq!(fixture.child().history(0, usize::MAX).commits.len(), 3);
+}
+
+#[test]
+fn subscriptions_are_limited_and_expire_with_their_history_unless_renewed() {
+    let mut fixture = Fixture::new();
+    fixture.all((0..256).map(|number| subscribe(&format!("{number}/"))));
+    fixture.all([put("x", "1"), subscribe("x"), put("y", "2")]);
+    assert_eq!(fixture.events(0), ["2: y=2"], "the empty prefix stands in for the 257th");
+    fixture.idle_for(SUBSCRIPTION_MS / 2);
+    assert_eq!(version(&fixture.one(subscribe("7/"))), 0, "a renewal keeps its start");
+
+    fixture.idle_for(SUBSCRIPTION_MS / 2 + 1_000);
+    fixture.all([put("y", "3"), put("7/a", "4")]);
+    assert_eq!(fixture.events(0), ["4: 7/a=4"]);
+    let read = fixture.history(0, 0);
+    assert_eq!([1, 2].map(|after| read.covers(b"7/", Revision(after))), [false, true]);
+
+    fixture.idle_for(SUBSCRIPTION_MS + 1_000);
+    assert!(
+        fixture.table(Table::History).is_empty() && fixture.table(Table::Subscriptions).is_empty()
+    );
+    assert_eq!(fixture.machine.next_expiry_ms(), None, "the group is idle again");
+}
+
+#[test]
+fn large_history_is_trimmed_after_30_s_in_the_same_steps_on_every_replica() {
+    // One micro-slice allows 2 MiB. The hash of the empty key is 0.
+    let mut source = Fixture::open(Arc::new(MemoryEngine::default()));
+    source.one(Op::Create(op::Create { first: 0, count: 1, epoch: Epoch(1) }));
+    source.one(subscribe(""));
+    source.all(vec![put("", "small"); 2_500]);
+    source.all(vec![put("", &"v".repeat(900_000)); 3]);
+    source.idle_for(29_000);
+    assert_eq!(source.history(0, 0).trimmed, Revision(0));
+
+    let mut copy = Fixture { index: source.index, later_ms: source.later_ms, ..Fixture::new() };
+    install(&copy, files_of(&source));
+    for replica in [&mut source, &mut copy] {
+        for trimmed in [2_000, 2_501, 2_501] {
+            replica.idle_for(3_000);
+            assert_eq!(replica.history(0, 0).trimmed, Revision(trimmed));
+        }
+    }
+    assert_eq!(source.table(Table::History).len(), 2);
+    assert!(files_of(&source) == files_of(&copy));
+}
+
+#[test]
+fn advance_and_recovery_invalidate_all_cursors() {
+    let mut fixture = Fixture::new();
+    let advance = |to| Op::Advance(op::Advance { token: Token(0), min_revision: Revision(to) });
+    fixture.all([subscribe(""), put("a", "1"), advance(1)]);
+    assert_eq!(fixture.history(0, 0).trimmed, Revision(0), "nothing was advanced");
+    fixture.one(advance(50));
+    assert_eq!(fixture.restarted().history(0, 0).trimmed, Revision(50));
+
+    let mut batch = Batch::default();
+    let wanted = [v1::RebuiltShard { shard: SHARD.0, epoch: 1 << 20, slice: 0 }];
+    fixture.machine.recover_into(CHILD, &wanted, &mut batch).unwrap();
+    fixture.engine.apply(batch).unwrap();
+    assert_eq!(fixture.child().history(0, 0).trimmed, Revision(50 + (1 << 40)));
+}
