@@ -10,6 +10,7 @@ mod cycles;
 mod deps;
 mod dist;
 mod jepsen;
+mod python;
 mod sim;
 mod step;
 mod test;
@@ -29,13 +30,15 @@ usage: cargo xtask COMMAND
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
   dist    build static binaries and the build context for container images
+  interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
   jepsen  test real processes under faults: [--workload register|set|counter|bank|modes]
           [--nemesis N,...] [--minutes M] [--seed S] [--nodes N] [--clients N]; nemeses: kill,
           kill-all, stop, pause, none; halves, isolate, one-way (partition); drain, weight, add-node (moves)
   load    run a closed-loop workload on a release build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
+  python  lint the Python code
   sim     run the deterministic simulation: [--voters V], then --seed N [--trace], or --seeds A..B
-          (a final --tested makes sim and jepsen reuse the binaries that `test` built)
+          (a final --tested makes sim, jepsen and interop reuse the binaries that `test` built)
   test    run all workspace tests with the dev profile";
 
 fn main() -> ExitCode {
@@ -66,8 +69,10 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["check"] => Some(check::run()),
         ["deps"] => Some(deps::run()),
         ["dist"] => Some(dist::run()),
+        ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
         ["load", rest @ ..] => Some(jepsen::load(rest)),
+        ["python", rest @ ..] => python::check(rest),
         ["sim", rest @ ..] => sim::run(rest),
         ["test"] => Some(test::run()),
         _ => None,
