@@ -5,7 +5,6 @@
 //! command.
 
 use std::ffi::OsString;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::OpIdText;
@@ -13,13 +12,20 @@ use annulus_types::Consistency;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::incr::Incr;
-use crate::commands::{backup, export, import, recover, restore, scan, upgrade, what_if};
+use crate::commands::{
+    append, backup, elect, export, import, lease, lock, recover, restore, scan, upgrade, watch,
+    what_if,
+};
+use crate::credentials::Credentials;
 use crate::output::Format;
 
 mod admin;
+pub mod auth;
 mod bench;
 mod data;
+mod fence;
 mod groups;
+mod properties;
 
 pub use admin::{
     Consent, ExplainGroup, ExplainId, ExplainNode, Leader, LeaderCommand, Manager, ManagerCommand,
@@ -28,7 +34,9 @@ pub use admin::{
 };
 pub use bench::Bench;
 pub use data::{Batch, Delete, Get, Put};
+pub use fence::FenceOption;
 pub use groups::GroupName;
+pub use properties::Input;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -38,6 +46,7 @@ Examples:
   NAME=$(kvctl get user:1 -o value)
   kvctl scan --prefix user:
   kvctl incr visits
+  kvctl watch --prefix user:
   kvctl status
   kvctl shards --node 2 -o json
   kvctl explain key user:1
@@ -50,7 +59,7 @@ Exit codes:
   2  invalid command line
   3  unavailable or timed out; nothing was applied
   4  unknown outcome; pass the operation id in the error to `kvctl op status`
-  5  permission denied";
+  5  permission denied, or a failed TLS handshake";
 
 #[derive(Debug, Parser)]
 #[command(
@@ -107,6 +116,8 @@ pub struct Global {
     /// Use base64 for keys and values in arguments and table output
     #[arg(long, global = true, help_heading = "Global options")]
     pub base64: bool,
+    #[command(flatten)]
+    pub credentials: Credentials,
 }
 
 #[derive(Debug, Subcommand)]
@@ -118,6 +129,7 @@ Examples:
   kvctl put user:1 Ada --if-absent
   kvctl put user:1 Grace --if-version 12
   kvctl put code:1 4711 --ttl 30s
+  kvctl put services/web/1 10.0.0.7 --lease 5c1e09af-8d20b7e4-12
   kvctl put sign -- -
   kvctl put report - < report.pdf
   kvctl put --hex 00ff c0ffee")]
@@ -164,9 +176,13 @@ The value must be a signed 64-bit integer in decimal. A missing key counts as 0.
 Examples:
   kvctl incr visits
   kvctl incr stock -3 --min 0
+  kvctl incr calls:ada --max 100 --ttl 1m
   kvctl incr visits 0 -o json")]
     #[command(visible_alias = "incrby")]
     Incr(Incr),
+    /// Store a value under the next number of a queue or event log
+    #[command(after_help = append::HELP)]
+    Append(append::Append),
     /// Change several keys atomically
     #[command(after_help = "\
 FILE holds one JSON object per line, or a JSON array of objects. \"op\" (case-insensitive) is one of:
@@ -189,6 +205,18 @@ Example: transfer money between two accounts, unless either has changed since yo
   kvctl batch -f move.jsonl
   make-changes | kvctl batch -f -")]
     Batch(Batch),
+    /// Print the changes of a key or prefix as they happen
+    #[command(after_help = watch::HELP)]
+    Watch(watch::Watch),
+    /// Manage leases, whose keys are deleted when their owner stops renewing them
+    #[command(after_help = lease::HELP)]
+    Lease(lease::Lease),
+    /// Run a command while holding a lock
+    #[command(after_help = lock::HELP)]
+    Lock(lock::Lock),
+    /// Take part in a leader election, or observe it
+    #[command(after_help = elect::HELP)]
+    Elect(elect::Elect),
     /// Load keys from a directory, a .jsonl or .csv file, or an etcd or Consul dump
     #[command(after_help = import::HELP)]
     Import(import::Import),
@@ -265,6 +293,9 @@ Examples:
   kvctl settings set growth on
   kvctl settings set max_group_bytes 8GiB")]
     Settings(Settings),
+    /// Manage access control: users, roles and API tokens
+    #[command(after_help = auth::HELP)]
+    Auth(auth::Auth),
     /// Show or finish an upgrade to a new release
     #[command(after_help = upgrade::HELP)]
     Upgrade(upgrade::Upgrade),
@@ -428,121 +459,14 @@ pub enum ShellName {
 /// Parses a command line that starts with the program name. clap also returns help and version output as errors.
 pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
     let mut cli = Cli::try_parse_from(line)?;
-    if let Action::Put(put) = &mut cli.action {
-        // Detect whether a `put` value follows `--`. It is the last positional argument, so it does if anything does.
+    if let Action::Put(Put { is_literal, .. }) | Action::Append(append::Append { is_literal, .. }) =
+        &mut cli.action
+    {
+        // Detect whether the value follows `--`. It is the last positional argument, so it does if anything does.
         let dashes = line.iter().position(|word| word == "--");
-        put.is_literal = dashes.is_some_and(|place| place + 1 < line.len());
+        *is_literal = dashes.is_some_and(|place| place + 1 < line.len());
     }
     Ok(cli)
-}
-
-/// The properties of a command that the shared dispatch, timeout and error handling depend on.
-#[derive(Clone, Copy, Debug)]
-pub struct Properties<'a> {
-    /// The command can change something, so a failure can leave its outcome unknown.
-    pub mutates: bool,
-    /// The command supports `-o value`.
-    pub has_value: bool,
-    /// `--timeout` bounds the whole command instead of each request.
-    pub is_bounded: bool,
-    /// Tells the user how to check the current state before retrying.
-    pub check_hint: &'static str,
-    /// The `--yes` and `--dry-run` flags of a command that asks for confirmation.
-    pub consent: Option<&'a Consent>,
-    /// The input to read before the timeout starts.
-    pub input: Option<Input<'a>>,
-}
-
-/// The source of a command's input.
-#[derive(Clone, Copy, Debug)]
-pub enum Input<'a> {
-    /// A value on standard input.
-    Value,
-    /// A batch file; `-` means standard input.
-    File(&'a Path),
-}
-
-impl Action {
-    /// Classifies the command. The match has no wildcard, so an unclassified command does not compile.
-    #[must_use]
-    pub fn properties(&self) -> Properties<'_> {
-        let read_only = Properties {
-            mutates: false,
-            has_value: false,
-            is_bounded: true,
-            check_hint: "check `kvctl status`",
-            consent: None,
-            input: None,
-        };
-        let key_read = Properties { check_hint: "read the key", ..read_only };
-        let key_write = Properties { mutates: true, ..key_read };
-        let bulk = |check_hint| Properties { is_bounded: false, check_hint, ..read_only };
-        let admin = |consent, check_hint| Properties {
-            mutates: matches!(consent, Some(&Consent { dry_run: false, .. })),
-            check_hint,
-            consent,
-            ..read_only
-        };
-        match self {
-            Self::Put(args) => Properties {
-                has_value: true,
-                input: args.reads_input().then_some(Input::Value),
-                ..key_write
-            },
-            Self::Scan(_) | Self::Count(_) => {
-                Properties { has_value: true, is_bounded: false, ..read_only }
-            }
-            Self::Get(_) => Properties { has_value: true, ..key_read },
-            Self::Delete(args) if args.key.is_some() => key_write,
-            Self::Delete(args) => Properties {
-                is_bounded: false,
-                ..admin(Some(&args.consent), "see which keys are left with `kvctl scan`")
-            },
-            Self::Import(_) => {
-                Properties { mutates: true, ..bulk("run the command again to resume") }
-            }
-            Self::Restore(_) => Properties { mutates: true, ..bulk("add --force") },
-            Self::Export(_) | Self::Backup(_) => bulk("check `kvctl status`"),
-            Self::Upgrade(args) => Properties {
-                is_bounded: args.consent().is_none(),
-                ..admin(args.consent(), "check `kvctl upgrade status`")
-            },
-            Self::Recover(args) => Properties {
-                is_bounded: false,
-                ..admin(Some(&args.consent), "check `kvctl status`")
-            },
-            Self::Incr(_) => Properties { has_value: true, ..key_write },
-            Self::Batch(args) => Properties {
-                check_hint: "read the keys",
-                input: Some(Input::File(&args.file)),
-                ..key_write
-            },
-            Self::Moves(args) => Properties {
-                is_bounded: !args.wait,
-                ..admin(args.consent(), "check `kvctl moves --all`")
-            },
-            Self::Rebalance(args) => admin(args.consent(), "check `kvctl moves --all`"),
-            Self::Node(args) => Properties {
-                is_bounded: !args.waits(),
-                ..admin(args.consent(), "check `kvctl nodes`")
-            },
-            Self::Leader(args) => admin(Some(args.consent()), "check `kvctl groups`"),
-            Self::Settings(args) => admin(args.consent(), "check `kvctl settings get`"),
-            Self::Bench(_) => Properties { mutates: true, is_bounded: false, ..read_only },
-            Self::Version => Properties { has_value: true, ..read_only },
-            Self::Op(_)
-            | Self::Status
-            | Self::Nodes
-            | Self::Groups
-            | Self::Shards(_)
-            | Self::Ring(_)
-            | Self::WhatIf(_)
-            | Self::Manager(_)
-            | Self::Explain(_)
-            | Self::Verify(_)
-            | Self::Completions(_) => read_only,
-        }
-    }
 }
 
 /// Parses a duration that is greater than zero.

@@ -7,6 +7,8 @@
 //! to [`Action`], and fill in the two matches that no longer compile: [`Action::properties`] and [`dispatch`].
 
 pub mod admin;
+pub mod append;
+pub mod auth;
 pub mod backup;
 pub mod batch;
 pub mod bench;
@@ -16,12 +18,15 @@ pub mod completions;
 pub mod consent;
 pub mod data;
 pub mod delete_range;
+pub mod elect;
 pub mod explain;
 pub mod export;
 pub mod growth;
 pub mod import;
 pub mod incr;
 pub mod input;
+pub mod lease;
+pub mod lock;
 pub mod op;
 pub mod plan;
 pub mod recover;
@@ -33,6 +38,7 @@ pub mod status;
 pub mod upgrade;
 pub mod verify;
 pub mod wait;
+pub mod watch;
 pub mod what_if;
 
 use std::sync::OnceLock;
@@ -45,6 +51,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::args::{Action, ExplainCommand, Global, OpCommand, RingCommand};
+use crate::credentials::Credentials;
 use crate::errors::nothing_applied;
 use crate::output::{Answer, Format};
 use crate::values::Encoding;
@@ -64,6 +71,12 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
             None => delete_range::delete_range(context, args).await,
         },
         Action::Incr(args) => incr::incr(context, args).await,
+        Action::Append(args) => append::append(context, args).await,
+        Action::Watch(args) => Box::pin(watch::watch(context, args)).await,
+        Action::Lease(args) => Box::pin(lease::lease(context, args)).await,
+        Action::Lock(args) => Box::pin(lock::lock(context, args)).await,
+        Action::Elect(args) => Box::pin(elect::elect(context, args)).await,
+        Action::Auth(args) => auth::auth(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,
         Action::Import(args) => import::import(context, args).await,
         Action::Export(args) => export::export(context, args).await,
@@ -120,6 +133,7 @@ pub struct Context {
     /// The input read from standard input or a file.
     pub input: Option<Bytes>,
     endpoints: Vec<String>,
+    credentials: Credentials,
     clock: Clock,
     started_us: u64,
     mutating: AtomicBool,
@@ -147,6 +161,7 @@ impl Context {
             limit: global.timeout,
             input,
             endpoints,
+            credentials: global.credentials.clone(),
             clock,
             started_us,
             mutating: AtomicBool::new(false),
@@ -160,12 +175,9 @@ impl Context {
     }
 
     async fn connect_with(&self, deadline: Duration) -> Result<Client, Error> {
-        let client = Client::builder()
-            .endpoints(self.endpoints.clone())
-            .deadline(deadline)
-            .connect()
-            .await
-            .map_err(nothing_applied)?;
+        let builder = Client::builder().endpoints(self.endpoints.clone()).deadline(deadline);
+        let builder = self.credentials.configure(builder).await?;
+        let client = builder.connect().await.map_err(nothing_applied)?;
         // A command connects once.
         let _ = self.client.set(client.clone());
         Ok(client)
@@ -182,6 +194,17 @@ impl Context {
         if let Some(client) = self.client.get() {
             let _ = tokio::time::timeout(limit, client.close()).await;
         }
+    }
+
+    /// Whether the command uses TLS, without which a cluster cannot have access control.
+    #[must_use]
+    pub fn uses_tls(&self) -> bool {
+        self.credentials.ca.is_some()
+    }
+
+    /// Decodes a value argument, unless the value came from standard input.
+    pub fn value(&self, argument: &str) -> Result<Bytes, Error> {
+        self.input.clone().map_or_else(|| self.encoding.decode("value", argument), Ok)
     }
 
     /// The timeout for a call that starts now.

@@ -27,7 +27,7 @@ pub mod exit {
     pub const UNAVAILABLE: u8 = 3;
     /// The outcome is unknown.
     pub const UNKNOWN: u8 = 4;
-    /// Permission denied.
+    /// Permission denied, or a failed TLS handshake.
     pub const DENIED: u8 = 5;
 }
 
@@ -37,6 +37,8 @@ pub fn exit_code(error: &Error) -> u8 {
         return exit::UNKNOWN;
     }
     match error.kind {
+        ErrorKind::BadRequest { ref field, .. } if field == "tls" => exit::DENIED,
+        ErrorKind::BadRequest { .. } if error.kind.is_lease_ended() => exit::NO,
         ErrorKind::PreconditionFailed { .. } | ErrorKind::Fenced { .. } => exit::NO,
         ErrorKind::BadRequest { .. }
         | ErrorKind::WrongCluster { .. }
@@ -172,8 +174,12 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::TooStale { .. } => "try again, or use a different --consistency",
         ErrorKind::PreconditionFailed { .. } => return format!("{check_hint} before retrying"),
         ErrorKind::Fenced { .. } => "acquire the lock again",
-        ErrorKind::HistoryLost => "start a new session with a different --session file",
-        ErrorKind::Compacted { .. } | ErrorKind::Lagged { .. } => "restart from the current state",
+        ErrorKind::HistoryLost => {
+            "start a new session with a different --session file, or a new watch with --initial"
+        }
+        ErrorKind::Compacted { .. } | ErrorKind::Lagged { .. } => {
+            "watch again with --initial, and without the old position"
+        }
         ErrorKind::ShardHalted { .. } => "check the log of the node that responded",
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
@@ -181,13 +187,20 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
             "check `kvctl upgrade status`"
         }
         ErrorKind::BadRequest { field, .. } if field == "force" => "add --force to go ahead",
+        ErrorKind::BadRequest { field, .. } if field == "tls" => {
+            "check --ca, --cert, --key and the host names in --endpoints"
+        }
+        kind if kind.is_lease_ended() => "get a new lease with `kvctl lease grant`",
         ErrorKind::BadRequest { .. } => "fix the command (see --help)",
         ErrorKind::WrongCluster { .. } => "use endpoints from a single cluster",
         ErrorKind::UnsupportedVersion => "use a kvctl version that matches the cluster",
         ErrorKind::DeadlineExceeded { .. } => {
             "check the endpoints, or try again with a longer --timeout"
         }
-        ErrorKind::Unauthenticated | ErrorKind::Forbidden => "contact the cluster's administrator",
+        ErrorKind::Unauthenticated => {
+            "pass --cert and --key, or a token that is neither expired nor revoked in --token-file"
+        }
+        ErrorKind::Forbidden => "see your permissions with `kvctl auth whoami`",
         ErrorKind::Unimplemented => "check `kvctl upgrade status`",
         ErrorKind::Internal { .. } => "search the node logs for the id of this error",
     };

@@ -6,12 +6,13 @@
 //!
 //! Invariants:
 //! - `--timeout` bounds the whole command, including closing the client, and starts once the input has been read. For
-//!   bulk commands, such as `scan` and `bench`, and for `--wait` it bounds each request instead.
+//!   bulk commands, such as `scan` and `bench`, and for waiting ones, such as `watch`, it bounds each request instead.
 //! - This crate never exits the process. `main` does, with the code that [`run`] returns.
 
 mod args;
 mod cluster;
 mod commands;
+mod credentials;
 mod errors;
 pub mod names;
 pub mod output;
@@ -27,6 +28,7 @@ use std::time::Duration;
 use annulus_client::Error;
 use clap::CommandFactory;
 
+pub use crate::credentials::Credentials;
 pub use crate::suggest::nearest;
 
 use crate::args::{Action, Cli};
@@ -63,7 +65,7 @@ async fn answer(args: &[OsString], terminal: bool) -> Answer {
 
 async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
     if format == Format::Value && !cli.action.properties().has_value {
-        let why = "only get, put, incr, scan, count and version support -o value; use table, json or jsonl";
+        let why = "this command does not support -o value; use table, json or jsonl";
         return Err(Error::bad_request("output", why));
     }
     // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
@@ -166,6 +168,18 @@ mod tests {
             "kvctl status -o value",
             "kvctl get a b --raw",
             "kvctl keys",
+            "kvctl append {q}/",
+            "kvctl put k v --lease 7",
+            "kvctl put k v --lease 5c1e09af-8d20b7e4-12 --ttl 1s",
+            "kvctl put k v --fence 12",
+            "kvctl delete --prefix p --yes --fence k@12",
+            "kvctl auth enable",
+            "kvctl auth status -o value",
+            "kvctl auth role grant r read --yes",
+            "kvctl auth role grant r read --prefix= --yes",
+            "kvctl auth user revoke ada --yes",
+            "kvctl get k --cert /no/such/file",
+            "kvctl get k --ca /no/such/file",
         ] {
             let answer = run_line(line).await;
             assert_eq!((answer.code, answer.out.len()), (2, 0), "{line}: {}", answer.err);

@@ -61,7 +61,13 @@ fn address(line: &[&str]) -> Option<String> {
 }
 
 fn command(word: &str, line: &[&str]) -> String {
-    if let Some(parent) = find_command(line).filter(|parent| parent.has_subcommands()) {
+    if let Some(top) = find_command(line).filter(clap::Command::has_subcommands) {
+        // Subcommands nest at most twice, as in `auth user add`.
+        let mut inner = line.iter().filter_map(|word| top.find_subcommand(word));
+        let (parent, path) = match inner.find(|inner| inner.has_subcommands()) {
+            Some(inner) => (inner, format!("{} {}", top.get_name(), inner.get_name())),
+            None => (&top, top.get_name().to_owned()),
+        };
         let names: Vec<&str> = parent.get_subcommands().map(clap::Command::get_name).collect();
         let plural = format!("{}s", parent.get_name());
         let all = crate::command();
@@ -71,8 +77,7 @@ fn command(word: &str, line: &[&str]) -> String {
         };
         let names = names.join(", ");
         return format!(
-            "`kvctl {}` has no subcommand {word:?}; expected one of: {names}{list}",
-            parent.get_name()
+            "`kvctl {path}` has no subcommand {word:?}; expected one of: {names}{list}"
         );
     }
     let lowercase = word.to_lowercase();

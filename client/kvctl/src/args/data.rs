@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_types::Consistency;
+use annulus_types::{Consistency, LeaseId};
 use clap::Args;
 
-use super::{Consent, parse_consistency, parse_duration};
+use super::{Consent, FenceOption, parse_consistency, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Put {
@@ -29,6 +29,11 @@ pub struct Put {
     /// it had a TTL before
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
+    /// Delete the key when this lease ends; see `kvctl lease`
+    #[arg(long, value_name = "ID", conflicts_with = "ttl")]
+    pub lease: Option<LeaseId>,
+    #[command(flatten)]
+    pub fence: FenceOption,
     /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
     /// a time
     #[arg(long, value_name = "FILE")]
@@ -61,6 +66,7 @@ pub struct Get {
 const RANGE_OPTIONS: [&str; 4] = ["prefix", "from", "to", "all"];
 
 #[derive(Debug, Args)]
+#[command(mut_arg("fence", |fence| fence.conflicts_with_all(RANGE_OPTIONS)))]
 pub struct Delete {
     /// Key to delete
     #[arg(
@@ -79,6 +85,8 @@ pub struct Delete {
         conflicts_with_all = RANGE_OPTIONS
     )]
     pub if_version: Option<u64>,
+    #[command(flatten)]
+    pub fence: FenceOption,
     /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
     /// a time
     #[arg(long, value_name = "FILE", conflicts_with_all = RANGE_OPTIONS)]
@@ -104,6 +112,8 @@ pub struct Batch {
     /// File with the changes and conditions; - reads standard input
     #[arg(short, long, value_name = "FILE")]
     pub file: PathBuf,
+    #[command(flatten)]
+    pub fence: FenceOption,
     /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
     /// a time
     #[arg(long, value_name = "FILE")]

@@ -37,6 +37,16 @@ fn global_options_are_accepted_in_any_position() {
 }
 
 #[test]
+fn key_option_does_not_clash_with_key_arguments() {
+    for line in ["kvctl --key f put k v", "kvctl put k v --key f"] {
+        let Cli { global, action: Action::Put(put) } = parse(line).unwrap() else {
+            panic!("expected a put command")
+        };
+        assert_eq!((global.credentials.key, put.key.as_str()), (Some(PathBuf::from("f")), "k"));
+    }
+}
+
+#[test]
 fn last_occurrence_of_an_option_wins() {
     for line in ["kvctl -o table -o json get k", "kvctl -o table get k -o json"] {
         assert_eq!(parse(line).unwrap().global.output, Some(Format::Json), "{line}");
@@ -214,6 +224,11 @@ fn write_commands_are_classified_as_mutating() {
         ("kvctl delete k", true),
         ("kvctl incr k", true),
         ("kvctl batch -f changes", true),
+        ("kvctl append {q}/ v", true),
+        ("kvctl auth user add ada", true),
+        ("kvctl auth user add ada --dry-run", false),
+        ("kvctl auth user list", false),
+        ("kvctl watch k", false),
         ("kvctl get k", false),
         ("kvctl status", false),
         ("kvctl nodes", false),

@@ -37,9 +37,13 @@ struct KeyView {
 pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
     let steps: Vec<Step> = lines.iter().map(|(_, step)| step.clone()).collect();
+    let fence = args.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
-    let written = call(&stored.session, &steps).deadline(context.mutation_budget()).await;
-    let written = written.map_err(|error| with_line(error, &lines))?;
+    let mut call = call(&stored.session, &steps).deadline(context.mutation_budget());
+    if let Some(fence) = fence {
+        call = call.fence(fence);
+    }
+    let written = call.await.map_err(|error| with_line(error, &lines))?;
     stored.save(MayHaveApplied::Yes).await?;
     Ok(batch_answer(context.format, context.encoding, &changed(&steps), &written))
 }

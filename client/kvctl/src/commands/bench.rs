@@ -68,7 +68,7 @@ impl Cleanup {
 
 /// Runs `kvctl bench`. Fails if the cluster is unreachable or the initial keys cannot be written.
 pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
-    let env = Env::real().map_err(|error| internal(&error))?;
+    let mut env = Env::real().map_err(|error| internal(&error))?;
     let client = context.connect().await?;
     let cluster = Cluster { client: client.clone(), deadline: context.limit };
     let run = match &args.remove {
@@ -76,6 +76,12 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
         None => format!("{:08x}", env.random.u64() as u32),
     };
     let prefix = format!("{PREFIX}{run}:");
+    if let Some(tls) = context.credentials.tls()? {
+        // This network reads the nodes' metrics.
+        env.network = tls.wrap_http1(env.network);
+        // Fail with the right error if the caller may not write. The key does not exist.
+        client.delete(prefix.clone()).await?;
+    }
     let space = Arc::new(Space::new(&prefix, args.keys, args.value_bytes, &env.random));
     let progress = progress_line("{msg}");
     let measured = match args.remove {

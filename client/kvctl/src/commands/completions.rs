@@ -46,7 +46,7 @@ mod tests {
     fn each_script_includes_options_and_subcommands() {
         for shell in [ShellName::Bash, ShellName::Zsh, ShellName::Fish] {
             let text = String::from_utf8(script(shell).out).unwrap();
-            for word in ["consistency", "endpoints", "drain", "jsonl"] {
+            for word in ["consistency", "endpoints", "drain", "jsonl", "token-file", "whoami"] {
                 assert!(text.contains(word), "{shell:?}: {word}");
             }
         }

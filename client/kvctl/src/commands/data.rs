@@ -107,25 +107,29 @@ struct GetView {
 
 pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
-    let value = match &context.input {
-        Some(input) => input.clone(),
-        None => context.encoding.decode("value", &args.value)?,
-    };
+    let value = context.value(&args.value)?;
+    let fence = args.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
-    let budget = context.mutation_budget();
+    // `Put` and `Cas` have the same options, but no common trait.
+    macro_rules! send {
+        ($call:expr) => {{
+            let mut call = $call.deadline(context.mutation_budget());
+            if let Some(ttl) = args.ttl {
+                call = call.ttl(ttl);
+            }
+            if let Some(lease) = args.lease {
+                call = call.lease(lease);
+            }
+            if let Some(fence) = fence {
+                call = call.fence(fence);
+            }
+            call.await?
+        }};
+    }
     let written = if args.if_absent || args.if_version.is_some() {
-        let expected = args.if_version.map(Revision);
-        let call = stored.session.cas(key.clone(), expected, value).deadline(budget);
-        match args.ttl {
-            Some(ttl) => call.ttl(ttl).await?,
-            None => call.await?,
-        }
+        send!(stored.session.cas(key.clone(), args.if_version.map(Revision), value))
     } else {
-        let call = stored.session.put(key.clone(), value).deadline(budget);
-        match args.ttl {
-            Some(ttl) => call.ttl(ttl).await?,
-            None => call.await?,
-        }
+        send!(stored.session.put(key.clone(), value))
     };
     stored.save(MayHaveApplied::Yes).await?;
     Ok(put_answer(context.format, &key, written.version, &written.receipt))
@@ -133,10 +137,14 @@ pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
 
 pub async fn delete(context: &Context, key: &str, args: &Delete) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(key)?;
+    let fence = args.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
     let mut call = stored.session.delete(key.clone()).deadline(context.mutation_budget());
     if let Some(version) = args.if_version {
         call = call.if_version(Revision(version));
+    }
+    if let Some(fence) = fence {
+        call = call.fence(fence);
     }
     let written = call.await?;
     stored.save(MayHaveApplied::Yes).await?;

@@ -117,6 +117,9 @@ pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     let path = source.canonical_path().map_err(invalid)?;
     let client = context.connect_for_bulk().await?;
     let cluster = client.routes().await.map_err(nothing_applied)?.cluster;
+    if context.uses_tls() {
+        check_access(&client, &source.prefix).await?;
+    }
     let checkpoint = Checkpoint::new(cluster, &path, &source.prefix);
 
     let (mut summary, resume) =
@@ -137,6 +140,18 @@ pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     let view = ImportView { imported: summary.records, bytes: summary.value_bytes, resumed, notes };
     let text = summary_line("imported", view.imported, view.bytes, resumed);
     Ok(with_notes(Answer::one(context.format, &view, |_| text), context.format, &view.notes))
+}
+
+/// Fails if the caller may not write any key with `prefix`. Once puts are in flight, a refusal can no longer promise
+/// that nothing was applied.
+async fn check_access(client: &Client, prefix: &[u8]) -> Result<(), Error> {
+    let Ok(caller) = client.who_am_i().await else { return Ok(()) };
+    let overlaps = |granted: &[u8]| granted.starts_with(prefix) || prefix.starts_with(granted);
+    let may_write = caller.grants.iter().any(|grant| grant.write && overlaps(&grant.prefix));
+    if caller.enabled && !may_write {
+        return Err(Error::refused(ErrorKind::Forbidden));
+    }
+    Ok(())
 }
 
 /// The first pass: reads the whole input without writing.
@@ -208,8 +223,11 @@ async fn track(
 
 /// Reports a failure after the first write. Other puts may have been applied even if the failed one was not (W4).
 fn interrupted(context: &Context, error: Error, written: u64, records: u64) -> Answer {
-    let is_input = matches!(error.kind, ErrorKind::BadRequest { .. });
-    let hint = if is_input { "check the input" } else { "check `kvctl status`" };
+    let hint = match error.kind {
+        ErrorKind::BadRequest { .. } => "check the input",
+        ErrorKind::Unauthenticated | ErrorKind::Forbidden => "check `kvctl auth whoami`",
+        _ => "check `kvctl status`",
+    };
     let error = Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error };
     let answer = errors::answer(&error, context.format, &context.endpoints, hint);
     let note = format!("run the same command again to resume after {written} of {records} keys");

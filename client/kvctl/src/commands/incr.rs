@@ -4,12 +4,14 @@
 //! a message on standard error in other formats.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use annulus_client::{Consistency, Counted, Error, IncrResult, MayHaveApplied};
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 
+use crate::args::{FenceOption, parse_duration};
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
 use crate::commands::session::CommandSession;
@@ -34,6 +36,11 @@ pub struct Incr {
     /// Change nothing if the result would be above this value
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub max: Option<i64>,
+    /// Expire the key after this time, unless it already has a TTL or a lease. Later increments do not extend it
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub ttl: Option<Duration>,
+    #[command(flatten)]
+    pub fence: FenceOption,
     /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
     /// a time
     #[arg(long, value_name = "FILE")]
@@ -62,6 +69,7 @@ struct IncrView {
 
 pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
+    let fence = args.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
     let mut call = stored.session.incr(key.clone(), args.delta).deadline(context.mutation_budget());
     if let Some(min) = args.min {
@@ -69,6 +77,12 @@ pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
     }
     if let Some(max) = args.max {
         call = call.max(max);
+    }
+    if let Some(ttl) = args.ttl {
+        call = call.ttl(ttl);
+    }
+    if let Some(fence) = fence {
+        call = call.fence(fence);
     }
     let counted = call.await?;
     let applied = match counted.result {

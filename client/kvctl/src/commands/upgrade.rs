@@ -17,8 +17,8 @@ use crate::output::{Answer, Format, Table, numbers, or_dash, words};
 
 pub const HELP: &str = "\
 After all nodes have been restarted with a new release, the cluster keeps its state machine version, so you can
-still go back to the old release. `finish` switches to the new version, which range deletes and restores need.
-This cannot be undone. New clusters start with the newest version.
+still go back to the old release. `finish` switches to the new version, which newer features need, such as
+access control, watches and leases. This cannot be undone. New clusters start with the newest version.
 
 Examples:
   kvctl upgrade status

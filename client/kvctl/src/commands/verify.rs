@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::args::Verify;
 use crate::commands::Context;
-use crate::errors::exit;
+use crate::errors::{exit, exit_code};
 use crate::names::GroupNames;
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
 
@@ -67,8 +67,8 @@ struct MemberView {
     reason: Option<String>,
 }
 
-/// Runs `kvctl verify`. Fails only before the first group is checked, for example with `BadRequest` for an unknown
-/// shard.
+/// Runs `kvctl verify`. Fails only if access is denied, or before the first group is checked, for example with
+/// `BadRequest` for an unknown shard.
 pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let table = client.routes().await?;
@@ -79,7 +79,10 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
             Err("out of time; increase --timeout".to_owned())
         } else {
             let reply = client.admin().deadline(budget).verify(group).await;
-            reply.map_err(|error| error.to_string())
+            match reply {
+                Err(error) if exit_code(&error) == exit::DENIED => return Err(error),
+                reply => reply.map_err(|error| error.to_string()),
+            }
         };
         views.push(view(group, shards, args.shard, reply));
     }

@@ -198,3 +198,17 @@ fn error_for_an_unknown_outcome_suggests_the_op_status_command() {
     assert!(table.err.contains(&format!("kvctl op status {op}")), "{}", table.err);
     assert_eq!((nothing_applied(unknown).op, table.code), (None, 4));
 }
+
+#[test]
+fn failed_handshake_and_ended_lease_are_not_usage_errors() {
+    for (error, code, advice) in [
+        (Error::bad_request("tls", "unknown CA"), exit::DENIED, "check --ca"),
+        (Error::refused(ErrorKind::Forbidden), exit::DENIED, "kvctl auth whoami"),
+        (annulus_types::Error::lease_ended().into(), exit::NO, "kvctl lease grant"),
+        // An earlier attempt may have been applied before the refusal.
+        (Error::unknown(ErrorKind::Unauthenticated), exit::UNKNOWN, "before retrying"),
+    ] {
+        let answer = answer(&error, Format::Table, &[], KEY);
+        assert_eq!((answer.code, answer.err.contains(advice)), (code, true), "{}", answer.err);
+    }
+}

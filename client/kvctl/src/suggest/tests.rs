@@ -62,6 +62,12 @@ fn redis_and_etcd_commands_get_their_kvctl_equivalent_as_a_suggestion() {
         ("kvctl del a b", "batch"),
         ("kvctl member list", "kvctl nodes"),
         ("kvctl node list", "to list nodes, use `kvctl nodes`"),
+        (
+            "kvctl auth user passwd ada",
+            "`kvctl auth user` has no subcommand \"passwd\"; expected one of: add",
+        ),
+        ("kvctl subscribe news", "kvctl watch"),
+        ("kvctl get k --cacert ca.pem", "--ca FILE"),
         ("kvctl drain 2", "`kvctl node drain`"),
         ("kvctl --consistency any get k", "must come after the command: `kvctl get …"),
         ("kvctl -h 127.0.0.1 -p 7401 get a", "--endpoints 127.0.0.1:7401"),

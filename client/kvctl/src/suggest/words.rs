@@ -8,13 +8,10 @@ pub(super) const COMMANDS: Suggestions = &[
     (&["keys", "list", "range", "randomkey"], "`kvctl scan --prefix P --keys-only` lists keys"),
     (&["dbsize"], "`kvctl count` counts all keys"),
     (
-        &["watch", "subscribe", "psubscribe", "publish", "monitor", "observe"],
-        "this version cannot watch keys; `kvctl get K` reads the current value",
+        &["subscribe", "psubscribe", "monitor", "observe", "xread", "blpop", "brpop"],
+        "`kvctl watch --prefix P` prints changes as they happen",
     ),
-    (
-        &["lock", "elect", "setnx"],
-        "use `kvctl put K V --if-absent --ttl 30s`, which succeeds for only one caller",
-    ),
+    (&["setnx"], "use `kvctl put K V --if-absent --ttl 30s`, which succeeds for only one caller"),
     (&["setex", "psetex"], "use `kvctl put K V --ttl 10s`"),
     (
         &["getset", "getdel", "getex"],
@@ -26,7 +23,7 @@ pub(super) const COMMANDS: Suggestions = &[
         &["expire", "pexpire", "expireat", "persist", "touch"],
         "set the TTL with the value: `kvctl put K V --ttl 10s`; omit --ttl for no expiry",
     ),
-    (&["lease"], "each key has its own TTL: `kvctl put K V --ttl 60s`"),
+    (&["publish", "lpush", "rpush", "xadd"], "`kvctl append {queue}/ V` adds to a queue or log"),
     (
         &["mset", "msetnx", "txn", "multi", "exec"],
         "`kvctl batch -f FILE` changes several keys atomically",
@@ -34,14 +31,11 @@ pub(super) const COMMANDS: Suggestions = &[
     (&["decr", "decrby"], "use `kvctl incr K -1` to decrement"),
     (&["incrbyfloat"], "only integers are supported: `kvctl incr K 5`"),
     (
-        &["append", "strlen", "getrange", "setrange", "type"],
+        &["strlen", "getrange", "setrange", "type"],
         "values are read and written as a whole: `kvctl get K`, `kvctl put K V`",
     ),
     (
-        &[
-            "hset", "hget", "hgetall", "lpush", "rpush", "lrange", "sadd", "smembers", "zadd",
-            "zrange", "xadd",
-        ],
+        &["hset", "hget", "hgetall", "lrange", "sadd", "smembers", "zadd", "zrange"],
         "values are plain bytes, not hashes, lists or sets: `kvctl put K V`",
     ),
     (&["member", "members"], "`kvctl nodes` lists the nodes"),
@@ -54,7 +48,7 @@ pub(super) const COMMANDS: Suggestions = &[
         "`kvctl backup DIR` takes a backup, and `kvctl export keys.jsonl` writes keys to a file",
     ),
     (&["flushall", "flushdb", "clear"], "`kvctl delete --all` deletes all keys"),
-    (&["auth", "user", "role", "acl"], "this version has no authentication"),
+    (&["user", "role", "acl"], "see `kvctl auth user list` and `kvctl auth role list`"),
     (
         &["config"],
         "`kvctl settings get` shows cluster settings, and `annulus config print` shows a node's",
@@ -86,24 +80,20 @@ pub(super) const OPTIONS: Suggestions = &[
     ),
     (&["--rev"], "only the latest version of a key is stored"),
     (&["--prev-kv"], "read the previous value first with `kvctl get K`"),
-    (&["--lease", "--ex", "--px"], "use `kvctl put K V --ttl 60s` to make a key expire"),
+    (&["--ex", "--px"], "use `kvctl put K V --ttl 60s` to make a key expire"),
     (&["-w", "--write-out"], "use `-o json` or `-o table` to choose the format"),
     (&["--print-value-only"], "`kvctl get K -o value` prints only the value"),
     (
         &["-p", "--host", "--port", "--endpoint"],
         "to connect to a node, use `--endpoints 127.0.0.1:7400`",
     ),
-    (&["--user", "--password", "-a", "--pass"], "this version has no authentication"),
     (
-        &[
-            "--cacert",
-            "--cert",
-            "--key",
-            "--tls",
-            "--insecure-transport",
-            "--insecure-skip-tls-verify",
-        ],
-        "this version does not support TLS",
+        &["--user", "--password", "-a", "--pass", "--token"],
+        "pass a token in `--token-file FILE` or ANNULUS_TOKEN, or use `--cert FILE --key FILE`",
+    ),
+    (
+        &["--cacert", "--tls", "--insecure-transport", "--insecure-skip-tls-verify"],
+        "`--ca FILE` turns on TLS, and the node's certificate is always verified",
     ),
     (&["-n"], "there is a single keyspace"),
 ];

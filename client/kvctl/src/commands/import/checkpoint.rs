@@ -11,7 +11,7 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use annulus_client::{Client, ClusterId, Error};
+use annulus_client::{Client, ClusterId, Error, ErrorKind};
 use annulus_runtime::{RealDisk, disk};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,14 @@ impl Resume {
             return Ok(0);
         }
         for (key, hash) in self.samples {
-            if client.get(key).await?.value.as_deref().map(xxh3_64) != Some(hash) {
+            let found = match client.get(key).await {
+                Err(Error { kind: ErrorKind::Forbidden, .. }) => {
+                    summary.notes.add("started over: resuming an import needs read access");
+                    return Ok(0);
+                }
+                found => found?,
+            };
+            if found.value.as_deref().map(xxh3_64) != Some(hash) {
                 summary.notes.add("started over: keys have changed since the interrupted import");
                 return Ok(0);
             }
