@@ -1,0 +1,398 @@
+//! The checks that request handlers make. Each one uses the current policy and time, and audits its refusal.
+//!
+//! The `call` parameter of a check names the operation in the audit log.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use annulus_types::{Error, ErrorKind, KeyRange, Owner};
+
+use crate::audit::Record;
+use crate::authority::{Authority, Refusal};
+use crate::identity::{ADMIN_SUFFIX, ANONYMOUS, Connection, Identity, NODE};
+use crate::methods::{Requirement, requirement};
+use crate::policy::{ADMIN, ALL_RIGHTS, Access, NO_RIGHTS, Policy, Rights, owner_of};
+
+/// Timers do not follow the wall clock, so a stream checks its credential's expiry at least this often.
+const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
+
+impl Authority {
+    /// Identifies a caller by its connection and the value of its `authorization` header. An invalid credential is not
+    /// an error here, but fails every check while the policy is enforced.
+    #[must_use]
+    pub fn caller(
+        self: &Arc<Self>,
+        connection: &Connection,
+        authorization: Option<&[u8]>,
+    ) -> Caller {
+        let identity = match authorization {
+            _ if connection.is_node => Identity::Node,
+            Some(header) => Identity::of_header(
+                header,
+                self.jwks.load().as_deref(),
+                self.clock.wall_ms() / 1_000,
+            ),
+            None => Identity::of_certificate(connection, &self.options.admin_names),
+        };
+        Caller::new(self, identity, connection.remote)
+    }
+
+    /// This node itself, which may do everything.
+    #[must_use]
+    pub fn node(self: &Arc<Self>) -> Caller {
+        Caller::new(self, Identity::Node, None)
+    }
+}
+
+/// The origin of a request or stream. Cheap to clone.
+#[derive(Clone)]
+pub struct Caller(Arc<Inner>);
+
+struct Inner {
+    authority: Arc<Authority>,
+    identity: Identity,
+    remote: Option<SocketAddr>,
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let policy = self.0.authority.policy.load();
+        f.debug_tuple("Caller").field(&self.name(&policy)).finish()
+    }
+}
+
+impl Caller {
+    fn new(authority: &Arc<Authority>, identity: Identity, remote: Option<SocketAddr>) -> Self {
+        Self(Arc::new(Inner { authority: Arc::clone(authority), identity, remote }))
+    }
+
+    /// Whether key checks can fail.
+    #[inline]
+    #[must_use]
+    pub fn is_enforced(&self) -> bool {
+        self.0.authority.is_enforced.load(Ordering::Acquire)
+    }
+
+    /// Checks the [`requirement`] of a gRPC method or HTTP path.
+    pub fn check_method(&self, path: &str) -> Result<(), Error> {
+        if !self.is_enforced() && !self.0.authority.options.requires_tls {
+            return Ok(());
+        }
+        match requirement(path) {
+            Some(requirement) => self.check(path, requirement),
+            None if self.is_enforced() => {
+                Err(self.refuse(Refusal::Forbidden, path, || "the method is unknown".to_owned()))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub fn check(&self, call: &str, requirement: Requirement) -> Result<(), Error> {
+        let needs = || requirement.describe().to_owned();
+        match requirement {
+            Requirement::Public => Ok(()),
+            Requirement::AdminCertificate | Requirement::Node
+                if self.0.authority.options.requires_tls || self.is_enforced() =>
+            {
+                // The node that forwards a call has checked the kind of credential.
+                let is_token = matches!(self.0.identity, Identity::Token(_) | Identity::Jwt(_));
+                let allows = |rights: &Rights| !is_token && rights.meets(requirement);
+                self.decide(&self.0.authority.policy.load(), call, allows, needs)
+            }
+            _ => self.enforce(call, |rights| rights.meets(requirement), needs),
+        }
+    }
+
+    #[inline]
+    pub fn check_key(&self, call: &str, access: Access, key: &[u8]) -> Result<(), Error> {
+        let needs = || format!("{} access to the key '{}'", access.describe(), key.escape_ascii());
+        self.enforce(call, |rights| rights.allows_key(access, key), needs)
+    }
+
+    /// Succeeds only if the caller's grants cover the whole range.
+    pub fn check_range(&self, call: &str, access: Access, range: &KeyRange) -> Result<(), Error> {
+        let needs = || {
+            let end = range.end().map(|end| format!(" to '{}'", end.escape_ascii()));
+            let (start, end) = (range.start().escape_ascii(), end.unwrap_or_default());
+            format!("{} access to all keys from '{start}'{end}", access.describe())
+        };
+        self.enforce(call, |rights| rights.allows_range(access, range), needs)
+    }
+
+    /// Records that a call was refused because another user owns its writer or lease.
+    #[must_use]
+    pub fn refuse_ownership(&self, call: &str) -> Error {
+        self.refuse(Refusal::Forbidden, call, || {
+            "needs ownership of the writer or lease".to_owned()
+        })
+    }
+
+    /// Counts calls against the user's rate limit. Forwarded calls are counted by the node that the user contacted.
+    pub fn throttle(&self, call: &str, calls: u32) -> Result<(), Error> {
+        if !self.is_enforced() || matches!(self.0.identity, Identity::Forwarded { .. }) {
+            return Ok(());
+        }
+        let policy = self.0.authority.policy.load();
+        let user = self.name(&policy).and_then(|name| policy.users.get(name));
+        let Some(limiter) = user.and_then(|user| user.limiter.as_ref()) else { return Ok(()) };
+        limiter.take(calls).map_err(|wait| {
+            let why = || format!("over the limit of {} calls per second", limiter.per_second);
+            let retry_after_ms = u32::try_from(wait.as_millis() + 1).unwrap_or(u32::MAX);
+            Error { retry_after_ms, ..self.refuse(Refusal::RateLimited, call, why) }
+        })
+    }
+
+    /// The owner of the writers and leases that this caller creates, or `None` while access control is off. All nodes
+    /// share one owner.
+    #[must_use]
+    pub fn owner(&self) -> Option<Owner> {
+        if !self.is_enforced() {
+            return None;
+        }
+        let policy = self.0.authority.policy.load();
+        let name = self.name(&policy).unwrap_or(ANONYMOUS);
+        let owner = || policy.users.get(name).map_or_else(|| owner_of(name), |user| user.owner);
+        policy.is_enabled().then(owner)
+    }
+
+    /// Whether the caller is a node or has the admin role, even if access control is off.
+    #[must_use]
+    pub fn is_admin(&self) -> bool {
+        self.rights(&self.0.authority.policy.load()).is_ok_and(Rights::is_admin)
+    }
+
+    /// Whether the caller is a node that acts for itself.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        matches!(self.0.identity, Identity::Node)
+    }
+
+    /// The value of `RequestHeader.on_behalf_of` for forwarding this caller's requests. It is empty for a node, and if
+    /// access control cannot be in use.
+    #[must_use]
+    pub fn forwarded_as(&self) -> String {
+        if self.is_node() || !(self.0.authority.options.requires_tls || self.is_enforced()) {
+            return String::new();
+        }
+        let policy = self.0.authority.policy.load();
+        match self.authenticate(&policy) {
+            Ok(name) if self.0.identity.is_always_admin() => format!("{name}{ADMIN_SUFFIX}"),
+            name => name.unwrap_or(ANONYMOUS).to_owned(),
+        }
+    }
+
+    /// The caller whose rights apply to a request with this value of `RequestHeader.on_behalf_of`.
+    ///
+    /// # Errors
+    /// `Forbidden` if the value is not empty and this caller is not a node.
+    #[inline]
+    pub fn on_behalf_of(&self, name: &str) -> Result<Cow<'_, Self>, Error> {
+        if name.is_empty() {
+            return Ok(Cow::Borrowed(self));
+        }
+        if !self.is_node() {
+            let why = || "only a node may act for another user".to_owned();
+            return Err(self.refuse(Refusal::Forbidden, "on_behalf_of", why));
+        }
+        Ok(Cow::Owned(Self::new(&self.0.authority, Identity::of_forwarded(name), self.0.remote)))
+    }
+
+    /// Waits until `check` fails. It runs now, after each change of the policy or the JWT keys, and when the credential
+    /// expires. Cancel-safe.
+    pub async fn revoked(&self, check: impl Fn(&Self) -> Result<(), Error>) -> Error {
+        let authority = &self.0.authority;
+        let mut changed = authority.changed.subscribe();
+        loop {
+            // Read the time first, so that an expiry just after the check still gets a timer.
+            let now_ms = authority.clock.wall_ms();
+            if let Err(error) = check(self) {
+                return error;
+            }
+            let expiry_ms =
+                self.expires_at_s(&authority.policy.load()).map(|at| at.saturating_mul(1_000));
+            // `changed` cannot fail, because the authority owns the sender.
+            match expiry_ms.filter(|at_ms| *at_ms > now_ms) {
+                Some(at_ms) => {
+                    let wait = Duration::from_millis(at_ms - now_ms).min(MAX_EXPIRY_WAIT);
+                    let _ = tokio::time::timeout(wait, changed.changed()).await;
+                }
+                None => {
+                    let _ = changed.changed().await;
+                }
+            }
+        }
+    }
+
+    /// Records an administrative action and its error, if it failed. `detail` must not contain secrets or values.
+    pub fn audit(&self, call: &str, detail: &str, error: Option<&Error>) {
+        let result = error.map_or("ok", |error| error.kind.name());
+        self.record(&self.0.authority.policy.load(), "action", call, result, detail);
+    }
+
+    /// Describes the caller's identity and permissions.
+    ///
+    /// # Errors
+    /// `Unauthenticated` if the caller presents an invalid credential, even while access control is off.
+    pub fn who_am_i(&self) -> Result<v1::WhoAmIReply, Error> {
+        let policy = self.0.authority.policy.load();
+        self.check_has_policy(&policy)?;
+        let mut reply = v1::WhoAmIReply {
+            method: self.0.identity.method().to_owned(),
+            enabled: policy.is_enabled(),
+            ..Default::default()
+        };
+        if matches!(self.0.identity, Identity::Anonymous) {
+            return Ok(reply);
+        }
+        let refuse = |why: &str| self.refuse(Refusal::Unauthenticated, "WhoAmI", || why.to_owned());
+        let name = self.authenticate(&policy).map_err(refuse)?;
+        reply.user = name.trim_ascii().to_owned();
+        if let Some(source) = &policy.source {
+            let user = source.users.iter().find(|user| user.name == name);
+            reply.roles = user.map(|user| user.roles.clone()).unwrap_or_default();
+            let roles = source.roles.iter().filter(|role| reply.roles.contains(&role.name));
+            reply.grants = roles.flat_map(|role| role.grants.clone()).collect();
+        }
+        if self.is_admin() {
+            reply.roles.retain(|role| role != ADMIN);
+            reply.roles.insert(0, ADMIN.to_owned());
+            reply.grants = vec![v1::PrefixGrant { read: true, write: true, ..Default::default() }];
+        }
+        Ok(reply)
+    }
+
+    /// The user whom the credential names, whether or not it is still valid.
+    fn name<'a>(&'a self, policy: &'a Policy) -> Option<&'a str> {
+        match &self.0.identity {
+            Identity::Node => Some(NODE),
+            Identity::Anonymous | Identity::Invalid(_) => None,
+            Identity::Certificate { name, .. } | Identity::Forwarded { name, .. } => Some(name),
+            Identity::Token(hash) => policy.tokens.get(hash).map(|token| token.user.as_str()),
+            Identity::Jwt(token) => Some(&token.user),
+        }
+    }
+
+    fn expires_at_s(&self, policy: &Policy) -> Option<u64> {
+        match &self.0.identity {
+            Identity::Certificate { expires_at_s, .. } => *expires_at_s,
+            Identity::Token(hash) => {
+                Some(policy.tokens.get(hash)?.expires_at_s).filter(|at| *at > 0)
+            }
+            Identity::Jwt(token) => Some(token.expires_at_s),
+            _ => None,
+        }
+    }
+
+    /// Returns the user's name, or the reason why the credential is not valid now.
+    fn authenticate<'a>(&'a self, policy: &'a Policy) -> Result<&'a str, &'static str> {
+        let authority = &self.0.authority;
+        match &self.0.identity {
+            Identity::Anonymous => return Err("the caller has no certificate or token"),
+            Identity::Invalid(reason) => return Err(reason),
+            Identity::Jwt(token) if !authority.jwks.load().iter().any(|it| it.trusts(token)) => {
+                return Err("the JWT's key was removed from the JWKS file");
+            }
+            _ => {}
+        }
+        if self.expires_at_s(policy).is_some_and(|at_s| at_s <= authority.clock.wall_ms() / 1_000) {
+            return Err("the credential has expired");
+        }
+        self.name(policy).ok_or("the API token is unknown or was revoked")
+    }
+
+    fn rights<'a>(&'a self, policy: &'a Policy) -> Result<&'a Rights, &'static str> {
+        let name = self.authenticate(policy)?;
+        if self.0.identity.is_always_admin() {
+            return Ok(&ALL_RIGHTS);
+        }
+        Ok(policy.users.get(name).map_or(&NO_RIGHTS, |user| &user.rights))
+    }
+
+    fn check_has_policy(&self, policy: &Policy) -> Result<(), Error> {
+        let is_waiting = policy.source.is_none() && self.0.authority.options.requires_tls;
+        if is_waiting && !self.0.identity.is_always_admin() {
+            return Err(Error::not_ready(
+                "this node has not received the cluster's access policy yet",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Like `decide`, but allows everything while access control is off.
+    #[inline]
+    fn enforce(
+        &self,
+        call: &str,
+        allows: impl FnOnce(&Rights) -> bool,
+        needs: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
+        if !self.is_enforced() {
+            return Ok(());
+        }
+        let policy = self.0.authority.policy.load();
+        self.check_has_policy(&policy)?;
+        // The policy may have been disabled since the flag was read.
+        if policy.source.as_ref().is_some_and(|source| !source.enabled) {
+            return Ok(());
+        }
+        self.decide(&policy, call, allows, needs)
+    }
+
+    fn decide(
+        &self,
+        policy: &Policy,
+        call: &str,
+        allows: impl FnOnce(&Rights) -> bool,
+        needs: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
+        match self.rights(policy).map(|rights| self.is_node() || allows(rights)) {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(self.refuse(Refusal::Forbidden, call, || format!("needs {}", needs())))
+            }
+            Err(why) => Err(self.refuse(Refusal::Unauthenticated, call, || why.to_owned())),
+        }
+    }
+
+    #[cold]
+    fn refuse(&self, refusal: Refusal, call: &str, why: impl FnOnce() -> String) -> Error {
+        let authority = &self.0.authority;
+        authority.refusals[refusal as usize].fetch_add(1, Ordering::Relaxed);
+        let kind = match refusal {
+            Refusal::Unauthenticated => ErrorKind::Unauthenticated,
+            Refusal::Forbidden => ErrorKind::Forbidden,
+            Refusal::RateLimited => ErrorKind::Overloaded,
+        };
+        let policy = authority.policy.load();
+        if authority.audit.admits_refusal(self.name(&policy).unwrap_or_default()) {
+            self.record(&policy, "refusal", call, kind.name(), &why());
+        }
+        Error::refused(kind)
+    }
+
+    fn record(
+        &self,
+        policy: &Policy,
+        event: &'static str,
+        call: &str,
+        result: &'static str,
+        detail: &str,
+    ) {
+        let Inner { authority, identity, remote } = &*self.0;
+        let (user, method) = match identity {
+            Identity::Node => ("", "node"),
+            _ => (self.name(policy).unwrap_or_default(), identity.method()),
+        };
+        let token = match identity {
+            Identity::Token(hash) => policy.tokens.get(hash).map(|token| token.id.as_str()),
+            _ => None,
+        };
+        let record = Record { user, method, token, remote: *remote, call, result, detail };
+        authority.audit.record(event, record);
+    }
+}

@@ -1,0 +1,102 @@
+//! A caller's credential, and its form in `RequestHeader.on_behalf_of`.
+//!
+//! A bearer token takes precedence over a client certificate, and an invalid token never falls back to it.
+
+use std::net::SocketAddr;
+
+use crate::change::check_name;
+use crate::jwt::{self, Jwks};
+use crate::token::{Sha256, is_api_token, sha256};
+
+// No user's name contains a control character, so these markers cannot be forged with one.
+pub(crate) const NODE: &str = "\tnode";
+pub(crate) const ANONYMOUS: &str = "\tanonymous";
+pub(crate) const ADMIN_SUFFIX: &str = "\tadmin";
+
+/// The facts that the transport has verified about a connection.
+#[derive(Clone, Debug, Default)]
+pub struct Connection {
+    /// Whether the other side has a node certificate, or uses the peer port of a node that accepts plain text.
+    pub is_node: bool,
+    /// The common name of a client certificate.
+    pub common_name: Option<String>,
+    /// The expiry time of that certificate, in seconds since the Unix epoch.
+    pub expires_at_s: Option<u64>,
+    /// The other side's address, for the audit log.
+    pub remote: Option<SocketAddr>,
+}
+
+pub(crate) enum Identity {
+    Node,
+    Anonymous,
+    /// An unusable credential, with the reason.
+    Invalid(&'static str),
+    /// `is_admin` is set if the name is one of the node's admin names.
+    Certificate {
+        name: String,
+        is_admin: bool,
+        expires_at_s: Option<u64>,
+    },
+    /// The hash of an API token. The policy decides whether it is valid.
+    Token(Sha256),
+    Jwt(jwt::Verified),
+    /// A user whom another node has authenticated.
+    Forwarded {
+        name: String,
+        is_admin: bool,
+    },
+}
+
+impl Identity {
+    pub(crate) fn of_certificate(connection: &Connection, admin_names: &[String]) -> Self {
+        let Some(name) = connection.common_name.clone() else { return Self::Anonymous };
+        if check_name("user", &name).is_err() || name.starts_with(jwt::USER_PREFIX) {
+            return Self::Invalid("the certificate's common name is not a valid user name");
+        }
+        let is_admin = admin_names.contains(&name);
+        Self::Certificate { name, is_admin, expires_at_s: connection.expires_at_s }
+    }
+
+    pub(crate) fn of_header(authorization: &[u8], jwks: Option<&Jwks>, now_s: u64) -> Self {
+        let parts = str::from_utf8(authorization).ok().and_then(|text| text.trim().split_once(' '));
+        let Some((_, token)) = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        else {
+            return Self::Invalid("the authorization header is not `Bearer TOKEN`");
+        };
+        let token = token.trim();
+        match jwks {
+            _ if is_api_token(token) => Self::Token(sha256(token.as_bytes())),
+            Some(jwks) => jwks.verify(token, now_s).map_or_else(Self::Invalid, Self::Jwt),
+            None => Self::Invalid("the token is not an API token, and this node has no JWKS file"),
+        }
+    }
+
+    pub(crate) fn of_forwarded(text: &str) -> Self {
+        if text == ANONYMOUS {
+            return Self::Anonymous;
+        }
+        let admin = text.strip_suffix(ADMIN_SUFFIX);
+        Self::Forwarded { name: admin.unwrap_or(text).to_owned(), is_admin: admin.is_some() }
+    }
+
+    /// Whether the caller has the admin role under every policy.
+    pub(crate) fn is_always_admin(&self) -> bool {
+        matches!(
+            self,
+            Self::Node
+                | Self::Certificate { is_admin: true, .. }
+                | Self::Forwarded { is_admin: true, .. }
+        )
+    }
+
+    /// The kind of credential, for `WhoAmI` and the audit log.
+    pub(crate) fn method(&self) -> &'static str {
+        match self {
+            Self::Node | Self::Certificate { .. } => "certificate",
+            Self::Anonymous | Self::Invalid(_) => "none",
+            Self::Token(_) => "token",
+            Self::Jwt(_) => "jwt",
+            Self::Forwarded { .. } => "forwarded",
+        }
+    }
+}
