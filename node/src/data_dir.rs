@@ -2,4 +2,5 @@
 
 pub(crate) mod identity;
 mod plans;
+pub(crate) mod records;
 pub(crate) mod stores;

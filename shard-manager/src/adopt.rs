@@ -24,6 +24,7 @@
 //! - *Growth* keeps the settings of the export. Without one it is on only if a shard has been split off or rebuilt and
 //!   all responding nodes can split. Any other cluster may have had fixed lanes.
 //! - *Recoveries*: the export's lost nodes and abandoned groups are kept, but a running recovery is not resumed.
+//! - The *access policy* is the newest one that a node or the export has.
 //! - *Moves* are dropped. Their leftover learners and replicas are cleaned up like any orphan. A replica is never
 //!   destroyed just because it is unknown (H4).
 //!
@@ -66,6 +67,7 @@ pub struct NodeSurvey {
     pub table: Option<RoutingTable>,
     /// The data directory id (incarnation) that this node remembers for each node, by node id.
     pub incarnations: BTreeMap<u32, u64>,
+    pub policy: Option<v1::AuthPolicy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -150,9 +152,22 @@ pub fn adopt(
         history: from.map(|from| from.history.clone()).unwrap_or_default(),
         growth,
         recovery,
+        auth: policy_of(surveys, from, era),
     };
     check(&state).map_err(|error| AdoptError::Inconsistent(error.to_string()))?;
     Ok(state)
+}
+
+/// The newest access policy, reissued in the new era so that it replaces the policies of silent nodes too.
+fn policy_of(
+    surveys: &[NodeSurvey],
+    from: Option<&v1::ManagerState>,
+    era: u64,
+) -> Option<v1::AuthPolicy> {
+    let exported = from.and_then(|from| from.auth.as_ref());
+    let known = exported.into_iter().chain(surveys.iter().filter_map(|it| it.policy.as_ref()));
+    let newest = known.filter(|it| it.version > 0).max_by_key(|it| (it.era, it.version))?;
+    Some(v1::AuthPolicy { era, ..newest.clone() })
 }
 
 /// The export's growth settings, or else the inferred ones. No split starts until the new manager's group has reached

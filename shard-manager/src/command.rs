@@ -60,6 +60,9 @@ pub enum Rejection {
         field: &'static str,
         message: String,
     },
+    /// A change of the access policy is invalid.
+    #[error(transparent)]
+    Auth(Error),
 }
 
 impl Rejection {
@@ -72,6 +75,7 @@ impl From<&Rejection> for Error {
     fn from(rejection: &Rejection) -> Self {
         match rejection {
             Rejection::Invalid { field, message } => Self::bad_request(field, message.clone()),
+            Rejection::Auth(error) => error.clone(),
             Rejection::Exists
             | Rejection::NotBootstrapped
             | Rejection::Malformed(_)
@@ -110,6 +114,7 @@ pub fn apply(
         Command::BalanceLeaders(_) => groups::balance_leaders(&mut change),
         Command::Recovery(wanted) => recovery::apply(&mut change, wanted)?,
         Command::Growth(growth) => splits::apply(&mut change, growth)?,
+        Command::Auth(wanted) => auth(&mut change, wanted)?,
         Command::Note(note) => {
             let about = Subject { node: note.node, group: note.group, move_id: note.move_id };
             change.decide(about, note.what.clone(), note.why.clone());
@@ -163,6 +168,20 @@ fn settings(change: &mut Change, wanted: v1::SettingsChange) -> Result<(), Rejec
     change.state.settings = Some(settings);
     for what in changed {
         change.decide(Subject::default(), what, "an operator said so");
+    }
+    Ok(())
+}
+
+fn auth(change: &mut Change, wanted: &v1::AuthChange) -> Result<(), Rejection> {
+    let Some(wanted) = &wanted.change else {
+        return Err(Rejection::invalid("change", "is missing"));
+    };
+    let mut policy = change.state.auth.clone().unwrap_or_default();
+    if annulus_auth::apply(&mut policy, wanted).map_err(Rejection::Auth)? {
+        // Replicated text: never change it. It has no details, because monitors may read the history.
+        let what = format!("the access policy has version {}", policy.version);
+        change.decide(Subject::default(), what, "an administrator changed it");
+        change.state.auth = Some(v1::AuthPolicy { era: change.state.era, ..policy });
     }
     Ok(())
 }

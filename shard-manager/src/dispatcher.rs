@@ -80,7 +80,8 @@ impl Manager {
             Some((at, channel)) if at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.env, &addr);
-                let limit = CONNECT_TIMEOUT.max(self.host.options().own.timing.election_min);
+                // Connecting with TLS takes three round trips, each of up to half a lease.
+                let limit = CONNECT_TIMEOUT.max(self.host.options().own.timing.lease * 2);
                 let channel = match tokio::time::timeout(limit, connecting).await {
                     Ok(Ok(channel)) => channel,
                     Ok(Err(_)) | Err(_) => {

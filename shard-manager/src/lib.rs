@@ -11,9 +11,11 @@
 //!
 //! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
 //! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`growth`] (splits), [`manager`], `operators`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
+//! [`growth`] (splits), [`manager`], `operators`, `auth` (the access policy), `dispatcher`, [`driver`], [`adopt`]
+//! (rebuilding a lost manager).
 
 pub mod adopt;
+mod auth;
 mod backoff;
 pub mod command;
 mod dispatcher;

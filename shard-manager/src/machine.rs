@@ -72,7 +72,10 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
 /// Rejects a command that is newer than the entry's state machine version, and the admission of a node that does not
 /// support that version (W8).
 fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
-    let is_new = matches!(command.command, Some(Command::Growth(_) | Command::Recovery(_)));
+    let is_new = matches!(
+        command.command,
+        Some(Command::Growth(_) | Command::Recovery(_) | Command::Auth(_))
+    );
     if is_new && version < MIN_VERSION {
         let message = format!("the command needs state machine version {MIN_VERSION}");
         return Err(Rejection::Stale(message));

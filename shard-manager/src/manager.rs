@@ -20,6 +20,7 @@ use annulus_types::{Error, ErrorKind, NodeId, Role, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::adopt::held_replicas;
+use crate::auth;
 use crate::command::Outcome;
 use crate::command::nodes::{Admission, admission, outdated};
 use crate::dispatcher::Dispatcher;
@@ -131,8 +132,12 @@ impl Manager {
         &self,
         request: &v1::HeartbeatRequest,
     ) -> Result<v1::HeartbeatReply, Error> {
-        let term = self.leading()?;
-        let state = self.state()?;
+        // A node without a policy serves by this reply, so a deposed leader must not tell it that there is none.
+        let (term, state) = if request.requires_tls && request.policy_version.is_none() {
+            self.read().await?
+        } else {
+            (self.leading()?, self.state()?)
+        };
         if request.cluster_id != state.cluster_id {
             let actual = cluster_of(&state.cluster_id)?;
             return Err(Error::refused(ErrorKind::WrongCluster { actual }));
@@ -154,6 +159,10 @@ impl Manager {
         if let Some(reason) = outdated(info.id, request.machine_version, machine_version) {
             tracing::info!(node = info.id, %reason, "node admission rejected");
             return Ok(v1::HeartbeatReply { reason, ..Default::default() });
+        }
+        if let Some(reply) = auth::reject_plain_text(&state, request) {
+            tracing::info!(node = info.id, reason = %reply.reason, "node admission rejected");
+            return Ok(reply);
         }
         let former_silent = {
             let (leader_state, now) = self.leader_state(term)?;
@@ -189,6 +198,7 @@ impl Manager {
                 leader_state.observations.record_heartbeat(request, now.mono_ms);
                 reply.admitted = true;
                 reply.machine_version = machine_version.into();
+                reply.policy = auth::update_for(&state, request);
             }
             Admission::Refused { reason, dead } => {
                 tracing::info!(node = info.id, %reason, dead, "node admission rejected");

@@ -57,6 +57,9 @@ struct NodeObservation {
     machine_version: u16,
     /// Whether the node's storage engine supports splits.
     can_split: bool,
+    /// The version of the node's access policy, or 0 if it has none.
+    policy_version: u64,
+    requires_tls: bool,
     /// Keyed by replica id.
     replicas: BTreeMap<u64, ReplicaObservation>,
 }
@@ -137,6 +140,8 @@ impl ObservedState {
         latest.epoch = ManagerEpoch { era: request.era, incarnation: request.manager_incarnation };
         latest.machine_version = Capabilities::from(request).machine_version;
         latest.can_split = request.can_split;
+        latest.policy_version = request.policy_version.unwrap_or(0);
+        latest.requires_tls = request.requires_tls;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
             self.copies.record(&seen.report, now_ms);
@@ -229,6 +234,18 @@ impl ObservedState {
     #[must_use]
     pub fn can_split(&self, node: u32) -> bool {
         self.nodes.get(&node).is_some_and(|latest| latest.can_split)
+    }
+
+    /// The node's policy version and TLS mode. Both are unset without a fresh heartbeat.
+    #[must_use]
+    pub fn auth(&self, node: &v1::NodeRecord, now_ms: u64) -> v1::NodeAuth {
+        let is_fresh = self.heartbeat_age_ms(node, now_ms).is_some_and(|age| age < REPORT_TTL_MS);
+        let latest = self.nodes.get(&id_of(node)).filter(|_| is_fresh);
+        v1::NodeAuth {
+            node: id_of(node).into(),
+            policy_version: latest.map(|latest| latest.policy_version),
+            requires_tls: latest.is_some_and(|latest| latest.requires_tls),
+        }
     }
 
     /// A replica's latest report, if it is fresh.

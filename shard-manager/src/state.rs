@@ -221,6 +221,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         history: Vec::new(),
         growth: plan.growth.then(|| v1::Growth { enabled: true, ..Default::default() }),
         recovery: None,
+        auth: None,
     })
 }
 

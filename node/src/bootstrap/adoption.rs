@@ -283,7 +283,7 @@ fn reports_of(replies: &BTreeMap<u32, v1::SurveyReply>) -> Result<Vec<NodeSurvey
         let Some(heartbeat) = reply.heartbeat.clone() else { continue };
         let table = reply.table.clone().map(RoutingTable::try_from).transpose()?;
         let incarnations = reply.admitted.iter().map(|it| (it.node, it.incarnation)).collect();
-        reports.push(NodeSurvey { heartbeat, table, incarnations });
+        reports.push(NodeSurvey { heartbeat, table, incarnations, policy: reply.policy.clone() });
     }
     Ok(reports)
 }

@@ -28,6 +28,9 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     if node.tables.current().is_none() {
         return Some("has not received a routing table yet".to_owned());
     }
+    if node.authority.is_waiting() {
+        return Some("has not received the access policy yet".to_owned());
+    }
     if node.is_catching_up.load(Ordering::Relaxed) {
         return Some("its replicas are catching up".to_owned());
     }

@@ -29,6 +29,7 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
+use crate::control::policy::PolicyUpdater;
 use crate::{Node, bootstrap};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -104,6 +105,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         connection: None,
         logged_reason: None,
         join_failures: 0,
+        policy: PolicyUpdater::default(),
     };
     while !sender.node.env.tasks.is_stopping() {
         let pause = Box::pin(sender.round()).await;
@@ -124,6 +126,7 @@ struct HeartbeatSender {
     logged_reason: Option<String>,
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
+    policy: PolicyUpdater,
 }
 
 impl HeartbeatSender {
@@ -137,9 +140,13 @@ impl HeartbeatSender {
             },
         };
         let Some(target) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
+        let mut has_new_policy = false;
         let attempt = match self.call(target, request).await {
-            Ok((cluster, reply)) => {
-                self.handle_reply(cluster, reply).await;
+            Ok((cluster, mut reply)) => {
+                self.handle_reply(cluster, &reply).await;
+                // A policy belongs to a cluster, so it is stored only after the node has joined.
+                has_new_policy =
+                    self.node.host().is_some() && self.policy.update(&self.node, &mut reply).await;
                 Attempt::Answered
             }
             Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Redirected(leader),
@@ -151,7 +158,9 @@ impl HeartbeatSender {
         if attempt == Attempt::Failed {
             self.connection = None;
         }
-        self.search.record(target, attempt)
+        let pause = self.search.record(target, attempt);
+        // Report a new policy at once, because the administrator's call waits for it.
+        if has_new_policy { Duration::ZERO } else { pause }
     }
 
     /// Finds the cluster to join. Warns once per outage if no node in the join list responds.
@@ -199,7 +208,9 @@ impl HeartbeatSender {
             Some((id, at, channel)) if id == target && at == addr => channel,
             _ => {
                 let connecting = annulus_peers::channel(&self.node.env, &addr);
-                tokio::time::timeout(limit, connecting)
+                // Connecting with TLS takes three round trips instead of one.
+                let round_trips = if self.node.options.tls.is_some() { 3 } else { 1 };
+                tokio::time::timeout(limit * round_trips, connecting)
                     .await
                     .ok()
                     .and_then(Result::ok)
@@ -217,9 +228,9 @@ impl HeartbeatSender {
     }
 
     /// Handles a heartbeat reply. The sender belongs to `cluster`, because other clusters reject the heartbeat.
-    async fn handle_reply(&mut self, cluster: ClusterId, reply: v1::HeartbeatReply) {
+    async fn handle_reply(&mut self, cluster: ClusterId, reply: &v1::HeartbeatReply) {
         if reply.dead {
-            let (node, reason) = (Arc::clone(&self.node), reply.reason);
+            let (node, reason) = (Arc::clone(&self.node), reply.reason.clone());
             let blocking = node.env.blocking;
             // Writing the marker blocks on disk I/O.
             let marked = blocking.run(move || node.mark_dead_and_stop(&reason));
@@ -231,7 +242,7 @@ impl HeartbeatSender {
         if !reply.admitted {
             if self.logged_reason.as_ref() != Some(&reply.reason) {
                 tracing::warn!(reason = reply.reason, "the manager does not admit this node");
-                self.logged_reason = Some(reply.reason);
+                self.logged_reason = Some(reply.reason.clone());
             }
             return;
         }

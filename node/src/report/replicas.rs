@@ -77,6 +77,7 @@ impl Node {
     pub(crate) fn empty_heartbeat(&self, cluster: ClusterId) -> v1::HeartbeatRequest {
         let identity = self.data_dir.lock().identity();
         let ManagerEpoch { era, incarnation } = self.fences.epoch();
+        let policy = self.authority.policy();
         v1::HeartbeatRequest {
             cluster_id: cluster_bytes(cluster),
             info: Some((&self.info).into()),
@@ -91,6 +92,9 @@ impl Node {
             features: Capabilities::OWN.features,
             lease_ms: Some(lease_ms(self.options.timing.lease)),
             can_split: self.engine.is_crash_safe(),
+            policy_version: policy.as_ref().map(|policy| policy.version),
+            policy_era: policy.map_or(0, |policy| policy.era),
+            requires_tls: self.options.auth.requires_tls,
         }
     }
 

@@ -8,9 +8,12 @@
 //! Failure: if there is no leader or it is unreachable, the error states that nothing was applied. If the connection
 //! breaks after the request was sent, the outcome is unknown.
 
+mod access;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::Caller;
 use annulus_proto::convert::{error_of, header_of, status_of};
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::admin_server::Admin;
@@ -23,6 +26,7 @@ use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use self::access::Permit;
 use crate::bootstrap::{self, adoption};
 use crate::relay::{forwarded_request, is_forwarded};
 use crate::report::verify;
@@ -43,7 +47,7 @@ fn missing(field: &str) -> Error {
 }
 
 /// A request handler that runs on the local manager. [`RemoteHandler`] is its counterpart for forwarding.
-type LocalHandler<Q, R> = fn(Arc<Manager>, Q) -> BoxFuture<'static, Result<R, Error>>;
+type LocalHandler<Q, R> = fn(Arc<Manager>, Q, Caller) -> BoxFuture<'static, Result<R, Error>>;
 type RemoteHandler<Q, R> =
     fn(AdminClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<R>, Status>>;
 
@@ -53,51 +57,67 @@ struct ParsedRequest<Q> {
     /// The time available for handling the request, including any forwarding.
     limit: Duration,
     was_forwarded: bool,
+    permit: Arc<Permit>,
 }
 
 impl AdminService {
-    /// Parses a request and validates its header.
-    fn open<Q: AdminRequest>(&self, request: Request<Q>) -> Result<ParsedRequest<Q>, Status> {
+    /// Authorizes and parses a request, and validates its header.
+    fn open<Q: AdminRequest>(
+        &self,
+        method: &str,
+        request: Request<Q>,
+    ) -> Result<ParsedRequest<Q>, Status> {
+        let permit = Arc::new(Permit::check(method, &request, request.get_ref().header())?);
         let timeout = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
         let limit = working_limit(timeout);
         let was_forwarded = is_forwarded(&request);
         let message = request.into_inner();
         let header = header_of(message.header()).map_err(to_status)?;
         self.0.serving.get(&header).map_err(to_status)?;
-        Ok(ParsedRequest { message, limit, was_forwarded })
+        Ok(ParsedRequest { message, limit, was_forwarded, permit })
     }
 
-    /// Handles a request locally if this node is the manager's leader, and forwards it otherwise.
+    /// Handles a request locally if this node is the manager's leader, and forwards it otherwise. `detail` describes
+    /// the request in the audit log.
     async fn on_manager_leader<Q: AdminRequest, R>(
         &self,
+        (method, detail): (&str, String),
         request: Request<Q>,
         local: LocalHandler<Q, R>,
         remote: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
-        let parsed = self.open(request)?;
-        match self.0.manager_leader() {
-            ManagerLeader::Here(manager) => {
-                local(manager, parsed.message).await.map(Response::new).map_err(to_status)
+        let parsed = self.open(method, request)?;
+        let permit = Arc::clone(&parsed.permit);
+        let work = async {
+            match self.0.manager_leader() {
+                ManagerLeader::Here(manager) => {
+                    let reply = local(manager, parsed.message, permit.caller.clone()).await;
+                    reply.map(Response::new).map_err(to_status)
+                }
+                ManagerLeader::At(leader) => {
+                    self.forward_to(leader, "the manager", parsed, remote).await
+                }
+                ManagerLeader::Unknown => Err(not_leader(None)),
             }
-            ManagerLeader::At(leader) => {
-                self.forward_to(leader, "the manager", parsed, remote).await
-            }
-            ManagerLeader::Unknown => Err(not_leader(None)),
-        }
+        };
+        permit.audit(detail, Box::pin(work)).await
     }
 
     /// Forwards a request to `leader`, unless it was already forwarded. `what` names the group for error messages.
-    async fn forward_to<Q, R>(
+    async fn forward_to<Q: AdminRequest, R>(
         &self,
         leader: NodeId,
         what: &str,
         parsed: ParsedRequest<Q>,
         remote: RemoteHandler<Q, R>,
     ) -> Result<Response<R>, Status> {
-        let ParsedRequest { message, limit, was_forwarded } = parsed;
+        let ParsedRequest { mut message, limit, was_forwarded, permit } = parsed;
         if was_forwarded {
             return Err(not_leader(Some(leader)));
         }
+        let header = message.header().cloned().unwrap_or_default();
+        message
+            .set_header(v1::RequestHeader { on_behalf_of: permit.caller.forwarded_as(), ..header });
         let Some(info) = self.0.book.find(leader) else { return Err(not_leader(Some(leader))) };
         let clock = &self.0.env.clock;
         let started_us = clock.monotonic_us();
@@ -127,9 +147,12 @@ macro_rules! manager_methods {
             's: 'f,
             Self: 'f,
         {
+            let mut arguments = request.get_ref().to_owned();
+            arguments.header = None;
             Box::pin(self.on_manager_leader(
+                (stringify!($request).trim_end_matches("Request"), format!("{arguments:?}")),
                 request,
-                |$manager, $parsed| Box::pin(async move { $body }),
+                |$manager, $parsed, _| Box::pin(async move { $body }),
                 |mut admin, parsed| Box::pin(async move { admin.$name(parsed).await }),
             ))
         }
@@ -142,24 +165,30 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitReply>, Status> {
-        let reply = bootstrap::init(&self.0, request.get_ref()).await;
-        reply.map(Response::new).map_err(to_status)
+        let permit = Permit::check("Init", &request, None)?;
+        let request = request.get_ref();
+        let work = async { bootstrap::init(&self.0, request).await.map_err(to_status) };
+        permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
     }
 
     async fn adopt_nodes(
         &self,
         request: Request<v1::AdoptNodesRequest>,
     ) -> Result<Response<v1::AdoptNodesReply>, Status> {
+        let permit = Permit::check("AdoptNodes", &request, None)?;
         let timeout = deadline_of(request.metadata()).unwrap_or(MAX_DEADLINE).min(MAX_DEADLINE);
         let (limit, request) = (working_limit(timeout), request.into_inner());
-        let reply = Box::pin(adoption::adopt_nodes(&self.0, request, limit)).await;
-        reply.map(Response::new).map_err(to_status)
+        let v1::AdoptNodesRequest { dry_run, force, from, .. } = &request;
+        let detail = format!("dry_run={dry_run} force={force} from_export={}", !from.is_empty());
+        let adopting = Box::pin(adoption::adopt_nodes(&self.0, request, limit));
+        permit.audit(detail, async { adopting.await.map_err(to_status) }).await.map(Response::new)
     }
 
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
+        Permit::check("Status", &request, request.get_ref().header.as_ref())?;
         let request = request.get_ref();
         let header = header_of(request.header.as_ref()).map_err(to_status)?;
         self.0.serving.get(&header).map_err(to_status)?;
@@ -210,6 +239,35 @@ impl Admin for AdminService {
         };
         what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
         recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;
+        get_auth(GetAuthRequest) -> AuthStatus: |manager, _| manager.auth_status().await;
+    }
+
+    async fn change_auth(
+        &self,
+        request: Request<v1::ChangeAuthRequest>,
+    ) -> Result<Response<v1::AuthStatus>, Status> {
+        let v1::ChangeAuthRequest { change, dry_run, .. } = request.get_ref();
+        let change = change.as_ref().and_then(|it| it.change.as_ref()).map(annulus_auth::describe);
+        let detail =
+            format!("{}{}", if *dry_run { "dry run: " } else { "" }, change.unwrap_or_default());
+        let local: LocalHandler<v1::ChangeAuthRequest, v1::AuthStatus> =
+            |manager, parsed, caller| {
+                Box::pin(async move {
+                    let change =
+                        parsed.change.and_then(|it| it.change).ok_or_else(|| missing("change"))?;
+                    manager.change_auth(change, parsed.dry_run, caller.is_admin()).await
+                })
+            };
+        let remote: RemoteHandler<v1::ChangeAuthRequest, v1::AuthStatus> =
+            |mut admin, parsed| Box::pin(async move { admin.change_auth(parsed).await });
+        self.on_manager_leader(("ChangeAuth", detail), request, local, remote).await
+    }
+
+    async fn who_am_i(
+        &self,
+        request: Request<v1::WhoAmIRequest>,
+    ) -> Result<Response<v1::WhoAmIReply>, Status> {
+        self.open("WhoAmI", request)?.permit.caller.who_am_i().map(Response::new).map_err(to_status)
     }
 
     async fn get_upgrade(
@@ -217,8 +275,9 @@ impl Admin for AdminService {
         request: Request<v1::GetUpgradeRequest>,
     ) -> Result<Response<v1::UpgradeStatus>, Status> {
         let from_manager = self.on_manager_leader(
+            ("GetUpgrade", String::new()),
             request,
-            |manager, _| Box::pin(async move { manager.upgrade_status().await }),
+            |manager, _, _| Box::pin(async move { manager.upgrade_status().await }),
             |mut admin, parsed| Box::pin(async move { admin.get_upgrade(parsed).await }),
         );
         match from_manager.await {
@@ -234,7 +293,18 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyReply>, Status> {
-        let parsed = self.open(request)?;
+        let parsed = self.open("Verify", request)?;
+        let (permit, detail) =
+            (Arc::clone(&parsed.permit), format!("group {}", parsed.message.group));
+        permit.audit(detail, Box::pin(self.verify_group(parsed))).await
+    }
+}
+
+impl AdminService {
+    async fn verify_group(
+        &self,
+        parsed: ParsedRequest<v1::VerifyRequest>,
+    ) -> Result<Response<v1::VerifyReply>, Status> {
         let id = GroupId(parsed.message.group);
         match self.0.leader_of(id).map_err(to_status)? {
             verify::Leader::Here(group) => {

@@ -28,7 +28,7 @@ fn survey_of(state: &v1::ManagerState, id: u32) -> NodeSurvey {
     };
     let incarnations =
         state.admitted().into_iter().map(|entry| (entry.node, entry.incarnation)).collect();
-    NodeSurvey { heartbeat, table: Some(state.table()), incarnations }
+    NodeSurvey { heartbeat, table: Some(state.table()), incarnations, policy: None }
 }
 
 fn member_report(member: &v1::MemberRoute) -> v1::SeatReport {
@@ -405,4 +405,20 @@ fn exported_recovery_is_kept_but_never_abandons_a_group_with_shards() {
         export.recovery = Some(v1::Recovery { abandoned, phase, table_version: 5, ..idle.clone() });
         assert_eq!(adopt(&surveys, Some(&export), 4, 6).unwrap().recovery, Some(idle));
     }
+}
+
+#[test]
+fn adoption_takes_the_newest_access_policy() {
+    let mut state = crate::state::from_plan(&crate::testing::plan_of(3)).unwrap();
+    let policy = |era, version| Some(v1::AuthPolicy { era, version, ..Default::default() });
+    let mut surveys: Vec<NodeSurvey> = (1..=3).map(|id| survey_of(&state, id)).collect();
+    surveys[0].policy = policy(0, 0);
+    assert_eq!(adopt(&surveys, None, 3, 6).unwrap().auth, None);
+
+    // The second node was silent during an earlier adoption, which discarded its last change.
+    (surveys[1].policy, surveys[2].policy) = (policy(1, 9), policy(2, 8));
+    state.auth = policy(2, 7);
+    assert_eq!(adopt(&surveys, Some(&state), 3, 6).unwrap().auth, policy(3, 8));
+    state.auth = policy(2, 10);
+    assert_eq!(adopt(&surveys, Some(&state), 3, 6).unwrap().auth, policy(3, 10));
 }

@@ -104,6 +104,7 @@ impl Node {
             book: self.book.all().iter().map(v1::NodeInfo::from).collect(),
             admitted: incarnations.collect(),
             leads_era,
+            policy: self.authority.policy().as_deref().cloned(),
         }
     }
 
