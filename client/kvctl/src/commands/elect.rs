@@ -1,0 +1,103 @@
+//! `elect`: campaigns in an election, or shows or follows its leader.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use annulus_client::{Error, Revision};
+use clap::Args;
+use serde::Serialize;
+
+use crate::commands::Context;
+use crate::commands::lease::{failure, parse_ttl};
+use crate::commands::lock::{Signals, wait_for};
+use crate::errors::exit;
+use crate::output::{Answer, Format};
+use crate::values::json_forms;
+
+pub const HELP: &str = "With V, the command waits until it is the leader, prints one line, and leads until it is stopped.
+To run a program as the leader, use `kvctl lock`.
+
+Examples:
+  kvctl elect scheduler host-1 --ttl 10s
+  kvctl elect scheduler
+  kvctl elect scheduler --observe
+
+Exit codes:
+  1  there is no leader
+  4  the leadership was lost";
+
+#[derive(Debug, Args)]
+pub struct Elect {
+    /// Key of the election
+    #[arg(value_name = "K")]
+    key: String,
+    /// Campaign with this value, such as a name or address. Without it, print the current leader
+    #[arg(value_name = "V")]
+    value: Option<String>,
+    /// How long the leadership outlives a dead leader: 1s to 24h
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl, default_value = "30s")]
+    ttl: Duration,
+    /// Print the current leader and then every change
+    #[arg(long, conflicts_with = "value")]
+    observe: bool,
+}
+
+/// JSON output of `elect`.
+#[derive(Debug, Serialize)]
+struct LeaderView {
+    /// The fencing token; null if there is no leader.
+    token: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<String>,
+}
+
+pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
+    let key = context.encoding.decode_key(&args.key)?;
+    let value = args.value.as_deref().map(|it| context.encoding.decode("value", it)).transpose()?;
+    let election = context.connect_for_bulk().await?.election(key);
+    if args.observe {
+        let mut observer = election.observe();
+        loop {
+            let leader = observer.next().await?;
+            let line = leader_answer(context, leader.as_ref().map(|it| (&*it.value, it.token))).out;
+            if std::io::stdout().write_all(&line).is_err() {
+                return Ok(Answer::default());
+            }
+        }
+    }
+    let Some(value) = value else {
+        let leader = election.leader().await?;
+        return Ok(leader_answer(context, leader.as_ref().map(|it| (&*it.value, it.token))));
+    };
+    let mut signals = Signals::listen().await?;
+    let campaign = election.campaign(value.clone()).ttl(args.ttl);
+    let leadership = match wait_for(campaign, None, &mut signals).await? {
+        Ok(leadership) => leadership,
+        Err(code) => return Ok(Answer { code, ..Answer::default() }),
+    };
+    // The leadership does not depend on anybody reading the output.
+    let _ = leader_answer(context, Some((&value, leadership.token()))).deliver();
+    tokio::select! {
+        loss = leadership.lost() => {
+            return Ok(failure(exit::UNKNOWN, &format!("lost the leadership: {loss}")));
+        }
+        _ = signals.next() => {}
+    }
+    leadership.resign().await?;
+    Ok(Answer::default())
+}
+
+fn leader_answer(context: &Context, leader: Option<(&[u8], Revision)>) -> Answer {
+    let (value, value_base64) = leader.map(|(value, _)| json_forms(value)).unwrap_or_default();
+    let view = LeaderView { token: leader.map(|(_, token)| token.0), value, value_base64 };
+    let shown = leader.map(|(value, token)| (context.encoding.show(value).0, token));
+    let answer = Answer::one(context.format, &view, |_| match (shown, context.format) {
+        (Some((value, _)), Format::Value) => format!("{value}\n"),
+        (Some((value, token)), _) => format!("{value} leads with token {token}\n"),
+        (None, Format::Value) => "\n".to_owned(),
+        (None, _) => "no leader\n".to_owned(),
+    });
+    Answer { code: if leader.is_some() { exit::DONE } else { exit::NO }, ..answer }
+}
