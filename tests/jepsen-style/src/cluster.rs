@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use annulus_client::Client;
+use annulus_client::{Client, ClientTls};
 use annulus_runtime::{Disk as _, RealDisk};
 use anyhow::{Context, Result, ensure};
 
@@ -47,6 +47,8 @@ pub struct Layout {
     pub proxied: bool,
     /// Data directories of nodes that store their data outside the cluster's working directory.
     pub data_dirs: BTreeMap<u16, PathBuf>,
+    /// The TLS settings of [`Cluster::client`].
+    pub client_tls: Option<ClientTls>,
 }
 
 impl Default for Layout {
@@ -61,6 +63,7 @@ impl Default for Layout {
             roles: Vec::new(),
             proxied: false,
             data_dirs: BTreeMap::new(),
+            client_tls: None,
         }
     }
 }
@@ -211,15 +214,29 @@ impl Cluster {
         self.running.get(usize::from(node) - 1)?.as_ref().map(Process::id)
     }
 
+    /// The process ids of the running nodes.
+    #[must_use]
+    pub fn process_ids(&self) -> Vec<u32> {
+        self.running.iter().flatten().map(Process::id).collect()
+    }
+
+    /// Makes further clients use TLS.
+    pub fn set_client_tls(&mut self, tls: ClientTls) {
+        self.layout.client_tls = Some(tls);
+    }
+
     /// Connects a client that has the addresses of all nodes. Retries for up to [`READY`].
     pub async fn client(&self) -> Result<Client> {
-        let connecting = Client::builder().endpoints(self.endpoints()).connect();
+        let mut builder = Client::builder().endpoints(self.endpoints());
+        if let Some(tls) = &self.layout.client_tls {
+            builder = builder.tls(tls.clone());
+        }
         // Some nodes may be down. The client needs only one that responds.
         let deadline = tokio::time::Instant::now() + READY;
-        let mut last = connecting.await;
+        let mut last = builder.clone().connect().await;
         while let Err(error) = &last {
             ensure!(tokio::time::Instant::now() < deadline, "no node responds: {error}");
-            last = Client::builder().endpoints(self.endpoints()).connect().await;
+            last = builder.clone().connect().await;
         }
         last.context("connecting")
     }

@@ -15,12 +15,12 @@ use crate::run::Options;
 use crate::scenarios::flood::Volume;
 use crate::scenarios::{
     containers, cuts, dead, deposed, expiry, failover, flips, freshness, isolated, managerless,
-    moves, once, power, refill, restarts, slow, stuck, upgrade,
+    moves, once, power, refill, restarts, slow, stuck, tls, upgrade, watchers,
 };
 use crate::workloads::{Kind, Shape};
 
 const USAGE: &str = "\
-usage: annulus-harness run --program PATH [--workload register|set|counter|bank|modes] [--nodes 3]
+usage: annulus-harness run --program PATH [--workload register,...] [--nodes 3]
                            [--nemesis N,...] [--seconds 60] [--clients 8] [--keys 16] [--seed 1]
        annulus-harness registers ... (run --workload register ...)
        annulus-harness load --program PATH [--nodes 3] [--seconds 10] [--clients 64]
@@ -50,9 +50,13 @@ usage: annulus-harness run --program PATH [--workload register|set|counter|bank|
        annulus-harness stuck --program PATH [--times 5] [--seed 1]
        annulus-harness flips --program PATH [--flips 1000] [--seed 1]
        annulus-harness upgrade --from PATH --program PATH [--clients 8] [--seed 1]
+       annulus-harness watchers --program PATH [--watchers 1000] [--leader-changes 10] [--restarts 3]
+                                [--joins 1] [--rate 20] [--seed 1]
+       annulus-harness tls --program PATH [--clients 8] [--seed 1]
        annulus-harness containers --from PATH [--context target/image] [--deploy deploy] [--seed 1]
 
-run          Run a workload while nemeses take turns injecting faults, then check the recorded history.
+run          Run workloads together while nemeses take turns injecting faults, then check their histories.
+             Workloads: register, set, counter, bank, modes, watch, lease, lock, append.
              Nemeses: kill, kill-all, stop, pause, none; halves, isolate, one-way (alias for these three:
              partition); drain, weight, add-node (alias for these three: moves).
 kills        Kill a leader, then all nodes, --times times each under load. Report write gaps and check for
@@ -74,6 +78,10 @@ cuts         Cut connections mid-message. Increments through one shared client m
 managerless  Kill all managers under load, then kill and restart all storage nodes.
 upgrade      Upgrade nodes one by one from --from to --program under load, including load from the old kvctl.
              Then finish the upgrade and grow to 9 nodes. No operation may fail and no write may be lost.
+watchers     Every watcher of a prefix must receive each of --rate writes per second exactly once, through leader
+             changes, restarts and joins.
+tls          Turn on TLS and authentication, then rotate the certificates and the CA, under load. No operation may
+             fail. Then revoke a token, which every node must refuse within 2 s.
 containers   Run a cluster in containers under load, through joins, a network outage, an upgrade from --from
              and a drain. Needs podman, podman-compose and `cargo xtask dist`.
 power        Repeatedly kill all nodes or simulate power loss while logs are purged. Every engine must reopen
@@ -231,6 +239,11 @@ pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
             };
             runtime.block_on(containers::run(&options))
         }
+        Some("watchers") => runtime.block_on(watchers::run(&watchers_options(&args)?)),
+        Some("tls") => {
+            let (clients, seed) = (args.count("--clients", 8)?, args.number("--seed", 1)?);
+            runtime.block_on(tls::run(&program(&args)?, clients, seed))
+        }
         Some("load") => runtime.block_on(run_load(&args)),
         Some("--help" | "help") => {
             println!("{USAGE}");
@@ -275,6 +288,20 @@ fn freshness_options(args: &Arguments<'_>) -> Result<freshness::Options> {
     })
 }
 
+fn watchers_options(args: &Arguments<'_>) -> Result<watchers::Options> {
+    let rate = args.count("--rate", 20)?;
+    ensure!(rate <= 1_000, "--rate must be at most 1000, got {rate}");
+    Ok(watchers::Options {
+        program: program(args)?,
+        watchers: args.count("--watchers", 1_000)?,
+        leader_changes: args.number("--leader-changes", 10)?,
+        restarts: args.number("--restarts", 3)?,
+        joins: args.number("--joins", 1)?,
+        write_interval: Duration::from_micros(1_000_000 / rate),
+        seed: args.number("--seed", 1)?,
+    })
+}
+
 fn slow_apply_options(args: &Arguments<'_>) -> Result<slow::Options> {
     Ok(slow::Options {
         program: program(args)?,
@@ -292,13 +319,21 @@ async fn run_workload(args: &Arguments<'_>, reports: &Path) -> Result<()> {
         keys: args.number("--keys", 16)?,
         nodes: u32::try_from(args.number("--nodes", 3)?)?,
         deadline: Duration::from_secs(5),
+        max_pause: Duration::from_millis(30),
     };
     ensure!(shape.clients >= 1, "--clients must be at least 1, got {}", shape.clients);
     ensure!(shape.keys >= 2, "--keys must be at least 2, got {}", shape.keys);
+    let mut workloads = Vec::new();
+    for name in workload.split(',') {
+        let names = Kind::NAMES.map(|(name, _)| name).join(", ");
+        let kind = Kind::parse(name);
+        let kind = kind.with_context(|| format!("--workload: expected {names}, got {name:?}"))?;
+        ensure!(!workloads.contains(&kind), "--workload names {name} twice");
+        workloads.push(kind);
+    }
     let options = Options {
         program: program(args)?,
-        workload: Kind::parse(workload)
-            .context("--workload: expected register, set, counter, bank or modes")?,
+        workloads,
         shape,
         nemeses: nemeses.context("--nemesis: unknown fault; see --help for the names")?,
         length: Duration::from_secs(args.number("--seconds", 60)?),
@@ -313,7 +348,7 @@ async fn run_workload(args: &Arguments<'_>, reports: &Path) -> Result<()> {
         "operations: {} succeeded, {} definitely not applied, {} unknown",
         counts.succeeded, counts.failed, counts.unknown
     );
-    println!("{}; history in {}", report.verdict, report.dir.display());
+    println!("{}", report.verdicts.join("\n"));
     Ok(())
 }
 

@@ -31,6 +31,7 @@ pub mod process;
 pub mod proxy;
 pub mod run;
 pub mod scenarios;
+pub mod secure;
 pub mod tapped;
 pub mod unsynced;
 pub mod workloads;

@@ -119,7 +119,7 @@ pub struct StepContext<'a> {
 
 impl StepContext<'_> {
     /// Waits until `more` additional operations have succeeded, which proves that the cluster is serving.
-    async fn wait_for_ops(&self, more: u64) -> Result<()> {
+    pub(crate) async fn wait_for_ops(&self, more: u64) -> Result<()> {
         let wanted = self.run.counts().succeeded + more;
         wait_until("client operations succeed", self.progress_timeout, || async {
             self.run.counts().succeeded >= wanted

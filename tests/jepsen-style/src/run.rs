@@ -1,8 +1,8 @@
-//! Runs a workload on a cluster while nemeses take turns, then checks the history.
+//! Runs workloads together on a cluster while nemeses take turns, then checks their histories.
 //!
-//! The history goes to the report directory as one JSON line per event. The cluster's data and logs are kept if the run
-//! fails. A run passes only if every requested nemesis was *installed* at least once, every client ran to completion,
-//! and the workload's checker found no violation.
+//! Each history goes to the report directory as one JSON line per event. The cluster's data and logs are kept if the
+//! run fails. A run passes only if every requested nemesis was *installed* at least once, every client ran to
+//! completion, and no checker found a violation.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,7 +25,7 @@ const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub struct Options {
     pub program: PathBuf,
-    pub workload: Kind,
+    pub workloads: Vec<Kind>,
     pub shape: Shape,
     /// The faults to inject in rotation, each at least once.
     pub nemeses: Vec<Nemesis>,
@@ -38,27 +38,28 @@ pub struct Options {
 /// The result of a successful run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The directory that holds the history.
-    pub dir: PathBuf,
     pub counts: Counts,
     /// A description of each nemesis step.
     pub steps: Vec<String>,
-    /// A summary of what the checker verified.
-    pub verdict: String,
+    /// For each workload, a summary of what its checker verified and the directory of its history.
+    pub verdicts: Vec<String>,
 }
 
-/// Runs a workload under the nemeses and checks the history. On failure, the cluster's directory is kept.
+/// Runs the workloads under the nemeses and checks their histories. On failure, the cluster's directory is kept.
 pub async fn run(options: &Options, reports: &Path) -> Result<Report> {
-    let dir = reports.join(format!("{}-{}", options.workload.name(), options.seed));
-    let sink = Box::new(BufWriter::new(history_file(&dir)?));
-    let workload = options.workload.begin(options.shape, Clock::real(), sink);
+    let mut workloads = Vec::new();
+    for kind in &options.workloads {
+        let dir = reports.join(format!("{}-{}", kind.name(), options.seed));
+        let sink = Box::new(BufWriter::new(history_file(&dir)?));
+        workloads.push((kind.begin(options.shape, Clock::real(), sink), dir));
+    }
     let nodes = u16::try_from(options.shape.nodes)?;
     let mut cluster = if options.nemeses.iter().any(|nemesis| nemesis.needs_proxy()) {
         Cluster::start_proxied(&options.program, nodes, "jepsen").await?
     } else {
         Cluster::start(&options.program, nodes, "jepsen").await?
     };
-    let report = Box::pin(run_and_check(options, &mut cluster, workload.as_ref(), dir)).await;
+    let report = Box::pin(run_and_check(options, &mut cluster, &workloads)).await;
     if report.is_err() {
         cluster.keep();
     }
@@ -74,21 +75,24 @@ pub(crate) fn history_file(dir: &Path) -> Result<File> {
 async fn run_and_check(
     options: &Options,
     cluster: &mut Cluster,
-    workload: &dyn Workload,
-    dir: PathBuf,
+    workloads: &[(Box<dyn Workload>, PathBuf)],
 ) -> Result<Report> {
     let run = Arc::new(Run::new());
-    let steps = Box::pin(drive(options, cluster, workload, &run)).await?;
+    let steps = Box::pin(drive(options, cluster, workloads, &run)).await?;
     let counts = run.counts();
     ensure!(counts.succeeded > 0, "no operation succeeded");
-    let verdict = workload.check()?;
-    Ok(Report { dir, counts, steps, verdict })
+    let mut verdicts = Vec::new();
+    for (workload, dir) in workloads {
+        let history = format!("history in {}", dir.display());
+        verdicts.push(format!("{}; {history}", workload.check().context(history.clone())?));
+    }
+    Ok(Report { counts, steps, verdicts })
 }
 
 async fn drive(
     options: &Options,
     cluster: &mut Cluster,
-    workload: &dyn Workload,
+    workloads: &[(Box<dyn Workload>, PathBuf)],
     run: &Arc<Run>,
 ) -> Result<Vec<String>> {
     let env = Env::real()?;
@@ -101,19 +105,26 @@ async fn drive(
         shape,
         run: Arc::clone(run),
     };
-    workload.open(own.clone()).await.context("cannot set up the workload")?;
+    for (workload, _) in workloads {
+        workload.open(own.clone()).await.context("cannot set up the workload")?;
+    }
     let mut client_tasks = ClientTasks::new(&env.tasks);
     for process in 0..shape.clients {
         let client = cluster.client().await?;
         let random = Random::seeded(options.seed.wrapping_add(process + 1));
-        client_tasks.add(workload.client(ClientContext { process, client, random, ..own.clone() }));
+        let context = ClientContext { process, client, random, ..own.clone() };
+        for (workload, _) in workloads {
+            client_tasks.add(workload.client(context.clone()));
+        }
     }
     let steps = Box::pin(run_nemeses(options, cluster, run, &own.random)).await?;
     run.stop();
     client_tasks.join().await?;
     // Use a new client, which knows about any nodes that were added during the run.
     let last = ClientContext { client: cluster.client().await?, ..own };
-    workload.close(last).await.context("cannot read the final state")?;
+    for (workload, _) in workloads {
+        workload.close(last.clone()).await.context("cannot read the final state")?;
+    }
     Ok(steps)
 }
 

@@ -7,16 +7,24 @@
 //! - [`counter`]: every counter value lies between the acknowledged and the invoked increments.
 //! - [`bank`]: transfers between accounts in one shard conserve the total balance.
 //! - [`modes`]: `session`, `bounded` and `any` reads keep their guarantees.
+//! - [`watch`]: watchers receive every change exactly once and in order.
+//! - [`lease`]: leases do not end early, and their keys disappear.
+//! - [`lock`]: fencing tokens increase, and a superseded holder cannot write.
+//! - [`append`]: logs are numbered without gaps, and have each value once.
 //!
 //! An operation with an unknown outcome may or may not have been applied (W4). A check fails if it is undecided or if
 //! the history lacks the observations that it needs.
 
 pub mod acknowledged;
+pub mod append;
 pub mod bank;
 pub mod counter;
+pub mod lease;
 pub mod linearizable;
+pub mod lock;
 pub mod modes;
 pub mod set;
+pub mod watch;
 
 use std::fmt;
 
@@ -46,3 +54,15 @@ impl fmt::Display for Violations {
 }
 
 impl std::error::Error for Violations {}
+
+/// A history in which one process runs the operations one after the other.
+#[cfg(test)]
+fn in_sequence<C, A>(
+    operations: impl IntoIterator<Item = (C, crate::journal::Completion<A>)>,
+) -> Vec<crate::journal::Entry<C, A>> {
+    let entry = |(index, (call, end)): (u64, _)| {
+        let (invoked_us, completed_us) = (2 * index, Some(2 * index + 1));
+        crate::journal::Entry { process: 0, call, invoked_us, completed_us, end }
+    };
+    (1..).zip(operations).map(entry).collect()
+}

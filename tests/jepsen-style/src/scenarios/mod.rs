@@ -43,7 +43,9 @@ pub mod restarts;
 pub mod slow;
 pub mod steady;
 pub mod stuck;
+pub mod tls;
 pub mod upgrade;
+pub mod watchers;
 pub mod wire;
 
 use std::time::Duration;

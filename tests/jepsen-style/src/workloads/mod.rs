@@ -5,6 +5,7 @@
 //! - [`counter`]: increments of shared counters.
 //! - [`bank`]: transfers between accounts, as atomic batches.
 //! - [`modes`]: `session`, `bounded` and `any` reads of keys with one writer each.
+//! - [`watch`], [`lease`], [`lock`] and [`append`]: the coordination features. The simulation runs these too.
 //!
 //! Each client is a closed loop with one operation in flight. Except for counters and balances, a key never gets the
 //! same value twice, so checkers can tell writes apart.
@@ -12,11 +13,16 @@
 //! Invariant: an operation is recorded as *failed* only if its error guarantees that it was not and will not be
 //! applied. After any other error it is *unknown* (W4).
 
+pub mod append;
 pub mod bank;
 pub mod counter;
+pub mod lease;
+pub mod lock;
 pub mod modes;
+pub(crate) mod paced;
 pub mod register;
 pub mod set;
+pub mod watch;
 
 use std::io::Write;
 use std::sync::Arc;
@@ -40,16 +46,24 @@ pub enum Kind {
     Counter,
     Bank,
     Modes,
+    Watch,
+    Lease,
+    Lock,
+    Append,
 }
 
 impl Kind {
     /// Every workload with its command-line name.
-    pub const NAMES: [(&'static str, Self); 5] = [
+    pub const NAMES: [(&'static str, Self); 9] = [
         ("register", Self::Register),
         ("set", Self::Set),
         ("counter", Self::Counter),
         ("bank", Self::Bank),
         ("modes", Self::Modes),
+        ("watch", Self::Watch),
+        ("lease", Self::Lease),
+        ("lock", Self::Lock),
+        ("append", Self::Append),
     ];
 
     #[must_use]
@@ -76,6 +90,10 @@ impl Kind {
             Self::Counter => Box::new(counter::Counter::new(clock, sink)),
             Self::Bank => Box::new(bank::Bank::new(clock, sink)),
             Self::Modes => Box::new(modes::Modes::new(shape, clock, sink)),
+            Self::Watch => Box::new(watch::Watches::new(clock, sink)),
+            Self::Lease => Box::new(lease::Leases::new(clock, sink)),
+            Self::Lock => Box::new(lock::Locks::new(clock, sink)),
+            Self::Append => Box::new(append::Appends::new(clock, sink)),
         }
     }
 }
@@ -90,6 +108,8 @@ pub struct Shape {
     pub nodes: u32,
     /// Deadline of one operation.
     pub deadline: Duration,
+    /// The longest pause between two operations of the watch, lease, lock and append workloads.
+    pub max_pause: Duration,
 }
 
 #[derive(Clone)]
