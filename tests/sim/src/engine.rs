@@ -12,10 +12,13 @@ use std::sync::Arc;
 use annulus_engine::{
     Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, Rows, View, key,
 };
+use annulus_harness::workloads::{append, lease};
 use annulus_runtime::Random;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::Bug;
 
 /// Maximum number of batches lost in a process kill. Models the engine's write buffer.
 const MAX_BUFFERED_BATCHES: u64 = 8;
@@ -46,12 +49,12 @@ impl State {
 pub(crate) struct EngineDisk {
     state: Arc<Mutex<State>>,
     random: Random,
-    has_scan_bug: bool,
+    bug: Option<Bug>,
 }
 
 impl EngineDisk {
-    pub(crate) fn new(random: Random, has_scan_bug: bool) -> Self {
-        Self { state: Arc::default(), random, has_scan_bug }
+    pub(crate) fn new(random: Random, bug: Option<Bug>) -> Self {
+        Self { state: Arc::default(), random, bug }
     }
 
     /// Fails all further syncs of the current process. The result is notified when one has failed.
@@ -93,8 +96,8 @@ impl EngineDisk {
         for batch in batches {
             rows.apply(batch).expect("the batch was applied successfully before");
         }
-        let (process, has_scan_bug) = (state.process, self.has_scan_bug);
-        Arc::new(EngineHandle { state: Arc::clone(&self.state), process, rows, has_scan_bug })
+        let (process, bug) = (state.process, self.bug);
+        Arc::new(EngineHandle { state: Arc::clone(&self.state), process, rows, bug })
     }
 }
 
@@ -103,7 +106,25 @@ struct EngineHandle {
     state: Arc<Mutex<State>>,
     process: u64,
     rows: MemoryEngine,
-    has_scan_bug: bool,
+    bug: Option<Bug>,
+}
+
+/// Whether an engine with a planted bug ignores a change.
+fn is_dropped(bug: Bug, change: &Change) -> bool {
+    let has_prefix = |row: &[u8], prefix: &str| {
+        key::user_key(row).is_some_and(|key| key.starts_with(prefix.as_bytes()))
+    };
+    match (bug, change) {
+        (Bug::HistoryIsLost, Change::Put(row, _)) => {
+            let history = (key::Table::History as u32).to_be_bytes();
+            key::is_reserved(row) && row[key::PREFIX_BYTES..].starts_with(&history)
+        }
+        (Bug::LeasedKeyStays, Change::Delete(row)) => has_prefix(row, lease::PREFIX),
+        (Bug::AppendLosesKey, Change::Put(row, _)) => {
+            has_prefix(row, append::PREFIX) && row.ends_with(b"00001")
+        }
+        _ => false,
+    }
 }
 
 /// A reader with a planted bug: it treats the start of a range as exclusive.
@@ -137,7 +158,10 @@ impl EngineHandle {
 }
 
 impl Engine for EngineHandle {
-    fn apply(&self, batch: Batch) -> Result<(), EngineError> {
+    fn apply(&self, mut batch: Batch) -> Result<(), EngineError> {
+        if let Some(bug) = self.bug {
+            batch.changes.retain(|change| !is_dropped(bug, change));
+        }
         self.if_alive(|state| {
             self.rows.apply(batch.clone())?;
             state.since.push(batch);
@@ -173,7 +197,11 @@ impl Engine for EngineHandle {
 
     fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
         let reader = self.rows.reader(ranges);
-        if self.has_scan_bug { Box::new(ExclusiveStart(reader)) } else { reader }
+        if self.bug == Some(Bug::ScanSkipsStart) {
+            Box::new(ExclusiveStart(reader))
+        } else {
+            reader
+        }
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
@@ -226,7 +254,7 @@ mod tests {
     #[test]
     fn crashes_lose_only_a_suffix_of_unsynced_batches() {
         for seed in 0..100 {
-            let disk = EngineDisk::new(Random::seeded(seed), false);
+            let disk = EngineDisk::new(Random::seeded(seed), None);
             let first = disk.open();
             (0..10).for_each(|key| put(first.as_ref(), key));
             first.make_durable().unwrap();

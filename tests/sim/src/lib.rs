@@ -2,10 +2,10 @@
 //!
 //! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
-//! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans and backups
-//! run, processes are killed, power and syncs fail, and the network is partitioned. Invariants are checked every 20
-//! simulated milliseconds and at the end. One command replays a failing seed exactly. With `--voters N` above 3, the
-//! cluster starts with N nodes and N replicas per group, and one node joins.
+//! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans, backups,
+//! watches, leases and locks run, processes are killed, power and syncs fail, and the network is partitioned.
+//! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
+//! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
 //! # Determinism
 //!
@@ -42,13 +42,14 @@
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `split_faults`, `clients`, `requests`, `scans` and `backups`: the workload.
+//! 3. `operator`, `faults`, `split_faults`, `clients`, `requests`, `scans`, `backups` and `coordination`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 
 mod backups;
 pub mod cli;
 mod clients;
+mod coordination;
 mod engine;
 mod faults;
 mod final_checks;
@@ -96,8 +97,24 @@ pub struct Options {
     pub voters: u32,
     /// Whether to print trace lines as they are recorded.
     pub prints: bool,
-    /// Plants a bug in the engines, to show that the scan checker can fail: a range read omits the row at its start.
-    pub plants_scan_bug: bool,
+    /// A bug to plant, to show that a checker can fail.
+    pub bug: Option<Bug>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// An engine's range read omits the row at its start.
+    ScanSkipsStart,
+    /// An engine does not store watch history, so a node can serve only the changes that it has in memory.
+    HistoryIsLost,
+    /// The nodes' clocks run twice as fast as the clients', so leases end after half their TTL.
+    LeaseEndsEarly,
+    /// An engine does not delete leased keys.
+    LeasedKeyStays,
+    /// Lock holders send their writes without a fence.
+    FenceIsOmitted,
+    /// An engine loses the first key of each log of the append workload.
+    AppendLosesKey,
 }
 
 impl Options {
@@ -107,7 +124,7 @@ impl Options {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let voters = Size::DEFAULT.voters;
-        Self { seed, active: Self::ACTIVE, voters, prints: false, plants_scan_bug: false }
+        Self { seed, active: Self::ACTIVE, voters, prints: false, bug: None }
     }
 
     /// Returns the command that replays this run.

@@ -52,7 +52,7 @@ struct Slot {
 impl Machine {
     pub(crate) fn new(plan: MachinePlan, random: &Random) -> Self {
         let disk = SimDisk::new(Random::seeded(random.u64()));
-        let engine = EngineDisk::new(Random::seeded(random.u64()), plan.has_scan_bug);
+        let engine = EngineDisk::new(Random::seeded(random.u64()), plan.bug);
         let random = Random::seeded(random.u64());
         Self {
             plan,

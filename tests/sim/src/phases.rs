@@ -1,7 +1,7 @@
 //! The phases of a run:
 //!
 //! 1. *Bootstrap*: the initial nodes boot and form a cluster, until every node holds every shard.
-//! 2. *Faults*: clients, scans and backups run and the operator performs its steps while faults are injected.
+//! 2. *Faults*: all workloads run and the operator performs its steps while faults are injected.
 //! 3. *Recovery*: faults stop, the network heals, machines boot and clients finish.
 //! 4. *Final checks*: the cluster must become idle, serve every key, and converge. Then the remaining invariants are
 //!    checked.
@@ -25,7 +25,8 @@ use crate::scans::Scans;
 use crate::trace::Trace;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
-    Options, Report, backups, faults, final_checks, idle, observer, operator, split_faults,
+    Bug, Options, Report, backups, coordination, faults, final_checks, idle, observer, operator,
+    split_faults,
 };
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,9 +38,12 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     let world = World::new(options.seed, trace, |random| {
         let mut plan = Plan::draw(random, size, growth, options.active);
         for machine in &mut plan.machines {
-            // The bug is in the simulated engine, which only machines that keep their engine use.
-            machine.keeps_engine |= options.plants_scan_bug;
-            machine.has_scan_bug = options.plants_scan_bug;
+            // Some bugs are in the simulated engine, which only machines that keep their engine use.
+            machine.keeps_engine |= options.bug.is_some();
+            machine.bug = options.bug;
+            if options.bug == Some(Bug::LeaseEndsEarly) {
+                machine.clock_per_mille = 2_000;
+            }
         }
         plan
     });
@@ -47,7 +51,8 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     if world.bootstrap().await
         && let Some(scans) = Scans::prepare(&world).await
     {
-        world.run_fault_phase(scans, tokio::time::sleep(options.active)).await;
+        let faults = world.run_fault_phase(scans, tokio::time::sleep(options.active));
+        tokio::join!(Box::pin(faults), Box::pin(coordination::run(&world, options)));
         Box::pin(final_checks::check(&world)).await;
     }
     world.end().await;

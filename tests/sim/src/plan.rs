@@ -10,6 +10,7 @@ use annulus_runtime::Random;
 use annulus_simulated::Cut;
 use annulus_types::NodeId;
 
+use crate::Bug;
 use crate::routes::Size;
 
 /// An inclusive range to draw random numbers from.
@@ -68,8 +69,7 @@ pub(crate) struct MachinePlan {
     pub(crate) segment_bytes: u64,
     /// Whether the engine survives restarts, which lets the node purge its log.
     pub(crate) keeps_engine: bool,
-    /// See [`crate::Options::plants_scan_bug`].
-    pub(crate) has_scan_bug: bool,
+    pub(crate) bug: Option<Bug>,
 }
 
 impl MachinePlan {
@@ -263,7 +263,7 @@ impl Plan {
             sync_ms: one,
             segment_bytes: 1 << 20,
             keeps_engine: growth != Growth::Off,
-            has_scan_bug: false,
+            bug: None,
         };
         Self {
             size,
@@ -319,7 +319,7 @@ fn draw_machine(node: NodeId, random: &Random) -> MachinePlan {
     let sync_ms = Span { min, max: min + random.below(8) };
     let segment_bytes = MIN_SEGMENT_BYTES << random.below(4);
     let keeps_engine = random.below(4) > 0;
-    MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine, has_scan_bug: false }
+    MachinePlan { node, clock_per_mille, sync_ms, segment_bytes, keeps_engine, bug: None }
 }
 
 /// Draws the operator's steps in a fixed order, a few seconds apart, so that each may overlap the moves of the previous

@@ -124,6 +124,8 @@ impl Process {
             memory: MemoryBudget::default_budget(),
             engine_override: machine.open_engine(),
             slow_apply: Duration::ZERO,
+            tls: None,
+            auth: Default::default(),
             target_machine_version: if world.plan.upgrades_version {
                 MAX_MACHINE_VERSION
             } else {

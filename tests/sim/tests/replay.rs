@@ -1,10 +1,10 @@
 //! Tests of the simulation itself. A seed produces a byte-identical trace, within one process and across processes.
-//! Short runs under faults also pass all invariants, and a planted bug does not.
+//! Short runs under faults also pass all invariants, and runs with a planted bug do not.
 
 use std::process::Command;
 use std::time::Duration;
 
-use annulus_sim::{Counts, Options, Report, Violation, run};
+use annulus_sim::{Bug, Counts, Options, Report, Violation, run};
 
 const SECONDS: u64 = 2;
 
@@ -81,12 +81,45 @@ fn short_runs_under_faults_violate_no_invariant() {
 #[test]
 fn scan_checker_detects_an_engine_that_skips_the_first_key_of_a_range() {
     let active = Duration::from_secs(SECONDS);
-    let options = Options { active, plants_scan_bug: true, ..Options::new(7) };
+    let options = Options { active, bug: Some(Bug::ScanSkipsStart), ..Options::new(7) };
     let violations = run(&options).expect("the simulation runs").violations;
     assert!(!violations.is_empty(), "the planted bug was not detected");
     for Violation { rule, detail } in violations {
         assert!(rule.starts_with("scans") && detail.contains("is missing"), "{rule}: {detail}");
     }
+}
+
+/// Asserts that one of the first seeds reports the bug, with `text` in a violation of the workload's rule.
+#[track_caller]
+fn assert_detected(bug: Bug, workload: &str, text: &str) {
+    let is_detected = |seed| {
+        let options =
+            Options { active: Duration::from_secs(3), bug: Some(bug), ..Options::new(seed) };
+        let violations = run(&options).expect("the simulation runs").violations;
+        violations.iter().any(|it| it.rule == workload && it.detail.contains(text))
+    };
+    assert!((1..10).any(is_detected), "{bug:?} was not detected");
+}
+
+#[test]
+fn watch_checker_detects_missing_history() {
+    assert_detected(Bug::HistoryIsLost, "watch", "no event for");
+}
+
+#[test]
+fn lease_checker_detects_an_early_end_and_a_remaining_key() {
+    assert_detected(Bug::LeaseEndsEarly, "lease", "ended early");
+    assert_detected(Bug::LeasedKeyStays, "lease", "outlived its lease");
+}
+
+#[test]
+fn lock_checker_detects_a_write_without_a_fence() {
+    assert_detected(Bug::FenceIsOmitted, "lock", "superseded token");
+}
+
+#[test]
+fn append_checker_detects_a_lost_key() {
+    assert_detected(Bug::AppendLosesKey, "append", "lacks");
 }
 
 #[test]

@@ -147,6 +147,8 @@ impl Cluster {
             timing: self.timing,
             memory: MemoryBudget::default_budget(),
             engine_override: None,
+            tls: None,
+            auth: Default::default(),
             log: annulus_wal::Options {
                 segment_bytes: 256 << 10,
                 tail_bytes: 4 << 20,
