@@ -30,6 +30,12 @@ pub enum Action {
     Compare(Compare),
     /// Compare full scans with paging through etcd, and measure the latency of listing 100 keys
     Scan(Scan),
+    /// Compare the event rate and latency of many watchers with etcd's
+    Watch(Watch),
+    /// Measure the CPU time of many live leases, and how soon the keys of dead owners disappear
+    Leases(Leases),
+    /// Compare pipelined throughput with and without TLS and access control
+    Tls(Tls),
     /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
     Overload(Overload),
     /// Run the server for the `echo` and `stream` baselines
@@ -135,6 +141,67 @@ pub struct Overload {
     /// Duration of the overload, in seconds
     #[arg(long, value_name = "S", default_value = "60", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct Watch {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
+    /// Number of watchers
+    #[arg(long, value_name = "N", default_value = "1000", value_parser = value_parser!(u32).range(1..=10_000))]
+    pub watchers: u32,
+    /// Number of writes in the burst that measures the event rate
+    #[arg(long, value_name = "N", default_value = "2000", value_parser = value_parser!(u32).range(1..=1_000_000))]
+    pub burst: u32,
+    /// Writes per second while the latency is measured
+    #[arg(long, value_name = "N", default_value = "50", value_parser = value_parser!(u32).range(1..=10_000))]
+    pub rate: u32,
+    /// Duration of each latency measurement, in seconds
+    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u32).range(1..=600))]
+    pub seconds: u32,
+    /// Number of rounds; the table shows the median across rounds
+    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Path to `etcd` [default: found on PATH]
+    #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
+    pub etcd: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct Leases {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
+    /// Number of leases, each with one key
+    #[arg(long, value_name = "N", default_value = "50000", value_parser = value_parser!(u64).range(1..=500_000))]
+    pub leases: u64,
+    /// TTL of each lease, in seconds
+    #[arg(long, value_name = "S", default_value = "30", value_parser = value_parser!(u64).range(1..=600))]
+    pub ttl_seconds: u64,
+    /// Duration of the CPU measurement, in seconds; each lease causes about one write a minute
+    #[arg(long, value_name = "S", default_value = "90", value_parser = value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct Tls {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
+    /// Number of concurrent operations
+    #[arg(long, value_name = "N", default_value = "1000", value_parser = in_flight)]
+    pub in_flight: usize,
+    /// Duration of each measurement, in seconds
+    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// Number of rounds; the table shows the median across rounds
+    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+}
+
+fn program(text: &str) -> std::io::Result<PathBuf> {
+    std::path::Path::new(text).canonicalize()
 }
 
 fn in_flight(text: &str) -> Result<usize, String> {

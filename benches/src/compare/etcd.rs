@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use annulus_benches::{Failure, Found, Meter, Space, Target};
 use annulus_client::{KeyRange, MayHaveApplied};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -32,6 +34,7 @@ const QUOTA_BYTES: u64 = 64 << 30;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 #[derive(Clone, PartialEq, Message)]
@@ -107,6 +110,34 @@ struct KeyValue {
     value: Bytes,
 }
 
+#[derive(Clone, PartialEq, Message)]
+struct WatchRequest {
+    #[prost(message, optional, tag = "1")]
+    create: Option<WatchCreateRequest>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct WatchCreateRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    range_end: Bytes,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct WatchReply {
+    #[prost(bool, tag = "3")]
+    created: bool,
+    #[prost(message, repeated, tag = "11")]
+    events: Vec<Event>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Event {
+    #[prost(message, optional, tag = "2")]
+    kv: Option<KeyValue>,
+}
+
 async fn call<Q, A>(channel: Channel, path: &'static str, request: Q) -> Result<A, Status>
 where
     Q: Message + 'static,
@@ -130,6 +161,29 @@ impl Leader {
     fn channel(&self) -> Channel {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         self.channels[turn % self.channels.len()].clone()
+    }
+
+    /// Creates `count` watches of a bounded range on one stream, and returns the values of all their events.
+    pub async fn watch(
+        &self,
+        range: &KeyRange,
+        count: usize,
+    ) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let range_end = range.end().context("the range has no end")?.clone();
+        let create = Some(WatchCreateRequest { key: range.start().clone(), range_end });
+        let requests = stream::iter(vec![WatchRequest { create }; count]).chain(stream::pending());
+        let mut grpc = Grpc::new(self.channel()).max_decoding_message_size(usize::MAX);
+        grpc.ready().await?;
+        let codec: ProstCodec<WatchRequest, WatchReply> = ProstCodec::default();
+        let path = PathAndQuery::from_static(WATCH);
+        let mut replies = grpc.streaming(Request::new(requests), path, codec).await?.into_inner();
+        for _ in 0..count {
+            let reply = replies.message().await?;
+            ensure!(reply.is_some_and(|reply| reply.created), "etcd did not create a watch");
+        }
+        let value = |event: Event| anyhow::Ok(event.kv.unwrap_or_default().value);
+        let values = replies.map_ok(move |reply| stream::iter(reply.events).map(value));
+        Ok(values.map_err(anyhow::Error::from).try_flatten().boxed())
     }
 
     /// Passes every key and value of a bounded range to `visit`, reading `limit` keys per request.

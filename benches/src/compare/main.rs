@@ -9,6 +9,7 @@ mod baselines;
 mod bench;
 mod etcd;
 mod host;
+mod leases;
 mod overload;
 mod preload;
 mod redis;
@@ -19,12 +20,14 @@ mod scan;
 mod store;
 mod streams;
 mod table;
+mod tls;
 mod unary;
 mod usage;
+mod watch;
 
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use clap::Parser as _;
 
 use crate::args::{Action, Cli};
@@ -34,9 +37,10 @@ fn main() -> ExitCode {
         Action::Compare(args) => host::prepare()
             .and_then(|()| runtime())
             .and_then(|runtime| runtime.block_on(bench::compare(&args))),
-        Action::Scan(args) => host::prepare()
-            .and_then(|()| runtime())
-            .and_then(|runtime| runtime.block_on(scan::run(&args))),
+        Action::Scan(args) => measure(Box::pin(scan::run(&args))),
+        Action::Watch(args) => measure(Box::pin(watch::run(&args))),
+        Action::Leases(args) => measure(Box::pin(leases::run(&args))),
+        Action::Tls(args) => measure(Box::pin(tls::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
         Action::Echo { addr, value_bytes } => runtime()
             .and_then(|runtime| runtime.block_on(baselines::echo::serve(addr, value_bytes))),
@@ -48,6 +52,17 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Runs a benchmark until it ends or a signal cancels it.
+fn measure(benchmark: impl Future<Output = Result<()>>) -> Result<()> {
+    host::prepare()?;
+    runtime()?.block_on(async {
+        tokio::select! {
+            outcome = benchmark => outcome,
+            name = bench::interrupted() => Err(anyhow!("{name}: there are no results")),
+        }
+    })
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {

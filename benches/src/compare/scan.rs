@@ -10,13 +10,12 @@ use annulus_benches::{Cluster, Distribution, Meter, Plan, Report, Space, Workloa
 use annulus_client::KeyRange;
 use annulus_harness::process::WorkDir;
 use annulus_runtime::Env;
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
 use crate::annulus::Annulus;
 use crate::args::Scan;
-use crate::bench::interrupted;
 use crate::etcd::{self, Etcd, Leader};
 use crate::host::{Host, version_of};
 use crate::preload::preload;
@@ -74,13 +73,6 @@ impl Method<'_> {
 
 /// Measures and prints the tables.
 pub async fn run(args: &Scan) -> Result<()> {
-    tokio::select! {
-        outcome = Box::pin(measure(args)) => outcome,
-        name = interrupted() => Err(anyhow!("{name}: there are no results")),
-    }
-}
-
-async fn measure(args: &Scan) -> Result<()> {
     let env = Env::real()?;
     let space = |prefix, keys| Arc::new(Space::new(prefix, keys, VALUE_BYTES, &env.random));
     let program = args.program.canonicalize();

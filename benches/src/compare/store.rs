@@ -117,9 +117,7 @@ impl Store {
 
     fn processes(&self) -> Vec<u32> {
         match &self.servers {
-            Servers::Annulus(annulus) => {
-                annulus.nodes.nodes().filter_map(|node| annulus.nodes.process_id(node)).collect()
-            }
+            Servers::Annulus(annulus) => annulus.nodes.process_ids(),
             Servers::Etcd(etcd, _) => etcd.members.iter().map(Process::id).collect(),
             Servers::Redis(redis, _) => redis.servers.iter().map(Process::id).collect(),
         }

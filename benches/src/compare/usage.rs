@@ -74,7 +74,7 @@ pub async fn settle(env: &Env, name: &str, processes: &[u32]) -> Result<()> {
 }
 
 /// The number of cores that the processes keep busy over the next `period`.
-async fn busy_cores(env: &Env, processes: &[u32], period: Duration) -> Result<f64> {
+pub async fn busy_cores(env: &Env, processes: &[u32], period: Duration) -> Result<f64> {
     let meter = Meter { pages: Vec::new(), processes: processes.to_vec() };
     let (before, started) = (meter.read(env).await, Instant::now());
     tokio::time::sleep(period).await;
