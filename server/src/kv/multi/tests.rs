@@ -22,6 +22,7 @@ fn shard_values(shard: u64, values: Vec<Option<&'static str>>) -> ShardValues {
     let value = |text: &'static str| Value {
         revision: Revision(7),
         deadline_ms: 6,
+        lease: None,
         crc: 5,
         value: Bytes::from_static(text.as_bytes()),
     };
