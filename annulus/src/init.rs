@@ -168,7 +168,7 @@ pub async fn run(args: InitArgs) -> u8 {
                 }
             };
             let place = endpoints.join(", ");
-            let advice = if is_denied(&error) {
+            let advice = if is_denied(&error.kind) {
                 DENIED_ADVICE
             } else {
                 "check that all nodes are running, then run the command again"
@@ -249,8 +249,8 @@ fn is_transient(error: &Error) -> bool {
 }
 
 /// Whether the TLS handshake failed or the credentials were refused.
-fn is_denied(error: &Error) -> bool {
-    match &error.kind {
+fn is_denied(kind: &ErrorKind) -> bool {
+    match kind {
         ErrorKind::BadRequest { field, .. } => field == "tls",
         kind => matches!(kind, ErrorKind::Unauthenticated | ErrorKind::Forbidden),
     }
@@ -259,7 +259,7 @@ fn is_denied(error: &Error) -> bool {
 fn exit_code(error: &Error) -> u8 {
     match error.kind {
         _ if error.may_have_applied != MayHaveApplied::No => 4,
-        _ if is_denied(error) => 5,
+        _ if is_denied(&error.kind) => 5,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => 2,
         _ => 3,
     }

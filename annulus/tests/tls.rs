@@ -139,7 +139,7 @@ async fn assert_wrong_certificates_are_refused(fixture: &Fixture, ca: &Authority
         (Some(fixture.identity(ca.client("admin", day).unwrap())), peer, "node certificate"),
         (Some(fixture.anonymous()), peer, "node certificate"),
     ] {
-        let error = connect(format!("127.0.0.1:{port}"), tls).await.err().expect(cause);
+        let error = connect(format!("127.0.0.1:{port}"), tls).await.expect_err(cause);
         let is_named = matches!(&error.kind, ErrorKind::BadRequest { field, message }
             if field == "tls" && message.contains(cause));
         assert!(is_named, "expected {cause:?}: {error:?}");

@@ -140,8 +140,8 @@ def start(annulus: str, nodes: list[Node], cleanup: ExitStack) -> None:
             f"--tls-cert node{number}.pem --tls-key node{number}.key --tls-ca bundle.pem --tls-peer-ca nodes.pem "
             "--jwks-file jwks.json --jwt-issuer idp --jwt-audience annulus"
         )
-        log = cleanup.enter_context(open(f"node{number}.log", "wb"))
-        process = cleanup.enter_context(subprocess.Popen([annulus, *line.split()], stderr=log, env=ENVIRONMENT))
+        with open(f"node{number}.log", "wb") as log:
+            process = cleanup.enter_context(subprocess.Popen([annulus, *line.split()], stderr=log, env=ENVIRONMENT))
         cleanup.callback(process.kill)
 
 
@@ -259,8 +259,7 @@ def check(annulus: str, nodes: list[Node]) -> None:
         return run(annulus, "kvctl", *admin, "auth", *line.split(), "--yes")
 
     run(annulus, "init", "--shards", "4", *admin)
-    for node in nodes:
-        wait_until("a node is ready", lambda: "status 200" in curl(f"https://{node.http}/readyz"))
+    wait_until("ready nodes", lambda: all("status 200" in curl(f"https://{node.http}/readyz") for node in nodes))
     auth("role grant app readwrite --prefix app/")
     for user in ["admin admin", "app app", "jwt:ada app", "robot app monitor"]:
         auth(f"user add {user}")

@@ -186,7 +186,7 @@ fn verdict(error: &Error) -> (u8, &'static str) {
         return (EXIT_UNKNOWN, "a new manager may have been created; run the command again");
     }
     let code = match error.kind {
-        _ if super::is_denied(error) => EXIT_DENIED,
+        _ if super::is_denied(&error.kind) => EXIT_DENIED,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => EXIT_USAGE,
         _ => EXIT_UNAVAILABLE,
     };
