@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
+use annulus_types::ErrorKind;
 use annulus_types::{
     Epoch, GroupId, GroupRoute, MayHaveApplied, MemberRole, MemberRoute, Mode, NodeId, NodeInfo,
     Receipt, ReplicaId, Revision, Role, RoutingTable, ServedBy, ShardId, ShardRoute, limits,

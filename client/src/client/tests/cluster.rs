@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 
 use annulus_proto::v1::kv_server::KvServer;
 use annulus_proto::v1::routes_server::RoutesServer;
+use annulus_runtime::Network;
 use annulus_runtime::{Blocking, Clock, Listener, OnEnd, Random, RealDisk, Stream, Tasks};
 use annulus_types::{
     Epoch, GroupId, GroupRoute, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId, ShardId,
