@@ -5,9 +5,9 @@
 //! the log. Both tables are rows in the shard's data range (`annulus_engine::key::Table`):
 //!
 //! ```text
-//! table        key                                                  value
-//! leases       lease                                                version u8 = 1 | ttl ms u64 | limit ms u64 | [owner]
-//! leased keys  lease | namespace u32 | micro-slice u16 | key        version u8 = 1
+//! table        key                                             value
+//! leases       lease                                           version u8 = 1 | ttl ms u64 | limit ms u64 | [owner]
+//! leased keys  lease | namespace u32 | micro-slice u16 | key   version u8 = 1
 //! lease        token u32 | revision u64
 //! owner        16 bytes
 //! ```

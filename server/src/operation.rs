@@ -245,7 +245,8 @@ impl Op {
         purge.keys.iter().map(|key| token_of(key)).collect()
     }
 
-    /// Upper bound on how many keys with a TTL, writers and leases this operation creates, all of which must expire later.
+    /// Upper bound on how many keys with a TTL, writers and leases this operation creates, all of which must expire
+    /// later.
     pub(crate) fn max_expirations(&self) -> usize {
         match self.scope() {
             Scope::Key(..) => 1,

@@ -92,8 +92,8 @@ const OWNED_ROW_VERSION: u8 = 2;
 const BLOCKED: u8 = 0;
 const RESULT: u8 = 1;
 
-/// The size of an owned writer's row without its per-sequence-number slots.
-const ROW_HEADER_BYTES: usize = 37;
+/// The size of a writer's row without its owner and its per-sequence-number slots.
+const ROW_HEADER_BYTES: usize = 21;
 
 /// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -357,8 +357,9 @@ impl Writer {
 
     fn encode(&self) -> Bytes {
         let slot_bytes: u64 = self.slots.values().map(Slot::bytes).sum();
+        let header_bytes = ROW_HEADER_BYTES + self.owner.map_or(0, |owner| owner.0.len());
         let mut out =
-            BytesMut::with_capacity(ROW_HEADER_BYTES + usize::try_from(slot_bytes).unwrap_or(0));
+            BytesMut::with_capacity(header_bytes + usize::try_from(slot_bytes).unwrap_or(0));
         out.put_u8(if self.owner.is_some() { OWNED_ROW_VERSION } else { ROW_VERSION });
         if let Some(owner) = self.owner {
             out.put_slice(&owner.0);

@@ -68,7 +68,10 @@ impl Commit {
     /// Decodes an engine row and verifies the checksums of its values.
     pub(crate) fn read(name: &[u8], row: Bytes) -> Result<Self, Undecodable> {
         let commit = Self::decode(revision_of(name)?, row)?;
-        let is_corrupt = |event: &Event| matches!(&event.change, Change::Put { value, crc, .. } if crc32fast::hash(value) != *crc);
+        let is_corrupt = |event: &Event| match &event.change {
+            Change::Put { value, crc, .. } => crc32fast::hash(value) != *crc,
+            Change::Delete | Change::Expire => false,
+        };
         if commit.events.iter().any(is_corrupt) {
             return Err(Undecodable("a history value that does not match its checksum"));
         }

@@ -1,7 +1,8 @@
 //! Increments a counter and creates the key `counter/NUMBER` under the same revision.
 //!
 //! The counter has a complete tag, so both keys are in one shard. It outlives the appended keys, so a drained queue
-//! reuses no number. If the new key exists because the counter was changed by hand, the append fails and changes nothing.
+//! reuses no number. If the new key exists because the counter was changed by hand, the append fails and changes
+//! nothing.
 //!
 //! ```text
 //! kind u8 | namespace u32 | ttl ms u64 (0: none) | counter key | value crc u32 | value

@@ -1,7 +1,7 @@
 //! Wraps a put or compare-and-swap, and attaches its key to a lease.
 //!
-//! Only the lease's home shard knows whether it has ended. Elsewhere the leader asks before it proposes the write, and a
-//! write that arrives too late is purged like the other keys of the lease.
+//! Only the lease's home shard knows whether it has ended. Elsewhere the leader asks before it proposes the write, and
+//! a write that arrives too late is purged like the other keys of the lease.
 //!
 //! ```text
 //! kind u8 | lease token u32 | lease revision u64 | encoded put or compare-and-swap without a TTL

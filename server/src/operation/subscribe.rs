@@ -1,5 +1,6 @@
-//! Makes a shard record the changes under a prefix, or renews that subscription. It takes no revision, and the `version`
-//! of its outcome is the revision after which the changes are recorded. Leaders propose it themselves; it has no RPC.
+//! Makes a shard record the changes under a prefix, or renews that subscription. It takes no revision, and the
+//! `version` of its outcome is the revision after which the changes are recorded. Leaders propose it themselves; it has
+//! no RPC.
 //!
 //! ```text
 //! kind u8 | token u32 | prefix, encoded as a key
