@@ -332,6 +332,9 @@ fn headers_round_trip() {
             strict: cluster.is_some(),
             yielding: cluster.is_none(),
             explain: cluster.is_some(),
+            fence: None,
+            on_behalf_of: "ada".to_owned(),
+            node_writer: cluster.is_none(),
         };
         let wire = round_trip(&v1::RequestHeader::from(&header));
         assert_eq!(header_of(Some(&wire)), Ok(header));
