@@ -24,8 +24,7 @@ use tokio::time::Instant;
 
 use super::cursor::Filter;
 use crate::kv::{Readers, Serving};
-use crate::operation::Op;
-use crate::operation::subscribe::Subscribe;
+use crate::operation::{Op, Subscribe};
 use crate::outcome::Outcome;
 use crate::shards::{HistoryFeed, HistoryRead, ReadFrom, ReadResult, Shard, Shards};
 use crate::stored::ShardHead;
