@@ -12,13 +12,16 @@ mod discovery;
 mod drive;
 mod exactly_once;
 mod hedge;
+mod measure;
 mod multi_get;
 mod watch_part;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -33,10 +36,11 @@ use tokio::sync::Notify;
 
 pub use self::builder::Builder;
 use self::exactly_once::WriterPool;
+use crate::cached::Caches;
 use crate::calls::{Call, CloseWriter, Prepared};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
-use crate::retry::{Access, Failure};
+use crate::retry::{Access, Failure, RetryBudget};
 use crate::routes::{RouteCache, Selector};
 use crate::session::{Session, SessionState};
 use crate::stats::{Counters, Stats};
@@ -70,6 +74,8 @@ struct Inner {
     exactly_once: bool,
     writer_pool: WriterPool,
     watch_links: crate::watch::Links,
+    retry_budget: RetryBudget,
+    near_caches: Caches,
     counters: Counters,
 }
 
@@ -188,6 +194,7 @@ impl Client {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         inner.counters.begin(1);
+        inner.retry_budget.deposit();
         let call = &Prepared::new(call);
         let done = if inner.exactly_once && call.access == Access::Write {
             inner.run_exactly_once(call, span).await
@@ -197,10 +204,20 @@ impl Client {
             let driven = inner.drive(call, selector, &deadline, true).await;
             driven.map_err(Error::from)
         };
+        if call.access != Access::Read {
+            let Ok(()) = call.message.try_for_each_key(|_, key| {
+                inner.near_caches.invalidate(key);
+                Ok::<_, Infallible>(())
+            });
+        }
         let output = done.inspect_err(|error| inner.counters.failed(error))?;
         self.observe(C::receipt(&output))
             .map_err(|error| Error { may_have_applied: call.access.after_answer(), ..error })?;
         Ok(output)
+    }
+
+    pub(crate) fn caches(&self) -> &Caches {
+        &self.inner.near_caches
     }
 
     /// The cached routing table, which is fetched first if there is none.

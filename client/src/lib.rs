@@ -26,7 +26,7 @@
 //!
 //! Each key hashes to a shard, and each shard is hosted by a Raft group with replicas on several nodes. The client
 //! caches a routing table. It sends mutations and linearizable reads to the group's leader, and spreads other reads
-//! across the replicas. A stale route only costs a redirect, and the client refreshes the table when a reply announces
+//! across the replicas by a [`ReplicaPolicy`]. A stale route only costs a redirect, and the client refreshes the table when a reply announces
 //! a newer one.
 //!
 //! One reachable endpoint is enough. The client verifies the identity of the node at an advertised address before using
@@ -98,7 +98,7 @@
 //!
 //! # Caching and background work
 //!
-//! The client does not cache values, and it verifies the checksum of every value that it reads. It refreshes routes and
+//! The client caches values only in a [`Cache`] that you create. It verifies the checksum of every value that it reads. It refreshes routes and
 //! opens writers only on demand. One background task per connection reads replies, one per unreachable node probes that
 //! node, and one per [`Backup`] or [`Lease`] keeps it alive.
 
@@ -106,6 +106,8 @@
 
 mod admin;
 mod backup;
+mod cache;
+mod cached;
 mod calls;
 mod channels;
 mod client;
@@ -140,6 +142,7 @@ pub use annulus_types::{
     Receipt, Revision, Role, RoutingTable, ServedBy, ShardId, Token,
 };
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
+pub use cache::{Cache, CacheBuilder, CacheStats, Cached, Source};
 pub use calls::*;
 pub use client::{Builder, Client};
 pub use delete_range::{DeleteRange, RangeDeleted};
@@ -147,7 +150,7 @@ pub use error::Error;
 pub use lease::*;
 pub use lock::*;
 pub use op_id::{OpIdText, ParseOpIdError};
-pub use routes::ring_walk;
+pub use routes::{ReplicaPolicy, ring_walk};
 pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
 pub use stats::Stats;

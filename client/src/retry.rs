@@ -8,9 +8,13 @@
 //!   describe the whole operation: a stored result, and the reply to a status request. A read always reports "no".
 //! - The number of consecutive attempts without a backoff is bounded, even in a redirect loop.
 
+mod budget;
+
 use std::time::Duration;
 
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
+
+pub(crate) use self::budget::RetryBudget;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
@@ -26,6 +30,8 @@ pub(crate) const MAX_STATUS_RESERVE: Duration = Duration::from_millis(500);
 /// Maximum consecutive redirects without a backoff. A redirect loop means that a node has stale information, and the
 /// backoff gives it time to catch up.
 const MAX_REDIRECTS: u32 = 3;
+/// A split or a leadership transfer can take this many attempts, so they do not count against the retry budget.
+const FREE_ATTEMPTS: u32 = 6;
 
 /// The kind of call, which determines when a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,6 +234,12 @@ impl Retry {
     /// Whether a node asked for the current backoff, through `retry_after_ms`.
     pub(crate) fn has_retry_after(&self) -> bool {
         self.has_retry_after
+    }
+
+    /// Whether the next attempt counts against the client's retry budget.
+    pub(crate) fn is_charged(&self) -> bool {
+        self.attempts >= FREE_ATTEMPTS
+            || self.last.as_ref().is_some_and(|last| last.kind == ErrorKind::Overloaded)
     }
 
     /// The number of failed attempts.

@@ -12,6 +12,7 @@
 //!   drive every caller away from a leader that is merely busy.
 //! - Calls for a node that is unreachable at its advertised address go through another node (`fallback`).
 
+mod balance;
 mod fallback;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,9 @@ use annulus_types::{
     ClusterId, GroupId, GroupRoute, MemberRole, Mode, NodeId, Receipt, Role, RoutingTable, ShardId,
     TableVersion, Token,
 };
+
+pub use self::balance::ReplicaPolicy;
+pub(crate) use self::balance::{Balancer, ReadOutcome};
 
 /// How long a down node is tried last: long enough to cover a failover (1 s), and short enough to find a restarted node
 /// quickly.
@@ -39,13 +43,19 @@ const MIN_REFRESH_INTERVAL_US: u64 = 200_000;
 pub(crate) enum Selector {
     /// The leader of the key's group.
     Leader,
-    /// Any member, chosen round-robin by `turn`.
+    /// Any member. The balancer chooses the first, and `turn` is its round-robin counter.
     Any { turn: usize },
-    /// Any member that is fresh enough, starting round-robin by `turn`. Retries try the leader last, because it is the
+    /// Any member that is fresh enough, chosen like [`Self::Any`]. Retries try the leader last, because it is the
     /// busiest member and the most likely to succeed.
     Replica { turn: usize },
     /// Only this node.
     Node(NodeId),
+}
+
+impl Selector {
+    pub(crate) fn is_balanced(self) -> bool {
+        matches!(self, Self::Any { .. } | Self::Replica { .. })
+    }
 }
 
 /// The destination of one attempt.
@@ -101,6 +111,7 @@ pub(crate) struct RouteCache {
     /// The table may be out of date, although no newer version is known.
     stale: bool,
     requested_us: Option<u64>,
+    pub(crate) balancer: Balancer,
 }
 
 impl RouteCache {
@@ -151,6 +162,13 @@ impl RouteCache {
             Selector::Leader => true,
             Selector::Any { .. } | Selector::Replica { .. } => false,
         };
+        if let (Selector::Any { turn } | Selector::Replica { turn }, None) = (selector, last) {
+            let replicas = group.members.iter().filter(|member| !self.avoids(member.node, now_us));
+            let replicas = replicas.filter_map(|member| table.node(member.node)).collect();
+            if let Some(node) = self.balancer.pick(replicas, turn, now_us) {
+                return at(node);
+            }
+        }
         let members: Vec<NodeId> = group
             .members
             .iter()

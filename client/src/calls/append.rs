@@ -84,6 +84,9 @@ impl IntoFuture for Append {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let (appended, is_done) = self.client.run(&self, self.deadline).await?;
+            // The request names neither the new key nor the counter.
+            self.client.caches().invalidate(&appended.key);
+            self.client.caches().invalidate(&self.prefix[..self.prefix.len() - 1]);
             is_done.then_some(appended).ok_or_else(|| {
                 let message = "the key without the final slash must be absent or hold the last number of this \
                                sequence; delete it or choose another prefix";

@@ -13,10 +13,14 @@ use tokio::sync::Notify;
 
 use super::exactly_once::WriterPool;
 use super::{Client, Inner};
+use crate::cached::Caches;
 use crate::channels::{Bearer, Channels, TokenSource};
 use crate::error::Error;
-use crate::routes::RouteCache;
+use crate::retry::RetryBudget;
+use crate::routes::{Balancer, ReplicaPolicy, RouteCache};
 use crate::stats::Counters;
+
+const DEFAULT_RETRY_PERCENT: u32 = 10;
 
 impl Client {
     /// Returns a builder with default settings.
@@ -31,6 +35,9 @@ impl Client {
             exactly_once: true,
             tls: None,
             token: None,
+            replica_policy: ReplicaPolicy::default(),
+            zone: None,
+            retry_percent: DEFAULT_RETRY_PERCENT,
         }
     }
 }
@@ -46,6 +53,9 @@ pub struct Builder {
     exactly_once: bool,
     tls: Option<ClientTls>,
     token: Option<TokenSource>,
+    replica_policy: ReplicaPolicy,
+    zone: Option<String>,
+    retry_percent: u32,
 }
 
 impl Builder {
@@ -86,6 +96,33 @@ impl Builder {
     #[must_use]
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token = Some(TokenSource::File(path.into()));
+        self
+    }
+
+    /// Sets how session, bounded and `Any` reads are spread over the replicas. Defaults to [`ReplicaPolicy::Latency`].
+    ///
+    /// With every policy, a circuit breaker excludes a node for a second after five consecutive failures, and then
+    /// admits one read at a time until one succeeds.
+    #[must_use]
+    pub fn replica_policy(mut self, policy: ReplicaPolicy) -> Self {
+        self.replica_policy = policy;
+        self
+    }
+
+    /// Sets the client's zone. Reads that any replica may serve then prefer healthy replicas in that zone.
+    #[must_use]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
+        self
+    }
+
+    /// Sets the retry budget, as a percentage of the calls. Defaults to 10.
+    ///
+    /// The budget pays for retries after `Overloaded`, and for those of a call that has failed six times. It holds up to
+    /// 1,000 retries. Once it is spent, calls back off for up to a second between attempts, but still use their deadline.
+    #[must_use]
+    pub fn retry_budget(mut self, percent: u32) -> Self {
+        self.retry_percent = percent;
         self
     }
 
@@ -162,16 +199,20 @@ impl Builder {
         }
         let bearer = self.token.map(|source| Bearer::new(&env.clock, source)).transpose()?;
         let start = env.random.below(u64::from(u16::MAX));
+        let mut routes = RouteCache::new(endpoints).with_addresses(self.address_of);
+        routes.balancer = Balancer::new(self.replica_policy, self.zone, start << 32);
         let inner = Inner {
             channels: Channels::new(&env, self.address_of.is_some(), bearer.unwrap_or_default()),
             deadline: self.deadline.min(limits::MAX_DEADLINE),
-            cache: Arc::new(Mutex::new(RouteCache::new(endpoints).with_addresses(self.address_of))),
+            cache: Arc::new(Mutex::new(routes)),
             elected: Notify::new(),
             refreshing: Arc::default(),
             turn: AtomicUsize::new(usize::try_from(start).unwrap_or(0)),
             exactly_once: self.exactly_once,
             watch_links: crate::watch::Links::default(),
             writer_pool: WriterPool::default(),
+            retry_budget: RetryBudget::new(self.retry_percent),
+            near_caches: Caches::default(),
             counters: Counters::default(),
             env,
         };

@@ -17,6 +17,8 @@ use crate::channels::{CallRequest, Deadline, Limits, late};
 use crate::retry::{Access, Failure, Retry, Step, TimeBudget};
 use crate::routes::{Selector, Target};
 
+/// The backoff of a retry that the retry budget cannot pay for.
+const OVER_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 const DETOUR_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a call across its attempts.
@@ -104,7 +106,11 @@ impl Inner {
                         self.counters.attempt(&mut state.sent);
                     }
                     let op = guard.as_mut().map(|guard| guard.op_id());
-                    match self.send_attempt(call, op, &target, limit, attempts).await {
+                    let measurement =
+                        self.measure(&target, state.selector.is_balanced() && !C::MAY_BE_SLOW);
+                    let result = self.send_attempt(call, op, &target, limit, attempts).await;
+                    measurement.finish(&result);
+                    match result {
                         Ok(output) => return Ok(output),
                         Err(failure) => {
                             let failure = refuse_if_too_old(failure, &call.message);
@@ -178,7 +184,11 @@ impl Inner {
                 elected.await;
             }
         };
-        let pause = pause.min(deadline.left().unwrap_or_default());
+        let left = deadline.left().unwrap_or_default();
+        let is_affordable = !retry.is_charged() || self.retry_budget.withdraw(self.now_us());
+        let pause =
+            if is_affordable { pause } else { pause.max(OVER_BUDGET_BACKOFF.min(left / 2)) };
+        let pause = pause.min(left);
         // Continue on either the timeout or an election.
         let _ = tokio::time::timeout(pause, elected).await;
     }

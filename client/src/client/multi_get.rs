@@ -104,6 +104,7 @@ impl Client {
             .map_err(|error| KeyError { key: first.clone(), error: Box::new(error) })?;
         let inner = &*self.inner;
         inner.counters.begin(call.keys().len());
+        inner.retry_budget.deposit();
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
         let selector = call.selector(inner.turn.fetch_add(1, Ordering::Relaxed));
@@ -122,7 +123,7 @@ impl Client {
                 .group_by_node(mem::take(&mut pending), selector, &deadline, &mut round.failures)
                 .await;
             let requests =
-                batches.into_iter().map(|batch| inner.send_batch(call, batch, &deadline));
+                batches.into_iter().map(|batch| inner.send_batch(call, batch, selector, &deadline));
             for received in join_all(requests).await {
                 self.record_reply(received, selector, &mut round)?;
             }
@@ -270,6 +271,7 @@ impl Inner {
         &self,
         call: &MultiGet,
         batch: Vec<RoutedKey>,
+        selector: Selector,
         deadline: &Deadline,
     ) -> BatchOutcome {
         let limit = Access::Read.attempt_limit(deadline.left().unwrap_or_default());
@@ -281,6 +283,7 @@ impl Inner {
         let header = v1::RequestHeader::from(&call.header(self.header_for(target)));
         let to = self.cache.lock().destination(target);
         let bytes = keys.iter().map(Bytes::len).sum();
+        let measurement = self.measure(target, selector.is_balanced());
         let sent = self.channels.call(to, bytes, deadline.limits(limit), |channel, limit| {
             MultiGet::send(channel, header.clone(), keys.clone(), limit)
         });
@@ -289,6 +292,7 @@ impl Inner {
                 .map_err(|problem| Failure::Reported(invalid_reply(target.node, &problem))),
             Err(failure) => Err(failure),
         };
+        measurement.finish(&outcome);
         BatchOutcome { batch, outcome, limit }
     }
 

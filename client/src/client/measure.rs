@@ -1,0 +1,53 @@
+//! Reports the reads that any replica may serve to the balancer.
+
+use annulus_types::{ErrorKind, NodeId};
+
+use super::Inner;
+use crate::retry::Failure;
+use crate::routes::{ReadOutcome, Target};
+
+/// A read in flight. It is reported on drop, so that a cancelled one is too.
+struct InFlight<'a> {
+    inner: &'a Inner,
+    node: NodeId,
+    sent_us: u64,
+    outcome: ReadOutcome,
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        let now_us = self.inner.now_us();
+        self.inner.cache.lock().balancer.finish(self.node, self.outcome, self.sent_us, now_us);
+    }
+}
+
+/// Measures one attempt, or does nothing.
+pub(super) struct Measurement<'a>(Option<InFlight<'a>>);
+
+impl Inner {
+    /// Starts measuring an attempt at `target`, if it `is_balanced` and goes there directly.
+    pub(super) fn measure(&self, target: &Target, is_balanced: bool) -> Measurement<'_> {
+        Measurement((is_balanced && !target.is_detour).then(|| {
+            let (node, sent_us) = (target.node, self.now_us());
+            self.cache.lock().balancer.start(node, sent_us);
+            InFlight { inner: self, node, sent_us, outcome: ReadOutcome::Inconclusive }
+        }))
+    }
+}
+
+impl Measurement<'_> {
+    pub(super) fn finish<T>(self, result: &Result<T, Failure>) {
+        let Some(mut read) = self.0 else { return };
+        read.outcome = match result {
+            Ok(_) => ReadOutcome::Served,
+            Err(Failure::Reported(error)) => match error.kind {
+                ErrorKind::Overloaded
+                | ErrorKind::Internal { .. }
+                | ErrorKind::ShardHalted { .. }
+                | ErrorKind::DeadlineExceeded { .. } => ReadOutcome::Failed,
+                _ => ReadOutcome::Inconclusive,
+            },
+            Err(_) => ReadOutcome::Failed,
+        };
+    }
+}
