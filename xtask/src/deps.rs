@@ -82,6 +82,7 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-benches",
             "annulus-client",
             "annulus-proto",
+            "annulus-tls",
             "annulus-types",
             "annulus-runtime",
         ]),
