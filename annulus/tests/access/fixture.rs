@@ -16,6 +16,7 @@ use annulus_tls::ClientTls;
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use annulus_types::{Error, KeyRange, NodeId};
 use bytes::{Buf as _, BufMut as _, Bytes};
+use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt as _, stream};
 use prost::Message;
 use tempfile::TempDir;
@@ -108,7 +109,7 @@ impl Fixture {
         .unwrap();
         let admin = connect().await.unwrap();
         let mut fixture = Self { cluster, admin, tokens: BTreeMap::new(), certificates };
-        Box::pin(fixture.add_users()).await;
+        fixture.tokens = Box::pin(fixture.add_users()).await;
         fixture.change(Change::Enable(true)).await;
         fixture.wait_for_policy().await;
         wait_until("every shard serves", READY, || async {
@@ -119,33 +120,40 @@ impl Fixture {
         fixture
     }
 
-    async fn add_users(&mut self) {
-        for (role, prefix, read, write) in [
-            (Role::Reader, PREFIX, true, false),
-            (Role::Writer, PREFIX, false, true),
-            (Role::Editor, PREFIX, true, true),
-            (Role::Other, "{app}other/", true, true),
-            (Role::Auditor, "", true, false),
-        ] {
-            let grant = Some(v1::PrefixGrant { prefix: prefix.into(), read, write });
-            self.change(Change::SetGrant(v1::RoleGrant { role: role.name(), grant })).await;
-            self.add_user(role, role.name()).await;
-        }
-        for role in [Role::Monitor, Role::Operator] {
-            self.add_user(role, role.name()).await;
-        }
-        self.add_user(Role::Boss, Role::Admin.name()).await;
+    /// Returns the tokens. Each change waits for a round of heartbeats, so the users are created concurrently.
+    async fn add_users(&self) -> BTreeMap<Role, String> {
+        let users = [
+            (Role::Reader, Some((PREFIX, true, false))),
+            (Role::Writer, Some((PREFIX, false, true))),
+            (Role::Editor, Some((PREFIX, true, true))),
+            (Role::Other, Some(("{app}other/", true, true))),
+            (Role::Auditor, Some(("", true, false))),
+            (Role::Monitor, None),
+            (Role::Operator, None),
+            (Role::Boss, None),
+        ];
+        let added = join_all(users.map(|(user, grant)| Box::pin(self.add_user(user, grant)))).await;
         // This token is well-formed, but the cluster never learns of it.
         let (unknown, _) = annulus_auth::generate_token(&Role::Boss.name(), 0).unwrap();
-        self.tokens.insert(Role::WrongToken, unknown);
+        added.into_iter().chain([(Role::WrongToken, unknown)]).collect()
     }
 
-    async fn add_user(&mut self, user: Role, role: String) {
+    /// `grant` is a prefix with its read and write access, or `None` for a built-in role.
+    async fn add_user(
+        &self,
+        user: Role,
+        grant: Option<(&'static str, bool, bool)>,
+    ) -> (Role, String) {
+        let role = if user == Role::Boss { Role::Admin } else { user }.name();
+        if let Some((prefix, read, write)) = grant {
+            let grant = Some(v1::PrefixGrant { prefix: prefix.into(), read, write });
+            self.change(Change::SetGrant(v1::RoleGrant { role: role.clone(), grant })).await;
+        }
         let roles = v1::UserRoles { user: user.name(), roles: vec![role] };
         self.change(Change::AddUserRoles(roles)).await;
         let (secret, token) = annulus_auth::generate_token(&user.name(), 0).unwrap();
         self.change(Change::AddToken(token)).await;
-        self.tokens.insert(user, secret);
+        (user, secret)
     }
 
     /// Changes the policy. A new cluster refuses that until its manager has heard from all nodes.
