@@ -24,7 +24,7 @@ use crate::manager::Manager;
 use crate::node_command::{NodeCommand, Response};
 use crate::state::{StateExt as _, id_of, is_up};
 
-/// The connect timeout, unless `timing.election-min` is longer.
+/// The connect timeout, unless twice `timing.lease` is longer.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delays before a failed routing table push is retried: `(node is up, node is down)`.
