@@ -17,11 +17,19 @@ const IMAGE: &str = "target/image";
 
 const PROGRAMS: [&str; 2] = ["annulus", "kvctl"];
 
+/// Where Linux distributions keep the public CAs, which backups to S3 need.
+const CA_BUNDLES: [&str; 3] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
+
 /// Builds both binaries and puts them next to an empty `data` directory, which sets the owner of a container volume.
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     let target = host(&root)?;
     let mut build = vec!["build", "--profile", "dist", "--target", &target, "--package", "annulus"];
+    build.extend(["--features", "otel"]);
     build.extend(PROGRAMS.iter().flat_map(|name| ["--bin", *name]));
     step::run_cargo(&root, &build, &[("RUSTFLAGS", RUSTFLAGS)])?;
     let built = root.join("target").join(&target).join("dist");
@@ -49,5 +57,9 @@ fn collect(root: &Path, built: &Path) -> anyhow::Result<PathBuf> {
             .with_context(|| format!("cannot copy {name} to {}", image.display()))?;
         eprintln!("xtask: {name}: {} MB", bytes / 1_000_000);
     }
+    let bundle = CA_BUNDLES.iter().find(|path| Path::new(path).exists());
+    let bundle = bundle.context("no CA bundle found; install the package ca-certificates")?;
+    // A copy of a read-only bundle would be read-only too, and the next build could not replace it.
+    std::fs::write(image.join("ca-certificates.crt"), std::fs::read(bundle)?)?;
     Ok(image)
 }

@@ -39,9 +39,9 @@ usage: cargo xtask COMMAND
           kill-all, stop, pause, none; halves, isolate, one-way (partition); drain, weight, add-node (moves)
   load    run a closed-loop workload on a release build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
-  python  lint the Python code
+  python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests
   sim     run the deterministic simulation: [--voters V], then --seed N [--trace], or --seeds A..B
-          (a final --tested makes sim, jepsen and interop reuse the binaries that `test` built)
+          (a final --tested makes sim, jepsen, python and interop reuse the binaries that `test` built)
   test    run all workspace tests with the dev profile";
 
 fn main() -> ExitCode {
@@ -75,7 +75,7 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
         ["load", rest @ ..] => Some(jepsen::load(rest)),
-        ["python", rest @ ..] => python::check(rest),
+        ["python", rest @ ..] => python::run(rest),
         ["sim", rest @ ..] => sim::run(rest),
         ["test"] => Some(test::run()),
         _ => None,

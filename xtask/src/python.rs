@@ -10,15 +10,42 @@ use anyhow::Context;
 use crate::step;
 
 const REQUIREMENTS: &str = "tests/interop/requirements.txt";
+/// Large, and needed only by the check of the console.
+const PLAYWRIGHT: &str = "playwright==1.66.1";
 
-/// Lints all Python code. Returns `None` if the arguments are invalid.
-pub fn check(args: &[&str]) -> Option<anyhow::Result<()>> {
-    let lint = || {
+/// Lints all Python code, and type-checks the client. Unless only `check` is asked for, it then installs the client from
+/// a wheel and tests it. Returns `None` if the arguments are invalid.
+pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
+    let (args, is_tested) = step::tested(args);
+    let run = || {
         let python = Python::install()?;
         python.run(&["-m", "ruff", "check", "--no-cache"])?;
-        python.run(&["-m", "ruff", "format", "--check", "--no-cache"])
+        python.run(&["-m", "ruff", "format", "--check", "--no-cache"])?;
+        // The build also generates the stubs that mypy needs.
+        python.run(&[
+            "-m",
+            "build",
+            "--quiet",
+            "--outdir",
+            "target/python-dist",
+            "client/python",
+        ])?;
+        let config = "--config-file=client/python/pyproject.toml";
+        python.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python"])?;
+        if args == ["check"] {
+            return Ok(());
+        }
+        python.annulus(is_tested)?;
+        python.pip(&[
+            "--force-reinstall",
+            "--no-deps",
+            "--no-index",
+            "--find-links=target/python-dist",
+            "annulus",
+        ])?;
+        python.run(&["-m", "pytest", "-q", "-p", "no:cacheprovider", "client/python/tests"])
     };
-    args.is_empty().then(lint)
+    matches!(args, [] | ["check"]).then(run)
 }
 
 /// Runs `tests/interop/NAME.py` on the dev build of `annulus`. Returns `None` if the arguments are invalid.
@@ -27,6 +54,9 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
     let script = format!("tests/interop/{name}.py");
     let run = || {
         let python = Python::install()?;
+        if *name == "console" {
+            python.pip(&[PLAYWRIGHT])?;
+        }
         let program = python.annulus(is_tested)?;
         python.run(&[&[script.as_str(), &program], rest].concat())
     };
@@ -49,16 +79,14 @@ impl Python {
                 .context("Python 3.11 or newer is required")?;
         }
         let python = Self { root, program };
-        python.run(&[
-            "-m",
-            "pip",
-            "install",
-            "--quiet",
-            "--disable-pip-version-check",
-            "-r",
-            REQUIREMENTS,
-        ])?;
+        python.pip(&["-r", REQUIREMENTS])?;
         Ok(python)
+    }
+
+    fn pip(&self, args: &[&str]) -> anyhow::Result<()> {
+        self.run(
+            &[&["-m", "pip", "install", "--quiet", "--disable-pip-version-check"], args].concat(),
+        )
     }
 
     /// The path of the `annulus` binary, which is built first unless `cargo xtask test` has done so.
@@ -78,6 +106,7 @@ impl Python {
         step::timed(&label, || {
             let mut command = Command::new(&self.program);
             command.arg("-B").args(args).current_dir(&self.root).stdin(Stdio::null());
+            command.env("ANNULUS_BIN", step::binary(&self.root, "debug", "annulus"));
             let status = command.status().context("python could not be started")?;
             anyhow::ensure!(status.success(), "`{label}` failed: {status}");
             Ok(())
