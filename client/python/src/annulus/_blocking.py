@@ -1,0 +1,170 @@
+"""The blocking client. Its methods run those of the asyncio client on the `Threads` runtime."""
+
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from . import aio
+from ._cluster import Cluster, File, Token, credentials, parse_endpoints
+from ._runtime import Threads, run
+from ._types import Event
+
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+Inner = TypeVar("Inner", bound=AbstractAsyncContextManager[Any, None])
+
+
+def _adapt(method: Callable[Concatenate[Any, P], T], finish: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
+    @functools.wraps(method)
+    def adapted(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return finish(method(self._inner, *args, **kwargs))
+
+    return adapted
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[Concatenate[Any, P], T]:
+    return _adapt(method, run)
+
+
+def _opening(
+    method: Callable[Concatenate[Any, P], Awaitable[T]], wrap: Callable[[T], U]
+) -> Callable[Concatenate[Any, P], U]:
+    return _adapt(method, lambda opening: wrap(run(opening)))
+
+
+def _iterating(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> Callable[Concatenate[Any, P], Iterator[T]]:
+    return _adapt(method, _iterate)
+
+
+def _iterate(items: AsyncIterator[T]) -> Iterator[T]:
+    async def step() -> T:
+        return await anext(items)
+
+    while True:
+        try:
+            item = run(step())
+        except StopAsyncIteration:
+            return
+        yield item
+
+
+class _Resource(Generic[Inner]):
+    def __init__(self, inner: Inner) -> None:
+        self._inner = inner
+
+    def __enter__(self: T) -> T:
+        return self
+
+    def __exit__(self, *failure: Any) -> None:
+        run(self._inner.__aexit__(*failure))
+
+
+class Watch(_Resource[aio.Watch]):
+    """The changes of a key or prefix. It has one reader at a time, and iteration ends when it is closed."""
+
+    next = _blocking(aio.Watch.next)
+    close = _blocking(aio.Watch.close)
+
+    @property
+    def position(self) -> str:
+        """A position from which a new watch loses no event. It may repeat those since the last `Event.position`."""
+        return self._inner.position
+
+    def __iter__(self) -> Iterator[Event]:
+        return _iterate(self._inner)
+
+
+class Lease(_Resource[aio.Lease]):
+    """A lease that a thread renews three times per TTL, until it is revoked or lost, or its client is closed."""
+
+    wait_lost = _blocking(aio.Lease.wait_lost)
+    revoke = _blocking(aio.Lease.revoke)
+
+    def __init__(self, inner: aio.Lease) -> None:
+        super().__init__(inner)
+        self.id = inner.id
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease can no longer be relied on."""
+        return self._inner.lost
+
+
+class Lock(_Resource[aio.Lock]):
+    """A lock that is held. Leaving its `with` block releases it, and raises `LeaseEnded` if it was lost meanwhile."""
+
+    wait_lost = _blocking(aio.Lock.wait_lost)
+    release = _blocking(aio.Lock.release)
+
+    def __init__(self, inner: aio.Lock) -> None:
+        super().__init__(inner)
+        self.fence = inner.fence
+        self.lease_id = inner.lease_id
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lock can no longer be relied on."""
+        return self._inner.lost
+
+
+class Keys:
+    """Reads and writes keys. Durations are in seconds, and `timeout` replaces the client's for one call."""
+
+    get = _blocking(aio.Keys.get)
+    multi_get = _blocking(aio.Keys.multi_get)
+    scan = _iterating(aio.Keys.scan)
+    count = _blocking(aio.Keys.count)
+    put = _blocking(aio.Keys.put)
+    cas = _blocking(aio.Keys.cas)
+    delete = _blocking(aio.Keys.delete)
+    incr = _blocking(aio.Keys.incr)
+    append = _blocking(aio.Keys.append)
+    batch = _blocking(aio.Keys.batch)
+    delete_range = _blocking(aio.Keys.delete_range)
+
+
+class Session(Keys):
+    """Reads from any replica, yet sees its own writes and never goes back in time."""
+
+    def __init__(self, inner: aio.Session) -> None:
+        self._inner = inner
+
+    @property
+    def token(self) -> bytes:
+        """Continues the session elsewhere, through `Client.session`."""
+        return self._inner.token
+
+
+class Client(Keys, _Resource[aio.Client]):
+    """A connection to a cluster, created by `connect`. Threads can share it."""
+
+    session = _adapt(aio.Client.session, Session)
+    op_status = _blocking(aio.Client.op_status)
+    watch = _opening(aio.Client.watch, Watch)
+    lease = _opening(aio.Client.lease, Lease)
+    lock = _opening(aio.Client.lock, Lock)
+    grant_lease = _blocking(aio.Client.grant_lease)
+    keep_alive = _blocking(aio.Client.keep_alive)
+    inspect_lease = _blocking(aio.Client.inspect_lease)
+    revoke_lease = _blocking(aio.Client.revoke_lease)
+    close = _blocking(aio.Client.close)
+
+
+def connect(
+    endpoints: str | Iterable[str],
+    *,
+    timeout: float = 10.0,
+    ca: File | None = None,
+    cert: File | None = None,
+    key: File | None = None,
+    token: Token | None = None,
+) -> Client:
+    """Connects to the first of the endpoints that responds. They are HOST:PORT, in a list or separated by commas.
+
+    `timeout` limits each call in seconds, including its retries. `ca` turns TLS on. The client authenticates with
+    `cert` and `key`, which are PEM files like `ca`, or with `token`: an API token, a JWT or a function returning one.
+    """
+    cluster = Cluster(Threads(), parse_endpoints(endpoints), timeout, credentials(ca, cert, key, token), token)
+    return Client(run(aio.Client._connect(cluster)))

@@ -1,0 +1,220 @@
+"""The connections to the endpoints, with failover and retries.
+
+Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there.
+
+Invariant (W4): once an attempt of a write may have been applied, a later refusal does not hide that.
+"""
+
+import asyncio
+import math
+import os
+import random
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from . import _pb as pb
+from ._errors import Closed, Error, OutcomeUnknown, PreconditionFailed, Unavailable, WriterExpired, from_rpc, invalid
+from ._runtime import Runtime, now
+from ._types import seconds
+
+Reply = TypeVar("Reply", bound=Message)
+File = str | os.PathLike[str]
+Token = str | Callable[[], str]
+
+_BOM = "\ufeff"
+_OPTIONS = [
+    # By default, gRPC waits up to two minutes between connection attempts, and shares that delay between channels.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1000),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
+    # Pings replace a connection whose other end has vanished.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),
+    ("grpc.http2.max_pings_without_data", 0),
+]
+
+
+def parse_endpoints(endpoints: str | Iterable[str]) -> list[str]:
+    names = [it.strip() for it in (endpoints.split(",") if isinstance(endpoints, str) else endpoints) if it.strip()]
+    for name in names or [""]:
+        match = re.fullmatch(r"(?:[\w.-]+|\[[\w:.%]+\]):([0-9]{1,5})", name)
+        if not match or not 0 < int(match[1]) < 65536:
+            raise invalid("endpoints", f"must be one or more HOST:PORT, such as localhost:7400, got {name!r}")
+    return names
+
+
+def _pem(name: str, file: File | None, label: str) -> bytes | None:
+    if file is None:
+        return None
+    if "-----BEGIN" in str(file):
+        raise invalid(name, "must be the path of a PEM file, not its content")
+    try:
+        content = Path(file).read_bytes().removeprefix(_BOM.encode())
+    except OSError as error:
+        raise invalid(name, f"cannot be read: {error}") from None
+    if f"{label}-----".encode() not in content or b"ENCRYPTED" in content:
+        raise invalid(name, f"must be a PEM file with an unencrypted {label.lower()}, but {file} has none")
+    return b"".join(line.strip() + b"\n" for line in content.splitlines())
+
+
+def credentials(
+    ca: File | None, cert: File | None, key: File | None, token: Token | None
+) -> grpc.ChannelCredentials | None:
+    if (cert is None) != (key is None):
+        raise invalid("cert", "and key must be given together")
+    if ca is None:
+        if cert is not None or token is not None:
+            raise invalid("ca", "is required with a certificate or token, which need TLS")
+        return None
+    return grpc.ssl_channel_credentials(
+        _pem("ca", ca, "CERTIFICATE"), _pem("key", key, "PRIVATE KEY"), _pem("cert", cert, "CERTIFICATE")
+    )
+
+
+class Cluster:
+    """The state that all calls of a client share."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        endpoints: list[str],
+        timeout: float,
+        tls: grpc.ChannelCredentials | None,
+        token: Token | None,
+    ) -> None:
+        self.runtime = runtime
+        self.endpoints = endpoints
+        self.timeout = seconds("timeout", timeout)
+        self.id = b""
+        self.shards = 0
+        self.current = 0
+        self.resources: set[Callable[[], Awaitable[None]]] = set()
+        """Closes each lease and watch that is open."""
+        self.closes_at = math.inf
+        """Limits the calls that are made while the client closes."""
+        self.closed = runtime.signal()
+        self._is_closed = False
+        self._token = token
+        self._process = os.getpid()
+        grpc_module = runtime.channels
+        self._channels = [
+            grpc_module.secure_channel(it, tls, _OPTIONS) if tls else grpc_module.insecure_channel(it, _OPTIONS)
+            for it in (f"dns:///{endpoint}" for endpoint in endpoints)
+        ]
+
+    async def connect(self) -> None:
+        table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, self.retry(None))
+        self.id, self.shards = table.cluster_id, len(table.shards)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        self.closed.set()
+        for channel in self._channels:
+            await self.runtime.result(channel.close())
+
+    def retry(self, timeout: float | None, *, attempts: int = 3) -> "Retry":
+        """Starts the clock of a call, which has time for at least `attempts` attempts that hang."""
+        timeout = self.timeout if timeout is None else seconds("timeout", timeout)
+        timeout = min(timeout, max(self.closes_at - now(), 0))
+        return Retry(self, now() + timeout, timeout / attempts)
+
+    def fail_over(self, node: int) -> None:
+        if self.current == node:
+            self.current = (node + 1) % len(self.endpoints)
+
+    def check_open(self) -> None:
+        if self._is_closed:
+            raise Closed("the client is closed")
+        # A child would use the same operation ids as its parent, and its writes would pass for retries.
+        if os.getpid() != self._process:
+            raise Closed("the client belongs to the parent process; connect after the fork")
+
+    def start(self, node: int, kind: str, method: str, request: Any, reply: type[Message], limit: float | None) -> Any:
+        """Starts one attempt. `kind` is the channel's method for this kind of RPC."""
+        metadata = []
+        if self._token is not None:
+            token = (self._token() if callable(self._token) else self._token).removeprefix(_BOM).strip()
+            if not re.fullmatch(r"[!-~]{1,8192}", token):
+                raise invalid("token", "must be 1 to 8192 ASCII characters without spaces")
+            metadata.append(("authorization", f"Bearer {token}"))
+        request.header.cluster_id = self.id
+        create = getattr(self._channels[node], kind)
+        stub = create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
+        return stub(request, timeout=limit, metadata=metadata)
+
+    async def call(
+        self, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
+    ) -> Reply:
+        """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
+        is_in_doubt = False
+        while True:
+            try:
+                answer: Reply = await self._attempt(method, request, reply, retry)
+                return answer
+            except Exception as error:
+                is_in_doubt |= isinstance(error, OutcomeUnknown)
+                if await retry.again(error):
+                    continue
+                # A failed condition is the stored result of the operation id, so it also covers earlier attempts.
+                if writes and is_in_doubt and not isinstance(error, PreconditionFailed):
+                    raise OutcomeUnknown(str(error)) from error
+                if isinstance(error, OutcomeUnknown):
+                    raise Unavailable(str(error)) from None
+                raise
+
+    async def _attempt(self, method: str, request: Any, reply: type[Message], retry: "Retry") -> Any:
+        self.check_open()
+        node = retry.node = self.current
+        try:
+            return await self.runtime.result(self.start(node, "unary_unary", method, request, reply, retry.limit()))
+        except grpc.RpcError as error:
+            raise from_rpc(error, self.endpoints[node]) from None
+        except (asyncio.CancelledError, ValueError):
+            # gRPC raises these if the channel is closed during the call.
+            if self._is_closed:
+                raise OutcomeUnknown("the client was closed during the call") from None
+            raise
+
+
+def is_transient(error: Exception) -> bool:
+    return isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, WriterExpired)
+
+
+class Retry:
+    """The deadline and backoff of one call."""
+
+    def __init__(self, cluster: Cluster, deadline: float, attempt_limit: float) -> None:
+        self.deadline = deadline
+        self.node = cluster.current
+        self._cluster = cluster
+        self._attempt_limit = attempt_limit
+        self._failures = 0
+
+    def limit(self) -> float:
+        return max(0.001, min(self._attempt_limit, self.deadline - now()))
+
+    def backoff(self, error: Error) -> float:
+        """Moves on to the next endpoint, and returns the delay. It grows each time that all endpoints have failed."""
+        self._cluster.fail_over(self.node)
+        self._failures += 1
+        rounds, rest = divmod(self._failures, len(self._cluster.endpoints))
+        delay = 0 if rest else min(0.01 * 2.0 ** min(rounds, 6), 0.5) * random.uniform(0.5, 1)
+        return max(delay, error.retry_after)
+
+    async def again(self, error: Exception) -> bool:
+        """Waits for the next attempt, or returns false if there is none."""
+        if not isinstance(error, Error) or not is_transient(error):
+            return False
+        delay = self.backoff(error)
+        # An attempt without time would only replace this error with a timeout.
+        if now() + delay + min(0.05, self._attempt_limit / 10) >= self.deadline:
+            return False
+        await self._cluster.closed.wait(delay)
+        return True

@@ -1,0 +1,180 @@
+"""The exceptions, and their decoding from gRPC errors."""
+
+from contextlib import suppress
+from typing import Any
+
+import grpc
+from google.protobuf import any_pb2, message, unknown_fields
+
+from . import _pb as pb
+
+
+class Error(Exception):
+    """Base class. A write was not applied and never will be, unless the error is `OutcomeUnknown`."""
+
+    retry_after: float = 0.0
+    """The seconds that the cluster asked to wait before a retry."""
+
+
+class OutcomeUnknown(Error):
+    """The write may have been applied, or may still be. Pass `op_id` to `op_status` before you repeat it."""
+
+    def __init__(self, message: str, op_id: str | None = None) -> None:
+        super().__init__(message)
+        self.op_id = op_id
+
+
+class Unavailable(Error):
+    """No endpoint served the call in time. It is safe to repeat."""
+
+
+class Overloaded(Unavailable):
+    """A queue was full, or the user's rate limit was reached."""
+
+
+class TooStale(Unavailable):
+    """No reachable replica was within the bound of the read."""
+
+
+class WriterExpired(Unavailable):
+    """The shard no longer has the client's writer."""
+
+
+class DiskFull(Error):
+    """A majority of the key's replicas is low on disk space."""
+
+
+class PreconditionFailed(Error):
+    """A key was not in the expected state. `version` is its version, or `None` if it does not exist."""
+
+    def __init__(self, message: str, version: int | None = None) -> None:
+        super().__init__(message)
+        self.version = version
+
+
+class OutOfBounds(Error):
+    """An increment would have left its bounds. `value` is the unchanged number."""
+
+    def __init__(self, message: str, value: int = 0) -> None:
+        super().__init__(message)
+        self.value = value
+
+
+class NotANumber(Error):
+    """The value to increment is not a 64-bit decimal integer."""
+
+
+class Fenced(Error):
+    """The lock of the write's fence has been released or has passed on."""
+
+
+class LockBusy(Error):
+    """The lock was still taken when the wait ended."""
+
+
+class BadRequest(Error, ValueError):
+    """An argument is invalid. `field` names it."""
+
+    def __init__(self, message: str, field: str = "") -> None:
+        super().__init__(message)
+        self.field = field
+
+
+class LeaseEnded(Error):
+    """The lease has expired, was revoked, could not be renewed in time, or never existed."""
+
+
+class Compacted(Error):
+    """The watch's position is older than the history. Start again with an initial listing."""
+
+
+class HistoryLost(Error):
+    """The session or watch has seen writes that the cluster no longer has."""
+
+
+class ChecksumMismatch(Error):
+    """A value differs from the one that was written."""
+
+
+class Unauthenticated(Error):
+    """The credential is missing, invalid, expired or revoked, or the cluster requires TLS."""
+
+
+class Forbidden(Error):
+    """The user's roles do not allow the call."""
+
+
+class WrongCluster(Error):
+    """An endpoint, session token or operation id belongs to another cluster."""
+
+
+class Unimplemented(Error):
+    """The cluster needs a newer release, or `kvctl upgrade finish`."""
+
+
+class Closed(Error):
+    """The client or watch has been closed."""
+
+
+_KINDS: dict[str, type[Error]] = {
+    **dict.fromkeys(["not_leader", "stale_route", "no_quorum", "not_ready", "deadline_exceeded"], Unavailable),
+    **dict.fromkeys(["cancelled", "outcome_unknown"], Unavailable),
+    "overloaded": Overloaded,
+    "too_stale": TooStale,
+    "writer_expired": WriterExpired,
+    "disk_full": DiskFull,
+    "fenced": Fenced,
+    "compacted": Compacted,
+    "history_lost": HistoryLost,
+    "unauthenticated": Unauthenticated,
+    "forbidden": Forbidden,
+    "wrong_cluster": WrongCluster,
+    "unimplemented": Unimplemented,
+}
+_REFUSALS: dict[grpc.StatusCode, type[Error]] = {
+    grpc.StatusCode.UNAUTHENTICATED: Unauthenticated,
+    grpc.StatusCode.PERMISSION_DENIED: Forbidden,
+    grpc.StatusCode.UNIMPLEMENTED: Unimplemented,
+}
+
+
+def invalid(field: str, problem: str) -> BadRequest:
+    return BadRequest(f"{field} {problem}", field)
+
+
+def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
+    """The error of one attempt."""
+    kind = detail.WhichOneof("kind") or "unknown error"
+    text = text or kind.replace("_", " ")
+    error: Error
+    if detail.may_have_applied != pb.MAY_HAVE_APPLIED_NO:
+        error = OutcomeUnknown(text)
+    elif kind == "precondition_failed":
+        error = PreconditionFailed(text, detail.precondition_failed.revision or None)
+    elif kind == "bad_request":
+        field = detail.bad_request.field
+        error = LeaseEnded(text) if field == "lease" else BadRequest(text, field)
+    else:
+        error = _KINDS.get(kind, Error)(text)
+    error.retry_after = detail.retry_after_ms / 1000
+    return error
+
+
+def from_rpc(error: Any, endpoint: str) -> Error:
+    """The error of one attempt. A failure that the node did not describe may have been applied."""
+    text = f"{error.details()} (at {endpoint})"
+    for name, value in error.trailing_metadata() or ():
+        if name == "grpc-status-details-bin":
+            with suppress(message.DecodeError):
+                if (detail := _unwrap(value)).WhichOneof("kind"):
+                    return from_detail(detail, text)
+    return _REFUSALS.get(error.code(), OutcomeUnknown)(text)
+
+
+def _unwrap(encoded: bytes) -> pb.ErrorDetail:
+    """Decodes an ErrorDetail that is either bare, or packed in field 3 of a google.rpc.Status."""
+    detail = pb.ErrorDetail.FromString(encoded)
+    for field in unknown_fields.UnknownFieldSet(detail):  # type: ignore[attr-defined]
+        if field.field_number == 3 and not detail.WhichOneof("kind"):
+            return pb.ErrorDetail.FromString(any_pb2.Any.FromString(field.data).value)
+    return detail

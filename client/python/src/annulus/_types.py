@@ -1,0 +1,135 @@
+"""The types of arguments and results, and the checks that the nodes cannot make."""
+
+import math
+import zlib
+from dataclasses import dataclass, field
+from typing import Literal
+
+import mmh3
+
+from ._errors import ChecksumMismatch, invalid
+
+Data = str | bytes | bytearray | memoryview
+"""A key or a value. Text is encoded as UTF-8."""
+
+
+@dataclass(frozen=True)
+class Bounded:
+    """A read that includes every write that was acknowledged more than `seconds` ago."""
+
+    seconds: float
+
+
+Consistency = Literal["linearizable", "strict", "session", "any"] | Bounded
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A key and its value."""
+
+    key: bytes
+    value: bytes = field(repr=False)
+    version: int
+    expires_in: float | None = None
+    """The remaining TTL in seconds. After a get in an idle shard, it can be up to 10 s too high."""
+    staleness: float | None = None
+    """An upper bound on the age of a get's result in seconds, if it is known."""
+    is_prefix: bool = False
+    """Whether a scan with a delimiter folded several keys into this entry."""
+
+
+@dataclass(frozen=True)
+class Event:
+    """A change of a key, or the end of the initial listing (`synced`)."""
+
+    kind: Literal["put", "delete", "expire", "synced"]
+    key: bytes = b""
+    value: bytes = field(default=b"", repr=False)
+    version: int = 0
+    expires_in: float | None = None
+    initial: bool = False
+    more: bool = False
+    """Whether more events of the same batch follow."""
+    position: str | None = field(default=None, repr=False)
+    """The position just after this event. Only the last event of each message from the node has one."""
+
+
+@dataclass(frozen=True)
+class OpStatus:
+    """The final outcome of a write. `settled` and `ended` mean that the shard no longer knows it."""
+
+    state: Literal["applied", "failed", "not_applied", "settled", "ended"]
+    version: int
+    value: int | None
+    """The result of an increment or append."""
+
+
+@dataclass(frozen=True)
+class Fence:
+    """Makes a write fail with `Fenced` unless the lock `key` is still held with this fencing token."""
+
+    key: Data
+    token: int
+
+
+@dataclass(frozen=True)
+class Put:
+    """Sets a key in a batch."""
+
+    key: Data
+    value: Data = field(repr=False)
+    ttl: float | None = None
+
+
+@dataclass(frozen=True)
+class Delete:
+    """Deletes a key in a batch."""
+
+    key: Data
+
+
+@dataclass(frozen=True)
+class Expect:
+    """Requires in a batch that a key has this version, or does not exist if `version` is `None`."""
+
+    key: Data
+    version: int | None
+
+
+@dataclass(frozen=True)
+class Exists:
+    """Requires in a batch that a key exists."""
+
+    key: Data
+
+
+def to_bytes(name: str, data: Data) -> bytes:
+    if not isinstance(data, Data):
+        raise TypeError(f"{name} must be str or bytes, not {type(data).__name__}")
+    return data.encode() if isinstance(data, str) else bytes(data)
+
+
+def seconds(name: str, value: float) -> float:
+    if not 0 < value < 1e10:
+        raise invalid(name, f"must be a number of seconds above 0 and below 1e10, got {value}")
+    return value
+
+
+def ttl_ms(ttl: float | None) -> int | None:
+    """Rounds up, so that nothing expires early."""
+    return None if ttl is None else math.ceil(seconds("ttl", ttl) * 1000)
+
+
+def verified(key: bytes, value: bytes, crc32: int) -> bytes:
+    if zlib.crc32(value) != crc32:
+        raise ChecksumMismatch(f"the value of {key!r} does not match its checksum")
+    return value
+
+
+def routing_key(key: bytes) -> bytes:
+    tag, brace, _ = key.partition(b"{")[2].partition(b"}")
+    return tag if tag and brace else key
+
+
+def token_of(key: bytes) -> int:
+    return mmh3.hash(routing_key(key), 0, False)

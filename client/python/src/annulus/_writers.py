@@ -1,0 +1,165 @@
+"""Exactly-once writes: each is retried under one operation id until its outcome is known (W3).
+
+An id consists of a writer, which the client opens in the key's shard, and a sequence number.
+
+Invariants:
+- A write gets a new id only if every attempt with the old one was refused.
+- `lowest_unacked` never passes a number that is in flight, or whose id was handed out in `OutcomeUnknown`.
+- A cancelled write is acknowledged, because nobody has its id. The shard rejects it if it arrives after that.
+"""
+
+import re
+import threading
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from . import _pb as pb
+from ._cluster import Cluster, Reply, Retry
+from ._errors import Error, OutcomeUnknown, Unavailable, WriterExpired, WrongCluster, invalid
+from ._runtime import Signal, now
+
+_WINDOW = 1024
+_MAX_REQUEST_BYTES = 15 << 20
+# Shards drop a writer after ten idle minutes, and then cannot resolve an attempt that was lost.
+_MAX_IDLE_S = 300
+
+
+@dataclass
+class _Writer:
+    id: int
+    shard: int
+    token: int
+    used_at: float
+    next_seq: int = 1
+    unacked: dict[int, None] = field(default_factory=dict)
+    """An ordered set."""
+    is_retired: bool = False
+
+    def lowest_unacked(self) -> int:
+        return next(iter(self.unacked), self.next_seq)
+
+    def is_usable(self) -> bool:
+        has_room = self.next_seq < self.lowest_unacked() + _WINDOW
+        return has_room and not self.is_retired and now() - self.used_at < _MAX_IDLE_S
+
+
+def format_op_id(cluster: bytes, query: pb.OpStatusRequest) -> str:
+    text = f"op1-{cluster.hex()}-{query.shard}-{query.writer}-{query.seq}-{query.token:08x}"
+    return f"{text}-{zlib.crc32(text.encode()):08x}"
+
+
+def parse_op_id(cluster: bytes, text: str) -> pb.OpStatusRequest:
+    text = text.strip()
+    if match := re.fullmatch(r"op1-([0-9a-f]{32})" + r"-([0-9]{1,19})" * 3 + r"-([0-9a-f]{8})-[0-9a-f]{8}", text):
+        query = pb.OpStatusRequest(
+            shard=int(match[2]), writer=int(match[3]), seq=int(match[4]), token=int(match[5], 16)
+        )
+        if format_op_id(bytes.fromhex(match[1]), query) == text:
+            if match[1] != cluster.hex():
+                raise WrongCluster(f"the operation id belongs to cluster {match[1]}, not {cluster.hex()}")
+            return query
+    raise invalid("op_id", "must be an id of the form op1-...; this one is incomplete or mistyped")
+
+
+class Writers:
+    """A client's writers, one per shard."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._mutex = threading.Lock()
+        self._writers: dict[int, _Writer] = {}
+        self._opening: dict[int, Signal] = {}
+
+    async def write(self, method: str, request: Any, reply: type[Reply], token: int, timeout: float | None) -> Reply:
+        # A larger message fails in gRPC, which does not say that it was not applied.
+        if request.ByteSize() > _MAX_REQUEST_BYTES:
+            raise invalid("value", "must be at most 1 MiB, and a batch at most 8 MiB")
+        self._cluster.check_open()
+        retry = self._cluster.retry(timeout)
+        reserve = min(1.0, (retry.deadline - now()) / 4)
+        retry.deadline -= reserve
+        while True:
+            writer, op = await self._begin(token, retry)
+            request.header.op.CopyFrom(op)
+            is_in_doubt = False
+            try:
+                return await self._cluster.call(method, request, reply, retry, writes=True)
+            except WriterExpired:
+                writer.is_retired = True
+                if now() >= retry.deadline:
+                    raise
+            except OutcomeUnknown as error:
+                query = pb.OpStatusRequest(token=token, shard=writer.shard, writer=writer.id, seq=op.seq)
+                status = await self._status(query, max(retry.deadline - now(), 0) + reserve)
+                if status.state == pb.OP_STATE_APPLIED:
+                    return _recover(reply, status)
+                if status.state in (pb.OP_STATE_FAILED, pb.OP_STATE_NOT_APPLIED):
+                    last = error.__cause__
+                    if last is None or isinstance(last, OutcomeUnknown):
+                        last = Unavailable(f"the write was not applied: {error}")
+                    raise last from None
+                is_in_doubt = writer.is_retired = True
+                op_id = format_op_id(self._cluster.id, query)
+                raise OutcomeUnknown(f"the outcome of {op_id} is unknown: {error}", op_id) from None
+            finally:
+                if not is_in_doubt:
+                    with self._mutex:
+                        del writer.unacked[op.seq]
+
+    async def _status(self, query: pb.OpStatusRequest, timeout: float) -> pb.OpStatusReply:
+        try:
+            return await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, self._cluster.retry(timeout))
+        except Exception:
+            # Even an error from the caller's token function must not hide the unknown outcome.
+            return pb.OpStatusReply()
+
+    async def _begin(self, token: int, retry: Retry) -> tuple[_Writer, pb.OpId]:
+        """Takes the next id in the token's shard. One call opens a writer while the others wait."""
+        index = token * self._cluster.shards >> 32
+        while True:
+            with self._mutex:
+                writer = self._writers.get(index)
+                if writer and writer.is_usable():
+                    op = pb.OpId(writer=writer.id, seq=writer.next_seq, lowest_unacked=writer.lowest_unacked())
+                    writer.unacked[op.seq] = None
+                    writer.next_seq, writer.used_at = op.seq + 1, now()
+                    return writer, op
+                own = self._cluster.runtime.signal()
+                opening = self._opening.setdefault(index, own)
+            if opening is own:
+                try:
+                    request = pb.OpenWriterRequest(token=token)
+                    opened = await self._cluster.call("Kv/OpenWriter", request, pb.OpenWriterReply, retry)
+                    with self._mutex:
+                        self._writers[index] = _Writer(opened.writer, opened.receipt.shard, token, now())
+                finally:
+                    with self._mutex:
+                        del self._opening[index]
+                    own.set()
+            elif not await opening.wait(retry.deadline - now()):
+                raise Unavailable("timed out while opening a writer in the key's shard")
+
+    async def close(self) -> None:
+        """Closes the idle writers, to free their places in the shards. Any others expire."""
+        with self._mutex:
+            idle = [it for it in self._writers.values() if not it.unacked]
+            self._writers.clear()
+        retry = self._cluster.retry(None)
+        with suppress(Error):
+            for writer in idle:
+                request = pb.CloseWriterRequest(token=writer.token, writer=writer.id)
+                await self._cluster.call("Kv/CloseWriter", request, pb.CloseWriterReply, retry)
+
+
+def _recover(reply: type[Reply], status: pb.OpStatusReply) -> Reply:
+    """Rebuilds the lost reply of a write that was applied."""
+    answer: Any = reply()
+    answer.receipt.shard, answer.receipt.revision = status.receipt.shard, status.revision
+    if isinstance(answer, pb.WriteReply | pb.IncrReply):
+        answer.version = status.version
+    if isinstance(answer, pb.IncrReply):
+        answer.result, answer.value = pb.INCR_RESULT_DONE, status.value
+    recovered: Reply = answer
+    return recovered

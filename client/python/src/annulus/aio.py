@@ -1,0 +1,127 @@
+"""The asyncio client. It has the same calls as the blocking one, and belongs to one event loop.
+
+async with annulus.aio.connect("localhost:7400") as client:
+    await client.put("a", b"1")
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from . import _pb as pb
+from ._cluster import Cluster, File, Token, credentials, parse_endpoints
+from ._keys import Keys
+from ._lease import Lease, lease_call
+from ._lock import Acquisition, Lock
+from ._runtime import Asyncio, Opening, now
+from ._session import Revisions
+from ._types import Data, OpStatus, to_bytes, ttl_ms
+from ._watch import Watch
+from ._writers import Writers, parse_op_id
+
+__all__ = ["Client", "Keys", "Lease", "Lock", "Session", "Watch", "connect"]
+
+_CLOSE_TIMEOUT_S = 3
+_OP_STATES: dict[int, Any] = {
+    pb.OP_STATE_APPLIED: "applied",
+    pb.OP_STATE_FAILED: "failed",
+    pb.OP_STATE_NOT_APPLIED: "not_applied",
+    pb.OP_STATE_SETTLED: "settled",
+    pb.OP_STATE_ENDED: "ended",
+}
+
+
+def connect(
+    endpoints: str | Iterable[str],
+    *,
+    timeout: float = 10.0,
+    ca: File | None = None,
+    cert: File | None = None,
+    key: File | None = None,
+    token: Token | None = None,
+) -> "Opening[Client]":
+    """Like `annulus.connect`. Await the result, or use it in `async with`."""
+    names, tls = parse_endpoints(endpoints), credentials(ca, cert, key, token)
+
+    return Opening(lambda: Client._connect(Cluster(Asyncio(), names, timeout, tls, token)))
+
+
+class Session(Keys):
+    """Reads from any replica, yet sees its own writes and never goes back in time."""
+
+    @property
+    def token(self) -> bytes:
+        """Continues the session elsewhere, through `Client.session`."""
+        assert self._session
+        return self._session.encode()
+
+
+class Client(Keys):
+    """A connection to a cluster, created by `connect`."""
+
+    @classmethod
+    async def _connect(cls, cluster: Cluster) -> "Client":
+        try:
+            await cluster.connect()
+        except BaseException:
+            await cluster.close()
+            raise
+        return cls(cluster, Writers(cluster))
+
+    def session(self, token: bytes | None = None) -> Session:
+        """Starts a session, or continues the one with this token."""
+        return Session(self._cluster, self._writers, Revisions(self._cluster.id, token))
+
+    async def op_status(self, op_id: str, *, timeout: float | None = None) -> OpStatus:
+        """Resolves an `OutcomeUnknown` within ten minutes. A write that has not been applied then never will be."""
+        query = parse_op_id(self._cluster.id, op_id)
+        reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, self._cluster.retry(timeout))
+        return OpStatus(_OP_STATES[reply.state], reply.version, reply.value if reply.HasField("value") else None)
+
+    def watch(
+        self, key: Data, *, prefix: bool = False, initial: bool = False, position: str | None = None
+    ) -> Opening[Watch]:
+        """Watches a key or a prefix: from now, with an `initial` listing, or after a saved `position`."""
+        position = position and position.removeprefix("\ufeff").strip()
+        request = pb.WatchRequest(key=to_bytes("key", key), prefix=prefix, initial=initial, position=position)
+        return Opening(lambda: Watch._open(self._cluster, request))
+
+    def lease(self, ttl: float) -> Opening[Lease]:
+        """Creates a lease with a TTL of 1 s to one day, and renews it in the background."""
+        return Opening(lambda: Lease._grant(self._cluster, ttl))
+
+    def lock(self, key: Data, *, ttl: float = 30.0, wait: float | None = None, value: Data = b"") -> Opening[Lock]:
+        """Acquires a lock in the order of arrival. Raises `LockBusy` after `wait` seconds, which may be 0."""
+        return Opening(lambda: Acquisition(self, to_bytes("key", key), to_bytes("value", value), wait).run(ttl))
+
+    async def grant_lease(self, ttl: float, *, timeout: float | None = None) -> str:
+        """Creates a lease without renewing it, and returns its id."""
+        return (await lease_call(self._cluster, "GrantLease", pb.GrantLeaseRequest(ttl_ms=ttl_ms(ttl)), timeout)).lease
+
+    async def keep_alive(self, lease: str, *, timeout: float | None = None) -> bool:
+        """Restarts the TTL of a lease, and returns false if it has ended."""
+        return (await lease_call(self._cluster, "KeepAlive", pb.KeepAliveRequest(lease=lease), timeout)).alive
+
+    async def inspect_lease(self, lease: str, *, timeout: float | None = None) -> float | None:
+        """Returns the remaining seconds of a lease, or `None` if it has ended."""
+        reply = await lease_call(self._cluster, "InspectLease", pb.InspectLeaseRequest(lease=lease), timeout)
+        return reply.remaining_ms / 1000 if reply.alive else None
+
+    async def revoke_lease(self, lease: str, *, timeout: float | None = None) -> None:
+        """Ends a lease, which deletes its keys."""
+        await lease_call(self._cluster, "RevokeLease", pb.RevokeLeaseRequest(lease=lease), timeout)
+
+    async def close(self) -> None:
+        """Ends the client's watches, releases its locks and leases, and disconnects. Takes at most 3 s."""
+        self._cluster.closes_at = now() + min(self._cluster.timeout, _CLOSE_TIMEOUT_S)
+        try:
+            for close in self._cluster.resources.copy():
+                await close()
+            await self._writers.close()
+        finally:
+            await self._cluster.close()
+
+    async def __aenter__(self) -> "Client":
+        return self
+
+    async def __aexit__(self, *failure: Any) -> None:
+        await self.close()

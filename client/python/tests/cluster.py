@@ -1,0 +1,143 @@
+"""A local cluster of the binary in ANNULUS_BIN, and a proxy that disturbs the calls to it."""
+
+import os
+import random
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+PATIENCE = 60
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not become true"
+        time.sleep(0.02)
+
+
+def free_port_base() -> int:
+    """Finds room for four nodes below the ephemeral ports, so that a stopped node gets its ports back."""
+    for base in random.sample(range(26000, 27000, 40), 25):
+        with suppress(OSError), ExitStack() as sockets:
+            for port in range(base, base + 40):
+                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+            return base
+    raise RuntimeError("no free ports between 26000 and 26999")
+
+
+class Cluster:
+    def __init__(self, directory: Path, nodes: int) -> None:
+        assert "ANNULUS_BIN" in os.environ, "set ANNULUS_BIN to the path of the annulus binary"
+        self.binary = os.path.abspath(os.environ["ANNULUS_BIN"])
+        self.directory = directory
+        self.base = free_port_base()
+        self.endpoints = [f"127.0.0.1:{self.base + 10 * n}" for n in range(nodes)]
+        self.environment = {"PATH": os.environ["PATH"], "ANNULUS_ENDPOINTS": ",".join(self.endpoints)}
+
+    def attempt(self, *args: str) -> subprocess.CompletedProcess[str]:
+        command = [self.binary, *args]
+        return subprocess.run(command, env=self.environment, capture_output=True, text=True, timeout=PATIENCE)
+
+    def run(self, *args: str) -> str:
+        result = self.attempt(*args)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    def dev(self, *args: str) -> None:
+        self.run("dev", *args, "--dir", str(self.directory))
+
+
+@contextmanager
+def start(parent: Path, *, nodes: int = 3, tls: bool = False) -> Iterator[Cluster]:
+    cluster = Cluster(parent / "cluster", nodes)
+    command = [cluster.binary, "dev", f"--dir={cluster.directory}", f"--port-base={cluster.base}", f"--nodes={nodes}"]
+    command += ["--shards=8"] + ["--tls"] * tls
+    log = parent / "dev.log"
+    with log.open("w") as out, subprocess.Popen(command, env=cluster.environment, stdout=out, stderr=out) as process:
+        try:
+            # It prints example commands once the cluster is ready.
+            wait_until(lambda: "kvctl" in log.read_text() or process.poll() is not None)
+            assert process.poll() is None, log.read_text()
+            yield cluster
+        finally:
+            process.terminate()
+
+
+Forward = Callable[[], bytes]
+
+
+class Proxy(grpc.GenericRpcHandler):
+    """Forwards calls to a node. A rule replaces the handling of a unary method, and can raise `ConnectionError`."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self.endpoint = ""
+        self.rules: dict[str, Callable[[Forward], bytes]] = {}
+        self.calls: list[str] = []
+        self.mutes_watches = False
+        self._channel = channel
+
+    def service(self, details: Any) -> Any:
+        name = details.method.rpartition("/")[2]
+        self.calls.append(name)
+
+        def unary(request: bytes, context: Any) -> bytes:
+            def forward() -> bytes:
+                stub: Any = self._channel.unary_unary(details.method)
+                return bytes(stub(request, timeout=PATIENCE))
+
+            try:
+                return self.rules.get(name, lambda it: it())(forward)
+            except ConnectionError:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
+                raise
+            except grpc.RpcError as error:
+                context.set_trailing_metadata(error.trailing_metadata())
+                context.abort(error.code(), error.details())
+                raise
+
+        def watch(request: bytes, context: Any) -> Iterator[bytes]:
+            replies: Any = self._channel.unary_stream(details.method)(request)
+            context.add_callback(replies.cancel)
+            with suppress(grpc.RpcError):
+                yield from (reply for reply in replies if not self.mutes_watches)
+
+        if name == "Watch":
+            return grpc.unary_stream_rpc_method_handler(watch)
+        return grpc.unary_unary_rpc_method_handler(unary)
+
+
+@contextmanager
+def proxy_to(endpoint: str) -> Iterator[Proxy]:
+    with grpc.insecure_channel(endpoint) as channel, ThreadPoolExecutor(16) as threads:
+        proxy = Proxy(channel)
+        server = grpc.server(threads, handlers=[proxy])
+        proxy.endpoint = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        try:
+            yield proxy
+        finally:
+            server.stop(None).wait()
+
+
+def lose_request(forward: Forward) -> bytes:
+    raise ConnectionError
+
+
+def lose_reply(forward: Forward) -> bytes:
+    with suppress(grpc.RpcError):
+        forward()
+    raise ConnectionError
+
+
+def first(rule: Callable[[Forward], bytes]) -> Callable[[Forward], bytes]:
+    """Applies a rule to one call."""
+    rules = [rule]
+    return lambda forward: rules.pop()(forward) if rules else forward()

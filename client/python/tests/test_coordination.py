@@ -1,0 +1,116 @@
+"""Watches, leases and locks."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request, wait_until
+
+import annulus
+from annulus import Client, Put
+
+
+def take(watch: annulus.Watch, count: int) -> list[tuple[str, bytes, bytes]]:
+    events = [watch.next(PATIENCE) for _ in range(count)]
+    return [(it.kind, it.key, it.value) for it in events if it]
+
+
+def test_a_watch_lists_follows_and_resumes(client: Client) -> None:
+    client.put("{w}/a", "1")
+    with client.watch("{w}/", prefix=True, initial=True) as watch:
+        assert take(watch, 2) == [("put", b"{w}/a", b"1"), ("synced", b"", b"")]
+        assert watch.next(0.05) is None
+        client.delete("{w}/a")
+        assert take(watch, 1) == [("delete", b"{w}/a", b"")]
+        client.batch([Put("{w}/b", "2", ttl=0.05), Put("{w}/c", "3")])
+        assert (event := watch.next(PATIENCE)) and event.more
+    assert list(watch) == []
+    with client.watch("{w}/", prefix=True, position=f"\ufeff{watch.position}\r\n") as resumed:
+        assert take(resumed, 3) == [("put", b"{w}/b", b"2"), ("put", b"{w}/c", b"3"), ("expire", b"{w}/b", b"")]
+
+
+def test_a_silent_watch_moves_to_another_node(cluster: Cluster, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("annulus._watch._MAX_SILENCE_S", 0.5)
+    with annulus.connect([proxy.endpoint, cluster.endpoints[1]]) as client, client.watch("silent") as watch:
+        proxy.mutes_watches = True
+        client.put("silent", "1")
+        assert take(watch, 1) == [("put", b"silent", b"1")]
+
+
+def test_closing_a_client_ends_its_watches_and_locks(cluster: Cluster, client: Client) -> None:
+    with ThreadPoolExecutor() as threads:
+        with annulus.connect(cluster.endpoints) as other:
+            lock = other.lock("closing")
+            events = threads.submit(list, other.watch("quiet"))
+        assert events.result(PATIENCE) == []
+    assert lock.lost and client.get("closing") is None
+
+
+def test_a_lease_is_renewed_until_it_is_revoked(client: Client) -> None:
+    unrenewed = client.grant_lease(3)
+    assert client.keep_alive(unrenewed)
+    with client.lease(2.5) as lease:
+        client.put("leased", "x", lease=lease.id)
+        wait_until(lambda: client.inspect_lease(unrenewed) is None)
+        assert not lease.lost and client.get("leased")
+    assert not client.keep_alive(lease.id)
+    wait_until(lambda: client.get("leased") is None)
+    with pytest.raises(annulus.LeaseEnded):
+        client.put("leased", "x", lease=lease.id)
+
+
+def test_a_lease_is_lost_in_time_while_its_renewal_hangs(client: Client, proxy: Proxy, proxied: Client) -> None:
+    done = threading.Event()
+
+    def hold_reply(forward: Forward) -> bytes:
+        reply = forward()
+        done.wait(PATIENCE)
+        return reply
+
+    with proxied.lease(2) as lease:
+        proxy.rules["KeepAlive"] = hold_reply
+        is_lost = lease.wait_lost(PATIENCE)
+        done.set()
+        assert is_lost and client.inspect_lease(lease.id)
+
+
+def test_a_lost_lock_is_fenced_and_reported(client: Client) -> None:
+    with pytest.raises(annulus.LeaseEnded, match="was lost"), client.lock("{f}/lock", ttl=2) as lock:
+        client.put("{f}/data", "1", fence=lock.fence)
+        client.revoke_lease(lock.lease_id)
+        with client.lock("{f}/lock", wait=0) as successor, pytest.raises(annulus.Fenced):
+            assert successor.fence.token > lock.fence.token
+            client.put("{f}/data", "2", fence=lock.fence)
+        assert lock.wait_lost(PATIENCE)
+
+
+@pytest.mark.parametrize(("key", "tickets"), [("{l}/lock", "{l}/lock/waiters/"), ("plain", "plain/waiters{plain}/")])
+def test_python_and_kvctl_wait_in_one_line(cluster: Cluster, client: Client, key: str, tickets: str) -> None:
+    def python() -> int:
+        with client.lock(key) as lock:
+            return lock.fence.token
+
+    def kvctl() -> int:
+        return int(cluster.run("kvctl", "lock", key, "--", "sh", "-c", "echo $ANNULUS_LOCK_TOKEN"))
+
+    with ThreadPoolExecutor(4) as threads:
+        with client.lock(key):
+            assert cluster.attempt("kvctl", "lock", key, "--try", "--", "true").returncode == 1
+            for wait in [0, 0.3]:
+                with pytest.raises(annulus.LockBusy):
+                    client.lock(key, wait=wait)
+            assert client.count(tickets) == 0
+            waiters = []
+            for waiter in [python, kvctl, python, kvctl]:
+                waiters.append(threads.submit(waiter))
+                wait_until(lambda: client.count(tickets) == len(waiters))
+        tokens = [it.result(PATIENCE) for it in waiters]
+    assert tokens == sorted(set(tokens))
+
+
+def test_an_unknown_outcome_leaves_no_lock_behind(client: Client, proxy: Proxy) -> None:
+    proxy.rules = {"Cas": lose_reply, "OpStatus": lose_request}
+    with annulus.connect(proxy.endpoint, timeout=1.5) as proxied:
+        with pytest.raises(annulus.Unavailable):
+            proxied.lock("doubt", wait=0)
+        assert "Cas" in proxy.calls and client.get("doubt") is None

@@ -1,0 +1,135 @@
+"""Writes whose requests or replies are lost (W3, W4)."""
+
+import os
+import pickle
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from annulus._runtime import run
+from annulus._types import token_of
+from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_request, wait_until
+
+import annulus
+from annulus import Client
+from annulus import _pb as pb
+
+SHORT = 1.5
+
+
+def close_writer(client: Client) -> None:
+    """Ends the client's only writer behind its back, as an expiry would."""
+    inner = client._inner
+    (writer,) = inner._writers._writers.values()
+    request = pb.CloseWriterRequest(token=writer.token, writer=writer.id)
+    run(inner._cluster.call("Kv/CloseWriter", request, pb.CloseWriterReply, inner._cluster.retry(None)))
+
+
+def test_tokens_match_the_documented_ones() -> None:
+    assert [token_of(it) for it in [b"user:1", b"order:{user:1}:7", b"{}x"]] == [0xCBA8243F, 0xCBA8243F, 0x2F182ECA]
+
+
+def test_a_retry_returns_the_original_result(proxy: Proxy, proxied: Client) -> None:
+    proxy.rules["Incr"] = first(lose_reply)
+    assert [proxied.incr("retried"), proxied.incr("retried")] == [1, 2]
+    proxy.rules["Cas"] = first(lose_reply)
+    with pytest.raises(annulus.PreconditionFailed):
+        proxied.cas("retried", "x", version=None)
+    assert proxy.calls.count("Incr") == 3 and "OpStatus" not in proxy.calls
+
+
+def test_a_status_request_resolves_a_write_without_replies(proxy: Proxy, proxied: Client) -> None:
+    proxied.incr("resolved")
+    proxy.rules["Incr"] = lose_reply
+    assert proxied.incr("resolved", timeout=SHORT) == 2
+
+    delayed: list[Forward] = []
+
+    def delay(forward: Forward) -> bytes:
+        delayed.append(forward)
+        raise ConnectionError
+
+    proxy.rules["Incr"] = delay
+    with pytest.raises(annulus.Unavailable, match="not applied"):
+        proxied.incr("resolved", timeout=SHORT)
+    with pytest.raises(Exception, match="FAILED_PRECONDITION"):
+        delayed[0]()
+    assert (entry := proxied.get("resolved")) and entry.value == b"2"
+
+
+def test_an_unknown_outcome_can_be_looked_up_later(cluster: Cluster, proxy: Proxy, proxied: Client) -> None:
+    proxied.incr("unknown")
+    proxy.rules = {"Incr": lose_reply, "OpStatus": lose_request}
+    with pytest.raises(annulus.OutcomeUnknown) as unknown:
+        proxied.incr("unknown", timeout=SHORT)
+    op_id = pickle.loads(pickle.dumps(unknown.value)).op_id
+    proxy.rules = {}
+    assert proxied.incr("unknown") == 3
+    status = proxied.op_status(op_id)
+    assert (status.state, status.value) == ("applied", 2)
+    assert "applied" in cluster.run("kvctl", "op", "status", op_id)
+
+    rng = random.Random(1)
+    for at in range(len(op_id)):
+        typo = op_id[:at] + rng.choice([it for it in ["", *"019af-+"] if it != op_id[at]]) + op_id[at + 1 :]
+        with pytest.raises(annulus.BadRequest):
+            proxied.op_status(typo)
+
+
+def test_an_expired_writer_is_replaced_only_if_no_attempt_is_in_doubt(proxy: Proxy, proxied: Client) -> None:
+    proxied.incr("expired")
+    close_writer(proxied)
+    assert proxied.incr("expired") == 2
+
+    def apply_and_expire(forward: Forward) -> bytes:
+        forward()
+        close_writer(proxied)
+        raise ConnectionError
+
+    proxy.rules["Incr"] = first(apply_and_expire)
+    with pytest.raises(annulus.OutcomeUnknown):
+        proxied.incr("expired")
+    assert proxied.incr("expired") == 4
+
+
+def test_later_writes_do_not_acknowledge_one_in_flight(proxy: Proxy, proxied: Client) -> None:
+    applied, overtaken = threading.Event(), threading.Event()
+
+    def hold_reply(forward: Forward) -> bytes:
+        forward()
+        applied.set()
+        overtaken.wait(PATIENCE)
+        raise ConnectionError
+
+    proxy.rules["Incr"] = first(hold_reply)
+    with ThreadPoolExecutor() as threads:
+        slow = threads.submit(proxied.incr, "overtaken", timeout=PATIENCE)
+        wait_until(applied.is_set)
+        assert sorted(threads.map(proxied.incr, ["overtaken"] * 20)) == list(range(2, 22))
+        overtaken.set()
+        assert slow.result() == 1
+    proxied.close()
+    assert proxy.calls.count("OpenWriter") == proxy.calls.count("CloseWriter") == 1
+
+
+def test_a_call_leaves_an_endpoint_that_hangs(cluster: Cluster, proxy: Proxy) -> None:
+    done = threading.Event()
+
+    def hang(forward: Forward) -> bytes:
+        done.wait(PATIENCE)
+        raise ConnectionError
+
+    proxy.rules["Incr"] = hang
+    with annulus.connect([proxy.endpoint, cluster.endpoints[1]], timeout=4) as client:
+        try:
+            assert [client.incr("hung"), client.incr("hung")] == [1, 2]
+        finally:
+            done.set()
+    assert proxy.calls.count("Incr") == 1
+
+
+def test_a_forked_child_cannot_reuse_the_ids_of_its_parent(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, pytest.raises(annulus.Closed, match="after the fork"):
+        patch.setattr(os, "getpid", lambda: 0)
+        client.incr("forked")

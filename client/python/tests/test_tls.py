@@ -1,0 +1,53 @@
+"""TLS, client certificates and tokens."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, start
+
+import annulus
+
+
+def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
+    with start(tmp_path, nodes=1, tls=True) as secure:
+        ca, cert, key = (secure.directory / "certs" / name for name in ["ca.pem", "admin.pem", "admin.key"])
+        auth = ["kvctl", f"--ca={ca}", f"--cert={cert}", f"--key={key}", "auth"]
+        secure.run(*auth, "role", "grant", "shop", "readwrite", "--prefix", "shop/", "--yes")
+        secure.run(*auth, "user", "add", "checkout", "shop", "--yes")
+        token = tmp_path / "token"
+        token.write_text(secure.run(*auth, "token", "create", "checkout", "--ttl", "1h", "--yes", "-o", "value"))
+        for file in [ca, token]:
+            (tmp_path / f"saved-{file.name}").write_bytes(b"\xef\xbb\xbf" + file.read_bytes().replace(b"\n", b" \r\n"))
+
+        async def as_admin() -> None:
+            async with annulus.aio.connect(secure.endpoints, ca=ca, cert=cert, key=key) as admin:
+                assert await admin.incr("shop/n") == 1
+
+        asyncio.run(as_admin())
+        saved = tmp_path / "saved-token"
+        with annulus.connect(secure.endpoints, ca=tmp_path / "saved-ca.pem", token=saved.read_text) as client:
+            with client.lock("shop/lock"), client.watch("shop/n") as watch:
+                assert client.incr("shop/n") == 2
+                assert next(iter(watch)).value == b"2"
+            for call in client.get, client.incr, client.watch:
+                with pytest.raises(annulus.Forbidden):
+                    call("other")
+            saved.write_text("replaced")
+            with pytest.raises(annulus.Unauthenticated):
+                client.get("shop/n")
+
+        for anonymous in [None, ca]:
+            with pytest.raises(annulus.Unauthenticated):
+                annulus.connect(secure.endpoints, ca=anonymous)
+        secure.run("certs", "ca", "--dir", str(tmp_path / "foreign"))
+        with pytest.raises(annulus.Unavailable, match="(?i)handshake"):
+            annulus.connect(secure.endpoints, ca=tmp_path / "foreign/ca.pem", timeout=1)
+        for bad in [None, key, tmp_path / "absent"]:
+            with pytest.raises(annulus.BadRequest, match="^ca "):
+                annulus.connect(secure.endpoints, ca=bad, token="secret")
+
+        with annulus.connect(cluster.endpoints) as other:
+            session = other.session().token
+        with annulus.connect(secure.endpoints, ca=ca, cert=cert, key=key) as admin, pytest.raises(annulus.WrongCluster):
+            admin.session(session)
