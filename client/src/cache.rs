@@ -6,6 +6,7 @@
 
 mod coherence;
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::error::Error;
 const DEFAULT_MAX_BYTES: u64 = 64 * 1024 * 1024;
 const DEFAULT_MAX_AGE: Duration = Duration::from_secs(1);
 const MIN_MAX_AGE: Duration = Duration::from_millis(100);
+const MAX_PROOF_INTERVAL: Duration = Duration::from_secs(10);
 /// The deadline of a read while a stale value could be returned instead.
 const STALE_READ_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -70,8 +72,8 @@ impl CacheBuilder {
         self
     }
 
-    /// Limits the age of a cached answer. Defaults to 1 s, and must be at least 100 ms. The cache asks the cluster for a
-    /// proof of freshness four times in this period.
+    /// Limits the age of a cached answer. Defaults to 1 s, and must be at least 100 ms. The cache asks the cluster for
+    /// a proof of freshness four times in this period, and at least every 10 s.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.max_age = max_age;
         self
@@ -100,7 +102,7 @@ impl IntoFuture for CacheBuilder {
                 prefix: self.prefix.clone(),
                 entries: self.client.caches().add(self.max_bytes),
                 proof: Arc::default(),
-                interval: self.max_age / 4,
+                interval: (self.max_age / 4).min(MAX_PROOF_INTERVAL),
             };
             let (entries, proof) = (Arc::clone(&coherence.entries), Arc::clone(&coherence.proof));
             let (_stop, stopped) = oneshot::channel();
@@ -127,7 +129,7 @@ struct Shared {
     options: CacheBuilder,
     entries: Arc<Entries>,
     proof: Arc<Proof>,
-    /// A lock for each key that is being loaded. It only ever holds placeholders.
+    /// A placeholder for each key that is being loaded, on which other callers wait. It never holds a value.
     loading: quick_cache::sync::Cache<Bytes, ()>,
     /// The number of answers from each [`Source`].
     counts: [AtomicU64; 4],
@@ -142,14 +144,14 @@ pub enum Source {
     Cache,
     /// Memory, because the cluster did not answer. See [`CacheBuilder::stale_if_error`].
     Stale,
-    /// A read from the cluster.
+    /// A read from the cluster, which concurrent misses of the key share.
     Cluster,
     /// The loader of [`Cache::get_or_load`].
     Loader,
 }
 
 /// An answer of a [`Cache`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cached {
     /// The value, or `None` if the key does not exist.
@@ -160,6 +162,16 @@ pub struct Cached {
     pub source: Source,
     /// The answer includes every write that was acknowledged more than this long ago.
     pub age: Duration,
+}
+
+impl fmt::Debug for Cached {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cached")
+            .field("version", &self.version)
+            .field("source", &self.source)
+            .field("age", &self.age)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The counters of a [`Cache`].
@@ -191,8 +203,8 @@ impl Cache {
 
     /// Reads a key. If it does not exist, stores the result of `load` in the cluster, with an optional TTL.
     ///
-    /// A cache runs one loader per key at a time, and the other callers get its value. If it fails, the next caller runs
-    /// its own. If another process stores the key first, that value wins.
+    /// A cache runs one loader per key at a time, and the other callers get its value. If it fails, the next caller
+    /// runs its own. If another process stores the key first, that value wins.
     ///
     /// # Errors
     /// The loader's error, or that of the read or write.
@@ -203,15 +215,21 @@ impl Cache {
         load: impl Future<Output = Result<V, E>>,
     ) -> Result<Cached, E> {
         let key = key.as_ref();
-        let mut answer = self.lookup(key).await?;
-        if answer.value.is_none() {
-            let key = Bytes::copy_from_slice(key);
-            let _lock = self.0.loading.get_value_or_guard_async(&key).await;
-            answer = self.lookup(&key).await?;
-            if answer.value.is_none() {
-                answer = Box::pin(self.store(&key, load.await?.into(), ttl)).await?;
+        let answer = loop {
+            let answer = self.lookup(key).await?;
+            if answer.value.is_some() {
+                break answer;
             }
-        }
+            let key = Bytes::copy_from_slice(key);
+            if let Err(placeholder) = self.0.loading.get_value_or_guard_async(&key).await {
+                let loaded = Box::pin(self.load_if_absent(&key, ttl, load)).await;
+                // Wake all waiters, so that they read the key together and not one after the other. The insert stores
+                // nothing once the placeholder is removed.
+                self.0.loading.remove(&key);
+                let _ = placeholder.insert(());
+                break loaded?;
+            }
+        };
         self.count(&answer);
         Ok(answer)
     }
@@ -242,6 +260,8 @@ impl Cache {
                 format!("must start with the cache's prefix, {prefix:?}"),
             ));
         }
+        // A loop of hits would otherwise never yield to the task that follows the watch.
+        tokio::task::coop::consume_budget().await;
         match self.resident(key) {
             Some(answer) if answer.age <= options.max_age => Ok(answer),
             Some(answer) if answer.age <= options.max_stale_age => {
@@ -258,8 +278,7 @@ impl Cache {
         let entry = self.0.entries.get(key)?;
         let now = self.0.options.client.env().clock.boot();
         let age = now.since(span.confirms(entry.read_at));
-        let is_live = entry.expires_at.is_none_or(|expires_at| now < expires_at);
-        is_live.then_some(Cached {
+        entry.is_live(now).then_some(Cached {
             value: entry.value,
             version: entry.version,
             source: Source::Cache,
@@ -271,22 +290,25 @@ impl Cache {
     async fn fill(&self, key: &[u8]) -> Result<Cached, Error> {
         let Shared { options, entries, .. } = &*self.0;
         let (key, deadline) = (Bytes::copy_from_slice(key), options.client.default_deadline());
+        let called_at = options.client.env().clock.boot();
+        let is_usable = |entry: &Entry| {
+            called_at.since(entry.read_at) <= options.max_age && entry.is_live(called_at)
+        };
         let filled = async {
+            // Each further round gets the result of a later read.
             loop {
                 // This does not remove the placeholder of another caller.
-                entries.remove_if(&key, |_| true);
-                if let Err(placeholder) = entries.get_value_or_guard_async(&key).await {
-                    let entry = self.read(&key, deadline).await?;
-                    // This fails if the key has changed meanwhile.
-                    drop(placeholder.insert(entry.clone()));
-                    return Ok(self.fresh(entry));
-                }
-                if let Some(answer) = self.resident(&key).filter(|it| it.age <= options.max_age) {
-                    return Ok(answer);
-                }
-                // The key changes faster than it can be cached.
-                if !entries.contains_key(&key) {
-                    return Ok(self.fresh(self.read(&key, deadline).await?));
+                entries.remove_if(&key, |entry| !is_usable(entry));
+                match entries.get_value_or_guard_async(&key).await {
+                    // A write of this client would have removed the placeholder before this call could join it.
+                    Ok(entry) if is_usable(&entry) => return Ok(self.fresh(entry)),
+                    Ok(_) => {}
+                    Err(placeholder) => {
+                        let entry = self.read(&key, deadline).await?;
+                        // If the key has changed meanwhile, only the waiting callers get the entry.
+                        drop(placeholder.insert(entry.clone()));
+                        return Ok(self.fresh(entry));
+                    }
                 }
             }
         };
@@ -306,16 +328,14 @@ impl Cache {
                 entries.remove_if(key, |old| old.read_at < entry.read_at);
                 Ok(self.fresh(entry))
             }
-            Err(error) => {
-                let is_outage = error.is_retryable()
-                    || matches!(
-                        error.kind,
-                        ErrorKind::DeadlineExceeded { .. } | ErrorKind::OutcomeUnknown
-                    );
-                let stale =
-                    self.resident(key).filter(|it| is_outage && it.age <= options.max_stale_age);
-                stale.map(|answer| Cached { source: Source::Stale, ..answer }).ok_or(error)
+            Err(error) if is_outage(&error) => {
+                match self.resident(key).filter(|answer| answer.age <= options.max_stale_age) {
+                    Some(answer) => Ok(Cached { source: Source::Stale, ..answer }),
+                    // There is nothing to fall back to any more, so the read gets its full deadline.
+                    None => self.fill(key).await,
+                }
             }
+            Err(error) => Err(error),
         }
     }
 
@@ -336,6 +356,21 @@ impl Cache {
     fn fresh(&self, entry: Entry) -> Cached {
         let age = self.0.options.client.env().clock.boot().since(entry.read_at);
         Cached { value: entry.value, version: entry.version, source: Source::Cluster, age }
+    }
+
+    /// Runs the loader, unless an earlier one has stored the key since the caller's lookup.
+    async fn load_if_absent<V: Into<Bytes>, E: From<Error>>(
+        &self,
+        key: &Bytes,
+        ttl: Option<Duration>,
+        load: impl Future<Output = Result<V, E>>,
+    ) -> Result<Cached, E> {
+        let answer = self.lookup(key).await?;
+        if answer.value.is_some() {
+            return Ok(answer);
+        }
+        let value = load.await?.into();
+        Ok(self.store(key, value, ttl).await?)
     }
 
     /// Creates a key with a loaded value, or reads it if it exists by now.
@@ -368,4 +403,9 @@ impl Cache {
             }
         }
     }
+}
+
+/// Whether a read failed because the cluster is unavailable, and not because it refused the caller or the request.
+fn is_outage(error: &Error) -> bool {
+    error.is_retryable() || matches!(error.kind, ErrorKind::DeadlineExceeded { .. })
 }

@@ -16,12 +16,10 @@ mod measure;
 mod multi_get;
 mod watch_part;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -204,11 +202,13 @@ impl Client {
             let driven = inner.drive(call, selector, &deadline, true).await;
             driven.map_err(Error::from)
         };
-        if call.access != Access::Read {
-            let Ok(()) = call.message.try_for_each_key(|_, key| {
-                inner.near_caches.invalidate(key);
-                Ok::<_, Infallible>(())
-            });
+        // A refused mutation leaves cached values for `stale_if_error`, unless it shows that they may be outdated.
+        let is_refused = |error: &Error| {
+            error.may_have_applied == MayHaveApplied::No
+                && !matches!(error.kind, ErrorKind::PreconditionFailed { .. })
+        };
+        if call.access != Access::Read && !done.as_ref().is_err_and(is_refused) {
+            inner.near_caches.invalidate_keys_of(&call.message);
         }
         let output = done.inspect_err(|error| inner.counters.failed(error))?;
         self.observe(C::receipt(&output))

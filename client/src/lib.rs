@@ -26,8 +26,8 @@
 //!
 //! Each key hashes to a shard, and each shard is hosted by a Raft group with replicas on several nodes. The client
 //! caches a routing table. It sends mutations and linearizable reads to the group's leader, and spreads other reads
-//! across the replicas by a [`ReplicaPolicy`]. A stale route only costs a redirect, and the client refreshes the table when a reply announces
-//! a newer one.
+//! across the replicas by a [`ReplicaPolicy`]. A stale route only costs a redirect, and the client refreshes the table
+//! when a reply announces a newer one.
 //!
 //! One reachable endpoint is enough. The client verifies the identity of the node at an advertised address before using
 //! it. If the address is unreachable or leads elsewhere, another node forwards the call.
@@ -91,16 +91,17 @@
 //!
 //! The backoff between attempts starts at 20 ms and doubles up to 200 ms, with jitter. Up to three consecutive
 //! redirects are followed without a backoff. Once one call finds a newly elected leader, all calls for that group stop
-//! waiting.
+//! waiting. A [retry budget](Builder::retry_budget) slows the retries down during overload or a long outage.
 //!
 //! Retries stop at the call's deadline, which defaults to 5 s and is capped at 60 s. A call that reached no leader by
 //! then fails with [`ErrorKind::NoQuorum`] and [`MayHaveApplied::No`].
 //!
 //! # Caching and background work
 //!
-//! The client caches values only in a [`Cache`] that you create. It verifies the checksum of every value that it reads. It refreshes routes and
-//! opens writers only on demand. One background task per connection reads replies, one per unreachable node probes that
-//! node, and one per [`Backup`] or [`Lease`] keeps it alive.
+//! The client caches values only in a [`Cache`] that you create. It verifies the checksum of every value that it reads.
+//! It refreshes routes and opens writers only on demand. One background task per connection reads replies, one per
+//! unreachable node probes that node, one per [`Cache`] follows its watch, and one per [`Backup`] or [`Lease`] keeps it
+//! alive.
 
 #![deny(missing_docs)]
 

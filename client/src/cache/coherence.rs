@@ -27,7 +27,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// The latest time at which an entry that was read at `read_at`, and is still cached, is known to have been current.
+    /// The latest time at which a cached entry that was read at `read_at` is known to have been current.
     pub(super) fn confirms(self, read_at: BootTime) -> BootTime {
         if read_at >= self.from { read_at.max(self.to) } else { read_at }
     }
@@ -58,22 +58,28 @@ impl Coherence {
     pub(super) async fn run(self, watcher: Watcher, stopped: oneshot::Receiver<()>) {
         let following = async {
             // The first watch is older than every entry.
-            let mut started = Ok((watcher, BootTime(0)));
+            let (mut watcher, mut from) = (watcher, BootTime(0));
             loop {
-                let error = match started {
-                    Ok((watcher, from)) => self.follow(watcher, from).await,
-                    Err(error) => error,
-                };
+                let error = self.follow(watcher, from).await;
                 tracing::warn!(%error, "the watch of a near cache failed; restarting it");
-                tokio::time::sleep(RESTART_DELAY).await;
-                let watcher = self.client.watch_prefix(self.prefix.clone()).await;
-                started = watcher.map(|watcher| (watcher, self.client.env().clock.boot()));
+                watcher = self.restart().await;
+                from = self.client.env().clock.boot();
             }
         };
         tokio::select! {
             biased;
             _ = stopped => {}
             () = following => {}
+        }
+    }
+
+    async fn restart(&self) -> Watcher {
+        loop {
+            tokio::time::sleep(RESTART_DELAY).await;
+            match self.client.watch_prefix(self.prefix.clone()).await {
+                Ok(watcher) => return watcher,
+                Err(error) => tracing::debug!(%error, "cannot restart the watch of a near cache"),
+            }
         }
     }
 

@@ -118,8 +118,8 @@ impl Builder {
 
     /// Sets the retry budget, as a percentage of the calls. Defaults to 10.
     ///
-    /// The budget pays for retries after `Overloaded`, and for those of a call that has failed six times. It holds up to
-    /// 1,000 retries. Once it is spent, calls back off for up to a second between attempts, but still use their deadline.
+    /// The budget pays for retries after `Overloaded`, and for those of a call that has failed six times. It holds up
+    /// to 1,000 retries. Once it is spent, calls wait about a second between attempts, and still use their deadline.
     #[must_use]
     pub fn retry_budget(mut self, percent: u32) -> Self {
         self.retry_percent = percent;

@@ -14,11 +14,9 @@ use super::Inner;
 use super::exactly_once::OpIdGuard;
 use crate::calls::{Call, Prepared};
 use crate::channels::{CallRequest, Deadline, Limits, late};
-use crate::retry::{Access, Failure, Retry, Step, TimeBudget};
+use crate::retry::{Access, Failure, Retry, RetryBudget, Step, TimeBudget};
 use crate::routes::{Selector, Target};
 
-/// The backoff of a retry that the retry budget cannot pay for.
-const OVER_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 const DETOUR_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of a call across its attempts.
@@ -186,8 +184,11 @@ impl Inner {
         };
         let left = deadline.left().unwrap_or_default();
         let is_affordable = !retry.is_charged() || self.retry_budget.withdraw(self.now_us());
-        let pause =
-            if is_affordable { pause } else { pause.max(OVER_BUDGET_BACKOFF.min(left / 2)) };
+        let pause = if is_affordable {
+            pause
+        } else {
+            pause.max(RetryBudget::backoff(left, self.env.random.u64()))
+        };
         let pause = pause.min(left);
         // Continue on either the timeout or an election.
         let _ = tokio::time::timeout(pause, elected).await;

@@ -41,7 +41,12 @@ impl Measurement<'_> {
         read.outcome = match result {
             Ok(_) => ReadOutcome::Served,
             Err(Failure::Reported(error)) => match error.kind {
+                // A node that refuses quickly looks idle, so only its breaker keeps it from attracting all reads.
                 ErrorKind::Overloaded
+                | ErrorKind::NotReady { .. }
+                | ErrorKind::TooStale { .. }
+                | ErrorKind::NotLeader { .. }
+                | ErrorKind::NoQuorum
                 | ErrorKind::Internal { .. }
                 | ErrorKind::ShardHalted { .. }
                 | ErrorKind::DeadlineExceeded { .. } => ReadOutcome::Failed,

@@ -15,6 +15,7 @@ mod reads;
 mod shard;
 mod stats;
 mod streams;
+mod traffic;
 
 #[tokio::test(start_paused = true)]
 async fn redirect_is_followed_immediately_and_cached() {

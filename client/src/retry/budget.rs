@@ -4,12 +4,15 @@
 //! the budget never fails a call that the cluster could still serve in time.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 /// The balance is kept in hundredths of a retry.
 const RETRY_COST: u64 = 100;
 const MAX_BALANCE: u64 = 1_000 * RETRY_COST;
 /// The budget also earns one retry in this time, so that some calls keep looking for the end of an outage.
 const FREE_RETRY_INTERVAL_US: u64 = 10_000;
+/// The mean backoff of a retry that the budget cannot pay for.
+const BACKOFF_US: u64 = 1_000_000;
 
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
@@ -35,6 +38,12 @@ impl RetryBudget {
         let is_due = |last_us| (now_us >= last_us + FREE_RETRY_INTERVAL_US).then_some(now_us);
         self.last_free_us.fetch_update(Relaxed, Relaxed, is_due).is_ok()
             || self.balance.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
+    }
+
+    /// The backoff of a retry that the budget did not allow. It has jitter, so that calls do not return together, and
+    /// leaves half of the time that is `left`.
+    pub(crate) fn backoff(left: Duration, roll: u64) -> Duration {
+        Duration::from_micros(BACKOFF_US / 2 + roll % BACKOFF_US).min(left / 2)
     }
 }
 

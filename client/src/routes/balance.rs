@@ -23,11 +23,12 @@ const PROBE_ONE_IN: u64 = 32;
 /// The minimum interval between such reads to one replica.
 const PROBE_INTERVAL_US: u64 = 100_000;
 
-/// How a client spreads reads that any replica may serve. See [`Builder::replica_policy`](crate::Builder::replica_policy).
+/// How a client spreads reads that any replica may serve.
+/// See [`Builder::replica_policy`](crate::Builder::replica_policy).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplicaPolicy {
-    /// Avoids replicas that take more than twice as long as the fastest, plus 1 ms, and picks the least busy of the rest.
+    /// Avoids replicas that take more than twice as long as the fastest, plus 1 ms, and picks the least busy other one.
     #[default]
     Latency,
     /// Uses the replicas in turn.
@@ -46,7 +47,7 @@ pub enum ReplicaPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadOutcome {
     Served,
-    /// The node did not reply, or reported that it is overloaded or broken.
+    /// The node did not reply, or reported that it is overloaded, behind or broken.
     Failed,
     /// The read was cancelled, or rejected for a reason that concerns only that read.
     Inconclusive,
