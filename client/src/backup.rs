@@ -153,7 +153,13 @@ impl Backup {
 
     /// Frees the disk space on the nodes. A node that does not get the message frees it a minute later.
     pub async fn release(self) {
-        Box::pin(self.nodes.control(v1::BackupAction::Release)).await;
+        Box::pin(self.nodes.control(v1::BackupAction::Release, false)).await;
+    }
+
+    /// Like [`Self::release`], and tells the nodes that the whole backup has been stored. They report its time in
+    /// `annulus_backup_last_success_timestamp_seconds`.
+    pub async fn finish(self) {
+        Box::pin(self.nodes.control(v1::BackupAction::Release, true)).await;
     }
 }
 

@@ -87,14 +87,14 @@ impl Nodes {
             loop {
                 sleep(RENEW_INTERVAL).await;
                 let Some(nodes) = weak.upgrade() else { return };
-                Box::pin(nodes.control(BackupAction::Renew)).await;
+                Box::pin(nodes.control(BackupAction::Renew, false)).await;
             }
         });
         nodes
     }
 
-    /// Sends `action` to every node, on a best-effort basis.
-    pub(super) async fn control(&self, action: BackupAction) {
+    /// Sends `action` to every node, on a best-effort basis. `stored` reports that the whole backup was stored.
+    pub(super) async fn control(&self, action: BackupAction, stored: bool) {
         // A dead node must not delay the next renewal of the others.
         let span = self.client.default_deadline().min(RENEW_INTERVAL);
         let calls = self.addresses.iter().map(|(node, addresses)| async move {
@@ -104,6 +104,7 @@ impl Nodes {
                     backup_id: self.id,
                     node: node.0,
                     action: action.into(),
+                    stored,
                     ..Default::default()
                 };
                 let request = timed(message, limits);
