@@ -448,7 +448,10 @@ impl Engine for FjallEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { bytes: self.shared.disk_bytes.load(Ordering::Relaxed) }
+        EngineStats {
+            bytes: self.shared.disk_bytes.load(Ordering::Relaxed),
+            uncompacted_runs: self.shared.throttle.runs() as u64,
+        }
     }
 }
 

@@ -96,6 +96,8 @@ pub trait Reader {
 pub struct EngineStats {
     /// Size of the data on disk or waiting to be flushed. For the memory engine, the size in memory.
     pub bytes: u64,
+    /// Sorted runs in level 0 that wait for compaction. Always 0 for an engine without levels.
+    pub uncompacted_runs: u64,
 }
 
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;

@@ -115,6 +115,13 @@ impl Links {
         live.map(|link| link.round_trip()).max().unwrap_or_default().min(self.options.timing.lease)
     }
 
+    /// Returns each link's round-trip time, which is `None` while the link is down. Sorted by node.
+    #[must_use]
+    pub fn round_trips(&self) -> Vec<(NodeId, Option<Duration>)> {
+        let links = self.links.lock();
+        links.iter().map(|(node, link)| (*node, link.is_up().then(|| link.round_trip()))).collect()
+    }
+
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.links.lock().values().map(|link| link.frames()).sum()

@@ -53,6 +53,7 @@ pub use host::open::GroupSpec;
 pub use host::options::Options;
 pub use machine::{ApplyContext, FileSpec, Import, Machine};
 pub use membership::Change;
+pub use metrics::stages::{LATENCY_BUCKETS, WriteStages};
 pub use metrics::traffic::MoveTraffic;
 pub use metrics::work::WriteStats;
 pub use proposal::{Answer, Outbox, Proposal, ProposalResult, Proposed};

@@ -308,6 +308,12 @@ impl Default for Options {
     }
 }
 
+/// Measures the syncs of batches. The writer calls it, so it must not block.
+pub trait SyncTimer: Send + Sync {
+    fn started(&self);
+    fn finished(&self);
+}
+
 /// The log's current size, and counters since it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalStats {

@@ -148,6 +148,11 @@ impl Wal {
         Ok(GroupLog { shared: Arc::clone(&self.shared), stream })
     }
 
+    /// Reports every later sync of a batch to `timer`. Only the first call has an effect.
+    pub fn time_syncs(&self, timer: Arc<dyn crate::SyncTimer>) {
+        self.shared.sync_timer.get_or_init(|| timer);
+    }
+
     /// An opaque number for the batch that [`Writer::run`](crate::Writer::run) is writing, or `None` while it is idle.
     /// A value that stays the same for long indicates a hung disk.
     #[must_use]

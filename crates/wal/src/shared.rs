@@ -8,8 +8,8 @@
 //! After the writer fails, every operation completes with its error.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use crate::format::record::{Change, Record};
 use crate::format::{OLDEST_VERSION, Position};
 use crate::index::Index;
 use crate::segment::Segment;
-use crate::{Completion, StreamId, WalError, WalStats};
+use crate::{Completion, StreamId, SyncTimer, WalError, WalStats};
 
 pub(crate) struct Request {
     pub(crate) records: Vec<Record>,
@@ -30,6 +30,7 @@ pub(crate) struct Shared {
     work: Condvar,
     /// The number of the batch that the writer thread is writing, or 0 while it is idle.
     current_batch: AtomicU64,
+    pub(crate) sync_timer: OnceLock<Arc<dyn SyncTimer>>,
 }
 
 pub(crate) type Hook = Arc<dyn Fn() + Send + Sync>;
@@ -108,7 +109,12 @@ impl Shared {
             durable: Position::default(),
             stats: WalStats::default(),
         };
-        Self { state: Mutex::new(state), work: Condvar::new(), current_batch: AtomicU64::new(0) }
+        Self {
+            state: Mutex::new(state),
+            work: Condvar::new(),
+            current_batch: AtomicU64::new(0),
+            sync_timer: OnceLock::new(),
+        }
     }
 
     /// Queues the records that `prepare` returns, and wakes the writer unless `can_wait` is set. On an error, `done` is

@@ -213,7 +213,12 @@ impl Writer {
         }
         let file = segment.file().map_err(failed("open a segment"))?;
         file.write_all_at(&written.bytes, offset).map_err(failed("write a batch"))?;
-        self.store.sync(&*file)?;
+        let timer = self.shared.sync_timer.get().inspect(|timer| timer.started());
+        let synced = self.store.sync(&*file);
+        if let Some(timer) = timer {
+            timer.finished();
+        }
+        synced?;
 
         self.segment_index.push(&written, &manifest.seals, hard_state.iter().chain(records));
         self.durable = position;

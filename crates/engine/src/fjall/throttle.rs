@@ -97,6 +97,11 @@ impl Throttle {
         }
     }
 
+    /// The number of sorted runs in level 0 at the last sample.
+    pub(super) fn runs(&self) -> usize {
+        self.0.runs.load(Ordering::Relaxed)
+    }
+
     /// Extra seconds for which a compaction that blocks writes may show no progress. Dropping tombstones and deleted
     /// rows is invisible to our filter, so this is the time that a slow machine needs to drop all of them.
     pub(super) fn grace_s(&self) -> u64 {

@@ -115,6 +115,12 @@ impl Group {
         }
     }
 
+    /// The number and total size of the operations that wait to be proposed.
+    #[must_use]
+    pub fn queued(&self) -> (usize, usize) {
+        self.batcher.queued()
+    }
+
     /// Marks this replica as possibly corrupt after a failed integrity check. The replica stops serving reads and
     /// transfers leadership as soon as another voter can take it.
     pub fn distrust(&self, reason: &str) {

@@ -23,6 +23,7 @@ use std::sync::atomic::AtomicU16;
 
 use annulus_engine::Engine;
 use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
+use annulus_proto::v1;
 use annulus_runtime::Env;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::{Damage, StreamId, Wal};
@@ -30,6 +31,7 @@ use annulus_wal::{Damage, StreamId, Wal};
 use crate::group::Group;
 use crate::host::options::Options;
 use crate::host::registry::Registry;
+use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::{Meter, MoveTraffic};
 use crate::metrics::work::WriteStats;
 use crate::proposal::batcher::QueueBudget;
@@ -49,6 +51,7 @@ pub struct Host {
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) long_work: Option<Arc<LongWork>>,
     pub(crate) meter: Arc<Meter>,
+    pub(crate) syncs: Arc<SyncMeter>,
     pub(crate) registry: Registry,
     pub(crate) children: Arc<Children>,
     /// The state machine version in the manager's last heartbeat reply, or 0 before the first one.
@@ -109,6 +112,32 @@ impl Host {
     #[must_use]
     pub fn write_stats(&self) -> WriteStats {
         self.meter.work.read(self.links.frames())
+    }
+
+    /// The histograms of write stages and log syncs.
+    #[must_use]
+    pub fn histograms(&self) -> [Box<dyn prometheus::core::Collector>; 2] {
+        [Box::new(self.meter.stages.family.clone()), Box::new(self.syncs.histogram.clone())]
+    }
+
+    /// The recent latency of the disk, including a sync that has not finished. Does no I/O.
+    #[must_use]
+    pub fn sync_latency(&self) -> v1::SyncLatency {
+        self.syncs.latency()
+    }
+
+    /// Measures an idle disk for [`Host::sync_latency`]. The caller must apply a timeout.
+    ///
+    /// # Errors
+    /// If the probe file cannot be written.
+    pub async fn probe_disk(&self) -> std::io::Result<()> {
+        Arc::clone(&self.syncs).probe(&self.env, &self.options.own.dir).await
+    }
+
+    /// The round-trip time of each link, which is `None` while the link is down. Sorted by node.
+    #[must_use]
+    pub fn round_trips(&self) -> Vec<(NodeId, Option<std::time::Duration>)> {
+        self.links.round_trips()
     }
 
     #[must_use]

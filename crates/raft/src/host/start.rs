@@ -12,6 +12,7 @@ use crate::host::Host;
 use crate::host::options::Options;
 use crate::host::registry::Registry;
 use crate::host::{checkpointer, log_purge, polls, ticker};
+use crate::metrics::syncs::SyncMeter;
 use crate::proposal::batcher::QueueBudget;
 use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
@@ -61,6 +62,8 @@ impl Host {
         own.skips_boot_history |= weaken.is(Weaken::ForgetBootHistory);
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
         let children = Arc::new(Children::open(Arc::clone(&engine), wal.clone(), weaken)?);
+        let syncs = Arc::new(SyncMeter::new(env.clock.clone()));
+        wal.time_syncs(Arc::clone(&syncs) as _);
         let host = Arc::new(Self {
             env: env.clone(),
             disk_space: NodeDiskSpace::default(),
@@ -72,6 +75,7 @@ impl Host {
             snapshots,
             long_work: (env.blocking == Blocking::Aside).then(|| Arc::new(LongWork::new())),
             meter: Arc::default(),
+            syncs,
             registry: Registry::default(),
             children,
             announced_version: 0.into(),

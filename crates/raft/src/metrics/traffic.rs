@@ -17,6 +17,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::metrics::stages::StageMeter;
 use crate::metrics::work::WorkMeter;
 
 /// Byte counters since the process started.
@@ -35,6 +36,7 @@ pub struct MoveTraffic {
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     pub(crate) work: WorkMeter,
+    pub(crate) stages: StageMeter,
     state_sent: AtomicU64,
     log_sent: AtomicU64,
     state_needed: AtomicU64,

@@ -13,6 +13,8 @@ pub struct WriteStats {
     pub rows: u64,
     /// Frames sent over outgoing peer links.
     pub frames: u64,
+    /// New terms that this node's replicas have entered.
+    pub elections: u64,
 }
 
 #[derive(Debug, Default)]
@@ -20,6 +22,7 @@ pub(crate) struct WorkMeter {
     entries: AtomicU64,
     operations: AtomicU64,
     rows: AtomicU64,
+    elections: AtomicU64,
 }
 
 impl WorkMeter {
@@ -32,6 +35,10 @@ impl WorkMeter {
         self.rows.fetch_add(rows as u64, Ordering::Relaxed);
     }
 
+    pub(crate) fn entered_term(&self) {
+        self.elections.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Reads the counters. The links count `frames` separately.
     pub(crate) fn read(&self, frames: u64) -> WriteStats {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -40,6 +47,7 @@ impl WorkMeter {
             operations: of(&self.operations),
             rows: of(&self.rows),
             frames,
+            elections: of(&self.elections),
         }
     }
 }

@@ -52,6 +52,7 @@ pub(crate) use self::expiry::ExpiryPacer;
 use self::expiry::NotBefore;
 pub(crate) use self::hold::HoldGuard;
 use crate::entry::{EntryBody, OPERATION_OVERHEAD, Operation};
+use crate::metrics::stages::WriteStages;
 use crate::proposal::{Answer, Proposal, Proposed, give, refuse};
 use crate::replica::{AppliedAt, ReplicaState};
 use crate::storage::state_machine::StateMachine;
@@ -76,7 +77,8 @@ type WriteResult = Result<
 
 struct QueuedOperation {
     operation: Operation,
-    /// When the operation times out, on the monotonic clock.
+    /// When the operation arrived and when it times out, on the monotonic clock.
+    queued_us: u64,
     deadline_us: u64,
     answer: Answer,
 }
@@ -280,6 +282,12 @@ impl Batcher {
         PauseGuard(self)
     }
 
+    /// The number and total size of the queued operations.
+    pub(crate) fn queued(&self) -> (usize, usize) {
+        let queue = self.queue.lock();
+        (queue.waiting.len(), queue.bytes)
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
         self.pauses.load(Ordering::SeqCst) > 0
     }
@@ -316,8 +324,8 @@ impl Batcher {
             for Proposal { shard, body, limit, answer } in proposals {
                 let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
                 let deadline_us = now_us.saturating_add(limit_us);
-                let next =
-                    QueuedOperation { operation: Operation { shard, body }, deadline_us, answer };
+                let operation = Operation { shard, body };
+                let next = QueuedOperation { operation, queued_us: now_us, deadline_us, answer };
                 // After one rejection the rest are rejected too, so that operations on a key stay in order.
                 if queue.closed || !refused.is_empty() || queue.is_full(next.size()) {
                     refused.push(next.answer);
@@ -480,9 +488,10 @@ impl Batcher {
     ) -> bool {
         let mut answers = Vec::with_capacity(taken.len());
         let mut operations = Vec::with_capacity(taken.len());
-        for next in taken {
-            operations.push(next.operation);
-            answers.push(InFlight { deadline_us: next.deadline_us, answer: Some(next.answer) });
+        let proposed_us = self.env.clock.monotonic_us();
+        for QueuedOperation { operation, queued_us, deadline_us, answer } in taken {
+            operations.push(operation);
+            answers.push(InFlight { queued_us, deadline_us, answer: Some(answer) });
         }
         let mut late_us = earliest(&answers);
         let body = EntryBody {
@@ -530,7 +539,7 @@ impl Batcher {
             return false;
         }
         let is_applied = matches!(outcome, Some(Ok(_)));
-        self.answer(answers, outcome);
+        self.answer(answers, outcome, proposed_us);
         is_applied
     }
 
@@ -541,23 +550,30 @@ impl Batcher {
         let mut queue = self.queue.lock();
         for (operation, next) in operations.into_iter().zip(answers).rev() {
             // Operations without an answer have already timed out.
-            if let InFlight { deadline_us, answer: Some(answer) } = next {
-                queue.put_back(QueuedOperation { operation, deadline_us, answer });
+            if let InFlight { queued_us, deadline_us, answer: Some(answer) } = next {
+                queue.put_back(QueuedOperation { operation, queued_us, deadline_us, answer });
             }
         }
     }
 
-    fn answer(&self, answers: Vec<InFlight>, outcome: Option<WriteResult>) {
-        let answers = answers.into_iter().map(|next| next.answer);
+    fn answer(&self, answers: Vec<InFlight>, outcome: Option<WriteResult>, proposed_us: u64) {
         let error = match outcome {
             Some(Ok(response)) => {
                 let term = response.log_id.committed_leader_id().term;
                 let Reply(replies) = response.data;
                 assert_eq!(replies.len(), answers.len(), "each operation needs one reply");
-                let replies = replies.into_iter().map(|reply| Ok(Proposed { reply, term }));
-                return give(
-                    answers.zip(replies).filter_map(|(answer, reply)| Some((answer?, reply))),
-                );
+                let committed_us = self.replica.progress.committed_us.load(Ordering::Relaxed);
+                let now_us = self.env.clock.monotonic_us();
+                let stages = |of: &InFlight| {
+                    WriteStages::between([of.queued_us, proposed_us, committed_us, now_us])
+                };
+                if let Some(oldest) = answers.first() {
+                    self.replica.meter.stages.record(stages(oldest));
+                }
+                return give(answers.into_iter().zip(replies).filter_map(|(next, reply)| {
+                    let proposed = Proposed { reply, term, stages: stages(&next) };
+                    Some((next.answer?, Ok(proposed)))
+                }));
             }
             // openraft returns this only for a request that was never appended.
             Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
@@ -565,12 +581,13 @@ impl Batcher {
             }
             Some(Err(_)) | None => Error::unknown(ErrorKind::OutcomeUnknown),
         };
-        refuse(answers.flatten(), &error);
+        refuse(answers.into_iter().filter_map(|next| next.answer), &error);
     }
 }
 
 /// An operation of the entry in flight.
 struct InFlight {
+    queued_us: u64,
     deadline_us: u64,
     /// `None` once the operation has timed out with an unknown outcome.
     answer: Option<Answer>,

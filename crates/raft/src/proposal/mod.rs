@@ -13,12 +13,15 @@ use annulus_types::{Error, ErrorKind, ShardId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use crate::metrics::stages::WriteStages;
+
 /// The result of an applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
     /// The state machine's reply.
     pub reply: Bytes,
     pub term: u64,
+    pub stages: WriteStages,
 }
 
 pub type ProposalResult = Result<Proposed, Error>;

@@ -159,6 +159,9 @@ impl ReplicaState {
 
     pub(crate) fn vote_saved(&self, vote: Vote) {
         let now = self.clock.boot();
+        if self.promises.saved_term().is_some_and(|term| term < vote.term) {
+            self.meter.work.entered_term();
+        }
         self.promises.vote_saved(vote, now);
         self.lease.change(|state| state.vote_saved(vote, now));
     }

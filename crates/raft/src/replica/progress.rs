@@ -36,6 +36,8 @@ pub(crate) struct Progress {
     is_caught_up: AtomicBool,
     /// The read index at which the replica counts as caught up; `u64::MAX` until one is known.
     caught_up_at: AtomicU64,
+    /// When the last entry that this replica proposed reached the state machine, on the monotonic clock.
+    pub(crate) committed_us: AtomicU64,
 }
 
 impl Default for Progress {
@@ -46,6 +48,7 @@ impl Default for Progress {
             commits_wanted: watch::Sender::new(0),
             is_caught_up: AtomicBool::new(false),
             caught_up_at: AtomicU64::new(u64::MAX),
+            committed_us: AtomicU64::new(0),
         }
     }
 }

@@ -102,6 +102,10 @@ impl Promises {
         self.votes.lock().saved = Some(vote);
     }
 
+    pub(crate) fn saved_term(&self) -> Option<u64> {
+        self.votes.lock().saved.map(|vote| vote.term)
+    }
+
     pub(crate) fn vote_saved_at(&self) -> Option<BootTime> {
         self.votes.lock().saved_at
     }

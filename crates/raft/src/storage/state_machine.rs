@@ -15,6 +15,7 @@ mod install;
 mod split;
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -321,7 +322,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
     {
-        let pause = self.pause();
+        let (committed_us, pause) = (self.replica.clock.monotonic_us(), self.pause());
         if let Some(pause) = pause {
             tokio::time::sleep(pause).await;
         }
@@ -347,6 +348,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             let reply = applied?;
             if let Some(responder) = responder {
+                self.replica.progress.committed_us.store(committed_us, Ordering::Relaxed);
                 responder.send(reply);
             }
         }

@@ -33,7 +33,12 @@ fn batcher() -> Batcher {
 fn queue(batcher: &Batcher) {
     let operation = Operation { shard: ShardId(1), body: Bytes::from_static(b"x") };
     let (answer, _) = Answer::to_caller();
-    batcher.queue.lock().push(QueuedOperation { operation, deadline_us: u64::MAX, answer });
+    batcher.queue.lock().push(QueuedOperation {
+        operation,
+        queued_us: 0,
+        deadline_us: u64::MAX,
+        answer,
+    });
 }
 
 #[test]
@@ -41,7 +46,12 @@ fn queues_of_all_groups_share_one_byte_budget_and_release_their_part() {
     let queue_budget = Arc::new(QueueBudget::new(10 * (1 + OPERATION_OVERHEAD)));
     let waiting = || {
         let operation = Operation { shard: ShardId(1), body: Bytes::from_static(b"x") };
-        QueuedOperation { operation, deadline_us: u64::MAX, answer: Answer::to_caller().0 }
+        QueuedOperation {
+            operation,
+            queued_us: 0,
+            deadline_us: u64::MAX,
+            answer: Answer::to_caller().0,
+        }
     };
     let size = waiting().size();
     let (mut busy, mut other) =
