@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "annulus/v1/common.proto",
     "annulus/v1/kv.proto",
     "annulus/v1/watch.proto",
@@ -17,6 +17,7 @@ const FILES: [&str; 12] = [
     "annulus/v1/growth.proto",
     "annulus/v1/recovery.proto",
     "annulus/v1/what_if.proto",
+    "annulus/v1/diagnostics.proto",
     "annulus/v1/peer.proto",
 ];
 

@@ -20,6 +20,7 @@
 //! are lost, and the next start recovers from disk.
 
 mod bootstrap;
+mod connections;
 mod control;
 mod data_dir;
 mod forward;

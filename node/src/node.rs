@@ -8,16 +8,18 @@ use annulus_engine::Engine;
 use annulus_peers::AddressBook;
 use annulus_raft::Host;
 use annulus_runtime::Env;
-use annulus_server::kv::ServingCell;
+use annulus_server::kv::{Observer, ServingCell};
 use annulus_server::{Shards, Tables};
 use annulus_shard_manager::Manager;
 use annulus_types::{Error, ErrorKind, NodeId, NodeInfo};
 use annulus_wal::{Wal, Writer};
 use parking_lot::Mutex;
 
+use crate::connections::Connections;
 use crate::control::command::RunningCommands;
 use crate::control::fences::Fences;
 use crate::machines::Machines;
+use crate::report::last_backup::LastBackup;
 use crate::sizes::Sizes;
 use crate::{DataDir, Options};
 
@@ -41,6 +43,12 @@ pub struct Node {
     pub(crate) fences: Arc<Fences>,
     pub(crate) running: Arc<RunningCommands>,
     pub(crate) sizes: Sizes,
+    pub(crate) observer: Arc<Observer>,
+    pub(crate) client_connections: Connections,
+    pub(crate) peer_connections: Connections,
+    pub(crate) last_backup: Arc<LastBackup>,
+    /// When the node started, on the monotonic clock.
+    pub(crate) started_us: u64,
     /// The node that answered the last heartbeat as the manager's leader.
     pub(crate) last_manager_leader: Mutex<Option<NodeId>>,
     pub(crate) machines: Machines,
@@ -50,6 +58,8 @@ pub struct Node {
     pub(crate) is_catching_up: AtomicBool,
     /// Whether a graceful shutdown has started.
     pub(crate) is_leaving: AtomicBool,
+    /// Whether the node asks not to lead groups, because its disk is slow.
+    pub(crate) has_slow_disk: AtomicBool,
 }
 
 /// The location of the manager's leader, as far as this node knows.

@@ -61,4 +61,6 @@ pub struct Options {
     pub tls: Option<NodeTls>,
     /// The settings for authentication and the audit log. The access policy itself comes from the manager.
     pub auth: annulus_auth::Options,
+    /// The settings for request metrics and the slow-request log.
+    pub observer: annulus_server::kv::ObserverOptions,
 }

@@ -2,6 +2,13 @@
 
 use std::sync::OnceLock;
 
+use rustix::process::{Resource, getrlimit};
+
+/// The file descriptors reserved for engine tables, log segments, links and snapshot transfers.
+const RESERVED_FILES: u64 = 384;
+/// The maximum number of client connections, even if the open file limit is higher.
+const MAX_CLIENTS: usize = 1 << 20;
+
 static DROPPED_LOG_LINES: OnceLock<fn() -> u64> = OnceLock::new();
 
 /// Registers the source of `annulus_log_dropped_lines_total`. Only the first call in a process has an effect.
@@ -11,6 +18,33 @@ pub fn export_dropped_log_lines(count: fn() -> u64) {
 
 pub(crate) fn dropped_log_lines() -> u64 {
     DROPPED_LOG_LINES.get().map_or(0, |count| count())
+}
+
+pub(crate) fn cpu_us() -> u64 {
+    let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000
+}
+
+pub(crate) fn cores() -> u32 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32)
+}
+
+/// The soft limit on open files; `None` if unlimited.
+pub(crate) fn max_open_files() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// The number of client connections that the limit on open files allows.
+pub(crate) fn max_clients() -> usize {
+    let files = max_open_files().unwrap_or(u64::MAX);
+    let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
+    usize::try_from(clients).unwrap_or(MAX_CLIENTS).min(MAX_CLIENTS)
+}
+
+/// Takes time in proportion to the result.
+pub(crate) fn open_files() -> Option<u64> {
+    let dir = if cfg!(target_os = "macos") { "/dev/fd" } else { "/proc/self/fd" };
+    Some(std::fs::read_dir(dir).ok()?.count() as u64)
 }
 
 #[cfg(target_os = "macos")]

@@ -1,8 +1,11 @@
 //! Reports the state of this node and its replicas to the manager and to operators, and compares replicas.
 
 mod catch_up;
+pub(crate) mod diagnostics;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
+mod hot;
+pub(crate) mod last_backup;
 pub(crate) mod replicas;
 pub(crate) mod scrub;
 pub(crate) mod status;

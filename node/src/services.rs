@@ -60,11 +60,12 @@ impl Node {
         peer: Arc<dyn Listener>,
         http: Arc<dyn Listener>,
         health: HealthServer<impl Health>,
+        registry: prometheus::Registry,
     ) -> anyhow::Result<()> {
         let reply_bytes = self.options.memory.replies;
-        let registry = prometheus::Registry::new();
+        let observer = Arc::clone(&self.observer);
         let kv =
-            KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes, &registry)?;
+            KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes, observer);
         let kv = KvServer::new(kv)
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
@@ -76,8 +77,11 @@ impl Node {
         let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
-        let backup = BackupServer::new(BackupService::new(Arc::clone(&self.serving), self.dial()))
-            .accept_compressed(Gzip);
+        let last_backup = Arc::clone(&self.last_backup);
+        let backup = BackupService::new(Arc::clone(&self.serving), self.dial(), move || {
+            last_backup.record()
+        });
+        let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let reflected = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(annulus_proto::DESCRIPTORS)
@@ -116,7 +120,8 @@ impl Node {
             .add_service(reflected().build_v1()?.accept_compressed(Gzip))
             // Also serve the older `v1alpha` gRPC reflection, because many tools support only that version.
             .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
-        let clients_in = acceptor(client, Port::Client).incoming(ReplyBudget::new(reply_bytes));
+        let clients_in = acceptor(client, Port::Client)
+            .incoming(ReplyBudget::new(reply_bytes), &self.client_connections);
         let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
         self.run_server("client server", served);
         let peers = server(Port::Peer)
@@ -127,7 +132,8 @@ impl Node {
             .add_service(InterceptedService::new(backup, reject_non_nodes))
             .add_service(peers);
         // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
-        let peers_in = acceptor(peer, Port::Peer).incoming(ReplyBudget::new(reply_bytes));
+        let peers_in = acceptor(peer, Port::Peer)
+            .incoming(ReplyBudget::new(reply_bytes), &self.peer_connections);
         let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
         let page = http::run(Arc::clone(self), registry, acceptor(http, Port::Http));

@@ -23,7 +23,7 @@ const RECLAIM_SHRINK_DIVISOR: u64 = 16;
 const RECLAIM_RETRY_US: u64 = 120_000_000;
 
 /// Returns the bytes to keep free for deletions on a disk of `total` bytes.
-fn reserve(options: &Options, total: u64) -> u64 {
+pub(crate) fn reserve(options: &Options, total: u64) -> u64 {
     let memory = options.memory;
     let needed = 2 * options.log.segment_bytes
         + memory.backlog as u64

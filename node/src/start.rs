@@ -9,7 +9,7 @@ use std::time::Duration;
 use annulus_peers::{AddressBook, OnDead};
 use annulus_raft::Host;
 use annulus_runtime::{Env, OnEnd};
-use annulus_server::kv::{Serving, ServingCell};
+use annulus_server::kv::{Observer, Serving, ServingCell};
 use annulus_server::leases::{self, Leases};
 use annulus_server::{Shards, Tables};
 use annulus_types::{ClusterId, NodeId, NodeInfo, RoutingTable};
@@ -18,6 +18,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::bootstrap::{self, adoption};
+use crate::connections::Connections;
 use crate::control::fences::Fences;
 use crate::control::replicas::{create_shards, watch_children};
 use crate::control::{manager_epoch, policy};
@@ -26,6 +27,7 @@ use crate::data_dir::stores;
 use crate::forward::Forwarder;
 use crate::machines::Machines;
 use crate::node::Node;
+use crate::report::last_backup::LastBackup;
 use crate::report::{health, heartbeat, scrub};
 use crate::sizes::Sizes;
 use crate::{DataDir, Options, space};
@@ -53,11 +55,12 @@ impl Node {
 
     async fn open(env: Env, options: Options) -> anyhow::Result<Arc<Self>> {
         let env = with_tls(env, &options);
-        let mut since_us = env.clock.monotonic_us();
+        let started_us = env.clock.monotonic_us();
+        let mut since_us = started_us;
         let clock = env.clock.clone();
         let mut lap_ms = move || {
-            let started_us = std::mem::replace(&mut since_us, clock.monotonic_us());
-            (since_us - started_us) / 1_000
+            let before_us = std::mem::replace(&mut since_us, clock.monotonic_us());
+            (since_us - before_us) / 1_000
         };
         let dir = options.data_dir.clone();
         let id = options.node_id;
@@ -91,7 +94,10 @@ impl Node {
         }
         book.record_self_reported(info.clone());
         let (health, health_service) = tonic_health::server::health_reporter();
+        let (serving, registry) = (Arc::<ServingCell>::default(), prometheus::Registry::new());
+        let observer = Observer::register(Arc::clone(&serving), options.observer, &registry)?;
         let node = Arc::new(Self {
+            last_backup: LastBackup::open(&env, &dir),
             env,
             options,
             info,
@@ -100,7 +106,7 @@ impl Node {
             shards,
             engine,
             book,
-            serving: Arc::new(ServingCell::default()),
+            serving,
             authority,
             health,
             log: Mutex::new(Some(log)),
@@ -108,14 +114,19 @@ impl Node {
             fences,
             running: Arc::default(),
             sizes: Sizes::default(),
+            observer: Arc::new(observer),
+            client_connections: Connections::default(),
+            peer_connections: Connections::default(),
+            started_us,
             last_manager_leader: Mutex::new(None),
             machines: Machines::default(),
             has_opened_replicas: AtomicBool::new(false),
             is_catching_up: AtomicBool::new(!identity.cluster.is_unset()),
             is_leaving: AtomicBool::new(false),
+            has_slow_disk: AtomicBool::new(false),
         });
         health::publish(&node).await;
-        node.serve(client, peer, http, health_service)?;
+        node.serve(client, peer, http, health_service, registry)?;
         if !identity.cluster.is_unset() {
             let _change_guard = node.change_lock.lock().await;
             node.start_host(identity.cluster).await?;

@@ -45,13 +45,24 @@ pub struct BackupService {
     serving: Arc<ServingCell>,
     copies: Arc<Copies>,
     peers: Arc<Peers>,
+    on_stored: Arc<dyn Fn() + Send + Sync>,
 }
 
 impl BackupService {
-    /// A service that answers `NotReady` until the node belongs to a cluster.
+    /// A service that answers `NotReady` until the node belongs to a cluster. It calls `on_stored` when a caller has
+    /// stored a backup with data from this node.
     #[must_use]
-    pub fn new(serving: Arc<ServingCell>, dial: Dial) -> Self {
-        Self { serving, copies: Arc::default(), peers: Arc::new(Peers::new(dial)) }
+    pub fn new(
+        serving: Arc<ServingCell>,
+        dial: Dial,
+        on_stored: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            serving,
+            copies: Arc::default(),
+            peers: Arc::new(Peers::new(dial)),
+            on_stored: Arc::new(on_stored),
+        }
     }
 
     fn serving(&self, header: Option<&v1::RequestHeader>) -> Result<&Arc<Serving>, Error> {
@@ -90,6 +101,12 @@ impl BackupService {
             let send =
                 |mut peer: peers::Client, request| async move { peer.control(request).await };
             return Box::pin(self.peers.call(node, request, deadline, send)).await;
+        }
+        if request.stored
+            && request.action() == v1::BackupAction::Release
+            && self.copies.has(request.backup_id)
+        {
+            (self.on_stored)();
         }
         let done = timeout_at(deadline, Box::pin(self.copies.control(serving, &request))).await;
         done.unwrap_or_else(|_| Err(late(node)))

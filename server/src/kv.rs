@@ -1,6 +1,6 @@
 //! The `Kv` service. Every call takes the same path:
 //!
-//! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`metrics`).
+//! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`observer`).
 //! 2. `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
 //! 3. `write` proposes it to its group, or `multi` and `read` read its keys, or `scan` reads its range.
 //!    `lease` answers keep-alives, and checks the lease of a write first.
@@ -19,13 +19,17 @@ mod budget;
 mod fetch;
 mod forward;
 mod freshness;
+mod hot;
 mod lease;
 mod metrics;
 mod multi;
+mod observer;
 mod pipeline;
 mod read;
 mod readers;
 mod scan;
+mod slow;
+mod trace;
 mod unary;
 mod write;
 
@@ -39,15 +43,17 @@ use annulus_proto::v1::kv_server::Kv;
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Env};
 use annulus_types::{ClusterId, Error, ErrorKind, NodeId, SessionToken, Token};
-use prometheus::Registry;
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::budget::{ReplyBudget, Unsent};
 pub(crate) use self::forward::should_forward;
 pub use self::forward::{Forward, Updates};
-use self::metrics::RequestMetrics;
+pub use self::observer::{Observer, ObserverOptions};
 use self::pipeline::Pipeline;
 pub(crate) use self::readers::Readers;
+use self::trace::TraceParent;
+#[cfg(feature = "otel")]
+pub use self::trace::export_traces;
 use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
@@ -107,26 +113,22 @@ pub struct KvService {
     readers: Arc<Readers>,
     /// Separate from `readers`, because a scan over deleted keys can take long and must not delay gets.
     scanners: Arc<Readers>,
-    metrics: Arc<RequestMetrics>,
+    observer: Arc<Observer>,
 }
 
 impl KvService {
     /// Creates a service that returns `NotReady` until the node belongs to a cluster. Disk reads in progress use about
     /// `reply_bytes` of memory in total.
+    #[must_use]
     pub fn new(
         serving: Arc<ServingCell>,
         blocking: Blocking,
         reply_bytes: usize,
-        registry: &Registry,
-    ) -> prometheus::Result<Self> {
+        observer: Arc<Observer>,
+    ) -> Self {
         let readers = Arc::new(Readers::new(blocking, reply_bytes));
         let scanners = Arc::new(Readers::for_scans(blocking));
-        Ok(Self {
-            serving,
-            readers,
-            scanners,
-            metrics: Arc::new(RequestMetrics::register(registry)?),
-        })
+        Self { serving, readers, scanners, observer }
     }
 
     async fn unary<R: Pipelined>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
@@ -235,8 +237,9 @@ impl Kv for KvService {
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<Pipeline>, Status> {
         let (budget, unsent) = (budget_of(&request), Unsent::default());
-        let caller = caller_of(&request);
-        let pipeline = Pipeline::new(self, caller, request.into_inner(), budget, unsent.clone());
+        let (caller, trace) = (caller_of(&request), TraceParent::of(request.metadata()));
+        let pipeline =
+            Pipeline::new(self, caller, trace, request.into_inner(), budget, unsent.clone());
         let mut response = Response::new(pipeline);
         response.extensions_mut().insert(unsent);
         Ok(response)

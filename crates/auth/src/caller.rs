@@ -114,6 +114,14 @@ impl Caller {
         self.enforce(call, |rights| rights.allows_key(access, key), needs)
     }
 
+    /// Whether the caller may read `key`. Unlike [`Self::check_key`], a negative answer is not audited.
+    #[must_use]
+    pub fn may_read(&self, key: &[u8]) -> bool {
+        let policy = self.0.authority.policy.load();
+        let allows = |rights: &Rights| rights.allows_key(Access::Read, key);
+        !self.is_enforced() || self.is_node() || self.rights(&policy).is_ok_and(allows)
+    }
+
     /// Succeeds only if the caller's grants cover the whole range.
     pub fn check_range(&self, call: &str, access: Access, range: &KeyRange) -> Result<(), Error> {
         let needs = || {

@@ -53,7 +53,9 @@ pub fn requirement(path: &str) -> Option<Requirement> {
         ("", "healthz" | "readyz") | ("grpc.health.v1.Health", "Check" | "Watch" | "List") => {
             Public
         }
-        ("", "metrics") => Monitor,
+        // The console's static files contain no data.
+        ("", "") | ("console", _) => Public,
+        ("", "metrics") | ("api", "cluster" | "locate") => Monitor,
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",
@@ -90,7 +92,7 @@ fn admin(method: &str) -> Option<Requirement> {
     Some(match method {
         "WhoAmI" => Requirement::Public,
         "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves" | "Explain"
-        | "GetUpgrade" | "GetGrowth" | "WhatIf" => Requirement::Monitor,
+        | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot" => Requirement::Monitor,
         // `Verify` changes no keys, but it writes to the log and reads a group's whole state.
         "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance" | "CancelMove"
         | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade" | "ChangeGrowth" | "Verify" => {

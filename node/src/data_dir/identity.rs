@@ -155,6 +155,11 @@ pub struct DataDir {
 }
 
 impl DataDir {
+    /// Returns whether `dir` is marked as permanently rejected. A missing directory is not.
+    pub fn is_dead(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        disk.exists(&dir.join(DEAD_MARKER))
+    }
+
     /// Creates the directory if needed, locks it, loads or generates its identity, and records a new boot.
     pub fn open(env: &Env, dir: &Path, node: NodeId) -> Result<Self, IdentityError> {
         Self::open_with(env, dir, node, Weakened::default())
@@ -176,7 +181,7 @@ impl DataDir {
             }
             Err(error) => return Err(error.into()),
         };
-        if disk.exists(&dir.join(DEAD_MARKER))? && !weaken.is(Weaken::Dead) {
+        if Self::is_dead(disk.as_ref(), dir)? && !weaken.is(Weaken::Dead) {
             let read = read_file(disk.as_ref(), &dir.join(DEAD_MARKER), MAX_REASON_BYTES);
             let reason = match read {
                 Ok(reason) => String::from_utf8_lossy(&reason).into_owned(),

@@ -95,6 +95,8 @@ impl Node {
             policy_version: policy.as_ref().map(|policy| policy.version),
             policy_era: policy.map_or(0, |policy| policy.era),
             requires_tls: self.options.auth.requires_tls,
+            sync_us: None,
+            has_slow_disk: false,
         }
     }
 

@@ -196,6 +196,23 @@ impl Admin for AdminService {
         reply.map(Response::new).map_err(to_status)
     }
 
+    async fn diagnostics(
+        &self,
+        request: Request<v1::DiagnosticsRequest>,
+    ) -> Result<Response<v1::DiagnosticsReply>, Status> {
+        let parsed = self.open("Diagnostics", request)?;
+        Box::pin(self.0.diagnostics(&parsed.message)).await.map(Response::new).map_err(to_status)
+    }
+
+    async fn hot(
+        &self,
+        request: Request<v1::HotRequest>,
+    ) -> Result<Response<v1::HotReply>, Status> {
+        let parsed = self.open("Hot", request)?;
+        let reply = Box::pin(self.0.hot(&parsed.message, &parsed.permit.caller)).await;
+        reply.map(Response::new).map_err(to_status)
+    }
+
     manager_methods! {
         overview(OverviewRequest) -> OverviewReply: |manager, _| manager.overview().await;
         change_node(ChangeNodeRequest) -> ChangeReply: |manager, parsed| match parsed.change {

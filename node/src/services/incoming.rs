@@ -12,25 +12,13 @@ use annulus_auth::Connection;
 use annulus_runtime::{Listener, Stream};
 use annulus_server::kv::ReplyBudget;
 use annulus_tls::{NodeTls, Port};
-use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::Connected;
 
 use super::handshakes::Handshakes;
-
-/// The file descriptors reserved for engine tables, log segments, links and snapshot transfers.
-const RESERVED_FILES: u64 = 384;
-/// The maximum number of client connections, even if the open file limit is higher.
-const MAX_CLIENTS: usize = 1 << 20;
-
-/// Returns a semaphore with one permit per allowed client connection.
-fn client_room() -> Arc<Semaphore> {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
-    let clients = usize::try_from(clients).unwrap_or(MAX_CLIENTS).min(MAX_CLIENTS);
-    Arc::new(Semaphore::new(clients))
-}
+use crate::connections::{Connections, OpenConnection};
+use crate::process;
 
 /// An accepted connection.
 pub(super) struct Accepted {
@@ -48,7 +36,8 @@ pub(super) struct Acceptor {
 
 impl Acceptor {
     pub(super) fn new(listener: Arc<dyn Listener>, port: Port, tls: Option<NodeTls>) -> Self {
-        let permits = matches!(port, Port::Client).then(client_room);
+        let permits =
+            matches!(port, Port::Client).then(|| Arc::new(Semaphore::new(process::max_clients())));
         let sockets = Sockets { listener, port, permits, is_blocked: false };
         Self { sockets, handshakes: tls.map(|tls| Handshakes::new(tls, port)) }
     }
@@ -61,17 +50,23 @@ impl Acceptor {
         }
     }
 
-    /// Returns the connections as a stream. They share the memory budget `replies`.
+    /// Returns the connections as a stream. They share the memory budget `replies`, and count in `open`.
     pub(super) fn incoming(
         self,
         replies: ReplyBudget,
-    ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> {
-        futures_util::stream::unfold((self, replies), |(mut acceptor, replies)| async move {
-            let Accepted { stream, connection, permit } = acceptor.next().await;
-            let connection = Arc::new(connection);
-            let info = ConnectionInfo { connection, replies: replies.for_connection() };
-            Some((Ok(Incoming { stream, info, _permit: permit }), (acceptor, replies)))
-        })
+        open: &Connections,
+    ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> + use<> {
+        let open = open.clone();
+        futures_util::stream::unfold(
+            (self, replies, open),
+            |(mut acceptor, replies, open)| async move {
+                let Accepted { stream, connection, permit } = acceptor.next().await;
+                let connection = Arc::new(connection);
+                let info = ConnectionInfo { connection, replies: replies.for_connection() };
+                let incoming = Incoming { stream, info, _permit: permit, _counted: open.add() };
+                Some((Ok(incoming), (acceptor, replies, open)))
+            },
+        )
     }
 }
 
@@ -138,6 +133,7 @@ pub(super) struct Incoming {
     stream: Stream,
     info: ConnectionInfo,
     _permit: Option<OwnedSemaphorePermit>,
+    _counted: OpenConnection,
 }
 
 impl Connected for Incoming {

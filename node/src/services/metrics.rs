@@ -1,17 +1,23 @@
 //! The metrics page. Request metrics accumulate in a registry; everything else is sampled at each scrape.
 
+use annulus_proto::v1;
 use annulus_raft::Host;
+use annulus_runtime::blocking::in_place;
 use annulus_types::Role;
 use prometheus::{
-    IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, Result, TextEncoder,
+    Counter, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result, TextEncoder,
 };
 
-use crate::{Node, process};
+use crate::report::health;
+use crate::{Node, process, space};
 
 /// Renders the metrics in `registry` and the node's current state in the Prometheus text format.
 pub(super) fn render(node: &Node, registry: &Registry) -> Result<String> {
     let samples = Samples(Registry::new());
-    samples.node(node)?;
+    let own = in_place(|| node.own_diagnostics());
+    samples.node(node, &own)?;
+    samples.storage(node, &own)?;
+    samples.process(&own)?;
     samples.security(node)?;
     if let Some(host) = node.opening_host() {
         samples.replication(&host)?;
@@ -35,17 +41,102 @@ impl Samples {
         self.0.register(Box::new(gauge))
     }
 
-    fn node(&self, node: &Node) -> Result<()> {
-        let status = node.own_status();
-        self.gauge("annulus_engine_bytes", "Size of the storage engine.", status.engine_bytes)?;
-        self.gauge("annulus_disk_free_bytes", "Free disk space.", status.disk_free_bytes)?;
-        self.gauge("annulus_wal_bytes", "Size of the write-ahead log.", status.wal_bytes)?;
-        if let Some(bytes) = process::resident_bytes() {
-            self.gauge("annulus_process_resident_bytes", "Resident memory.", bytes)?;
+    /// Registers a gauge with labels. It is omitted from the page unless a series is set.
+    fn family(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
+        let gauges = GaugeVec::new(Opts::new(name, help), labels)?;
+        self.0.register(Box::new(gauges.clone())).map(|()| gauges)
+    }
+
+    fn seconds(&self, name: &str, help: &str, value_us: u64) -> Result<()> {
+        self.family(name, help, &[])?.with_label_values::<&str>(&[]).set(seconds(value_us));
+        Ok(())
+    }
+
+    fn node(&self, node: &Node, own: &v1::NodeDiagnostics) -> Result<()> {
+        let info = self.family("annulus_node_info", "Always 1.", &["node", "zone", "release"])?;
+        info.with_label_values(&[&node.info.id.to_string(), &node.info.zone, &own.release])
+            .set(1.0);
+        let is_ready = health::not_ready(node).is_none();
+        self.gauge("annulus_node_ready", "1 if the node can serve requests.", is_ready.into())?;
+        let open = self.family("annulus_connections", "Open incoming connections.", &["port"])?;
+        open.with_label_values(&["client"]).set(own.client_connections as f64);
+        open.with_label_values(&["peer"]).set(node.peer_connections.count() as f64);
+        let help = "Client connections that the limit on open files allows.";
+        self.gauge("annulus_max_client_connections", help, own.max_client_connections)?;
+        let up = self.family("annulus_link_up", "1 if the link to a peer is up.", &["peer"])?;
+        let help = "Smoothed round-trip time to a peer.";
+        let round_trip = self.family("annulus_link_round_trip_seconds", help, &["peer"])?;
+        for link in &own.peers {
+            let peer = [link.node.to_string()];
+            up.with_label_values(&peer).set(link.round_trip_us.is_some().into());
+            if let Some(round_trip_us) = link.round_trip_us {
+                round_trip.with_label_values(&peer).set(seconds(round_trip_us));
+            }
         }
-        let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        let cpu_us = cpu.tv_sec.unsigned_abs() * 1_000_000 + cpu.tv_nsec.unsigned_abs() / 1_000;
-        self.counter("annulus_process_cpu_us_total", "CPU time in microseconds.", cpu_us)?;
+        Ok(())
+    }
+
+    fn storage(&self, node: &Node, own: &v1::NodeDiagnostics) -> Result<()> {
+        let engine = node.engine.stats();
+        let wal_bytes = node.host().map_or(0, |host| host.wal().stats().bytes_on_disk);
+        for (name, help, value) in [
+            ("annulus_disk_free_bytes", "Free disk space.", own.disk_free_bytes),
+            ("annulus_disk_size_bytes", "Size of the data disk.", own.disk_total_bytes),
+            (
+                "annulus_disk_reserve_bytes",
+                "Free space below which the node accepts only deletions.",
+                space::reserve(&node.options, own.disk_total_bytes),
+            ),
+            (
+                "annulus_node_slow_disk",
+                "1 if the node avoids leading because its disk is slow.",
+                own.has_slow_disk.into(),
+            ),
+            ("annulus_wal_bytes", "Size of the write-ahead log.", wal_bytes),
+            ("annulus_engine_bytes", "Size of the storage engine.", engine.bytes),
+            (
+                "annulus_engine_write_buffer_bytes",
+                "Applied changes that the engine has yet to write.",
+                node.engine.backlog() as u64,
+            ),
+            (
+                "annulus_engine_compaction_backlog_runs",
+                "Sorted runs in level 0 that wait for compaction.",
+                engine.uncompacted_runs,
+            ),
+            (
+                "annulus_backup_last_success_timestamp_seconds",
+                "When the last backup with data from this node was stored, in seconds since the Unix epoch.",
+                own.last_backup_at_ms() / 1_000,
+            ),
+        ] {
+            self.gauge(name, help, value)?;
+        }
+        let pending_us = own.sync.map_or(0, |sync| sync.pending_us);
+        self.seconds("annulus_wal_sync_pending_seconds", "Age of the unfinished sync.", pending_us)
+    }
+
+    fn process(&self, own: &v1::NodeDiagnostics) -> Result<()> {
+        for (name, help, value) in [
+            ("annulus_process_resident_bytes", "Resident memory.", own.resident_bytes),
+            ("annulus_process_open_files", "Open file descriptors.", own.open_files),
+            (
+                "annulus_process_max_open_files",
+                "Limit on open file descriptors.",
+                own.max_open_files,
+            ),
+        ] {
+            value.map_or(Ok(()), |value| self.gauge(name, help, value))?;
+        }
+        self.seconds(
+            "annulus_process_uptime_seconds",
+            "Time since the node started.",
+            own.uptime_ms * 1_000,
+        )?;
+        let cpu = Counter::new("annulus_process_cpu_seconds_total", "CPU time.")?;
+        cpu.inc_by(seconds(own.cpu_us));
+        self.0.register(Box::new(cpu))?;
+        self.counter("annulus_process_cpu_us_total", "CPU time in microseconds.", own.cpu_us)?;
         let help = "Log lines dropped because stderr was blocked or closed.";
         self.counter("annulus_log_dropped_lines_total", help, process::dropped_log_lines())
     }
@@ -79,6 +170,7 @@ impl Samples {
             ("annulus_raft_proposed_entries_total", "Raft entries proposed.", work.entries),
             ("annulus_raft_proposed_operations_total", "Operations proposed.", work.operations),
             ("annulus_raft_written_rows_total", "Rows written to the engine.", work.rows),
+            ("annulus_raft_elections_total", "New terms that replicas entered.", work.elections),
             ("annulus_link_sent_frames_total", "Frames sent to other nodes.", work.frames),
             ("annulus_move_state_sent_bytes_total", "Snapshot bytes sent.", moves.state_sent),
             ("annulus_move_log_sent_bytes_total", "Log bytes sent to learners.", moves.log_sent),
@@ -95,23 +187,28 @@ impl Samples {
         ] {
             self.counter(name, help, value)?;
         }
-        Ok(())
+        host.histograms().into_iter().try_for_each(|histogram| self.0.register(histogram))
     }
 
     fn groups(&self, host: &Host) -> Result<()> {
-        let family = |name: &str, help: &str| {
-            let gauges = IntGaugeVec::new(Opts::new(name, help), &["group", "replica"])?;
-            self.0.register(Box::new(gauges.clone())).map(|()| gauges)
-        };
+        let family = |name, help| self.family(name, help, &["group", "replica"]);
         let term = family("annulus_group_term", "Raft term.")?;
         let version = family("annulus_group_machine_version", "State machine version.")?;
         let applied = family("annulus_group_applied_index", "Last applied log index.")?;
         let last = family("annulus_group_last_index", "Index of the last log entry.")?;
         let leads = family("annulus_group_leads", "1 if this replica is the leader.")?;
         let lease = family("annulus_group_gate_open", "1 if the leader lease is valid.")?;
+        let has_leader = family("annulus_group_has_leader", "1 if this replica knows a leader.")?;
+        let voters = family("annulus_group_voters", "Voters that this replica knows of.")?;
+        let is_voter = family("annulus_group_is_voter", "1 if this replica is a voter.")?;
+        let halted = family("annulus_group_halted", "1 if this replica is out of service.")?;
+        let lag = family("annulus_group_lag_seconds", "Staleness bound of this replica.")?;
+        let queued = family("annulus_group_queued_operations", "Writes that wait to be proposed.")?;
+        let queued_bytes = family("annulus_group_queued_bytes", "Size of the queued writes.")?;
         for group in host.groups() {
-            let status = group.status();
+            let (status, queue) = (group.status(), group.queued());
             let labels = [status.group.to_string(), status.replica.to_string()];
+            let mut voting = status.members.iter().filter(|member| member.voter);
             for (gauges, value) in [
                 (&term, status.term),
                 (&version, group.machine_version().into()),
@@ -119,10 +216,26 @@ impl Samples {
                 (&last, status.last_index),
                 (&leads, u64::from(status.role == Role::Leader)),
                 (&lease, u64::from(status.lease_valid)),
+                (&has_leader, u64::from(status.leader.is_some())),
+                (&voters, voting.clone().count() as u64),
+                (&is_voter, u64::from(voting.any(|member| member.replica == status.replica))),
+                (&halted, u64::from(status.halted.is_some())),
+                (&queued, queue.0 as u64),
+                (&queued_bytes, queue.1 as u64),
             ] {
-                gauges.with_label_values(&labels).set(value.try_into().unwrap_or(i64::MAX));
+                gauges.with_label_values(&labels).set(value as f64);
             }
+            if let Some(staleness_us) = group.staleness_bound_us() {
+                lag.with_label_values(&labels).set(seconds(staleness_us));
+            }
+        }
+        for (group, replica, _) in host.absent() {
+            halted.with_label_values(&[group.to_string(), replica.to_string()]).set(1.0);
         }
         Ok(())
     }
+}
+
+fn seconds(span_us: u64) -> f64 {
+    span_us as f64 / 1e6
 }

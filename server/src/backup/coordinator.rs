@@ -144,6 +144,7 @@ impl Coordinator {
             action: action.into(),
             groups,
             hold_ms: u32::try_from(self.hold.as_millis()).unwrap_or(u32::MAX),
+            stored: false,
         };
         (node, self.service.serve_control(request, deadline).await)
     }

@@ -80,6 +80,10 @@ impl Copies {
         Ok(reply)
     }
 
+    pub(super) fn has(&self, id: u64) -> bool {
+        self.copies.lock().contains_key(&id)
+    }
+
     fn check_room(&self) -> Result<(), Error> {
         if self.copies.lock().len() < MAX_COPIES {
             return Ok(());

@@ -3,34 +3,80 @@
 //! Label values come from fixed lists, so callers cannot increase the cardinality. A series appears on first use.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use annulus_proto::calls::{CALLS, CallSpec};
 use annulus_proto::v1;
-use annulus_types::Error;
+use annulus_raft::{LATENCY_BUCKETS, WriteStages};
+use annulus_types::{Error, ErrorKind};
+use prometheus::core::Metric as _;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, Registry,
 };
 use tokio::time::Instant;
 
 const MODES: [&str; 6] = ["write", "linearizable", "strict", "session", "bounded", "any"];
-/// Latency histogram buckets in seconds, ranging from a cached read to the default deadline.
-const BUCKETS: [f64; 15] = [
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
-];
 
 pub(super) struct RequestMetrics {
     requests: IntCounterVec,
     errors: IntCounterVec,
     durations: HistogramVec,
     /// Caches the time series of each call and read mode, so that a request does not have to hash its labels.
-    series: Vec<OnceLock<(IntCounter, Histogram)>>,
+    series: Vec<OnceLock<Series>>,
 }
 
-/// A request that has been counted and is being timed.
+struct Series {
+    requests: IntCounter,
+    durations: Histogram,
+    errors: AtomicU64,
+    faults: AtomicU64,
+}
+
+/// A request that is being timed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timer {
-    series: usize,
-    started: Instant,
+    series: u32,
+    pub(super) started: Instant,
+    /// All zero unless this node has applied the request as a write.
+    pub(super) stages: WriteStages,
+}
+
+impl Timer {
+    /// Times a request that arrived at `now`. It takes the wire header, so that invalid requests count too.
+    pub(super) fn new(spec: &CallSpec, header: Option<&v1::RequestHeader>, now: Instant) -> Self {
+        let mode = match header.map(v1::RequestHeader::consistency).unwrap_or_default() {
+            _ if spec.effect.uses_log() => 0,
+            v1::Consistency::Linearizable if header.is_some_and(|header| header.strict) => 2,
+            v1::Consistency::Linearizable => 1,
+            v1::Consistency::Session => 3,
+            v1::Consistency::Bounded => 4,
+            v1::Consistency::Any => 5,
+        };
+        let series = (spec.index * MODES.len() + mode) as u32;
+        Self { series, started: now, stages: WriteStages::default() }
+    }
+
+    /// The operation and the mode.
+    pub(super) fn labels(&self) -> [&'static str; 2] {
+        let series = self.series as usize;
+        [CALLS[series / MODES.len()].name, MODES[series % MODES.len()]]
+    }
+}
+
+/// Whether an error indicates a problem in the cluster, unlike a redirect, a failed condition or a caller's mistake.
+pub(super) fn is_fault(error: &Error) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::NoQuorum
+            | ErrorKind::OutcomeUnknown
+            | ErrorKind::Overloaded
+            | ErrorKind::NotReady { .. }
+            | ErrorKind::ShardHalted { .. }
+            | ErrorKind::DiskFull
+            | ErrorKind::DeadlineExceeded { .. }
+            | ErrorKind::Internal { .. }
+    )
 }
 
 impl RequestMetrics {
@@ -45,10 +91,10 @@ impl RequestMetrics {
             requests: IntCounterVec::new(requests, &["operation", "mode"])?,
             errors: IntCounterVec::new(errors, &["operation", "mode", "kind"])?,
             durations: HistogramVec::new(
-                durations.buckets(BUCKETS.into()),
+                durations.buckets(LATENCY_BUCKETS.into()),
                 &["operation", "mode"],
             )?,
-            series: vec![OnceLock::new(); CALLS.len() * MODES.len()],
+            series: (0..CALLS.len() * MODES.len()).map(|_| OnceLock::new()).collect(),
         };
         registry.register(Box::new(metrics.requests.clone()))?;
         registry.register(Box::new(metrics.errors.clone()))?;
@@ -56,42 +102,50 @@ impl RequestMetrics {
         Ok(metrics)
     }
 
-    /// Counts a request that arrived at `now`. It takes the wire header, so that invalid requests count too.
-    pub(super) fn start(
-        &self,
-        spec: &CallSpec,
-        header: Option<&v1::RequestHeader>,
-        now: Instant,
-    ) -> Timer {
-        let mode = match header.map(v1::RequestHeader::consistency).unwrap_or_default() {
-            _ if spec.effect.uses_log() => 0,
-            v1::Consistency::Linearizable if header.is_some_and(|header| header.strict) => 2,
-            v1::Consistency::Linearizable => 1,
-            v1::Consistency::Session => 3,
-            v1::Consistency::Bounded => 4,
-            v1::Consistency::Any => 5,
-        };
-        let series = spec.index * MODES.len() + mode;
-        self.series(series).0.inc();
-        Timer { series, started: now }
+    pub(super) fn start(&self, timer: &Timer) {
+        self.series(timer).requests.inc();
     }
 
-    pub(super) fn finish(&self, timer: Timer, error: Option<&Error>, now: Instant) {
-        self.series(timer.series).1.observe((now - timer.started).as_secs_f64());
+    pub(super) fn finish(&self, timer: &Timer, error: Option<&Error>, took: Duration) {
+        let series = self.series(timer);
+        series.durations.observe(took.as_secs_f64());
         if let Some(error) = error {
-            let [operation, mode] = labels(timer.series);
+            let [operation, mode] = timer.labels();
             self.errors.with_label_values(&[operation, mode, error.kind.name()]).inc();
+            series.errors.fetch_add(1, Ordering::Relaxed);
+            series.faults.fetch_add(is_fault(error).into(), Ordering::Relaxed);
         }
     }
 
-    fn series(&self, index: usize) -> &(IntCounter, Histogram) {
-        self.series[index].get_or_init(|| {
-            let labels = labels(index);
-            (self.requests.with_label_values(&labels), self.durations.with_label_values(&labels))
+    /// Sums the series of either the writes or the reads.
+    pub(super) fn totals(&self, of_writes: bool) -> v1::RequestTotals {
+        let bucket =
+            |max_s: f64| v1::LatencyBucket { max_us: (max_s * 1e6).round() as u64, count: 0 };
+        let mut totals =
+            v1::RequestTotals { latency: LATENCY_BUCKETS.map(bucket).into(), ..Default::default() };
+        let all = self.series.iter().enumerate();
+        let wanted = all.filter(|(index, _)| index.is_multiple_of(MODES.len()) == of_writes);
+        for series in wanted.filter_map(|(_, series)| series.get()) {
+            let metric = series.durations.metric();
+            let histogram = metric.get_histogram();
+            totals.requests += series.requests.get();
+            totals.errors += series.errors.load(Ordering::Relaxed);
+            totals.faults += series.faults.load(Ordering::Relaxed);
+            totals.finished += histogram.get_sample_count();
+            totals.latency_sum_us += (histogram.get_sample_sum() * 1e6) as u64;
+            for (total, bucket) in totals.latency.iter_mut().zip(histogram.get_bucket()) {
+                total.count += bucket.cumulative_count();
+            }
+        }
+        totals
+    }
+
+    fn series(&self, timer: &Timer) -> &Series {
+        self.series[timer.series as usize].get_or_init(|| Series {
+            requests: self.requests.with_label_values(&timer.labels()),
+            durations: self.durations.with_label_values(&timer.labels()),
+            errors: AtomicU64::new(0),
+            faults: AtomicU64::new(0),
         })
     }
-}
-
-fn labels(series: usize) -> [&'static str; 2] {
-    [CALLS[series / MODES.len()].name, MODES[series % MODES.len()]]
 }

@@ -43,6 +43,7 @@ use self::reads::Reads;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{ReplyBudget, Reservation, Unsent, overloaded};
 use super::metrics::Timer;
+use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
 use super::{KvService, Serving};
 
@@ -87,6 +88,7 @@ pub struct Pipeline {
     service: KvService,
     /// The identity that opened the stream. Its rights are checked again for each call.
     sender: Caller,
+    trace: TraceParent,
     requests: Option<Streaming<v1::PipelineRequest>>,
     /// Why the request stream failed.
     failure: Option<Status>,
@@ -108,6 +110,7 @@ impl Pipeline {
     pub(super) fn new(
         service: &KvService,
         sender: Caller,
+        trace: TraceParent,
         requests: Streaming<v1::PipelineRequest>,
         budget: ReplyBudget,
         unsent: Unsent,
@@ -115,6 +118,7 @@ impl Pipeline {
         Self {
             service: service.clone(),
             sender,
+            trace,
             requests: Some(requests),
             failure: None,
             outbox: Arc::default(),
@@ -186,7 +190,8 @@ impl Pipeline {
                 serving.place_lease(&mut call);
             }
             let (spec, bytes) = (call.spec(), call.encoded_len());
-            let open = OpenCall { id, bytes, timer: self.service.metrics.start(spec, header, now) };
+            let open =
+                OpenCall { id, bytes, timer: self.service.observer.start(spec, header, now) };
             let is_full =
                 self.open_calls >= PIPELINE_CALLS || self.open_bytes + bytes > PIPELINE_BYTES;
             self.open_calls += 1;
@@ -199,7 +204,10 @@ impl Pipeline {
                 let (serving, context) = shared.as_mut().map_err(|error| error.clone())?;
                 let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
                 context.deadline = admit::deadline_for(now, timeout);
-                match admit::admit(context, serving.cluster(), op.as_ref(), call)? {
+                let sample = self.service.observer.sample(&call, now);
+                let admitted = admit::admit(context, serving.cluster(), op.as_ref(), call)?;
+                self.service.observer.record(sample, &context.header);
+                match admitted {
                     Admitted::Read(key) => {
                         reads.extend([(open, key)]);
                         read_deadline = read_deadline.max(context.deadline);
@@ -261,7 +269,7 @@ impl Pipeline {
         for (call, result) in results {
             self.open_calls -= 1;
             self.open_bytes -= call.bytes;
-            self.service.metrics.finish(call.timer, result.as_ref().err(), now);
+            self.service.observer.finish(&call.timer, result.as_ref().err(), &self.trace, now);
             self.push_answer(
                 call.id,
                 result.unwrap_or_else(|error| Answer::Error((&error).into())),
@@ -320,7 +328,10 @@ impl Pipeline {
         let mut results = Vec::new();
         for (ticket, result) in self.outbox.take(cx.waker()) {
             let write = usize::try_from(ticket).ok().and_then(|key| self.writes.try_remove(key));
-            if let (Some((open, pending)), Some(serving)) = (write, self.service.serving.peek()) {
+            if let (Some((mut open, pending)), Some(serving)) = (write, self.service.serving.peek())
+            {
+                open.timer.stages =
+                    result.as_ref().map(|applied| applied.stages).unwrap_or_default();
                 results.push((open, result.and_then(|applied| pending.finish(serving, applied))));
             }
         }

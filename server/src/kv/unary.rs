@@ -1,5 +1,6 @@
 //! Serves unary RPCs, and forwards them to the right node if the caller has no routing table.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use annulus_auth::Caller;
@@ -8,6 +9,7 @@ use annulus_proto::convert::{standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
+use annulus_raft::WriteStages;
 use annulus_types::Error;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -19,6 +21,7 @@ use super::budget::{Charge, ReplyBudget, Unsent};
 use super::forward::{Forward, forward, forward_missing, should_forward};
 use super::metrics::Timer;
 use super::multi::reply_within;
+use super::trace::TraceParent;
 use super::write::Routed;
 use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
@@ -27,6 +30,9 @@ use crate::operation::multi_get;
 /// The state of one unary RPC.
 struct Rpc {
     timer: Timer,
+    /// Set once this node has applied the call as a write.
+    stages: OnceLock<WriteStages>,
+    trace: TraceParent,
     sender: Caller,
     deadline: Instant,
     budget: ReplyBudget,
@@ -46,7 +52,7 @@ impl KvService {
         let charge = rpc.budget.charge();
         let attempt = || async {
             let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
-            match (self.execute(&context, call.clone(), &charge).await, self.serving.peek()) {
+            match (self.execute(&rpc, &context, call.clone(), &charge).await, self.serving.peek()) {
                 (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
                     forward(serving, &context, call.clone(), context.remaining(), &charge).await
                 }
@@ -68,6 +74,8 @@ impl KvService {
             let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             admit::check(&context, op_of(&request).as_ref(), &request)?;
             multi_get::validate(&request)?;
+            self.observer
+                .record(self.observer.sample(&request, rpc.timer.started), &context.header);
             let serving = self.serving.get(&context.header)?;
             if rpc.has_routes {
                 return Ok(self.read_many(serving, &context, &request, &charge).await);
@@ -126,12 +134,16 @@ impl KvService {
 
     async fn execute(
         &self,
+        rpc: &Rpc,
         context: &Context,
         call: Call,
         charge: &Charge<'_>,
     ) -> Result<Answer, Error> {
         let serving = self.serving.get(&context.header)?;
-        match admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)? {
+        let sample = self.observer.sample(&call, rpc.timer.started);
+        let admitted = admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)?;
+        self.observer.record(sample, &context.header);
+        match admitted {
             Admitted::Read(key) => {
                 self.read_one(serving, context, key, charge).await.map(Answer::Found)
             }
@@ -144,6 +156,7 @@ impl KvService {
                 serving.check_lease(context, token, lease).await?;
                 let Routed { group, body, pending } = serving.route(write)?;
                 let applied = group.propose(pending.shard, body, context.remaining()).await?;
+                rpc.stages.get_or_init(|| applied.stages);
                 pending.finish(serving, applied)
             }
         }
@@ -152,10 +165,11 @@ impl KvService {
     fn start<R: KvRequest>(&self, request: Request<R>) -> (Rpc, R) {
         let (now, budget, sender) = (Instant::now(), budget_of(&request), caller_of(&request));
         let deadline = admit::deadline_for(now, deadline_of(request.metadata()));
+        let (trace, stages) = (TraceParent::of(request.metadata()), OnceLock::new());
         let request = request.into_inner();
-        let timer = self.metrics.start(request.spec(), request.header(), now);
+        let timer = self.observer.start(request.spec(), request.header(), now);
         let has_routes = request.header().is_some_and(|header| header.table_version != 0);
-        (Rpc { timer, sender, deadline, budget, has_routes }, request)
+        (Rpc { timer, stages, trace, sender, deadline, budget, has_routes }, request)
     }
 
     /// Builds the response, which counts against the reply memory budget until it is sent.
@@ -165,7 +179,9 @@ impl KvService {
         result: Result<T, Error>,
         charge: Charge<'_>,
     ) -> Result<Response<T>, Status> {
-        self.metrics.finish(rpc.timer, result.as_ref().err(), Instant::now());
+        let mut timer = rpc.timer;
+        timer.stages = rpc.stages.get().copied().unwrap_or_default();
+        self.observer.finish(&timer, result.as_ref().err(), &rpc.trace, Instant::now());
         let status = if rpc.has_routes { status_of } else { standard_status_of };
         let mut response = Response::new(result.map_err(|error| status(&error))?);
         if let Some(reservation) = charge.finish() {

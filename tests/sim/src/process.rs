@@ -114,6 +114,7 @@ impl Process {
                 tail_bytes: LOG_TAIL_BYTES,
                 checked_bytes: if machine.plan.keeps_engine { 0 } else { u64::MAX },
             },
+            observer: Default::default(),
             verify_interval: machine.plan.keeps_engine.then_some(VERIFY_INTERVAL),
             log_driver: Arc::new(LogTask {
                 machine: Arc::clone(machine),

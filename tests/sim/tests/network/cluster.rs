@@ -157,6 +157,7 @@ impl Cluster {
             log_budget: u64::MAX,
             snapshot_rate: 0,
             log_driver: Arc::new(InstantLog),
+            observer: Default::default(),
             verify_interval: None,
             slow_apply: ms(0),
             target_machine_version: DEFAULT_MACHINE_VERSION,

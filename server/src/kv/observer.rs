@@ -1,0 +1,141 @@
+//! Everything that a node records about requests: metrics, hot keys, slow requests and traces.
+//!
+//! Invariant: an ordinary request takes no lock here. Only sampled and slow requests do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::calls::{CallSpec, KvRequest};
+use annulus_proto::convert::Header;
+use annulus_proto::v1;
+use annulus_types::{Consistency, Error, Role, token_of};
+use bytes::Bytes;
+use prometheus::Registry;
+use tokio::time::Instant;
+
+use super::ServingCell;
+use super::hot::{self, HotKeys};
+use super::metrics::{RequestMetrics, Timer};
+use super::slow::SlowLog;
+use super::trace::TraceParent;
+
+/// The settings of an [`Observer`].
+#[derive(Clone, Copy, Debug)]
+pub struct ObserverOptions {
+    /// Whether to keep request metrics and to track hot keys.
+    pub has_metrics: bool,
+    /// Requests that take this long are logged; `None` disables the log.
+    pub slow_request: Option<Duration>,
+}
+
+impl Default for ObserverOptions {
+    fn default() -> Self {
+        Self { has_metrics: true, slow_request: None }
+    }
+}
+
+/// Records the requests of one node.
+pub struct Observer {
+    serving: Arc<ServingCell>,
+    options: ObserverOptions,
+    metrics: RequestMetrics,
+    hot: HotKeys,
+    slow: SlowLog,
+}
+
+/// The keys of a sampled request. They are recorded only once the request has been admitted.
+pub(super) struct Sample {
+    spec: &'static CallSpec,
+    keys: Vec<Bytes>,
+    weight: u64,
+    at: Instant,
+}
+
+impl Observer {
+    /// Adds the request metrics to `registry`.
+    pub fn register(
+        serving: Arc<ServingCell>,
+        options: ObserverOptions,
+        registry: &Registry,
+    ) -> prometheus::Result<Self> {
+        let (metrics, slow) = (RequestMetrics::register(registry)?, SlowLog::register(registry)?);
+        Ok(Self { serving, options, metrics, hot: HotKeys::new(Instant::now()), slow })
+    }
+
+    /// The totals of the reads and of the writes.
+    #[must_use]
+    pub fn totals(&self) -> [v1::RequestTotals; 2] {
+        [false, true].map(|of_writes| self.metrics.totals(of_writes))
+    }
+
+    /// The recent rates of all shards and of the busiest keys, in no particular order.
+    #[must_use]
+    pub fn hot(&self) -> v1::HotReply {
+        self.hot.rates(Instant::now())
+    }
+
+    /// Counts a request that arrived at `now`.
+    pub(super) fn start(
+        &self,
+        spec: &CallSpec,
+        header: Option<&v1::RequestHeader>,
+        now: Instant,
+    ) -> Timer {
+        let timer = Timer::new(spec, header, now);
+        if self.options.has_metrics {
+            self.metrics.start(&timer);
+        }
+        timer
+    }
+
+    pub(super) fn finish(
+        &self,
+        timer: &Timer,
+        error: Option<&Error>,
+        parent: &TraceParent,
+        now: Instant,
+    ) {
+        let took = now - timer.started;
+        if self.options.has_metrics {
+            self.metrics.finish(timer, error, took);
+        }
+        if self.options.slow_request.is_some_and(|threshold| took >= threshold) {
+            let sync = || self.serving.peek().map(|it| it.host.sync_latency()).unwrap_or_default();
+            self.slow.record(timer, error, now, sync);
+        }
+        parent.record(timer, error, took);
+    }
+
+    /// Decides whether a request counts for the hot keys.
+    #[inline]
+    pub(super) fn sample(&self, request: &impl KvRequest, now: Instant) -> Option<Sample> {
+        let weight = self.options.has_metrics.then(|| self.hot.draw(now))??;
+        let mut keys = Vec::new();
+        let Ok(()) = request.try_for_each_key(|_, key| {
+            keys.push(key.clone());
+            Ok::<_, std::convert::Infallible>(())
+        });
+        Some(Sample { spec: request.spec(), keys, weight, at: now })
+    }
+
+    /// Counts the keys that this node can serve. The others are counted where they are forwarded or retried.
+    #[inline]
+    pub(super) fn record(&self, sample: Option<Sample>, header: &Header) {
+        let (Some(Sample { spec, keys, weight, at }), Some(serving)) =
+            (sample, self.serving.peek())
+        else {
+            return;
+        };
+        let needs_leader = spec.routing.needs_leader()
+            || header.consistency == Consistency::Linearizable && !header.strict;
+        let counts = hot::Counts::of(spec.effect.uses_log(), weight);
+        if keys.is_empty() {
+            self.hot.record(&[], None, counts, at);
+        }
+        for key in keys {
+            let found = serving.find(token_of(&key));
+            let served = found.filter(|(_, group)| !needs_leader || group.role().0 == Role::Leader);
+            self.hot.record(&key, served.map(|(shard, _)| shard.id), counts, at);
+        }
+    }
+}
