@@ -31,7 +31,7 @@ def generate() -> None:
         (PACKAGE / "_pb.pyi").write_text(f"# mypy: ignore-errors\n{stubs}", "utf-8")
 
 
-class Hook(BuildHookInterface):  # type: ignore[misc]
+class Hook(BuildHookInterface):  # type: ignore[misc, type-arg, unused-ignore]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         is_sdist = (HERE / "PKG-INFO").exists()
         if not is_sdist:

@@ -104,7 +104,8 @@ class Proxy(grpc.GenericRpcHandler):
                 raise
 
         def watch(request: bytes, context: Any) -> Iterator[bytes]:
-            replies: Any = self._channel.unary_stream(details.method)(request)
+            stub: Any = self._channel.unary_stream(details.method)
+            replies = stub(request)
             context.add_callback(replies.cancel)
             with suppress(grpc.RpcError):
                 yield from (reply for reply in replies if not self.mutes_watches)

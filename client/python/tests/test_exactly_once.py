@@ -15,7 +15,7 @@ import annulus
 from annulus import Client
 from annulus import _pb as pb
 
-SHORT = 1.5
+SHORT = 2
 
 
 def close_writer(client: Client) -> None:

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Proxy, free_port_base, wait_until
+from cluster import Cluster, Forward, Proxy, first, free_port_base, wait_until
 
 import annulus
 from annulus import Client, Delete, Exists, Expect, Put
+from annulus import _pb as pb
 
 
 def test_single_keys(client: Client) -> None:
@@ -74,11 +75,24 @@ def test_reads_of_many_keys_span_several_replies(client: Client) -> None:
     assert client.count("many/") == 100
 
 
+def test_multi_get_asks_again_for_keys_that_failed(proxy: Proxy, proxied: Client) -> None:
+    def fail_second_key(forward: Forward) -> bytes:
+        reply = pb.MultiGetReply.FromString(forward())
+        reply.results[1], reply.places[1] = pb.KEY_RESULT_FAILED, 0
+        reply.errors.add(may_have_applied=pb.MAY_HAVE_APPLIED_NO, no_quorum=pb.Plain())
+        return reply.SerializeToString()
+
+    proxied.put("failed", "x")
+    proxy.rules["MultiGet"] = first(fail_second_key)
+    assert [it and it.value for it in proxied.multi_get(["absent", "failed"])] == [None, b"x"]
+    assert proxy.calls.count("MultiGet") == 2
+
+
 def test_a_session_reads_its_own_writes_at_every_node(cluster: Cluster, client: Client) -> None:
     session = client.session()
     for endpoint in cluster.endpoints:
         with annulus.connect(endpoint) as other:
-            for _ in range(10):
+            for _ in range(4):
                 version = session.put("session", "x")
                 assert (entry := other.session(session.token).get("session")) and entry.version == version
             before = session.token

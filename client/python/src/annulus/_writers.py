@@ -78,7 +78,8 @@ class Writers:
             raise invalid("value", "must be at most 1 MiB, and a batch at most 8 MiB")
         self._cluster.check_open()
         retry = self._cluster.retry(timeout)
-        reserve = min(1.0, (retry.deadline - now()) / 4)
+        # The end of the time is kept for a status request.
+        reserve = min(2.0, (retry.deadline - now()) / 4)
         retry.deadline -= reserve
         while True:
             writer, op = await self._begin(token, retry)
@@ -110,7 +111,8 @@ class Writers:
 
     async def _status(self, query: pb.OpStatusRequest, timeout: float) -> pb.OpStatusReply:
         try:
-            return await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, self._cluster.retry(timeout))
+            retry = self._cluster.retry(timeout, attempts=1)
+            return await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, retry)
         except Exception:
             # Even an error from the caller's token function must not hide the unknown outcome.
             return pb.OpStatusReply()
