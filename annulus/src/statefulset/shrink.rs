@@ -142,7 +142,8 @@ async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec
     let admin = client.admin();
     let status = client.status(false).await?;
     let (Some(table), Some(overview)) = (status.table, status.overview) else {
-        bail!(Error::not_ready("the manager does not respond"));
+        let reason = "the manager does not respond".to_owned();
+        bail!(Error::refused(ErrorKind::NotReady { reason }));
     };
     let surplus = pods.surplus_nodes(&table)?;
     let mut pending = Vec::new();
