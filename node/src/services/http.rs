@@ -1,5 +1,7 @@
-//! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests) and `/metrics` (Prometheus).
-//! Only `/metrics` needs a credential.
+//! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests), `/metrics` (Prometheus) and the
+//! web console at `/`. Only `/metrics` and the console's data need a credential.
+
+mod console;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +38,8 @@ pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Accep
         .route("/readyz", any(readiness))
         .route("/metrics", any(scrape))
         .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
-        .with_state((Arc::clone(&node), registry));
+        .with_state((Arc::clone(&node), registry))
+        .merge(console::routes(&node));
     loop {
         let Accepted { stream, connection, .. } = tokio::select! {
             accepted = acceptor.next() => accepted,

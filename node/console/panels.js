@@ -1,0 +1,174 @@
+// The verdict, the tables and the lists. Each function turns data into elements.
+
+import { UNKNOWN, bytes, colour, count, duration, html, plural, sum } from "./dom.js";
+
+const MAX_FINDINGS = 6;
+const MAX_CHANGES = 6;
+
+// The symbol and the name of each level. The last two come from the page, and the others from the node.
+export const LEVELS = {
+  healthy: ["✓", "Healthy"],
+  degraded: ["!", "Degraded"],
+  unavailable: ["✕", "Unavailable"],
+  waiting: ["…", "Waiting"],
+  offline: ["?", "No data"],
+  locked: ["?", "Sign in"],
+};
+
+const NODE_SYMBOLS = { up: "●", draining: "◐", unreachable: "▲", down: "✕" };
+
+// The name of each state of a move or split, and the percentage of the work that precedes it.
+const STEPS = {
+  PLANNED: ["planned", null],
+  CREATE: ["creating", 5],
+  SEED: ["copying", 10],
+  CATCH_UP: ["catching up", 70],
+  VERIFY: ["verifying", 80],
+  LEAD: ["changing leader", 85],
+  SWAP: ["changing voters", 90],
+  RETIRE: ["cleaning up", 95],
+  RUNNING: ["splitting", 50],
+  UNDO: ["rolling back", 0],
+  DONE: ["✓ done", null],
+  CANCELLED: ["✕ rolled back", null],
+  FAILED: ["✕ failed", null],
+};
+
+const muted = (...text) => html("p", { class: "muted" }, text);
+const heading = (title, note) => html("h2", {}, title, html("small", {}, note));
+const badge = (node) => html("span", { class: `badge ${colour(node)}`, title: `node ${node}` }, node);
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+
+export const isRunning = (change) => !change.state.endsWith("PLANNED");
+
+// Each column is a title, a CSS class and a function that returns a row's cell.
+function table(columns, rows, attributes = () => ({})) {
+  const head = columns.map(([title, style]) => html("th", { class: style, scope: "col" }, title));
+  const cells = (row) => columns.map(([, style, cell]) => html("td", { class: style }, cell(row)));
+  const body = rows.map((row) => html("tr", attributes(row), cells(row)));
+  return html("div", { class: "scroll" }, html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body)));
+}
+
+export function verdict({ level, headline, findings = [] }, plans) {
+  const [symbol, name] = LEVELS[level];
+  const pending = plans?.unfinished.length;
+  const item = ({ problem, advice }) => html("li", {}, html("b", {}, problem), " ", withCode(advice));
+  return html(
+    "div",
+    { class: `verdict ${level}` },
+    html("span", { class: "symbol", "aria-hidden": true }, symbol),
+    html(
+      "div",
+      {},
+      html("p", {}, html("strong", {}, name), headline, pending > 0 && ` Rebalancing: ${plural(pending, "step")} to go.`),
+      html(
+        "ul",
+        {},
+        findings.slice(0, MAX_FINDINGS).map(item),
+        findings.length > MAX_FINDINGS && html("li", {}, `And ${findings.length - MAX_FINDINGS} more.`),
+      ),
+    ),
+  );
+}
+
+export function nodes({ nodes, groups, shards, manager }, pinned) {
+  const shardsWhere = (test) => shards.filter((shard) => groups.has(shard.group) && test(groups.get(shard.group))).length;
+  const select = ({ id }) =>
+    html("button", { class: `badge ${colour(id)}`, "aria-pressed": id === pinned, "aria-label": `Highlight node ${id}` }, id);
+  const hasMixedReleases = new Set(nodes.map((node) => node.release).filter(Boolean)).size > 1;
+  const columns = [
+    ["Node", "", (node) => [select(node), " ", node.addr]],
+    ["State", "", ({ state }) => html("span", { class: `state ${state}` }, `${NODE_SYMBOLS[state]} ${state}`)],
+    nodes.some((node) => node.zone) && ["Zone", "zone", ({ zone }) => html("span", { title: zone }, zone)],
+    hasMixedReleases && ["Release", "", (node) => node.release ?? UNKNOWN],
+    ["Leads", "number", ({ id }) => shardsWhere((group) => group.leader === id)],
+    ["Shards", "number", ({ id }) => shardsWhere((group) => group.members.some((member) => member.node === id))],
+    ["Req/s", "number", ({ traffic }) => count(traffic && traffic.reads.per_second + traffic.writes.per_second)],
+    ["Write p99", "number", (node) => duration(node.traffic?.writes.p99_us)],
+    ["Fsync", "number", (node) => duration(node.sync_us)],
+    ["Data", "number", (node) => bytes(node.bytes)],
+    ["Disk free", "number", (node) => bytes(node.disk_free_bytes)],
+  ];
+  const up = nodes.filter((node) => ["up", "draining"].includes(node.state)).length;
+  const led = manager ? `node ${manager.leader} leads the manager` : "no manager";
+  return [
+    heading("Nodes", `${up} of ${nodes.length} up · ${led}`),
+    table(columns.filter(Boolean), nodes, (node) => ({ "data-node": node.id, class: node.state })),
+  ];
+}
+
+function describe({ kind, group, from, to, child, shards }) {
+  if (kind === "SPLIT") {
+    return [group ? `Group ${group}` : "A new group", ` splits off ${plural(shards, "shard")}`, child > 0 && ` as ${child}`];
+  }
+  const name = group ? `Group ${group}` : "Manager";
+  if (kind !== "MOVE_KIND_RESEAT") return [`${name} leader `, from && badge(from), " → ", to && badge(to)];
+  if (from && to) return [`${name} replica `, badge(from), " → ", badge(to)];
+  return to ? [`${name} adds a replica on `, badge(to)] : [`${name} drops its replica on `, badge(from)];
+}
+
+function change(it) {
+  const state = it.state.replace(/^.*_STATE_/, "");
+  const [name, start] = STEPS[state] ?? [state, null];
+  const isCopying = state === "SEED" && it.bytes > 0;
+  const copied = isCopying ? Math.min(1, it.bytes_done / it.bytes) : 0;
+  return html(
+    "li",
+    { title: it.reason, class: start === null ? "muted" : null },
+    html("span", {}, describe(it)),
+    html("span", { class: "step" }, name, isCopying && ` ${Math.round(copied * 100)} %`),
+    start !== null && html("progress", { max: 100, value: start + copied * (STEPS.CATCH_UP[1] - start) }),
+    start !== null && html("small", {}, it.waiting || it.reason),
+  );
+}
+
+export function changes(plans, manager) {
+  if (!plans) return [heading("Moves and splits"), muted("Unknown, because the manager does not respond.")];
+  const running = plans.unfinished.filter(isRunning);
+  const planned = plans.unfinished.filter((it) => !isRunning(it));
+  // The latest finished changes keep some rows, because short ones are never seen running.
+  const room = Math.max(0, MAX_CHANGES - running.length - Math.min(2, plans.finished.length));
+  const listed = [...running, ...planned.slice(0, room), ...plans.finished].slice(0, Math.max(MAX_CHANGES, running.length));
+  const note = plans.unfinished.length ? `${running.length} running · ${planned.length} planned` : "none running";
+  return [
+    heading("Moves and splits", manager?.is_paused ? `paused · ${note}` : note),
+    plans.blocked && muted(withCode(plans.blocked)),
+    listed.length ? html("ul", { class: "changes" }, listed.map(change)) : muted("No data has moved yet."),
+  ];
+}
+
+export function hotKeys(keys, { total, window_ms }) {
+  if (!keys.length) return [heading("Hot keys"), muted("No recent requests.")];
+  const name = ({ key }) => (key === null ? html("i", { class: "muted" }, "hidden") : html("code", { title: key }, key));
+  const columns = [
+    ["Key", "key", name],
+    ["Shard", "number", (hot) => hot.shard],
+    ["Reads/s", "number", (hot) => count(hot.reads)],
+    ["Writes/s", "number", (hot) => count(hot.writes)],
+  ];
+  const share = Math.round((100 * sum(keys.map((hot) => hot.reads + hot.writes))) / total);
+  return [
+    heading("Hot keys", `${Math.min(100, share)} % of the load in ${Math.round(window_ms / 1000)} s`),
+    table(columns, keys, (hot) => ({ "data-shard": hot.shard })),
+    keys.some((hot) => hot.key === null) && muted("A key's name needs read access to it."),
+  ];
+}
+
+export function location({ shards, groups }, found) {
+  if (!found) return null;
+  if (found.error) return html("p", { class: "state down" }, found.error);
+  const group = groups.get(shards.find((shard) => shard.id === found.shard)?.group);
+  const role = ({ node, state }) => (node === group.leader ? "leader" : state === "current" ? "follower" : state);
+  return [
+    html(
+      "p",
+      {},
+      html("code", {}, found.key),
+      found.tag !== null && [", by its tag ", html("code", {}, found.tag), ","],
+      ` has token ${found.token} and belongs to `,
+      html("b", {}, `shard ${found.shard}`),
+      group && ` in group ${group.id}.`,
+    ),
+    html("ul", { class: "members" }, group?.members.map((member) => html("li", {}, badge(member.node), " ", role(member)))),
+  ];
+}

@@ -1,0 +1,199 @@
+//! The web console: the static files in `node/console`, and the read-only JSON endpoints that they call.
+//!
+//! - The files are public. Data needs the monitor role, and the name of a hot key needs read access to that key.
+//! - All viewers share one [`Snapshot`], so a node queries the cluster at most once a second, and only while somebody
+//!   watches. Key names are filtered for each caller afterwards.
+//! - The JSON belongs to the page of the same binary. It is not a stable interface.
+
+mod cluster;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod traffic;
+mod verdict;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_auth::Caller;
+use annulus_proto::v1;
+use annulus_types::limits::KEY_BYTES;
+use annulus_types::token::{routing_key, token_of};
+use annulus_types::{Error, NodeInfo};
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state, map_response};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Router};
+use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use self::snapshot::Snapshot;
+use super::refusal;
+use crate::Node;
+
+/// A snapshot is served for this long after its collection has finished.
+const SNAPSHOT_REUSE: Duration = Duration::from_secs(1);
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// The path, content type and text of each static file.
+const FILES: [(&str, &str, &str); 8] = [
+    ("/", "text/html; charset=utf-8", include_str!("../../../console/index.html")),
+    ("/console/style.css", "text/css; charset=utf-8", include_str!("../../../console/style.css")),
+    ("/console/icon.svg", "image/svg+xml", include_str!("../../../console/icon.svg")),
+    ("/console/main.js", SCRIPT, include_str!("../../../console/main.js")),
+    ("/console/dom.js", SCRIPT, include_str!("../../../console/dom.js")),
+    ("/console/ring.js", SCRIPT, include_str!("../../../console/ring.js")),
+    ("/console/chart.js", SCRIPT, include_str!("../../../console/chart.js")),
+    ("/console/panels.js", SCRIPT, include_str!("../../../console/panels.js")),
+];
+
+/// Allows only the node's own files. Trusted Types make the browser reject `innerHTML` and its relatives.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
+struct Console {
+    node: Arc<Node>,
+    /// Locked during a collection, so that concurrent requests wait for it instead of starting their own.
+    latest: Mutex<Option<Arc<Snapshot>>>,
+}
+
+pub(super) fn routes(node: &Arc<Node>) -> Router {
+    let console = Arc::new(Console { node: Arc::clone(node), latest: Mutex::default() });
+    let mut router = Router::new()
+        .route("/api/cluster", get(show_cluster))
+        .route("/api/locate", get(locate))
+        .route_layer(from_fn_with_state(Arc::clone(node), admit))
+        .with_state(console);
+    for (path, content_type, text) in FILES {
+        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)));
+    }
+    router.layer(map_response(protect))
+}
+
+async fn protect(mut response: Response) -> Response {
+    for (name, value) in [
+        ("content-security-policy", CONTENT_POLICY),
+        ("x-content-type-options", "nosniff"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("cache-control", "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Guards the data endpoints.
+async fn admit(
+    State(node): State<Arc<Node>>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let host = request.headers().get(header::HOST).map(HeaderValue::as_bytes);
+    if !node.options.auth.requires_tls && !host.is_some_and(|host| is_own_host(host, &node.info)) {
+        let text = "without TLS, open the console by IP address, as localhost, or by the host name that this node \
+            advertises\n";
+        return (StatusCode::MISDIRECTED_REQUEST, text).into_response();
+    }
+    match caller.check_method(request.uri().path()) {
+        Ok(()) => next.run(request).await,
+        Err(error) => refusal(&error),
+    }
+}
+
+/// Whether a `Host` header is safe from DNS rebinding, in which a web site points its own name at this node to read the
+/// replies. With TLS, the browser's check of the certificate prevents that.
+fn is_own_host(host: &[u8], info: &NodeInfo) -> bool {
+    let name_of = |address: &[u8]| {
+        let authority = Authority::try_from(address).ok()?;
+        Some(authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase())
+    };
+    let Some(name) = name_of(host) else { return false };
+    let advertised = [&info.addr, &info.peer_addr, &info.http_addr];
+    name == "localhost"
+        || name.parse::<IpAddr>().is_ok()
+        || advertised.iter().any(|address| name_of(address.as_bytes()).as_ref() == Some(&name))
+}
+
+async fn show_cluster(
+    State(console): State<Arc<Console>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
+    let snapshot = console.snapshot().await;
+    let keys = hot_keys(&snapshot.hot_keys, |key| caller.may_read(key));
+    reply(format!(r#"{{"cluster":{},"hot_keys":{keys}}}"#, snapshot.json))
+}
+
+impl Console {
+    async fn snapshot(&self) -> Arc<Snapshot> {
+        let mut latest = self.latest.lock().await;
+        match &*latest {
+            Some(snapshot) if snapshot.age(&self.node) < SNAPSHOT_REUSE => Arc::clone(snapshot),
+            previous => {
+                let next = Box::pin(Snapshot::collect(&self.node, previous.as_deref())).await;
+                Arc::clone(latest.insert(Arc::new(next)))
+            }
+        }
+    }
+}
+
+fn hot_keys(keys: &[v1::HotKey], may_read: impl Fn(&[u8]) -> bool) -> Value {
+    let describe = |hot: &v1::HotKey| {
+        json!({
+            "key": hot.key.as_deref().filter(|key| may_read(key)).map(printable),
+            "shard": hot.shard,
+            "reads": hot.reads_per_second,
+            "writes": hot.writes_per_second,
+        })
+    };
+    keys.iter().map(describe).collect()
+}
+
+/// Finds the shard of the key in `?key=`. It reads no data, so it needs no access to the key.
+async fn locate(State(console): State<Arc<Console>>, uri: Uri) -> Response {
+    let key = match key_of(uri.query().unwrap_or_default()) {
+        Ok(key) => key,
+        Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
+    };
+    let (token, table) = (token_of(&key), console.node.tables.current());
+    let Some(shard) = table.as_ref().and_then(|table| table.shard_of(token)) else {
+        return refusal(&Error::not_ready("this node has no routing table yet"));
+    };
+    let tag = Some(routing_key(&key)).filter(|tag| *tag != key).map(printable);
+    reply(json!({ "token": token.0, "tag": tag, "shard": shard.id.0 }).to_string())
+}
+
+fn key_of(query: &str) -> Result<Vec<u8>, Error> {
+    let encoded = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
+    let key: Vec<u8> = percent_decode_str(&encoded.replace('+', " ")).collect();
+    if !(1..=KEY_BYTES).contains(&key.len()) {
+        let reason = format!("must have 1 to {KEY_BYTES} bytes, but has {}", key.len());
+        return Err(Error::bad_request("key", reason));
+    }
+    Ok(key)
+}
+
+/// Escapes invalid UTF-8, backslashes and invisible characters, so that a key cannot pass as another one.
+fn printable(key: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in key.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '"' | '\'' => text.push(character),
+                _ => text.extend(character.escape_debug()),
+            }
+        }
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
+fn reply(json: String) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], json).into_response()
+}

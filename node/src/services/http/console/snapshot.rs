@@ -1,0 +1,142 @@
+//! Collects everything that the console shows. All sources are queried concurrently and have timeouts, so a dead node
+//! or manager delays a snapshot by about a second and leaves its fields empty.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use serde_json::{Value, json};
+
+use super::cluster::Cluster;
+use super::traffic::Traffic;
+use super::verdict::Verdict;
+use crate::relay::forwarded_request;
+use crate::report::health;
+use crate::{ManagerLeader, Node};
+
+/// The timeout for the manager's moves and splits, excluding network latency.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// An older snapshot is not compared with the present, because rates would average over the time that nobody watched.
+const MAX_COMPARED_AGE: Duration = Duration::from_secs(15);
+const HOT_SHARDS: u32 = 100;
+const HOT_KEYS: usize = 8;
+/// The number of finished moves and splits that are listed after the unfinished ones.
+const FINISHED_CHANGES: usize = 5;
+
+/// The cluster at one moment.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    /// Everything that each monitor may see.
+    pub(super) json: String,
+    /// These have names, whoever asked for the snapshot.
+    pub(super) hot_keys: Vec<v1::HotKey>,
+    finished_us: u64,
+    /// The counters from which the next snapshot computes rates.
+    measurements: Vec<v1::NodeDiagnostics>,
+    /// The groups that had no leader.
+    leaderless: BTreeSet<u64>,
+}
+
+impl Snapshot {
+    pub(super) fn age(&self, node: &Node) -> Duration {
+        Duration::from_micros(node.env.clock.monotonic_us().saturating_sub(self.finished_us))
+    }
+
+    pub(super) async fn collect(node: &Node, previous: Option<&Self>) -> Self {
+        let previous = previous.filter(|it| it.age(node) < MAX_COMPARED_AGE);
+        let (everything, itself) = (v1::DiagnosticsRequest::default(), node.authority.node());
+        let busiest = v1::HotRequest { limit: HOT_SHARDS, ..Default::default() };
+        let (status, diagnostics, hot, plans) = tokio::join!(
+            Box::pin(node.status(false)),
+            Box::pin(node.diagnostics(&everything)),
+            Box::pin(node.hot(&busiest, &itself)),
+            Box::pin(fetch_plans(node)),
+        );
+        let (finished_us, at_ms) = (node.env.clock.monotonic_us(), node.env.clock.wall_ms());
+        let mut view = json!({ "node": node.info.id.0, "at_ms": at_ms });
+        let Some(status) = status.ok().filter(|status| status.table.is_some()) else {
+            view["verdict"] = json!(Verdict::waiting(node.info.id.0, health::not_ready(node)));
+            return Self { json: view.to_string(), finished_us, ..Self::default() };
+        };
+        let (measurements, mut hot) =
+            (diagnostics.unwrap_or_default().nodes, hot.unwrap_or_default());
+        let before = previous.map_or(&[][..], |it| &it.measurements);
+        let cluster = Cluster::new(&status, &measurements, before);
+        view["verdict"] = json!(Verdict::of(&cluster, previous.map(|it| &it.leaderless)));
+        view["layout"] = json!(cluster);
+        view["traffic"] = json!(Traffic::between(before, &measurements));
+        view["plans"] = json!(plans.map(|(moves, growth)| describe_plans(&moves, &growth)));
+        let rate =
+            |it: &v1::HotShard| json!([it.shard, it.reads_per_second + it.writes_per_second]);
+        view["hot"] = json!({
+            "shards": hot.shards.iter().map(rate).collect::<Value>(),
+            "total": hot.reads_per_second + hot.writes_per_second,
+            "window_ms": hot.window_ms,
+        });
+        hot.keys.truncate(HOT_KEYS);
+        let leaderless = cluster.leaderless().map(|group| group.id).collect();
+        Self { json: view.to_string(), hot_keys: hot.keys, finished_us, measurements, leaderless }
+    }
+}
+
+/// Asks the manager's leader for its moves and splits, including the finished ones.
+async fn fetch_plans(node: &Node) -> Option<(Vec<v1::Move>, v1::GrowthStatus)> {
+    let limit = node.with_latency(MANAGER_TIMEOUT);
+    let fetch = async {
+        // A manager of an older release has moves but no splits.
+        match node.manager_leader() {
+            ManagerLeader::Here(manager) => {
+                Some((manager.moves(true).await.ok()?, manager.growth().await.unwrap_or_default()))
+            }
+            ManagerLeader::At(leader) => {
+                let mut admin = node.connect_admin(leader).await?;
+                let request = v1::ListMovesRequest { header: None, ended: true };
+                let moves = admin.list_moves(forwarded_request(request, limit)).await.ok()?;
+                let request = forwarded_request(v1::GetGrowthRequest::default(), limit);
+                let growth = admin.get_growth(request).await.map(tonic::Response::into_inner);
+                Some((moves.into_inner().moves, growth.unwrap_or_default()))
+            }
+            ManagerLeader::Unknown => None,
+        }
+    };
+    tokio::time::timeout(limit, fetch).await.ok().flatten()
+}
+
+/// Lists moves and splits together: the unfinished ones, and then the latest finished ones.
+pub(super) fn describe_plans(moves: &[v1::Move], growth: &v1::GrowthStatus) -> Value {
+    let moves = moves.iter().map(|it| {
+        let is_finished = matches!(it.state(), v1::MoveState::Done | v1::MoveState::Cancelled);
+        let change = json!({
+            "kind": it.kind().as_str_name(),
+            "state": it.state().as_str_name(),
+            "group": it.group,
+            "from": it.from.as_ref().map(|member| member.node),
+            "to": it.to.as_ref().map(|member| member.node),
+            "reason": it.rule,
+            "waiting": it.waiting,
+            "bytes": it.bytes,
+            "bytes_done": it.bytes_done,
+        });
+        (is_finished.then_some(it.ended_ms), change)
+    });
+    let splits = growth.splits.iter().chain(&growth.planned).map(|it| {
+        let is_finished = matches!(it.state(), v1::SplitState::Done | v1::SplitState::Failed);
+        let change = json!({
+            "kind": "SPLIT",
+            "state": it.state().as_str_name(),
+            "group": it.group,
+            "child": it.command.as_ref().map(|command| command.child),
+            "shards": it.command.as_ref().map(|command| command.give.len()),
+            "reason": it.rule,
+        });
+        (is_finished.then_some(it.ended_ms), change)
+    });
+    let (mut finished, unfinished): (Vec<_>, Vec<_>) =
+        splits.chain(moves).partition(|(ended_ms, _)| ended_ms.is_some());
+    finished.sort_by_key(|(ended_ms, _)| *ended_ms);
+    json!({
+        "unfinished": unfinished.into_iter().map(|it| it.1).collect::<Value>(),
+        "finished": finished.into_iter().rev().take(FINISHED_CHANGES).map(|it| it.1).collect::<Value>(),
+        "blocked": growth.blocked,
+    })
+}
